@@ -38,7 +38,8 @@ pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<SeenNode>> {
     let status: HostStatus = parse_answer(answer.await)?;
     let nodes = &status.report["nodes"];
     if let Some(why) = nodes["unknown"].as_str() {
-        return Err(Error::failed(format!("the nodes cannot be listed: {why}")));
+        return Err(Error::failed(format!("the nodes cannot be listed: {why}"))
+            .hint("smartup doctor -f FILE looks for the causes"));
     }
     Vec::deserialize(nodes).context("the host's answer is not understood")
 }
@@ -56,7 +57,8 @@ pub async fn identify_host(remote: &RemoteHosts, host: &HostSpec) -> Result<Host
         Some(member) => Err(Error::refused(format!(
             "{} is in another cluster, whose VIP is {}",
             host.host, member.vip
-        ))),
+        ))
+        .hint("check that -f names the right file, and this host's address and `vip` in it")),
         None => Ok(identity),
     }
 }

@@ -122,7 +122,8 @@ async fn remove_by_a_server(
     Err(Error::failed(format!(
         "no other server of the file can be reached:\n  {}",
         silent.join("\n  ")
-    )))
+    ))
+    .hint("are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host"))
 }
 
 #[cfg(test)]

@@ -399,7 +399,7 @@ impl RemoteHosts {
             (Some(file), None) => Self::load(file, &ConnectArgs::default(), keep).map(Some),
             (None, None) => Ok(None),
             (None, Some(_)) => Err(Error::invalid(
-                "it is said how other hosts are to be reached, but not which",
+                "options for SSH were given, but no hosts to connect to",
             )
             .hint("name them with -f FILE")),
         }
@@ -466,7 +466,7 @@ impl RemoteHosts {
         Err(Error::failed(format!(
             "no server of the file can be reached:\n  {}",
             silent.join("\n  ")
-        )))
+        )).hint("are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host"))
     }
 
     async fn run_and_report(

@@ -57,12 +57,13 @@ impl RestorePlan {
                 None => {
                     return Err(Error::invalid(format!(
                         "--without {name}: there is no such host in the file"
-                    )));
+                    ))
+                    .hint("write the name as it stands after `host:` in the file"));
                 }
                 Some(RestoreCandidate { seen: Ok(_), .. }) => {
                     return Err(Error::invalid(format!(
                         "--without {name}: it answers, and is stopped and joined again like the others"
-                    )));
+                    )).hint("run again without it: --without is only for hosts that cannot be reached"));
                 }
                 Some(_) => {}
             }
@@ -179,7 +180,7 @@ impl RestoreTarget {
         let old = answering().find(|(_, seen)| seen.role == Some(Role::Server));
         let (server, _) = old
             .or_else(|| answering().next())
-            .ok_or_else(|| Error::failed("no server of the file answers"))?;
+            .ok_or_else(|| Error::failed("no server of the file answers").hint("are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host"))?;
         let is_new = old.is_none();
         Ok(Self { server, is_new })
     }

@@ -34,9 +34,10 @@ impl NewK3s {
             .hint("write a release as v1.31.2+k3s1"));
         }
         if mirror.is_some() {
-            return Err(Error::invalid(
-                "--k3s-mirror is for a release, and --k3s is a file",
-            ));
+            return Err(
+                Error::invalid("--k3s-mirror is for a release, and --k3s is a file")
+                    .hint("leave out --k3s-mirror, or give a release: --k3s v1.31.2+k3s1"),
+            );
         }
         // a name without a slash would be looked for in PATH
         let path = std::path::absolute(path)
@@ -140,7 +141,7 @@ impl OfferedReleases {
         }
         let channels = ReleaseChannels::of_mirror(mirror.as_deref()).await?;
         let newest = channels.newest(text).ok_or_else(|| {
-            Error::invalid(format!("--k3s {text}: k3s has no release in that channel"))
+            Error::invalid(format!("--k3s {text}: k3s has no release in that channel")).hint("give stable, latest, a minor version that has been released (v1.31), or a release (v1.31.2+k3s1)")
         })?;
         let mut offered = Self {
             target: newest.release().parse()?,

@@ -63,7 +63,7 @@ impl AdoptCommand {
         let file = self.file.display();
         if self.file.exists() {
             return Err(Error::invalid(format!("{file} is there already"))
-                .hint("leave SERVER and --vip away to use it, or name another one with -f"));
+                .hint("leave out SERVER and --vip to use it, or name another one with -f"));
         }
         let cluster = describe_cluster(server, &self.connect).await?;
         write_new(&self.file, &cluster_file(server, vip, &cluster))?;

@@ -96,6 +96,7 @@ async fn refuse_while_updating(client: &Client, node: &str) -> Result<()> {
             "cannot tell which nodes are being updated: {}",
             k3s::describe_api_error(&e)
         ))
+        .hint("smartup status on a server says whether the API answers")
     })?;
     if updating.iter().all(|name| name != node) {
         return Ok(());

@@ -245,10 +245,11 @@ impl SaveCommand {
                     .map(str::to_owned),
             );
             if recipients.is_empty() {
-                return Err(Error::invalid(format!(
-                    "{} has no recipients",
-                    path.display()
-                )));
+                return Err(
+                    Error::invalid(format!("{} has no recipients", path.display())).hint(
+                        "write one public key (age1…) on each line; age-keygen -y KEY prints it",
+                    ),
+                );
             }
         }
         recipients.extend(self.recipient.iter().map(ToString::to_string));
@@ -456,7 +457,7 @@ impl RestoreCommand {
                 "there is no encrypted token beside {}",
                 found.snapshot.path.display()
             ))
-            .hint("leave --identity away, or put NAME.token.age beside the snapshot"));
+            .hint("leave out --identity, or put NAME.token.age beside the snapshot"));
         };
         let identities = age::AgeIdentity::parse_all(&read_secret(path, "identities")?)?;
         let sealed = BASE64_STANDARD
@@ -544,8 +545,8 @@ impl RestoreCommand {
         verbose: u8,
     ) -> Result<Vec<String>> {
         let identity = self.identity.as_ref().ok_or_else(|| {
-            Error::invalid("what lies in a store is encrypted")
-                .hint("give --identity FILE, with the key of age's that belongs to a recipient")
+            Error::invalid("snapshots in a store are encrypted, and no key was given")
+                .hint("give --identity FILE, with the private key (from age-keygen) of one of `snapshots.recipients`")
         })?;
         let identities = age::AgeIdentity::parse_all(&read_secret(identity, "identities")?)?;
         let hosts: Vec<&HostSpec> = remote.cluster.hosts.iter().collect();

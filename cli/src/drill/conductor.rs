@@ -718,7 +718,7 @@ impl<'a> DrillSession<'a> {
             let (host, talk, input) = tokio::select! {
                 input = self.inputs.recv() => match input {
                     Some(input) => input,
-                    None => return Err(Error::failed("nobody is there any more")),
+                    None => return Err(Error::failed("the connections to all hosts have ended")),
                 },
                 () = self.stop.cancelled() => return Err(Error::failed("stopped; what was done to the holder is undone")),
                 () = sleep_until(until) => return Ok(PeerNews::Time),

@@ -66,6 +66,7 @@ pub async fn patch_node_labels(
                 .await?
                 .ok_or_else(|| {
                     Error::failed(format!("{name} is being changed by somebody else"))
+                        .hint("run the same command again")
                 })?;
         }
         print_lines(&edited.said);

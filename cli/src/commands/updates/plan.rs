@@ -114,6 +114,7 @@ impl PlanSources {
         let spec = spec.map_err(|e| {
             Error::failed("the UpdateManager's spec is not understood, so nothing starts")
                 .because(e)
+                .hint("correct it: kubectl -n vz-maintenance-operator edit updatemanagers default")
         })?;
         let status = part("status")
             .and_then(|s| UpdateManagerStatus::deserialize(s).ok())

@@ -23,7 +23,7 @@ impl RunUpdateCommand {
     pub async fn run(self, reach: &ApiReach) -> Result<()> {
         if !self.now {
             let again = format!("smartup updates run {} --now", self.nodes.join(" "));
-            return Err(Error::invalid("in their turn nodes are updated by themselves; this is for those that shall not wait").hint(again));
+            return Err(Error::invalid("--now is missing: nodes are updated in their turn anyway, and this command is for those that must not wait").hint(again));
         }
         let objects = reach.open_objects(QUESTION).await?;
         let manager = object_json(&objects.read_manager().await?)?;
@@ -45,7 +45,10 @@ impl RunUpdateCommand {
             let patch =
                 json!({ "metadata": { "annotations": { RUN_ANNOTATION: now.to_string() } } });
             let done = apply_patch(&objects.nodes, node, &patch).await?;
-            done.ok_or_else(|| Error::failed(format!("{node} is being changed by somebody else")))?;
+            done.ok_or_else(|| {
+                Error::failed(format!("{node} is being changed by somebody else"))
+                    .hint("run the same command again")
+            })?;
             match current_obstacle(&manager, node) {
                 None => {
                     anstream::println!("{node}: an update was asked for, and is for the next hour");
