@@ -44,6 +44,7 @@ async fn refuse_beside_updates(client: &Client, except: &str) -> Result<()> {
             "cannot tell which nodes are being updated: {}",
             k3s::describe_api_error(&e)
         ))
+        .hint("smartup status on a server says whether the API answers")
     };
     let updating = operator::updating_nodes(client).await.map_err(cannot)?;
     if updating.iter().all(|node| node == except) {

@@ -84,7 +84,7 @@ impl Membership {
     pub fn require() -> Result<Self> {
         Self::load()?.ok_or_else(|| {
             Error::refused("smartup has not set up this host")
-                .hint("a cluster that was made by hand is taken over first: smartup apply")
+                .hint("is this the right host? From elsewhere, give -f FILE; a cluster of k3s's own installer is taken over first: smartup adopt; one that was made by hand: smartup apply")
         })
     }
 

@@ -60,7 +60,8 @@ pub async fn remove_node(
     };
     let name = name.as_str();
     if name == host.facts.hostname {
-        return Err(Error::invalid(format!("{name} is this host itself")).hint("smartup leave"));
+        return Err(Error::invalid(format!("{name} is this host itself"))
+            .hint("to take this host out of its cluster: smartup leave"));
     }
     let doing = format!("removing {name}");
     let lease = if member.is_some() {

@@ -435,7 +435,8 @@ async fn next_order(
 
 /// The control side ended the conversation, as it does when there is nothing to do for this host.
 fn control_gone() -> Error {
-    Error::failed("the control side has gone").hint("run the same command again to go on")
+    Error::failed("the connection to the smartup that started this run was lost")
+        .hint("run the same command again to go on")
 }
 
 async fn set_up(

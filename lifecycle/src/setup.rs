@@ -671,7 +671,7 @@ fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
             PreflightFinding::fail(
                 PreflightCheck::Token,
                 &Error::refused("the cluster on this host has another token")
-                    .hint("leave --token-file away: the present token is kept"),
+                    .hint("leave out --token-file: the present token is kept"),
             )
         }
         _ => PreflightFinding::ok(PreflightCheck::Token, "a token is there"),

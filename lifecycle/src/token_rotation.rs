@@ -154,7 +154,7 @@ pub async fn begin_rotation(
     if membership.role == Role::Agent {
         return Err(Error::refused(
             "this host is an agent: the cluster's secrets are changed on a server",
-        ));
+        ).hint("for all hosts: smartup token rotate -f FILE; by hand, an agent comes after the servers, with --ticket FILE"));
     }
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let present = issue_ticket(&membership, Role::Server).await?.token;
@@ -216,7 +216,7 @@ pub async fn adopt_ticket(
     if ticket.vip.addr() != membership.vip.addr() || !same_ca {
         return Err(Error::invalid(format!(
             "this ticket is for another cluster than {name}'s"
-        )));
+        )).hint("print one with smartup ticket on a server of this host's cluster that has the new secrets"));
     }
     if membership.role == Role::Server
         && let Some(present) = own_token()?

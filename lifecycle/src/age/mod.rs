@@ -56,8 +56,10 @@ impl AgeIdentity {
             .map(|l| secret_key(l).map(|k| Self(SecretBox::new(Box::new(k)))))
             .collect();
         all.filter(|all| !all.is_empty()).ok_or_else(|| {
-            Error::invalid("the identity file has no AGE-SECRET-KEY-1… in each of its lines")
-                .hint("give the file that age-keygen wrote")
+            Error::invalid(
+                "the identity file has no key, or a line that is not a key (AGE-SECRET-KEY-1…)",
+            )
+            .hint("give the file that age-keygen wrote")
         })
     }
 
@@ -147,8 +149,8 @@ pub fn encrypt_stream(
         let shared = MontgomeryPoint(*recipient.public_key()).mul_clamped(secret);
         let key = wrapping_key(shared, &ephemeral, recipient)?.ok_or_else(|| {
             Error::invalid(format!(
-                "{recipient} is no key of anybody's: everybody could open what is encrypted for it"
-            ))
+                "{recipient} is not a valid public key: everybody could open what is encrypted for it"
+            )).hint("use a public key that age-keygen has printed")
         })?;
         let mut body = file_key.to_vec();
         // used once: its key is new

@@ -79,7 +79,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "start k3s-server on the servers that are down; if they are gone for ever, start anew from one server's data",
+            "start k3s-server on the servers that are down; if they are gone for ever, restore a snapshot, which loses what was written since: smartup snapshot list -f FILE, then smartup snapshot restore -f FILE NAME, with --without HOST for each lost server",
         );
     }
     if !ill.is_empty() {
@@ -87,7 +87,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "bring that server back, or remove it for good, so that another loss can be borne",
+            "bring that server back (journalctl -u k3s-server there), or remove it for good (smartup remove HOST) and add another, so that another loss can be borne",
         );
     }
     if !learners.is_empty() {

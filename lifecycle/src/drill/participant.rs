@@ -58,7 +58,8 @@ pub async fn take_part(
             "its cluster has the VIP {}, and the file {}",
             member.vip.addr(),
             job.vip.addr()
-        )));
+        ))
+        .hint("check that -f names the right file, and this host's address and `vip` in it"));
     }
     let host = Host::open(reporter, stop.clone(), Duration::from_secs(60)).await?;
     let say: Say = Arc::new(say);

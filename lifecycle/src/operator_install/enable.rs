@@ -91,7 +91,7 @@ pub async fn enable_updates(
         return Err(Error::refused(
             "only smartup's own operator carries out Plans, and this manifest is of another one",
         )
-        .hint("leave --manifest away, or give --no-plans"));
+        .hint("leave out --manifest, or give --no-plans"));
     }
     let options = ManifestOptions {
         admission_policy: has_admission_policies(&objects).await?,

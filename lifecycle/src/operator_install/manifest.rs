@@ -35,7 +35,7 @@ impl ManifestObject {
         let gvk = types
             .map(GroupVersionKind::try_from)
             .transpose()
-            .context("its apiVersion cannot be")?;
+            .context("its apiVersion is not valid")?;
         let gvk = gvk.ok_or_else(|| Error::invalid("it has no apiVersion or no kind"))?;
         let name = value.metadata.name.clone().filter(|n| !n.is_empty());
         let name =

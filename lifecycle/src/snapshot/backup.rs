@@ -195,7 +195,10 @@ async fn send_snapshot(
     due: &[DueStore<'_>],
     failures: &mut Vec<Error>,
 ) -> Result<Vec<StoreUrl>> {
-    let token = own_token()?.ok_or_else(|| Error::failed("this server has no token"))?;
+    let token = own_token()?.ok_or_else(|| {
+        Error::failed("this server has no token")
+            .hint("k3s writes it when it is ready: smartup status says whether it is")
+    })?;
     let is_tried = match k3s::restore::try_snapshot(&snapshot.path, &token).await {
         Ok(()) => true,
         // not tried, which is better than none

@@ -98,6 +98,7 @@ pub(crate) async fn save_with_token(
             "k3s has not written {} yet",
             k3s::paths::NODE_TOKEN
         ))
+        .hint("k3s writes it when it is ready: smartup status says whether it is")
     })?;
     engine::audit_changes();
     let snapshot = k3s::save_snapshot(name, membership.port).await?;
@@ -496,7 +497,7 @@ pub async fn rejoin_cluster(
             Error::refused(format!(
                 "{name} was not stopped for a restore, so its data is not touched"
             ))
-            .hint("smartup snapshot stop")
+            .hint("if another server has been restored, run this here first: smartup snapshot stop")
         })?;
     let folder = ArchiveDataStep::archive_folder(mark.at);
     if mark.stage == RestoreStage::Stopped {

@@ -122,7 +122,7 @@ async fn run_on(
     match process.wait().await {
         CommandExit::Code(0) => {
             input_done.context("cannot send all of it")?;
-            output_done.context("cannot write what came")
+            output_done.context("cannot write the downloaded data")
         }
         CommandExit::Lost => Err(Error::failed("the connection broke off")),
         CommandExit::Code(_) | CommandExit::Signal(_) => {
