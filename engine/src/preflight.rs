@@ -109,7 +109,7 @@ impl PreflightReport {
         e.kind = kind.unwrap_or(ErrorKind::Failed);
         let names: Vec<&str> = failed.iter().map(|f| f.check.name()).collect();
         Err(e.hint(format!(
-            "mend this and run again; what you know to be harmless: --ignore {}",
+            "mend this and run again; to skip what you know to be harmless: --ignore {}",
             names.join(",")
         )))
     }
