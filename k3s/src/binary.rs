@@ -320,7 +320,9 @@ async fn download_release(
             .await
             .context(format!("cannot download {list_name}"))?;
         let sum = checksum_of(&list, name).ok_or_else(|| {
-            Error::failed(format!("{list_name} of {version} does not name {name}"))
+            Error::failed(format!("{list_name} of {version} does not name {name}")).hint(
+                "check the version and the mirror (--k3s-mirror), or give a binary with --k3s PATH",
+            )
         })?;
         (sum, "the release's list says")
     };
@@ -363,9 +365,10 @@ async fn download_release(
         .and_then(|mut f| f.read_exact(&mut magic))
         .context("cannot read the download")?;
     if magic != *b"\x7fELF" {
-        return Err(Error::failed(format!(
-            "what {base}/{name} gives is not a program"
-        )));
+        return Err(
+            Error::failed(format!("what {base}/{name} gives is not a program"))
+                .hint("check the mirror (--k3s-mirror), or give a binary with --k3s PATH"),
+        );
     }
     Ok(())
 }

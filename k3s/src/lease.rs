@@ -318,7 +318,7 @@ impl ClusterLease {
                 "cannot take the lease {}: {}",
                 seat.place,
                 describe_api_error(&e)
-            ))
+            )).hint("smartup status on a server says whether the API answers; run the same command again when it does")
         };
         let began = Instant::now();
         loop {

@@ -35,7 +35,8 @@ pub async fn set_attributes(
     };
     match patch_node(client, name, None, "label", patch).await? {
         Some(_) => Ok(found.into_inner()),
-        None => Err(Error::failed(format!("there is no node {name}"))),
+        None => Err(Error::failed(format!("there is no node {name}"))
+            .hint("smartup status lists the nodes")),
     }
 }
 

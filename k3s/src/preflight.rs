@@ -46,7 +46,7 @@ pub async fn preflight(host: &Host, settings: &K3sSettings) -> Result<Vec<Prefli
                 PreflightFinding::fail(
                     PreflightCheck::Docker,
                     &Error::invalid("docker is not on this host")
-                        .hint("install it, or leave --runtime docker away"),
+                        .hint("install it, or leave out --runtime docker"),
                 )
             },
         );

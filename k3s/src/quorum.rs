@@ -50,7 +50,7 @@ impl Quorum {
             return Ok(());
         }
         Err(Error::refused(format!("{self}: stopping {name} would lose quorum")).hint(
-            "bring the server back that is not healthy (smartup status names it), or take it out of the cluster if it is gone for ever",
+            "bring the server back that is not healthy (smartup status names it), or take it out of the cluster if it is gone for ever: smartup remove HOST",
         ))
     }
 
@@ -88,7 +88,7 @@ impl Quorum {
     pub fn may_remove(self, name: &str, healthy: bool) -> Result<()> {
         if !self.is_there() {
             return Err(Error::failed(format!("{self}: without a quorum etcd cannot take {name} out"))
-                .hint("bring other servers back first; if they are gone for ever, one server starts anew from its data or a snapshot"));
+                .hint("bring other servers back first; if they are gone for ever, restore a snapshot, which loses what was written since: smartup snapshot restore -f FILE NAME, with --without HOST for each lost server"));
         }
         let rest = self.without(healthy);
         if rest.voters == 0 {

@@ -180,7 +180,7 @@ pub fn may_change_server(name: &str, to: &ComparableVersion, nodes: &[RunningNod
             Role::Server if is.minor > to.minor + 1 => {
                 return Err(Error::refused(format!(
                     "{n} runs k3s {is}: with {to} on {name}, servers would be more than one minor version apart"
-                )));
+                )).hint("give a version that is at most one minor version behind that server's"));
             }
             Role::Agent if !may_keep_agent(to, is) => {
                 return Err(Error::refused(format!(

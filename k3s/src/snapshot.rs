@@ -173,7 +173,7 @@ pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSna
         Error::failed(format!(
             "k3s says that it took a snapshot, but there is no new one in {}",
             snapshot_folder().display()
-        ))
+        )).hint("journalctl -u k3s-server may say where it went; smartup follows --etcd-snapshot-dir only as a flag of k3s, not in its config.yaml")
     })
 }
 

@@ -132,7 +132,8 @@ impl K3sUpgrade {
                 return Err(Error::refused(format!(
                     "there is no {} on this host",
                     paths::unit(self.role)
-                )));
+                ))
+                .hint("smartup doctor on this host says what is missing"));
             }
         }
         if !self.replaces_binary(host).await? {
@@ -193,7 +194,7 @@ impl K3sUpgrade {
             Some(version) => Err(Error::refused(format!(
                 "the new k3s says here that it is {version}, not {}",
                 self.version
-            ))),
+            )).hint("nothing was replaced; check the file given with --k3s, or what the mirror serves for that release")),
             None => Err(
                 Error::failed("the new k3s cannot be run on this host").hint(
                     "is it executable, and made for this host's processor? nothing was replaced",

@@ -154,7 +154,7 @@ fn drop_ins(file: &Path, extensions: &[&str]) -> Vec<PathBuf> {
 fn cannot_go_on(why: &cluster::InvalidInput) -> Error {
     Error::refused(format!(
         "k3s has a setting here that smartup cannot go on with: {why}"
-    ))
+    )).hint("look for it on this host in k3s's unit (systemctl cat k3s, or k3s-agent) and in /etc/rancher/k3s/config.yaml and config.yaml.d")
 }
 
 fn read_secret(path: &str) -> Result<String> {

@@ -233,7 +233,8 @@ fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
     Err(Error::refused(format!(
         "the rules of the drain let pods on {node} neither go nor stay: {}",
         shorten_list(&names, NAMED, "; ")
-    )))
+    ))
+    .hint("move or delete them, then run again"))
 }
 
 /// Which budgets keep a pod, in words; None = none does.

@@ -29,7 +29,9 @@ impl ArchiveDataStep {
 
     fn load_marker() -> Result<RestoreMarker> {
         RestoreMarker::load()?.ok_or_else(|| {
-            Error::failed("no restore is under way on this host").hint("smartup snapshot stop")
+            Error::failed("no restore is under way on this host").hint(
+                "if another server has been restored, run this here first: smartup snapshot stop",
+            )
         })
     }
 }

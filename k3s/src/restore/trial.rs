@@ -61,7 +61,7 @@ async fn restore_into(
         snapshot.display(),
         fatal_words(&out.stdout, &out.stderr)
     ))
-    .hint("those that are in the stores stay; does the disk of this server fail?"))
+    .hint("this was only a trial: the cluster and the snapshots in the stores are untouched; check this server's disk (dmesg), then try again: smartup snapshot backup"))
 }
 
 /// Arguments for `systemd-run`. k3s wants a default route.
