@@ -838,7 +838,8 @@ impl Orchestrator {
         if self.mode == OrchestrationMode::RollOut {
             return Err(Error::refused(
                 "no server of the file can be asked, or none belongs to a cluster",
-            ));
+            )
+            .hint("smartup status -f FILE shows which hosts answer, and what they are"));
         }
         // no server belongs to a cluster: one of them starts it, and it must be certain that there
         // is none

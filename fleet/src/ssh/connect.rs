@@ -151,11 +151,11 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
         .map(PathBuf::from)
         .or(home);
     let home = home.ok_or_else(|| {
-        Error::failed("it is not known where your home is, and so neither ~/.ssh").hint("set HOME")
+        Error::failed("cannot find ~/.ssh: your home directory is not known").hint("set HOME")
     })?;
     let user = name
         .or_else(|| env("USER"))
-        .ok_or_else(|| Error::failed("it is not known who you are").hint("set USER"))?;
+        .ok_or_else(|| Error::failed("cannot tell your local user name").hint("set USER"))?;
 
     let of_user = |pattern: &str| included_files(&home.join(".ssh"), &home, pattern);
     let of_system = |pattern: &str| included_files(Path::new("/etc/ssh"), &home, pattern);

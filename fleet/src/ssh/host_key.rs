@@ -179,7 +179,7 @@ impl HostKeyVerifier {
         let file = new_keys.as_ref().ok_or_else(|| {
             Error::failed(format!(
                 "there is no known_hosts file to write the key of {name} to"
-            ))
+            )).hint("name a file as UserKnownHostsFile in ~/.ssh/config, or pin the key with `hostKey` in cluster.yaml")
         })?;
         let salt = if *hash_names {
             Some(random_salt()?)

@@ -48,9 +48,11 @@ impl PassphraseStore {
     pub(super) async fn open_key(&self, file: &Path, text: &str) -> Result<Arc<PrivateKey>> {
         let mut opened = self.opened.lock().await;
         if let Some(known) = opened.get(file) {
-            return known
-                .clone()
-                .ok_or_else(|| Error::failed("its passphrase could not be had before"));
+            return known.clone().ok_or_else(|| {
+                Error::failed(
+                    "it is encrypted, and asking for its passphrase failed earlier in this run",
+                )
+            });
         }
         let (ask, path, text) = (self.ask.clone(), file.to_owned(), text.to_owned());
         // The question blocks, and so does what follows: deriving the key from the passphrase is
