@@ -65,12 +65,14 @@ pub async fn run_task(
     state_dir.create_folders()?;
     let order = state_dir
         .read_task(unit)?
-        .ok_or_else(|| Error::failed("nothing was ordered"))?;
+        .ok_or_else(|| Error::failed("the update agent has left no task to run on this host"))?;
     if state_dir
         .read_log(unit)?
         .is_some_and(|j| j.order == order.at)
     {
-        return Err(Error::refused("what was ordered was begun before"));
+        return Err(Error::refused(
+            "this task was begun before, and is not run a second time",
+        ));
     }
     let worker = TaskRunner {
         host: HostAccess::this_host(),
@@ -446,7 +448,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             return Ok(());
         }
         Err(Error::refused(format!(
-            "packages are half installed, and have to be mended by hand: {}",
+            "packages are half installed, and have to be mended by hand: {} (see dpkg --audit on the host)",
             half.join(", ")
         ))
         .hint("see dpkg --audit; dpkg --configure -a; apt-get -f install"))

@@ -348,7 +348,7 @@ impl LeadingController {
         self.announce_events(&cluster, executor, &acted).await;
         written.map_err(|e| {
             Error::failed(format!(
-                "the API did not take all: {}",
+                "not all changes could be written to the API: {}",
                 k3s::describe_api_error(&e)
             ))
         })?;
