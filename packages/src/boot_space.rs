@@ -51,7 +51,7 @@ pub(crate) async fn check_boot_space(
     }
     let megabytes = |bytes: u64| bytes.div_ceil(1 << 20);
     Err(Error::refused(format!(
-        "{BOOT} has no room for another kernel: {} MiB are free, and it takes {} MiB",
+        "{BOOT} has no room for another kernel: {} MiB are free, and it takes {} MiB; remove old kernels",
         megabytes(free),
         megabytes(needed)
     ))

@@ -101,7 +101,7 @@ impl ImageUpdater {
 
     fn parse_status(self, out: &CommandOutput) -> Result<ImageStatus> {
         let status: Value = serde_json::from_str(&out.stdout).map_err(|e| {
-            Error::failed("what is said of the host's images is no JSON").because(e)
+            Error::failed("the status of the host's images is not valid JSON").because(e)
         })?;
         let parsed = match self {
             Self::RpmOstree => parse_rpm_ostree(&status),
