@@ -116,7 +116,7 @@ async fn remove_by_a_server(
                 };
                 return parse_answer(remote.run_job(server, job, reporter).await);
             }
-            Err(e) => silent.push(format!("{}: {}", server.host, e.chain())),
+            Err(e) => silent.push(format!("{}: {}", server.host, e.chain_with_hint())),
         }
     }
     Err(Error::failed(format!(

@@ -448,7 +448,7 @@ impl RemoteHosts {
         let (mut silent, mut begun) = (Vec::new(), false);
         for server in self.cluster.api_servers() {
             if let Err(e) = self.check_reachable(server).await {
-                silent.push(format!("{}: {}", server.host, e.chain()));
+                silent.push(format!("{}: {}", server.host, e.chain_with_hint()));
                 continue;
             }
             match self.run_and_report(server, job(begun), reporter).await {

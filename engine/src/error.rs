@@ -104,6 +104,14 @@ impl Error {
         }
         text
     }
+
+    /// The message with its causes and its advice, for places that show one text: a status, a list.
+    pub fn chain_with_hint(&self) -> String {
+        match &self.hint {
+            Some(hint) => format!("{} (hint: {hint})", self.chain()),
+            None => self.chain(),
+        }
+    }
 }
 
 impl From<cluster::InvalidInput> for Error {

@@ -94,7 +94,7 @@ impl SecretsEncryption {
         }
         // serde's own message may quote the key
         let config: Config = serde_json::from_str(config)
-            .map_err(|_| Error::failed(format!("{} is damaged", server_path(CONFIG).display())))?;
+            .map_err(|_| Error::failed(format!("{} is damaged", server_path(CONFIG).display())).hint("do not delete it: it has the keys to all Secrets; each other server has the same file, and each snapshot its content"))?;
         let providers = config.resources.iter().flat_map(|r| &r.providers);
         let has_key: Vec<bool> = providers.map(|p| !p.contains_key("identity")).collect();
         // the first one writes, all of them read

@@ -60,7 +60,7 @@ impl NewSecrets {
         };
         serde_json::from_slice(&file.content)
             .map(Some)
-            .map_err(|_| Error::failed(format!("{} is damaged", path.display())))
+            .map_err(|_| Error::failed(format!("{} is damaged", path.display())).hint("it has the new secrets of a rotation that was begun, which k3s may use already: keep a copy, and take a snapshot before any server is restarted"))
     }
 
     /// Those of a rotation that was begun, or new ones.

@@ -78,7 +78,7 @@ impl SshTunnel {
                     state.connection = Some(connection);
                     return Ok(stream);
                 }
-                Err(e) => failures.push(format!("{}: {}", target.name, e.chain())),
+                Err(e) => failures.push(format!("{}: {}", target.name, e.chain_with_hint())),
             }
         }
         Err(Error::failed(format!(

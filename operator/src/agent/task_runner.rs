@@ -90,8 +90,8 @@ pub async fn run_task(
     let end = match ended {
         Ok(found) => TaskResult::Done(found),
         Err(e) => {
-            tracing::error!("{}", e.chain());
-            let why = shorten_text(&e.chain());
+            tracing::error!("{}", e.chain_with_hint());
+            let why = shorten_text(&e.chain_with_hint());
             if installs && (begun.is_none() || e.kind == ErrorKind::Refused) {
                 TaskResult::Refused(why)
             } else {
@@ -448,7 +448,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             return Ok(());
         }
         Err(Error::refused(format!(
-            "packages are half installed, and have to be mended by hand: {} (see dpkg --audit on the host)",
+            "packages are half installed, and have to be mended by hand: {}",
             half.join(", ")
         ))
         .hint("see dpkg --audit; dpkg --configure -a; apt-get -f install"))
