@@ -5,11 +5,24 @@ on:
     tags: ["v*"]
 permissions:
   contents: read
-env:
-  IMAGE: ghcr.io/${{ github.repository_owner }}/smartup-operator:${{ github.ref_name }}
 
 jobs:
+  prepare:
+    runs-on: ubuntu-24.04
+    outputs:
+      registry: ${{ steps.names.outputs.registry }}
+    steps:
+      - name: Nothing is published unsigned
+        env: {HAS_KEY: "${{ secrets.RELEASE_KEY != '' }}"}
+        run: test "$HAS_KEY" = true || { echo "there is no secret RELEASE_KEY" >&2; exit 1; }
+      # names of images have no capitals
+      - id: names
+        run: echo "registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_OUTPUT"
+
   build:
+    needs: [prepare]
+    env:
+      IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
@@ -27,7 +40,9 @@ jobs:
 
   # each on a processor of its kind, which also shows that the program runs there
   image:
-    needs: build
+    needs: [prepare, build]
+    env:
+      IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     permissions: {contents: read, packages: write}
     strategy:
       matrix:
@@ -49,7 +64,9 @@ jobs:
           docker push "$IMAGE-${{ matrix.arch }}"
 
   publish:
-    needs: image
+    needs: [prepare, image]
+    env:
+      IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     runs-on: ubuntu-24.04
     permissions: {contents: write, packages: write}
     steps:
@@ -59,14 +76,13 @@ jobs:
       - name: Sign
         env: {RELEASE_KEY: "${{ secrets.RELEASE_KEY }}"}
         run: |
-          test -n "$RELEASE_KEY" || { echo "there is no secret RELEASE_KEY: nothing is published unsigned" >&2; exit 1; }
           key=$(mktemp)
           trap 'rm -f "$key"' EXIT
           printf '%s\n' "$RELEASE_KEY" > "$key"
           SIGNING_KEY=$key .ci/sign dist
       - run: echo "${{ github.token }}" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
       - run: docker buildx imagetools create --tag "$IMAGE" "$IMAGE-x86_64" "$IMAGE-aarch64"
-      - run: helm push dist/smartup-operator-*.tgz "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
+      - run: helm push dist/smartup-operator-*.tgz "oci://${IMAGE%/*}/charts"
       - name: Publish
         env: {GH_TOKEN: "${{ github.token }}"}
         run: |
