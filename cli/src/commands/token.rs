@@ -43,7 +43,7 @@ enum TokenAction {
     smartup token rotate -f cluster.yaml\n  \
     by hand, on one server first, then on each other one and on the agents:\n  \
     smartup token rotate\n  \
-    ssh node1 smartup ticket --role server | smartup token rotate --ticket -")]
+    ssh node1 smartup ticket --role server | smartup token rotate --yes --ticket -")]
 struct RotateCommand {
     /// Take over the new secrets of a server where this has run, from its ticket; '-' for stdin
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
@@ -130,7 +130,7 @@ async fn rotate_on(host: &mut Host, ticket: Option<JoinTicket>) -> Result<Vec<St
     if !others.is_empty() {
         done.push(format!(
             "Now on the other servers ({}), which would not start again without them:\n  \
-             ssh {name} smartup ticket --role server | smartup token rotate --ticket -",
+             ssh {name} smartup ticket --role server | smartup token rotate --yes --ticket -",
             others.join(", ")
         ));
     }
