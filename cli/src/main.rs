@@ -87,7 +87,7 @@ fn log_to_stderr(verbose: u8, format: LogFormat) -> Result<()> {
     };
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr);
+        .with_writer(|| output::LogWriter);
     match format {
         LogFormat::Text => builder.without_time().with_ansi(false).init(),
         LogFormat::Json => builder.json().init(),

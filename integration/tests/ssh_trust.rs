@@ -311,3 +311,22 @@ fn certificates() -> Result<()> {
     }
     Ok(())
 }
+
+/// What is written behind the live lines is erased with them.
+#[test]
+fn a_terminal_keeps_the_word_of_each_new_key() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(3))?;
+    let laptop = lab.host("h3")?;
+    laptop.write(
+        common::FILE,
+        0o644,
+        yaml("", &["h1, role: server", "h2, role: agent"]),
+    )?;
+    let shown =
+        laptop.sh("cd; TERM=xterm script -qec 'smartup plan --accept-new-host-keys' /dev/null")?;
+    ensure!(shown.contains("hosts done"), "no live lines: {shown:?}");
+    let lines = shown.split(['\r', '\n']);
+    let whole = lines.filter(|line| line.contains("was not known") && !line.contains("hosts done"));
+    ensure!(whole.count() == 2, "{shown:?}");
+    Ok(())
+}

@@ -10,6 +10,7 @@ pub use progress::ProgressDisplay;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use engine::{Context as _, Error, Result};
 use indicatif::{MultiProgress, ProgressDrawTarget};
@@ -46,9 +47,32 @@ fn live_lines() -> &'static MultiProgress {
     LINES.get_or_init(|| MultiProgress::with_draw_target(ProgressDrawTarget::stderr()))
 }
 
+/// Number of callers of [`suspend_live_lines`] at present.
+static SUSPENDED: AtomicUsize = AtomicUsize::new(0);
+
 /// Does something on the terminal that the live lines must not get in the way of.
 pub fn suspend_live_lines<T>(work: impl FnOnce() -> T) -> T {
-    live_lines().suspend(work)
+    SUSPENDED.fetch_add(1, Ordering::SeqCst);
+    let done = live_lines().suspend(work);
+    SUSPENDED.fetch_sub(1, Ordering::SeqCst);
+    done
+}
+
+/// Standard error for diagnostics: above the live lines, which would overwrite them otherwise.
+pub struct LogWriter;
+
+impl std::io::Write for LogWriter {
+    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
+        // a question keeps the lines away until it is answered, and connections must go on meanwhile
+        if SUSPENDED.load(Ordering::SeqCst) > 0 || !is_live() {
+            return std::io::stderr().write(line);
+        }
+        live_lines().suspend(|| std::io::stderr().write(line))
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        std::io::stderr().flush()
+    }
 }
 
 /// Asks on the terminal, and takes nothing but a yes for a yes.
