@@ -28,6 +28,11 @@ impl SnapshotSchedule {
     pub const EVERY: Timeout = Timeout::HALF_A_DAY;
     /// Number where none is said: two weeks.
     pub const KEEP: u16 = 28;
+    /// Path of the schedule on a server, as JSON.
+    pub const PATH: &str = "/etc/smartup/snapshots.json";
+    /// Path where a server notes the time (RFC 3339) up to which all stores have snapshots, for the
+    /// operator's agent to report.
+    pub const NEWEST_PATH: &str = "/run/smartup-snapshot.newest";
 }
 
 /// Place where snapshots are kept, and how to get in.

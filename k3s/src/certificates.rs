@@ -90,10 +90,34 @@ fn parse_certificates(path: &Path) -> Result<Vec<StoredCertificate>> {
 /// Certificates without which a host cannot talk to others: the API server's, etcd's to its peers, and the
 /// kubelet's. All are as old as these, but for what earlier releases of k3s have left behind.
 const VITAL: [&str; 3] = [
-    "serving-kube-apiserver.crt",
-    "peer-server-client.crt",
-    "client-kubelet.crt",
+    "server/tls/serving-kube-apiserver.crt",
+    "server/tls/etcd/peer-server-client.crt",
+    "agent/client-kubelet.crt",
 ];
+
+/// Time at which the host whose root is seen as `root` cannot talk to others any more, since a
+/// certificate or its authority ends; None where none can be read.
+pub fn vital_certificates_end(root: &Path) -> Option<Timestamp> {
+    let data = resolve_in(root, Path::new(crate::paths::DATA));
+    let read = VITAL
+        .iter()
+        .flat_map(|file| parse_certificates(&data.join(file)));
+    read.flatten()
+        .map(|certificate| certificate.not_after)
+        .min()
+}
+
+/// A host's path as it is seen below `root`. k3s's data is often a link to another disk, which the
+/// kernel would look for in this process's own root.
+fn resolve_in(root: &Path, path: &Path) -> PathBuf {
+    path.iter().skip(1).fold(root.to_owned(), |folder, name| {
+        let next = folder.join(name);
+        let target = fs::read_link(&next).unwrap_or_default();
+        target
+            .strip_prefix("/")
+            .map_or(next, |inside| root.join(inside))
+    })
+}
 
 /// This host's certificates that k3s renews, the first to end first: no authorities, and none that it
 /// has left as they were when it was restarted for them.
@@ -173,6 +197,16 @@ fn is_due(certificate: &StoredCertificate, now: Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn data_on_another_disk_is_found_from_a_pod() {
+        let root = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/disk/rancher", root.path().join("rancher")).unwrap();
+        assert_eq!(
+            resolve_in(root.path(), Path::new("/rancher/k3s")),
+            root.path().join("disk/rancher/k3s")
+        );
+    }
 
     #[test]
     fn certificates_are_renewed_before_they_end() {

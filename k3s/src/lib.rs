@@ -62,7 +62,7 @@ pub use binary::{K3sSource, version_of};
 pub use bootstrap_token::create_bootstrap_token;
 pub use certificates::{
     NODE_CERTIFICATES, RenewableCertificates, SERVER_CERTIFICATES, StoredCertificate, note_renewal,
-    read_certificates,
+    read_certificates, vital_certificates_end,
 };
 pub use cluster_network::ClusterNetwork;
 pub use control_groups::control_groups;

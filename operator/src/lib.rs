@@ -25,11 +25,13 @@ pub use pending_taint::set_pending_taint;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub use updates::names::CORDONED_FOR;
 /// The lease that the leading controller holds, in the operator's namespace.
-const LEASE: &str = "smartup-controller";
+pub const LEASE: &str = "smartup-controller";
 /// The agents' `DaemonSet`.
 const AGENTS: &str = "smartup-agent";
 /// Port where pods answer probes and show their metrics.
 const PORT: u16 = 8080;
+/// Port of the status page, on the loopback address of the leading controller's pod.
+pub const STATUS_PAGE_PORT: u16 = 8081;
 
 /// The pod that this runs in.
 #[derive(Debug, Clone)]

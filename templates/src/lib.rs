@@ -1,7 +1,7 @@
 //! Every file that smartup writes, as a template with a typed context.
 //!
-//! One module for each part of the product, one context struct for each template. Nothing in a
-//! template escapes: every field's type must be one that cannot hold what would break the file (see
+//! One module for each part of the product, one context struct for each template. Only HTML is
+//! escaped: elsewhere every field's type must be one that cannot hold what would break the file (see
 //! the `cluster` crate).
 
 use serde::Serialize;
@@ -12,6 +12,7 @@ pub mod keepalived;
 pub mod kernel;
 pub mod operator;
 pub mod snapshot;
+pub mod status_page;
 
 /// A template could not be rendered: a mistake in the template or its context, never in the user's
 /// input.
@@ -34,7 +35,7 @@ fn render_template(
         source: Box::new(e),
     };
     let mut tera = tera::Tera::default();
-    tera.autoescape_on(Vec::<&str>::new());
+    tera.autoescape_on([".html"]);
     tera.add_raw_template(name, text).map_err(fail)?;
     let context = tera::Context::from_serialize(context).map_err(fail)?;
     tera.render(name, &context).map_err(fail)

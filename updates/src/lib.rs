@@ -26,6 +26,7 @@ mod slot;
 mod stage_assignment;
 mod string_enum;
 mod string_type;
+pub mod time_format;
 mod time_zone;
 pub mod upgrade_plan;
 mod window;

@@ -32,8 +32,8 @@ pub struct WindowOpening {
 }
 
 impl MaintenanceWindow {
-    /// UTC unless given.
-    pub(crate) fn zone(&self) -> TimeZoneName {
+    /// Time zone of its schedule; UTC unless given.
+    pub fn zone(&self) -> TimeZoneName {
         self.time_zone.clone().unwrap_or_default()
     }
 

@@ -2,6 +2,7 @@
 //! oldest go.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -60,8 +61,13 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     }
     let _lock = HostLock::acquire(Path::new(LOCK))?;
     let cluster = cluster_digits(&membership)?;
-    let (due, mut failures) = due_stores(&schedule, &cluster, only_if_due).await;
+    let StoreSurvey {
+        due,
+        mut newest,
+        mut failures,
+    } = survey_stores(&schedule, &cluster, only_if_due).await;
     if due.is_empty() {
+        note_newest(&schedule, &newest);
         return join_failures(&failures).map(|()| None);
     }
     let name = StoredName {
@@ -73,6 +79,8 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     let sent = send_snapshot(&snapshot, &schedule, &name, &due, &mut failures).await;
     engine::remove_file(&snapshot.path)?;
     let stores = sent?;
+    newest.extend(stores.iter().map(|_| name.taken));
+    note_newest(&schedule, &newest);
     if stores.is_empty() {
         join_failures(&failures)?;
     }
@@ -81,6 +89,18 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
         stores,
         failures: failures.iter().map(Error::chain).collect(),
     }))
+}
+
+/// Notes up to when all stores have snapshots. `newest` has a time for each store that is up to date;
+/// where one is not, the note stays as it is, and grows old.
+fn note_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
+    let path = Path::new(SnapshotSchedule::NEWEST_PATH);
+    if newest.len() == schedule.stores.len()
+        && let Some(time) = newest.iter().min()
+        && let Err(e) = engine::replace_file(path, 0o644, |file| write!(file, "{time}"))
+    {
+        tracing::warn!("cannot write {}: {e}", path.display());
+    }
 }
 
 /// Takes a snapshot that stays on the server only until it is elsewhere, so its token is not kept with it.
@@ -129,13 +149,24 @@ async fn list_own(
     Ok((open, listed))
 }
 
-/// The stores that get a snapshot now, and what is wrong with others.
-async fn due_stores<'a>(
+/// Result of asking all stores.
+#[derive(Default)]
+struct StoreSurvey<'a> {
+    /// Stores that get a snapshot now.
+    due: Vec<DueStore<'a>>,
+    /// Time of the newest snapshot in each store that needs none.
+    newest: Vec<Timestamp>,
+    /// Errors of the others.
+    failures: Vec<Error>,
+}
+
+/// Asks each store whether it needs a snapshot.
+async fn survey_stores<'a>(
     schedule: &'a SnapshotSchedule,
     cluster: &str,
     only_if_due: bool,
-) -> (Vec<DueStore<'a>>, Vec<Error>) {
-    let (mut due, mut failures) = (Vec::new(), Vec::new());
+) -> StoreSurvey<'a> {
+    let mut survey = StoreSurvey::default();
     for store in &schedule.stores {
         match list_own(store, cluster).await {
             Ok((open, listed)) => {
@@ -143,20 +174,24 @@ async fn due_stores<'a>(
                 let listed = match without_future(listed, now) {
                     Ok(listed) => listed,
                     Err(e) => {
-                        failures.push(Error::failed(store.url.to_string()).because(e));
+                        survey
+                            .failures
+                            .push(Error::failed(store.url.to_string()).because(e));
                         continue;
                     }
                 };
                 let newest = listed.last().map(|snapshot| snapshot.name.taken);
                 if !only_if_due || is_due(newest, schedule.every.get(), now) {
                     let url = &store.url;
-                    due.push(DueStore { url, open, listed });
+                    survey.due.push(DueStore { url, open, listed });
+                } else {
+                    survey.newest.extend(newest);
                 }
             }
-            Err(e) => failures.push(e),
+            Err(e) => survey.failures.push(e),
         }
     }
-    (due, failures)
+    survey
 }
 
 /// Difference between the clocks of two servers that counts for nothing.

@@ -15,7 +15,7 @@ use crate::program_copy::ProgramCopyStep;
 /// Folder of the schedule and of the keys of its stores.
 pub(super) const FOLDER: &str = "/etc/smartup";
 /// Path of the schedule.
-const SCHEDULE: &str = "/etc/smartup/snapshots.json";
+const SCHEDULE: &str = SnapshotSchedule::PATH;
 const PROGRAM: &str = "/usr/local/sbin/smartup-snapshot";
 const SERVICE: &str = "smartup-snapshot.service";
 const TIMER: &str = "smartup-snapshot.timer";

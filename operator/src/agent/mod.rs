@@ -8,6 +8,7 @@ mod outdated_services;
 mod processes;
 mod report;
 mod services;
+mod snapshots;
 mod state_dir;
 mod task;
 mod task_runner;
@@ -472,6 +473,8 @@ impl NodeAgent {
             storage_services: reading.storage_services.clone(),
             can_roll_back: HostHandle::can_roll_back(),
             has_vip: reading.has_vip(object)?,
+            certificates_end: k3s::vital_certificates_end(&HostHandle::root_path()),
+            snapshots: snapshots::stored_snapshots(&HostHandle::root_path()),
             failed_services: failed_services(&reading.services),
             reboot: self
                 .reboot

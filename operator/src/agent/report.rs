@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates::api::{
     AgentProgress, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed,
-    UpdateListing, UpdateRun, UpdateTransaction,
+    StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates::{BootId, K3sUpdate, PackageName, PatchName, ServiceName};
 
@@ -27,6 +27,8 @@ pub(super) struct HostObservation {
     pub can_roll_back: bool,
     pub boot: BootId,
     pub has_vip: bool,
+    pub certificates_end: Option<Timestamp>,
+    pub snapshots: Option<StoredSnapshots>,
     pub failed_services: Vec<ServiceName>,
     /// None: it was not looked for in this boot.
     pub reboot: Option<RebootNeed>,
@@ -101,6 +103,8 @@ pub(super) fn status_due(
     status.can_roll_back = news.seen.can_roll_back;
     status.boot_id = Some(news.seen.boot.clone());
     status.has_vip = news.seen.has_vip;
+    status.certificates_end = news.seen.certificates_end.map(Time);
+    status.snapshots.clone_from(&news.seen.snapshots);
     status
         .failed_services
         .clone_from(&news.seen.failed_services);
@@ -235,6 +239,8 @@ mod tests {
             kernel: kernel.into(),
             storage_services: vec![],
             can_roll_back: false,
+            certificates_end: None,
+            snapshots: None,
             boot: format!("00000000-0000-0000-0000-0000000000{boot:02}")
                 .parse()
                 .unwrap(),

@@ -1,5 +1,6 @@
 //! The controller's metrics for Prometheus.
 
+use jiff::Timestamp;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -7,6 +8,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 use updates::api::{Answer, NodeStatus, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+
+use super::observed::ObservedCluster;
+use crate::health_server::time_metric;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StageLabel {
@@ -49,6 +53,11 @@ pub(super) struct ControllerMetrics {
     updates: Family<EventLabel, Counter>,
     bans: Gauge,
     held_back: Family<OfNode, Gauge>,
+    certificates: Family<OfNode, Gauge>,
+    snapshots_overdue: Gauge,
+    unfixed_nodes: Gauge,
+    oldest_fix: Gauge,
+    failed_nodes: Gauge,
 }
 
 impl ControllerMetrics {
@@ -65,7 +74,28 @@ impl ControllerMetrics {
             updates: Family::default(),
             bans: Gauge::default(),
             held_back: Family::default(),
+            certificates: Family::default(),
+            snapshots_overdue: Gauge::default(),
+            unfixed_nodes: Gauge::default(),
+            oldest_fix: time_metric(
+                registry,
+                "oldest_missing_fix_timestamp",
+                "Since when the oldest security fix is there that a node lacks; 0 without any",
+            ),
+            failed_nodes: Gauge::default(),
         };
+        // a counter that appears at 1 has no increase for Prometheus
+        for event in [
+            "UpdateStarted",
+            "UpdateDone",
+            "UpdateFailed",
+            "UpdatePutOff",
+        ] {
+            metrics
+                .updates
+                .get_or_create(&EventLabel { event })
+                .inc_by(0);
+        }
         registry.register(
             "controller_leads",
             "1 where this controller leads",
@@ -120,7 +150,53 @@ impl ControllerMetrics {
             "Packages and live patches that a node does not install for a while, since its host crashed with them",
             metrics.held_back.clone(),
         );
+        registry.register_with_unit(
+            "certificates_end_timestamp",
+            "When the first of the certificates ends that k3s needs on a node",
+            Unit::Seconds,
+            metrics.certificates.clone(),
+        );
+        registry.register(
+            "snapshots_overdue",
+            "1 while a store lacks the snapshots that the schedule asks for",
+            metrics.snapshots_overdue.clone(),
+        );
+        registry.register(
+            "nodes_missing_security_fixes",
+            "Nodes for which a security fix is available",
+            metrics.unfixed_nodes.clone(),
+        );
+        registry.register(
+            "failed_nodes",
+            "Nodes whose last update failed or was put off, and is tried again",
+            metrics.failed_nodes.clone(),
+        );
         metrics
+    }
+
+    /// Shows what must not wait for long: certificates, snapshots, fixes, failures. Any pod may read
+    /// it, so it does not say which node lacks which fix.
+    pub(super) fn show_deadlines(&self, cluster: &ObservedCluster, now: Timestamp) {
+        self.certificates.clear();
+        let mut unfixed = 0;
+        for (node, report) in cluster.reports() {
+            unfixed += i64::from(report.missing_fixes().next().is_some());
+            if let Some(end) = &report.certificates_end {
+                let label = OfNode { node: node.into() };
+                self.certificates
+                    .get_or_create(&label)
+                    .set(end.0.as_second());
+            }
+        }
+        self.unfixed_nodes.set(unfixed);
+        self.oldest_fix
+            .set(cluster.oldest_missing_fix().map_or(0, Timestamp::as_second));
+        self.failed_nodes
+            .set(i64::try_from(cluster.failed_nodes()).unwrap_or(i64::MAX));
+        let overdue = cluster
+            .stored_snapshots(now)
+            .is_some_and(|s| s.is_overdue(now));
+        self.snapshots_overdue.set(overdue.into());
     }
 
     /// Shows how much is banned.

@@ -15,6 +15,7 @@ mod observed;
 mod plan_watch;
 mod reconcile;
 mod standing_publisher;
+mod status_page;
 mod status_patch;
 mod status_throttle;
 mod store;
@@ -122,6 +123,7 @@ pub async fn run_controller(
         .map(|namespace| PlanWatch::start(&clients.watching, namespace, &leader.changed, WATCH));
     let ended = tokio::select! {
         () = leader.reconcile_loop(&lease, &mut executor, plans) => Ok(()),
+        never = status_page::serve_page(&clients, || leader.watched_cluster()) => match never {},
         () = lease.until_lost() => Err(Error::failed("another controller leads, or may soon: the lease could not be renewed")),
         () = stop.cancelled() => Ok(()),
     };
@@ -272,24 +274,33 @@ impl LeadingController {
         }
     }
 
-    /// Cluster as it is known; None as long as not all of it is.
+    /// Cluster as the watches of its own objects have it; None as long as not all of it is known.
+    fn watched_cluster(&self) -> Option<ObservedCluster> {
+        Some(ObservedCluster {
+            manager: self.managers.current_objects()?.remove(names::INSTANCE),
+            nodes: self.nodes.current_objects()?,
+            updates: self.updates.current_objects()?,
+            plans: BTreeMap::new(),
+            cluster_reports: Vec::new(),
+        })
+    }
+
+    /// The watched cluster with its Plans, and with what earlier clusters say.
     fn observed_cluster(
         &self,
         plans: Option<&mut PlanWatch>,
         earlier: &mut EarlierClusters,
     ) -> Option<ObservedCluster> {
-        let manager = self.managers.current_objects()?.remove(names::INSTANCE);
-        let spec = manager.as_ref().and_then(|m| m.spec.as_ref().ok());
+        let cluster = self.watched_cluster()?;
+        let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
         let authorities = spec.and_then(|spec| spec.ca_bundle.as_ref());
         let plans = plans.map_or_else(BTreeMap::new, |plans| plans.current(authorities));
         let cluster_reports =
             spec.map_or_else(Vec::new, |spec| earlier.current(&spec.earlier_clusters));
         Some(ObservedCluster {
-            cluster_reports,
-            manager,
-            nodes: self.nodes.current_objects()?,
-            updates: self.updates.current_objects()?,
             plans,
+            cluster_reports,
+            ..cluster
         })
     }
 
@@ -331,6 +342,7 @@ impl LeadingController {
         }
         self.metrics
             .show_updates(cluster.updates.values().map(AsRef::as_ref));
+        self.metrics.show_deadlines(&cluster, now);
         let rest = throttle.remaining_delay(Instant::now());
         let waits = !rest.is_zero() && plan.standing.take_if(|s| !s.awaited).is_some();
         if plan.is_empty() && decided.is_idle() {

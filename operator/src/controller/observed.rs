@@ -10,7 +10,10 @@ use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
 use serde::Deserialize;
 use serde_json::json;
-use updates::api::{ClusterReport, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates::api::{
+    ClusterReport, NodeUpdate, NodeUpdateStatus, State, StoredSnapshots, UpdateManagerSpec,
+    UpdateManagerStatus,
+};
 use updates::planner::{NodeCordon, oldest_ban};
 use updates::{NodeRequest, PublicationDates, names};
 
@@ -217,6 +220,55 @@ pub(super) struct ObservedCluster {
     pub(super) plans: BTreeMap<String, ReleasedPlan>,
     /// Answers of earlier clusters.
     pub(super) cluster_reports: Vec<ClusterReport>,
+}
+
+impl ObservedCluster {
+    /// The last report of each node whose agent has made one.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (&str, &NodeUpdateStatus)> {
+        let updates = self.updates.iter();
+        updates.filter_map(|(name, update)| Some((name.as_str(), update.status.as_ref()?)))
+    }
+
+    /// The reports of servers that are ready: what one said before it was lost holds no more.
+    pub(super) fn server_reports(&self) -> impl Iterator<Item = (&str, &NodeUpdateStatus)> {
+        self.reports().filter(|(name, _)| {
+            self.nodes
+                .get(*name)
+                .is_some_and(|node| node.server && node.ready)
+        })
+    }
+
+    /// Number of nodes that are not up to date, and whose last update did not come to a good end. A
+    /// backoff stays where somebody has installed by hand what failed.
+    pub(super) fn failed_nodes(&self) -> usize {
+        let nodes = self
+            .manager
+            .iter()
+            .flat_map(|manager| &manager.status.nodes);
+        nodes
+            .filter(|node| {
+                node.rpm_packages.status == State::Pending
+                    || node.ready_kernel.status == State::Pending
+            })
+            .filter_map(|node| self.updates.get(&node.id)?.spec.retry.as_ref())
+            .count()
+    }
+
+    /// Time since which the oldest security fix is there that a node lacks.
+    pub(super) fn oldest_missing_fix(&self) -> Option<Timestamp> {
+        let fixes = self
+            .reports()
+            .flat_map(|(_, report)| report.missing_fixes());
+        fixes.map(|fix| fix.since.0).min()
+    }
+
+    /// The snapshots in the stores, by the server that knows the newest; None without a schedule.
+    pub(super) fn stored_snapshots(&self, now: Timestamp) -> Option<&StoredSnapshots> {
+        let known = self
+            .server_reports()
+            .filter_map(|(_, report)| report.snapshots.as_ref());
+        known.max_by_key(|snapshots| (!snapshots.is_overdue(now), snapshots.newest.as_ref()))
+    }
 }
 
 #[cfg(test)]

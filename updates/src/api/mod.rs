@@ -23,7 +23,7 @@ pub use manager::{
 };
 pub use node_update::{
     AvailableUpdate, HISTORY, K3sRequest, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus,
-    SecurityFix, UpdateListing,
+    SecurityFix, StoredSnapshots, UpdateListing,
 };
 pub use reason::{Reason, State};
 pub use settings::{

@@ -163,6 +163,15 @@ pub struct NodeUpdateStatus {
     /// True if the host has the floating address.
     #[serde(default)]
     pub has_vip: bool,
+    /// Time at which the first of the certificates ends that k3s needs on the host; absent where it
+    /// has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub certificates_end: Option<Time>,
+    /// Snapshots that are kept away from the servers; absent where the host has no schedule of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "StoredSnapshots")]
+    pub snapshots: Option<StoredSnapshots>,
     /// Critical services of the host that have failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_services: Vec<ServiceName>,
@@ -194,6 +203,8 @@ impl NodeUpdateStatus {
             boot_id: None,
             reboot: RebootNeed::default(),
             has_vip: false,
+            certificates_end: None,
+            snapshots: None,
             failed_services: Vec::new(),
             progress: None,
             last_update: None,
@@ -201,10 +212,39 @@ impl NodeUpdateStatus {
         }
     }
 
+    /// Available packages that are security fixes.
+    pub fn missing_fixes(&self) -> impl Iterator<Item = &AvailableUpdate<PackageName>> {
+        let available = self.packages.iter().flat_map(|listing| &listing.available);
+        available.filter(|update| update.security.is_some())
+    }
+
     /// Time at which the node last had its turn, whatever came of it.
     pub fn last_turn(&self) -> Option<Timestamp> {
         let last_run = self.history.first().map(|run| run.finished_at.0);
         last_run.max(self.last_update.as_ref().map(|at| at.0))
+    }
+}
+
+/// A server's knowledge of the snapshots of etcd in the stores of cluster.yaml.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct StoredSnapshots {
+    /// Interval from one snapshot to the next, in seconds.
+    pub every_seconds: u32,
+    /// Time of the newest snapshot in the store that is furthest behind; absent until the server has
+    /// reached all stores in this boot, which only the one with the floating address tries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub newest: Option<Time>,
+}
+
+impl StoredSnapshots {
+    /// True if none is known, or a whole interval has passed since one was due: the rule of
+    /// `smartup doctor`. One that is as far in the future does not count.
+    pub fn is_overdue(&self, now: Timestamp) -> bool {
+        let limit = 2 * i64::from(self.every_seconds);
+        let newest = self.newest.as_ref();
+        newest.is_none_or(|newest| now.duration_since(newest.0).as_secs().abs() > limit)
     }
 }
 

@@ -344,9 +344,11 @@ pub struct BlockingAlerts {
 }
 
 impl BlockingAlerts {
-    /// True if a firing alert of this name blocks.
+    /// True if a firing alert of this name blocks. Those of smartup's own rules never do: they fire
+    /// because updates are missing.
     pub fn blocks(&self, alert: &str) -> bool {
-        self.matching.as_ref().is_none_or(|p| p.is_in(alert))
+        !alert.starts_with("Smartup")
+            && self.matching.as_ref().is_none_or(|p| p.is_in(alert))
             && !self.ignoring.as_ref().is_some_and(|p| p.is_in(alert))
     }
 }

@@ -11,10 +11,10 @@ use serde::Deserialize;
 use serde_json::Value;
 use updates::edit::ManagerEdit;
 use updates::names::BANS_ANNOTATION;
-use updates::{BannedPackages, UpdateItem, suggest_item};
+use updates::{BannedPackages, UpdateItem, suggest_item, time_format};
 
 use super::client::{ApiReach, QUESTION, UpdateObjects};
-use super::{apply_edit, reports, time_format};
+use super::{apply_edit, reports};
 
 #[derive(Debug, Args)]
 pub struct BanCommand {

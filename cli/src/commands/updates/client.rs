@@ -35,7 +35,8 @@ pub struct ApiReach {
     /// floating address, and through that server where only a jump host leads to it
     #[arg(short, long, value_name = "FILE", conflicts_with = "kubeconfig")]
     file: Option<PathBuf>,
-    /// Use the current context of this kubeconfig [default: that of k3s, on a server]
+    /// Use the current context of this kubeconfig [default: that of k3s, on a server; as
+    /// `kubectl smartup`, kubectl's]
     #[arg(long, value_name = "PATH")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]
@@ -78,7 +79,7 @@ impl ApiReach {
     /// When the cluster cannot be reached, or has no smart updates.
     pub async fn open_shared(&self, patience: Duration) -> Result<(UpdateObjects, String)> {
         let route = Box::pin(self.find_route(patience)).await?;
-        let is_here = self.file.is_none() && self.kubeconfig.is_none();
+        let is_here = self.file.is_none() && self.kubeconfig.is_none() && !uses_kubectl_context();
         let membership = if is_here { Membership::load()? } else { None };
         let url = match membership {
             Some(membership) => membership.api_url(),
@@ -113,6 +114,10 @@ impl ApiReach {
     }
 
     async fn read_config(&self) -> Result<Config> {
+        if self.kubeconfig.is_none() && uses_kubectl_context() {
+            let config = Config::from_kubeconfig(&KubeConfigOptions::default()).await;
+            return config.context("cannot use kubectl's current context");
+        }
         let path = self
             .kubeconfig
             .as_deref()
@@ -127,6 +132,14 @@ impl ApiReach {
             .await
             .context(what())
     }
+}
+
+/// True if this runs as kubectl's plugin, and kubectl has a kubeconfig.
+fn uses_kubectl_context() -> bool {
+    let program = std::env::args_os().next().map(PathBuf::from);
+    let has_kubeconfig = std::env::var_os("KUBECONFIG").is_some_and(|paths| !paths.is_empty())
+        || std::env::home_dir().is_some_and(|home| home.join(".kube/config").exists());
+    program.is_some_and(|path| path.ends_with("kubectl-smartup")) && has_kubeconfig
 }
 
 /// Access that a server of the file hands out, and the way to the API: directly, as that server was

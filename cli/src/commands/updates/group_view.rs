@@ -5,8 +5,8 @@ use lifecycle::format_table;
 use serde::Deserialize as _;
 use serde_json::Value;
 use updates::api::{GroupStatus, GroupUpdates};
+use updates::time_format;
 
-use super::time_format;
 use super::view::WindowTimes;
 
 /// A group of the spec.

@@ -8,10 +8,10 @@ use lifecycle::format_table;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use updates::api::UpdateRun;
+use updates::time_format;
 
 use super::apply_edit::no_such_node;
 use super::client::{ApiReach, QUESTION};
-use super::time_format;
 use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]

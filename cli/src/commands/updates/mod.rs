@@ -14,7 +14,6 @@ mod reports;
 mod run;
 mod share;
 mod status;
-mod time_format;
 mod view;
 mod windows;
 

@@ -20,10 +20,10 @@ use updates::planner::NodeCordon;
 use updates::planner::simulation::{
     PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, simulate_updates,
 };
-use updates::{BootId, PublicationDates, UpdateItem, names};
+use updates::{BootId, PublicationDates, UpdateItem, names, time_format};
 
+use super::apply_edit;
 use super::client::{ApiReach, QUESTION, UpdateObjects, api_error};
-use super::{apply_edit, time_format};
 use crate::output::{self, OutputFormat};
 
 /// Number of nodes whose pods the API is asked about at the same time.

@@ -6,10 +6,10 @@ use jiff::Zoned;
 use lifecycle::format_table;
 use serde_json::Value;
 use updates::api::{ItemsStatus, Reason, SPEC_VALID, State};
-use updates::{WindowGate, window_gate};
+use updates::{WindowGate, time_format, window_gate};
 
 use super::reports::{MissingFix, NodeReport, Reports};
-use super::{group_view, time_format, windows};
+use super::{group_view, windows};
 
 /// A row for each node, and what holds for all of them.
 pub fn in_words(manager: &Value, reports: &Reports, now: &Zoned) -> String {

@@ -6,10 +6,10 @@ use jiff::Zoned;
 use lifecycle::format_table;
 use serde_json::Value;
 use updates::edit::{ManagerEdit, WhichWindow};
-use updates::{CronSchedule, MaintenanceWindow, TimeZoneName, WindowDuration};
+use updates::{CronSchedule, MaintenanceWindow, TimeZoneName, WindowDuration, time_format};
 
 use super::client::QUESTION;
-use super::{WithReach, apply_edit, parse_argument, time_format};
+use super::{WithReach, apply_edit, parse_argument};
 
 #[derive(Debug, Args)]
 pub struct WindowCommand {

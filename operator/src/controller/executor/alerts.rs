@@ -101,6 +101,22 @@ mod tests {
         .unwrap()
     }
 
+    #[test]
+    fn alerts_about_missing_updates_keep_none_from_starting() {
+        let all: BlockingAlerts =
+            serde_json::from_value(json!({ "prometheusUrl": "http://prometheus" })).unwrap();
+        assert!(all.blocks("KubeDown"));
+        let ours = include_str!("../../../../deploy/monitoring/alerts.yaml");
+        let names: Vec<_> = ours
+            .lines()
+            .filter_map(|line| line.split_once("- alert: "))
+            .collect();
+        assert!(!names.is_empty());
+        for (_, name) in names {
+            assert!(!all.blocks(name), "{name}");
+        }
+    }
+
     #[tokio::test]
     async fn only_firing_alerts_that_match_block() {
         let series = |names: &[&str]| {

@@ -17,7 +17,7 @@ use crate::client::ClusterClients;
 const ASKED: usize = 8;
 
 /// State of etcd's members. `nodes` are all nodes, by name.
-pub(super) async fn etcd_state<'n>(
+pub(in super::super) async fn etcd_state<'n>(
     clients: &ClusterClients,
     nodes: impl Iterator<Item = (&'n str, &'n NodeView)>,
 ) -> EtcdState {

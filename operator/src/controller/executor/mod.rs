@@ -43,6 +43,7 @@ use updates::planner::{
 use updates::upgrade_plan::{DuePlan, PlanRun, due_plan, node_label};
 use updates::{NodeRequest, TransactionId, UpdateItem, names, node_status};
 
+pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::UpdateEvent;
 #[cfg(test)]
 pub(super) use self::http_client::tests as http_tests;

@@ -1,0 +1,262 @@
+//! The overview of the status page: a card for each part of the cluster. Pure.
+
+use cluster::shorten_list;
+use jiff::{SignedDuration, Timestamp};
+use k3s::Quorum;
+use templates::status_page::{HealthCard, Severity};
+use updates::api::Phase;
+use updates::planner::EtcdState;
+use updates::time_format::{in_utc, time_ago};
+
+use super::super::observed::ObservedCluster;
+
+/// Days left of a certificate below which it is a warning: the operator renews from 80 on.
+const CERTIFICATE_WARNING: i64 = 60;
+/// Days left below which it is a problem, as for the alert `SmartupCertificatesEnding`.
+const CERTIFICATE_PROBLEM: i64 = 30;
+/// Age from which on a missing fix is a warning, as for the alert `SmartupSecurityFixesMissing`.
+const FIX_WARNING: SignedDuration = SignedDuration::from_hours(8 * 24);
+/// Number of nodes that a card names.
+const NAMED: usize = 5;
+
+/// Severity, headline and detail of a card.
+type CardState = (Severity, String, String);
+
+/// All cards in their order.
+pub(super) fn health_cards(
+    cluster: &ObservedCluster,
+    etcd: &EtcdState,
+    now: Timestamp,
+) -> Vec<HealthCard> {
+    [
+        ("Nodes", nodes_card(cluster)),
+        ("Updates", updates_card(cluster, now)),
+        ("etcd", etcd_card(etcd)),
+        ("Floating address", vip_card(cluster)),
+        ("Certificates", certificates_card(cluster, now)),
+        ("Snapshots", snapshots_card(cluster, now)),
+    ]
+    .map(|(title, (severity, headline, detail))| HealthCard {
+        title,
+        severity,
+        headline,
+        detail,
+    })
+    .into()
+}
+
+fn unknown(why: &str) -> CardState {
+    (Severity::Unknown, "Not known".into(), why.into())
+}
+
+fn nodes_card(cluster: &ObservedCluster) -> CardState {
+    let nodes = &cluster.nodes;
+    let down: Vec<_> = nodes
+        .iter()
+        .filter(|(_, node)| !node.ready)
+        .map(|(name, _)| name)
+        .collect();
+    let headline = format!("{} of {} ready", nodes.len() - down.len(), nodes.len());
+    if down.is_empty() {
+        let servers = nodes.values().filter(|node| node.server).count();
+        let detail = format!("Servers: {servers}. Agents: {}.", nodes.len() - servers);
+        return (Severity::Ok, headline, detail);
+    }
+    let is_planned = down
+        .iter()
+        .all(|node| phase_of(cluster, node) == Some(Phase::Rebooting));
+    let names = shorten_list(&down, NAMED, ", ");
+    if is_planned {
+        (Severity::Ok, headline, format!("Rebooting: {names}."))
+    } else {
+        (Severity::Problem, headline, format!("Not ready: {names}."))
+    }
+}
+
+fn phase_of(cluster: &ObservedCluster, node: &str) -> Option<Phase> {
+    Some(cluster.updates.get(node)?.spec.transaction.as_ref()?.phase)
+}
+
+fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
+    let Some(manager) = &cluster.manager else {
+        return unknown("There is no UpdateManager: smartup enable-updates makes one.");
+    };
+    if let Err(why) = &manager.spec {
+        return (
+            Severity::Problem,
+            "The spec is not valid".into(),
+            why.clone(),
+        );
+    }
+    let summary = manager.status.summary;
+    let headline = format!("{} of {} up to date", summary.up_to_date, summary.nodes);
+    let nodes = cluster.updates.keys();
+    let broken: Vec<_> = nodes
+        .filter(|node| phase_of(cluster, node) == Some(Phase::Broken))
+        .collect();
+    if !broken.is_empty() {
+        let names = shorten_list(&broken, NAMED, ", ");
+        return (
+            Severity::Problem,
+            headline,
+            format!("Not well after an update: {names}."),
+        );
+    }
+    let unmet = manager
+        .status
+        .conditions
+        .iter()
+        .filter(|c| c.status != "True");
+    let unmet: Vec<_> = unmet.map(|condition| condition.message.as_str()).collect();
+    if !unmet.is_empty() {
+        return (Severity::Warning, headline, unmet.join("; "));
+    }
+    if let Some(since) = cluster.oldest_missing_fix()
+        && now.duration_since(since) > FIX_WARNING
+    {
+        let age = time_ago(now.duration_since(since));
+        return (
+            Severity::Warning,
+            headline,
+            format!("A security fix of {age} is missing."),
+        );
+    }
+    let failed = cluster.failed_nodes();
+    let severity = if summary.unknown > 0 || failed > 0 {
+        Severity::Warning
+    } else {
+        Severity::Ok
+    };
+    let detail = format!(
+        "{} due, {failed} to be retried, {} suspended, {} unknown.",
+        summary.pending, summary.suspended, summary.unknown
+    );
+    (severity, headline, detail)
+}
+
+fn etcd_card(etcd: &EtcdState) -> CardState {
+    let voters = match etcd {
+        EtcdState::Voters(voters) => voters,
+        EtcdState::Elsewhere => return unknown("The cluster keeps its data elsewhere."),
+        EtcdState::Unknown => {
+            return unknown("The API does not answer: run smartup status on a server.");
+        }
+    };
+    let down: Vec<_> = voters
+        .iter()
+        .filter(|v| !v.healthy)
+        .map(|v| &v.node)
+        .collect();
+    let quorum = Quorum {
+        voters: voters.len(),
+        healthy: voters.len() - down.len(),
+    };
+    let headline = format!("{} of {} members healthy", quorum.healthy, quorum.voters);
+    let (severity, reserve) = match quorum.healthy.checked_sub(quorum.needed()) {
+        None => (Severity::Problem, "There is no quorum.".into()),
+        Some(0) => (
+            Severity::Warning,
+            "The next failure loses the quorum.".into(),
+        ),
+        Some(spare) => (
+            Severity::Ok,
+            format!("The quorum bears the loss of {spare}."),
+        ),
+    };
+    if down.is_empty() {
+        return (severity, headline, reserve);
+    }
+    let detail = format!(
+        "Not healthy: {}. {reserve}",
+        shorten_list(&down, NAMED, ", ")
+    );
+    (severity.max(Severity::Warning), headline, detail)
+}
+
+fn vip_card(cluster: &ObservedCluster) -> CardState {
+    let holders = cluster
+        .server_reports()
+        .filter(|(_, report)| report.has_vip);
+    let holders: Vec<_> = holders.map(|(node, _)| node).collect();
+    let (severity, detail) = match holders.len() {
+        0 => {
+            return unknown(
+                "No server reports one. If the cluster has one, and this stays, run smartup doctor.",
+            );
+        }
+        1 => (Severity::Ok, "A move shows within a minute."),
+        _ => (
+            Severity::Warning,
+            "It has just moved; if this stays, run smartup doctor.",
+        ),
+    };
+    (
+        severity,
+        format!("Held by {}", holders.join(" and ")),
+        detail.into(),
+    )
+}
+
+fn certificates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
+    let ends = cluster
+        .reports()
+        .filter_map(|(node, report)| Some((report.certificates_end.as_ref()?.0, node)));
+    let Some((end, node)) = ends.min() else {
+        return unknown("No node reports certificates of k3s.");
+    };
+    let days = end.duration_since(now).as_hours() / 24;
+    let headline = if end > now {
+        format!("Valid for {days} days")
+    } else {
+        "Ended".into()
+    };
+    let first = format!(
+        "The earliest end is {}, on {node}.",
+        end.strftime("%Y-%m-%d")
+    );
+    let severity = match days {
+        ..CERTIFICATE_PROBLEM => Severity::Problem,
+        CERTIFICATE_PROBLEM..CERTIFICATE_WARNING => Severity::Warning,
+        _ => return (Severity::Ok, headline, first),
+    };
+    (
+        severity,
+        headline,
+        format!("{first} smartup doctor there says how it is renewed."),
+    )
+}
+
+fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
+    const ADVICE: &str = "smartup doctor on a server asks each store.";
+    if cluster.server_reports().next().is_none() {
+        return unknown("No server has reported yet.");
+    }
+    let Some(snapshots) = cluster.stored_snapshots(now) else {
+        let detail = "Name a store in cluster.yaml, so that one survives the servers.";
+        return (Severity::Warning, "None scheduled".into(), detail.into());
+    };
+    let Some(newest) = &snapshots.newest else {
+        return (
+            Severity::Problem,
+            "None seen in all stores".into(),
+            ADVICE.into(),
+        );
+    };
+    let headline = match now.duration_since(newest.0) {
+        age if age.as_mins() < 0 => format!("Dated {}", in_utc(newest.0)),
+        age => format!("Stored {}", time_ago(age)),
+    };
+    if snapshots.is_overdue(now) {
+        return (
+            Severity::Problem,
+            headline,
+            format!("The next is overdue. {ADVICE}"),
+        );
+    }
+    let every = SignedDuration::from_secs(snapshots.every_seconds.into());
+    (
+        Severity::Ok,
+        headline,
+        format!("One is due every {every:#}."),
+    )
+}

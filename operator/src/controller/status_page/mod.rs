@@ -1,0 +1,147 @@
+//! The status page: what the leading controller knows, for a browser.
+//!
+//! It says which node lacks which security fix, so it is served on the pod's loopback address only.
+//! The one way there is a port-forward, for which the API server asks who one is.
+
+mod cards;
+mod tables;
+#[cfg(test)]
+mod tests;
+mod timeline;
+
+use std::convert::Infallible;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use engine::{Context as _, Error, Result};
+use futures::StreamExt as _;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use jiff::Timestamp;
+use templates::status_page::{SCRIPT, STYLE, StatusPage};
+use tokio::net::{TcpListener, TcpStream};
+use updates::planner::EtcdState;
+
+use super::executor::etcd_state;
+use super::observed::ObservedCluster;
+use crate::STATUS_PAGE_PORT;
+use crate::client::ClusterClients;
+
+/// Number of connections that are served at once.
+const CONNECTIONS: usize = 16;
+/// Time limit of a connection: servers that do not answer are waited for.
+const TIMEOUT: Duration = Duration::from_secs(25);
+/// Content security policy: nothing from elsewhere, and no script but the page's own file.
+const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
+const TEXT: &str = "text/plain; charset=utf-8";
+
+/// Serves the page of what `observe` returns. Updates go on where it cannot be served.
+pub(super) async fn serve_page(
+    clients: &ClusterClients,
+    observe: impl Fn() -> Option<ObservedCluster>,
+) -> Infallible {
+    match TcpListener::bind((Ipv4Addr::LOCALHOST, STATUS_PAGE_PORT)).await {
+        Ok(listener) => {
+            futures::stream::poll_fn(|context| listener.poll_accept(context).map(Some))
+                .for_each_concurrent(CONNECTIONS, async |accepted| match accepted {
+                    Ok((stream, _)) => serve_connection(stream, clients, &observe).await,
+                    Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+                })
+                .await;
+        }
+        Err(e) => tracing::error!("no status page: cannot listen on port {STATUS_PAGE_PORT}: {e}"),
+    }
+    std::future::pending().await
+}
+
+async fn serve_connection(
+    stream: TcpStream,
+    clients: &ClusterClients,
+    observe: &impl Fn() -> Option<ObservedCluster>,
+) {
+    let service = service_fn(|request| async move {
+        let page = async { render_page(clients, observe()).await };
+        Ok::<_, Infallible>(answer_request(&request, page).await)
+    });
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .header_read_timeout(None)
+        .serve_connection(TokioIo::new(stream), service);
+    // a browser that hangs up asks again
+    let _ = tokio::time::timeout(TIMEOUT, connection).await;
+}
+
+/// The answer to a request; `page` is awaited only where it is asked for.
+async fn answer_request<B>(
+    request: &Request<B>,
+    page: impl Future<Output = Result<String>>,
+) -> Response<String> {
+    if !is_for_localhost(request) {
+        return response(StatusCode::FORBIDDEN, TEXT, "open this page as localhost");
+    }
+    if request.method() != Method::GET {
+        return response(
+            StatusCode::METHOD_NOT_ALLOWED,
+            TEXT,
+            "this page is read only",
+        );
+    }
+    match request.uri().path() {
+        "/" => match page.await {
+            Ok(html) => response(StatusCode::OK, "text/html; charset=utf-8", html),
+            Err(e) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, e.chain()),
+        },
+        "/page.css" => response(StatusCode::OK, "text/css", STYLE),
+        "/page.js" => response(StatusCode::OK, "text/javascript", SCRIPT),
+        _ => response(StatusCode::NOT_FOUND, TEXT, "the page is at /"),
+    }
+}
+
+/// True if the browser calls the page by a name of its own machine. By any other, a web site could
+/// read it through somebody's `kubectl port-forward`.
+fn is_for_localhost<B>(request: &Request<B>) -> bool {
+    let host = request.headers().get(header::HOST);
+    let host = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+    host.is_some_and(|host| matches!(host.host(), "localhost" | "127.0.0.1" | "[::1]"))
+}
+
+fn response(status: StatusCode, kind: &'static str, body: impl Into<String>) -> Response<String> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    for (name, value) in [
+        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn render_page(clients: &ClusterClients, cluster: Option<ObservedCluster>) -> Result<String> {
+    let cluster = cluster.ok_or_else(|| {
+        Error::failed("the controller is still reading the cluster; try again in a moment")
+    })?;
+    let nodes = cluster.nodes.iter();
+    let etcd = etcd_state(clients, nodes.map(|(name, node)| (name.as_str(), &**node))).await;
+    // the reconcile loop shares this task, and does not wait for thousands of rows
+    let rendered =
+        tokio::task::spawn_blocking(move || build_page(&cluster, &etcd, Timestamp::now()).render());
+    Ok(rendered.await.context("cannot render the page")??)
+}
+
+/// Content of the page. Pure.
+fn build_page(cluster: &ObservedCluster, etcd: &EtcdState, now: Timestamp) -> StatusPage {
+    let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
+    StatusPage {
+        made_at: now.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
+        cards: cards::health_cards(cluster, etcd, now),
+        activity: tables::activity_tables(cluster, now),
+        timeline: timeline::window_timeline(spec, now),
+        inventory: tables::inventory_tables(cluster),
+    }
+}

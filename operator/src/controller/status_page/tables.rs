@@ -1,0 +1,271 @@
+//! The tables of the status page. Nodes that are alike share a row, so thousands fit. Pure.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::shorten_list;
+use jiff::Timestamp;
+use templates::status_page::PageTable;
+use updates::api::{NodeStatus, NodeUpdate, Reason, State, UpdateRun};
+use updates::time_format::{duration_text, in_utc};
+
+use super::super::observed::ObservedCluster;
+
+/// Number of rows of a table.
+const ROWS: usize = 50;
+/// Number of names in a cell.
+const NAMES: usize = 12;
+/// Number of characters in a cell: a node may report a text of any length.
+const CELL: usize = 1200;
+
+/// What is fixed of a table.
+struct TableLayout {
+    id: &'static str,
+    title: &'static str,
+    columns: &'static [&'static str],
+    /// Sentence in the place of no rows.
+    if_empty: &'static str,
+    /// Command that shows all rows.
+    command: &'static str,
+}
+
+impl TableLayout {
+    fn with_rows(self, rows: impl ExactSizeIterator<Item = Vec<String>>) -> PageTable {
+        let note = match rows.len() {
+            0 => self.if_empty.into(),
+            1..=ROWS => String::new(),
+            all => format!("And {} more: see {}.", all - ROWS, self.command),
+        };
+        let rows = rows.take(ROWS).map(|row| {
+            row.iter()
+                .map(|cell| cell.chars().take(CELL).collect())
+                .collect()
+        });
+        PageTable {
+            id: self.id,
+            title: self.title,
+            columns: self.columns,
+            rows: rows.collect(),
+            note,
+        }
+    }
+}
+
+/// Tables of what goes on.
+pub(super) fn activity_tables(cluster: &ObservedCluster, now: Timestamp) -> Vec<PageTable> {
+    vec![updating_table(cluster, now), waiting_table(cluster)]
+}
+
+/// Tables of what there is, and what was.
+pub(super) fn inventory_tables(cluster: &ObservedCluster) -> Vec<PageTable> {
+    vec![
+        security_table(cluster),
+        fleet_table(cluster),
+        history_table(cluster),
+    ]
+}
+
+fn updating_table(cluster: &ObservedCluster, now: Timestamp) -> PageTable {
+    let updates = cluster.updates.iter();
+    let rows: Vec<_> = updates
+        .filter_map(|(node, update)| updating_row(node, update, now))
+        .collect();
+    TableLayout {
+        id: "updating",
+        title: "Being updated",
+        columns: &["Node", "Phase", "For", "What", "Message"],
+        if_empty: "No node is being updated.",
+        command: "smartup updates status",
+    }
+    .with_rows(rows.into_iter())
+}
+
+fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<String>> {
+    let transaction = update.spec.transaction.as_ref()?;
+    let progress = update
+        .status
+        .as_ref()
+        .and_then(|status| status.progress.as_ref());
+    let progress =
+        progress.filter(|p| p.transaction == transaction.id && p.phase == transaction.phase);
+    let failure = transaction
+        .failure
+        .as_ref()
+        .map(|failure| failure.message.clone());
+    Some(vec![
+        node.into(),
+        transaction.phase.to_string(),
+        duration_text(now.duration_since(transaction.since.0)),
+        describe_work(&UpdateRun::of_transaction(transaction, now)),
+        failure
+            .or_else(|| progress?.message.clone())
+            .unwrap_or_default(),
+    ])
+}
+
+/// What an update does, as in `3 packages, reboot`.
+fn describe_work(run: &UpdateRun) -> String {
+    if let Some(order) = &run.order {
+        return order.clone();
+    }
+    let mut parts = Vec::new();
+    for (count, one, many) in [
+        (run.packages, "package", "packages"),
+        (run.patches, "live patch", "live patches"),
+    ] {
+        if count > 0 {
+            parts.push(format!("{count} {}", if count == 1 { one } else { many }));
+        }
+    }
+    if run.rebooted || parts.is_empty() {
+        parts.push("reboot".into());
+    }
+    parts.join(", ")
+}
+
+fn waiting_table(cluster: &ObservedCluster) -> PageTable {
+    let mut waiting = BTreeMap::<_, Vec<&str>>::new();
+    for status in cluster
+        .manager
+        .iter()
+        .flat_map(|manager| &manager.status.nodes)
+    {
+        let update = cluster.updates.get(&status.id);
+        if update.is_none_or(|update| update.spec.transaction.is_none())
+            && let Some(reason) = wait_reason(status)
+        {
+            let detail = update.and_then(|update| wait_detail(reason, update));
+            waiting
+                .entry((reason, detail))
+                .or_default()
+                .push(&status.id);
+        }
+    }
+    TableLayout {
+        id: "waiting",
+        title: "Waiting",
+        columns: &["Nodes", "Why", "Details"],
+        if_empty: "No node waits for anything.",
+        command: "smartup updates status",
+    }
+    .with_rows(waiting.into_iter().map(|((reason, detail), nodes)| {
+        vec![
+            shorten_list(&nodes, NAMES, ", "),
+            reason.meaning().into(),
+            detail.unwrap_or_default(),
+        ]
+    }))
+}
+
+fn wait_reason(status: &NodeStatus) -> Option<&Reason> {
+    [&status.rpm_packages, &status.ready_kernel]
+        .into_iter()
+        .filter(|items| items.status != State::UpToDate)
+        .find_map(|items| items.reason.as_ref())
+}
+
+/// What the agent or the controller say more of a reason.
+fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
+    if matches!(reason, Reason::CheckFailed | Reason::RepositoryUnreachable) {
+        let status = update.status.as_ref()?;
+        let packages = status
+            .packages
+            .iter()
+            .flat_map(|l| l.error.iter().chain(&l.unreachable));
+        let patches = status.patches.iter().flat_map(|l| &l.error);
+        let errors: Vec<_> = packages.chain(patches).collect();
+        return Some(shorten_list(&errors, NAMES, "; "));
+    }
+    let backoff = update.spec.retry.as_ref()?;
+    let again = in_utc(backoff.not_before.0);
+    Some(format!(
+        "Last try: {}. The next is not before {again}.",
+        backoff.failure.message
+    ))
+}
+
+fn security_table(cluster: &ObservedCluster) -> PageTable {
+    let mut by_package = BTreeMap::new();
+    for (node, report) in cluster.reports() {
+        for fix in report.missing_fixes() {
+            let entry = by_package.entry(&fix.name);
+            let (since, names, nodes) = entry.or_insert((fix.since.0, BTreeSet::new(), Vec::new()));
+            *since = fix.since.0.min(*since);
+            names.extend(fix.security.iter().flat_map(|security| &security.names));
+            nodes.push(node);
+        }
+    }
+    let mut missing: Vec<_> = by_package.into_iter().collect();
+    missing.sort_by_key(|(_, (since, ..))| *since);
+    TableLayout {
+        id: "security",
+        title: "Missing security fixes",
+        columns: &["Package", "Fixes", "Since", "Nodes"],
+        if_empty: "No node reports one.",
+        command: "smartup updates status",
+    }
+    .with_rows(missing.into_iter().map(|(package, (since, names, nodes))| {
+        vec![
+            package.to_string(),
+            shorten_list(&Vec::from_iter(names), NAMES, ", "),
+            since.strftime("%Y-%m-%d").to_string(),
+            shorten_list(&nodes, NAMES, ", "),
+        ]
+    }))
+}
+
+fn fleet_table(cluster: &ObservedCluster) -> PageTable {
+    let mut alike = BTreeMap::<_, Vec<&str>>::new();
+    for (name, node) in &cluster.nodes {
+        let update = cluster.updates.get(name);
+        let stage = update.map(|update| update.spec.stage);
+        let kernel = update.and_then(|update| Some(update.status.as_ref()?.kernel.as_str()));
+        alike
+            .entry((stage, &node.version, kernel))
+            .or_default()
+            .push(name);
+    }
+    TableLayout {
+        id: "fleet",
+        title: "Fleet",
+        columns: &["Stage", "k3s", "Kernel", "Count", "Nodes"],
+        if_empty: "The cluster has no nodes.",
+        command: "smartup updates status",
+    }
+    .with_rows(alike.into_iter().map(|((stage, version, kernel), nodes)| {
+        vec![
+            stage
+                .map_or("none yet", updates::UpdateStage::as_str)
+                .into(),
+            version.clone(),
+            kernel.unwrap_or("not known").into(),
+            nodes.len().to_string(),
+            shorten_list(&nodes, NAMES, ", "),
+        ]
+    }))
+}
+
+fn history_table(cluster: &ObservedCluster) -> PageTable {
+    let runs = cluster
+        .reports()
+        .flat_map(|(node, report)| report.history.iter().map(move |run| (node, run)));
+    let mut runs: Vec<_> = runs.collect();
+    runs.sort_by_key(|(_, run)| Reverse(run.finished_at.0));
+    TableLayout {
+        id: "history",
+        title: "History",
+        columns: &["Node", "Ended", "Took", "What", "Outcome"],
+        if_empty: "No update has ended yet.",
+        command: "smartup updates history",
+    }
+    .with_rows(runs.into_iter().map(|(node, run)| {
+        let failure = run.failure.as_ref();
+        vec![
+            node.into(),
+            in_utc(run.finished_at.0),
+            duration_text(run.finished_at.0.duration_since(run.started_at.0)),
+            describe_work(run),
+            failure.map_or("Done".into(), |f| format!("{}: {}", f.reason, f.message)),
+        ]
+    }))
+}

@@ -1,0 +1,244 @@
+//! The page of a cluster on a bad day, and who gets it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Value, from_value, json};
+use templates::status_page::Severity;
+use updates::planner::EtcdVoter;
+
+use super::super::observed::{ManagerView, NodeView};
+use super::*;
+
+const NOW: &str = "2026-10-23T10:00:00Z";
+const EARLIER: &str = "2026-10-23T09:55:00Z";
+
+fn cluster_with(spec: &Value, status: &Value) -> ObservedCluster {
+    let manager = json!({ "metadata": {}, "spec": spec, "status": status });
+    ObservedCluster {
+        manager: Some(Arc::new(ManagerView::of(&from_value(manager).unwrap()))),
+        nodes: BTreeMap::new(),
+        updates: BTreeMap::new(),
+        plans: BTreeMap::new(),
+        cluster_reports: Vec::new(),
+    }
+}
+
+/// Adds a node: a server if its name has `server`, not ready if it has `lost`.
+fn add_node(cluster: &mut ObservedCluster, name: &str, mut spec: Value, mut status: Value) {
+    let role = if name.contains("server") {
+        "control-plane"
+    } else {
+        "other"
+    };
+    let ready = if name.contains("lost") {
+        "Unknown"
+    } else {
+        "True"
+    };
+    let node = json!({
+        "metadata": { "labels": { format!("node-role.kubernetes.io/{role}"): "true" } },
+        "spec": {},
+        "status": {
+            "conditions": [{ "type": "Ready", "status": ready }],
+            "nodeInfo": { "kubeletVersion": "v1.37.2+k3s1" },
+        },
+    });
+    for (key, value) in [("stage", "slow"), ("policy", "auto"), ("check", "")] {
+        spec[key] = value.into();
+    }
+    for (key, value) in [
+        ("agentVersion", "1"),
+        ("reportedAt", NOW),
+        ("kernel", "6.12"),
+        ("check", ""),
+    ] {
+        status[key] = value.into();
+    }
+    let update = json!({ "metadata": {}, "spec": spec, "status": status });
+    cluster.nodes.insert(
+        name.into(),
+        Arc::new(NodeView::of(&from_value(node).unwrap())),
+    );
+    cluster
+        .updates
+        .insert(name.into(), Arc::new(from_value(update).unwrap()));
+}
+
+fn page_of(cluster: &ObservedCluster) -> StatusPage {
+    build_page(cluster, &EtcdState::Unknown, NOW.parse().unwrap())
+}
+
+fn lacks_fix(package: &str) -> Value {
+    let fix = json!({ "name": package, "since": EARLIER, "security": { "names": ["CVE-2026-1"] } });
+    json!({ "packages": { "available": [fix, { "name": "harmless=2", "since": EARLIER }] } })
+}
+
+fn bad_day() -> ObservedCluster {
+    let waiting = json!({
+        "id": "agent1",
+        "rpmPackages": { "status": "Pending", "reason": "RetryLater" },
+        "readyKernel": { "status": "UpToDate", "reason": "NotSupported" },
+    });
+    let status = json!({ "nodes": [waiting], "summary": { "nodes": 4, "upToDate": 2 } });
+    let mut cluster = cluster_with(&json!({}), &status);
+    let failure = json!({ "reason": "InstallFailed", "message": "<b>no</b> room", "at": EARLIER });
+    let broken = json!({ "transaction": {
+        "id": "0123456789abcdef", "reboot": "never", "packages": ["aa=2", "bb=2"], "rebooted": true,
+        "startedAt": EARLIER, "since": EARLIER, "phase": "Broken",
+    }});
+    add_node(
+        &mut cluster,
+        "lost-server",
+        broken,
+        json!({ "hasVip": true }),
+    );
+    let holder = json!({
+        "hasVip": true, "certificatesEnd": "2026-11-03T00:00:00Z",
+        "snapshots": { "everySeconds": 3600, "newest": "2026-10-23T07:00:00Z" },
+    });
+    add_node(&mut cluster, "server1", json!({}), holder);
+    let retry = json!({ "retry": { "failure": failure, "notBefore": NOW, "times": 1 } });
+    let mut failed = lacks_fix("ssl=2");
+    failed["history"] = json!([{
+        "transaction": "0123456789abcdef", "startedAt": EARLIER, "finishedAt": NOW,
+        "packages": 1, "patches": 0, "rebooted": false, "failure": failure,
+    }]);
+    add_node(&mut cluster, "agent1", retry, failed);
+    // an agent's word on what only servers have does not count
+    let claims = json!({ "hasVip": true, "snapshots": { "everySeconds": 3600, "newest": NOW } });
+    add_node(&mut cluster, "agent2", json!({}), claims);
+    cluster
+}
+
+#[test]
+fn a_bad_day_is_told_with_its_reasons() {
+    let page = page_of(&bad_day());
+    let cards = page.cards.iter().map(|c| {
+        format!(
+            "{} ({:?}): {}. {}",
+            c.title, c.severity, c.headline, c.detail
+        )
+    });
+    let tables = page.activity.iter().chain(&page.inventory);
+    let rows = tables.flat_map(|t| t.rows.iter().map(|row| format!("{}: {row:?}", t.title)));
+    insta::assert_snapshot!(cards.chain(rows).collect::<Vec<_>>().join("\n"));
+}
+
+#[test]
+fn what_a_node_says_is_no_markup() {
+    let html = page_of(&bad_day()).render().unwrap();
+    assert!(html.contains("&lt;b&gt;no"));
+    assert!(!html.contains("<b>"));
+}
+
+#[test]
+fn an_old_fix_and_a_wrong_clock_are_not_ok() {
+    let mut cluster = cluster_with(&json!({}), &json!({}));
+    let mut report = lacks_fix("ssl=2");
+    report["snapshots"] = json!({ "everySeconds": 3600, "newest": "2030-01-01T00:00:00Z" });
+    add_node(&mut cluster, "server1", json!({}), report);
+    assert_eq!(page_of(&cluster).cards[1].severity, Severity::Ok);
+    let later = build_page(
+        &cluster,
+        &EtcdState::Unknown,
+        "2026-11-01T00:00:00Z".parse().unwrap(),
+    );
+    assert_eq!(later.cards[1].severity, Severity::Warning);
+    assert_eq!(later.cards[5].severity, Severity::Problem);
+}
+
+#[test]
+fn unknown_is_not_ok() {
+    let mut cluster = cluster_with(&json!({}), &json!({}));
+    cluster.manager = None;
+    let page = page_of(&cluster);
+    for card in &page.cards[1..] {
+        assert_eq!(card.severity, Severity::Unknown, "{}", card.title);
+    }
+    assert!(
+        page.render()
+            .unwrap()
+            .contains("without a valid UpdateManager")
+    );
+}
+
+#[test]
+fn etcd_is_ok_only_when_it_is_whole_and_bears_a_loss() {
+    for (voters, healthy, severity) in [
+        (3, 3, Severity::Ok),
+        (1, 1, Severity::Warning),
+        (3, 2, Severity::Warning),
+        (5, 4, Severity::Warning),
+        (4, 2, Severity::Problem),
+    ] {
+        let all = (0..voters).map(|n| EtcdVoter {
+            node: format!("h{n}"),
+            healthy: n < healthy,
+        });
+        let page = build_page(
+            &bad_day(),
+            &EtcdState::Voters(all.collect()),
+            Timestamp::UNIX_EPOCH,
+        );
+        assert_eq!(page.cards[2].severity, severity, "{healthy} of {voters}");
+    }
+}
+
+#[test]
+fn thousands_of_nodes_are_a_small_page() {
+    let mut cluster = cluster_with(&json!({}), &json!({}));
+    for n in 0..5000 {
+        add_node(
+            &mut cluster,
+            &format!("agent{n}"),
+            json!({}),
+            lacks_fix(&format!("ssl={}", n % 80)),
+        );
+    }
+    let html = page_of(&cluster).render().unwrap();
+    assert!(html.contains("And 30 more"));
+    assert!(html.len() < 50_000, "{} bytes", html.len());
+}
+
+#[test]
+fn a_window_stands_at_its_hour_when_clocks_are_changed() {
+    let noon =
+        json!({ "schedule": "0 12 * * 1,5", "duration": "12h", "timeZone": "Europe/Berlin" });
+    let spec = json!({ "groups": [{ "name": "dev", "maintenanceWindows": [noon] }] });
+    let timeline = page_of(&cluster_with(&spec, &json!({}))).timeline;
+    assert_eq!(timeline.days[0], "Fri 23");
+    let [dev, others] = &timeline.lanes[..] else {
+        panic!("{timeline:?}")
+    };
+    assert!(
+        dev.summary
+            .starts_with("Open until Sat 24 Oct 00:00. Next: Mon 26 Oct 12:00 to"),
+        "{dev:?}"
+    );
+    let days: Vec<_> = dev
+        .bars
+        .iter()
+        .map(|bar| format!("{:.2}+{:.2}", bar.start * 0.07, bar.width * 0.07))
+        .collect();
+    assert_eq!(days, ["0.50+0.50", "3.50+0.50"]);
+    assert!(others.summary.contains("at any time"));
+}
+
+#[tokio::test]
+async fn it_is_only_read_and_only_as_localhost() {
+    for (method, host, path, status) in [
+        ("GET", "localhost:8081", "/", 200),
+        ("GET", "[::1]:9000", "/page.css", 200),
+        ("GET", "127.0.0.1", "/other", 404),
+        ("POST", "localhost", "/", 405),
+        ("GET", "example.com:8081", "/", 403),
+    ] {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", host);
+        let answer = answer_request(&request.body(()).unwrap(), async { Ok(String::new()) }).await;
+        assert_eq!(answer.status(), status, "{method} {host}{path}");
+    }
+}
