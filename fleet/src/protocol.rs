@@ -104,6 +104,8 @@ pub enum NodeJob {
     Describe,
     /// Say how the cluster and this host are.
     Status,
+    /// Collect states, logs and configuration, without secrets. Answers texts by file name.
+    Support,
     /// Undo what smartup did here.
     Reset {
         /// The packages that it installed too.

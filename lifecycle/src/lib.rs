@@ -22,6 +22,7 @@ pub mod secrets_encryption;
 pub mod setup;
 pub mod snapshot;
 pub mod status;
+pub mod support;
 mod table;
 pub mod ticket;
 pub mod token_rotation;

@@ -37,7 +37,7 @@ use crate::ticket::issue_tickets;
 use crate::upgrade::{HostUpgrade, UpgradeRequest};
 use crate::{
     certificate_renewal, drill, node_removal, operator_install, secrets_encryption, snapshot,
-    status, token_rotation,
+    status, support, token_rotation,
 };
 
 /// Does the job that another host's smartup sends on stdin, and answers how it ended. `keyboard`:
@@ -156,6 +156,7 @@ async fn do_job(
         NodeJob::Upgrade(job) => run_upgrade(*job, incoming, stop, control).await,
         NodeJob::Describe => to_json(&describe_cluster().await?),
         NodeJob::Status => to_json(&status::describe_host(stop.clone()).await?),
+        NodeJob::Support => to_json(&Box::pin(support::collect_support(stop.clone())).await?),
         NodeJob::Identify => to_json(&identify_host(stop.clone()).await?),
         NodeJob::Reset { packages } => {
             let host =

@@ -30,8 +30,10 @@ mod reset;
 mod run;
 mod snapshot;
 mod status;
+mod support;
 mod ticket;
 mod token;
+mod ui;
 mod updates;
 mod upgrade;
 
@@ -88,6 +90,7 @@ enum Command {
     Certificates(certificates::CertificatesCommand),
     Status(status::StatusCommand),
     Doctor(doctor::DoctorCommand),
+    Support(support::SupportCommand),
     Drill(drill::DrillCommand),
     Kubeconfig(kubeconfig::KubeconfigCommand),
     Upgrade(Box<upgrade::UpgradeCommand>),
@@ -106,6 +109,7 @@ enum Command {
     Image(image::ImageCommand),
     Operator(operator::OperatorCommand),
     Updates(Box<updates::UpdatesCommand>),
+    Ui(ui::UiCommand),
     Completions(completions::CompletionsCommand),
     #[command(hide = true)]
     Node(node::NodeCommand),
@@ -128,6 +132,7 @@ pub async fn run_command(cli: Cli) -> Result<ExitCode> {
         Command::Certificates(c) => c.run(cli.verbose).await,
         Command::Status(c) => c.run().await,
         Command::Doctor(c) => c.run(cli.verbose).await,
+        Command::Support(c) => Box::pin(c.run()).await,
         Command::Drill(c) => c.run(cli.verbose).await,
         Command::Kubeconfig(c) => c.run().await,
         Command::Upgrade(c) => c.run(cli.verbose).await,
@@ -146,6 +151,7 @@ pub async fn run_command(cli: Cli) -> Result<ExitCode> {
         Command::Image(c) => c.run(),
         Command::Operator(c) => Box::pin(c.run()).await,
         Command::Updates(c) => c.run().await,
+        Command::Ui(c) => c.run().await,
         Command::Completions(c) => c.run(),
         Command::Node(c) => Ok(c.run().await),
         Command::NodeFilter(c) => c.run().await,

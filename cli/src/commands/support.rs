@@ -1,0 +1,170 @@
+//! `smartup support`: one archive with what somebody else needs to help.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use engine::{Context as _, Error, Result};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use fleet::protocol::NodeJob;
+use jiff::Timestamp;
+use lifecycle::support::{Redactor, SupportFiles, collect_support, yaml_as_json};
+use tempfile::NamedTempFile;
+use tokio_util::sync::CancellationToken;
+
+use crate::input::{into_invalid, read_file};
+use crate::remote::{ConnectArgs, RemoteHosts, parse_answer};
+use crate::signals::stop_on_signal;
+
+/// Texts by their paths in the archive.
+type BundleFiles = BTreeMap<String, String>;
+
+/// Pack states, logs and configuration for somebody who helps, without secrets
+///
+/// Tokens, passwords and keys are removed on each host, before anything leaves it. Names and
+/// addresses stay. It changes nothing, and sends nothing anywhere; a host that does not answer is
+/// named, and the others are packed.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    smartup support\n  \
+    smartup support -f cluster.yaml\n  \
+    smartup support -f cluster.yaml --only node1,node2 outage.tar.gz")]
+pub struct SupportCommand {
+    /// The archive to write [default: smartup-support-TIME.tar.gz]
+    archive: Option<PathBuf>,
+    /// Ask all hosts of this file over SSH, rather than this host
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Only these hosts of the file
+    #[arg(long, value_name = "HOST", value_delimiter = ',', requires = "file")]
+    only: Vec<String>,
+    #[command(flatten)]
+    connect: Option<ConnectArgs>,
+}
+
+impl SupportCommand {
+    pub async fn run(self) -> Result<ExitCode> {
+        let now = Timestamp::now();
+        let default = now
+            .strftime("smartup-support-%Y%m%dT%H%M%SZ.tar.gz")
+            .to_string();
+        let path = self.archive.as_deref().unwrap_or(Path::new(&default));
+        let what = format!("cannot write {}", path.display());
+        if path.exists() {
+            return Err(Error::invalid(format!("{what}: it exists")).hint("name another file"));
+        }
+        let remote =
+            RemoteHosts::load_optional(self.file.as_deref(), self.connect.as_ref(), false)?;
+        let stop = stop_on_signal()?;
+        // before the hosts are asked, which takes a while
+        let archive = NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")));
+        let mut archive = archive.context(&what).map_err(into_invalid)?;
+        let files = stop
+            .run_until_cancelled(self.collect_files(remote.as_ref(), &stop))
+            .await;
+        let files = files.ok_or_else(|| Error::failed("interrupted; nothing was written"))??;
+        write_archive(&mut archive, &files, now).context(&what)?;
+        archive.persist_noclobber(path).context(&what)?;
+        anstream::println!("{}", path.display());
+        anstream::eprintln!(
+            "Secrets were removed; names and addresses were not. Look into it before you pass it on."
+        );
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn collect_files(
+        &self,
+        remote: Option<&RemoteHosts>,
+        stop: &CancellationToken,
+    ) -> Result<BundleFiles> {
+        let version = concat!("smartup ", env!("CARGO_PKG_VERSION"), "\n");
+        let mut bundle = BundleFiles::from([("version.txt".into(), version.into())]);
+        let Some((remote, file)) = remote.zip(self.file.as_deref()) else {
+            let host = rustix::system::uname();
+            add_host(
+                &mut bundle,
+                &host.nodename().to_string_lossy(),
+                Box::pin(collect_support(stop.clone())).await?,
+            );
+            return Ok(bundle);
+        };
+        let redactor = Redactor::new()?;
+        if file != Path::new("-") {
+            let spec = read_file(file).and_then(|text| yaml_as_json(&text));
+            bundle.insert(
+                "cluster.yaml".into(),
+                redactor.redact(&spec.unwrap_or_else(|e| e.chain())),
+            );
+        }
+        let hosts = remote.selected_hosts(&self.only)?.into_iter();
+        for (host, answer) in remote.run_job_on_all(hosts, &NodeJob::Support).await {
+            let files = parse_answer(answer).unwrap_or_else(|e| {
+                anstream::eprintln!(
+                    "warning: nothing of {host} is packed: {}",
+                    e.chain_with_hint()
+                );
+                SupportFiles::from([("missing.txt".into(), redactor.redact(&e.chain()))])
+            });
+            add_host(&mut bundle, &host, files);
+        }
+        Ok(bundle)
+    }
+}
+
+/// Puts a host's files into its folder, and into no other, whatever it calls them.
+fn add_host(bundle: &mut BundleFiles, host: &str, files: SupportFiles) {
+    for (name, text) in files {
+        bundle.insert(format!("{}/{}", plain_name(host), plain_name(&name)), text);
+    }
+}
+
+fn plain_name(name: &str) -> String {
+    let plain = name.replace(
+        |c: char| !c.is_ascii_alphanumeric() && !".-".contains(c),
+        "_",
+    );
+    if plain.starts_with(char::is_alphanumeric) {
+        plain
+    } else {
+        format!("_{plain}")
+    }
+}
+
+fn write_archive(out: impl Write, files: &BundleFiles, now: Timestamp) -> io::Result<()> {
+    let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
+    for (path, text) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len().try_into().map_err(io::Error::other)?);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(now.as_second().unsigned_abs());
+        archive.append_data(
+            &mut header,
+            format!("smartup-support/{path}"),
+            text.as_bytes(),
+        )?;
+    }
+    archive.into_inner()?.finish().map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_writes_into_its_own_folder() {
+        let mut bundle = BundleFiles::new();
+        let files = ["", "..", "a/b", "k3s.log"].map(|name| (name.to_owned(), String::new()));
+        add_host(&mut bundle, "fd00::1", files.into());
+        let paths: Vec<_> = bundle.keys().collect();
+        assert_eq!(
+            paths,
+            ["fd00__1/_", "fd00__1/_..", "fd00__1/a_b", "fd00__1/k3s.log"]
+        );
+        write_archive(io::sink(), &bundle, Timestamp::UNIX_EPOCH).unwrap();
+    }
+}

@@ -1,0 +1,78 @@
+//! Kubernetes objects for a support bundle. No Secret or `ConfigMap` is read, and nothing of users'
+//! workloads.
+
+use std::path::Path;
+
+use engine::{Context as _, Error, Result};
+use futures::future::join_all;
+use k3s::paths::KUBECONFIG;
+use serde_json::{Value, json};
+use updates::names::{GROUP, NAMESPACE, VERSION};
+
+use super::{CollectedFile, collect_file, pretty_json};
+
+/// The objects as this server's own API has them; none on other hosts.
+pub(super) async fn read_objects() -> Vec<CollectedFile> {
+    if !Path::new(KUBECONFIG).exists() {
+        return Vec::new();
+    }
+    let ours = format!("namespaces/{NAMESPACE}");
+    let lists = [
+        ("api-nodes.json", "/api/v1/nodes".into()),
+        (
+            "api-node-events.json",
+            "/api/v1/events?fieldSelector=involvedObject.kind%3DNode".into(),
+        ),
+        (
+            "api-system-pods.json",
+            "/api/v1/namespaces/kube-system/pods".into(),
+        ),
+        ("api-operator-pods.json", format!("/api/v1/{ours}/pods")),
+        ("api-operator-events.json", format!("/api/v1/{ours}/events")),
+        (
+            "api-leases.json",
+            format!("/apis/coordination.k8s.io/v1/{ours}/leases"),
+        ),
+        (
+            "api-updatemanagers.json",
+            format!("/apis/{GROUP}/{VERSION}/{ours}/updatemanagers"),
+        ),
+        (
+            "api-nodeupdates.json",
+            format!("/apis/{GROUP}/{VERSION}/{ours}/nodeupdates?limit=500"),
+        ),
+    ];
+    join_all(
+        lists
+            .iter()
+            .map(|(name, path)| collect_file(name, read_list(path))),
+    )
+    .await
+}
+
+async fn read_list(path: &str) -> Result<String> {
+    let client = k3s::api_client(Path::new(KUBECONFIG), None).await?;
+    let request = http::Request::get(path).body(Vec::new()).context(path)?;
+    let list = client.request::<Value>(request).await;
+    let mut list = list.map_err(|e| Error::failed(k3s::describe_api_error(&e)))?;
+    let items = list.get_mut("items").and_then(Value::as_array_mut);
+    items.into_iter().flatten().for_each(strip_object);
+    pretty_json(&list)
+}
+
+/// Removes the places where others put what they like: annotations, and a pod's arguments and
+/// environment.
+fn strip_object(object: &mut Value) {
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.remove("managedFields");
+    }
+    if let Some(Value::Object(annotations)) = object.pointer_mut("/metadata/annotations") {
+        annotations.retain(|name, _| name.starts_with("smartup/") || name.starts_with(GROUP));
+    }
+    if let Some(spec) = object
+        .get_mut("spec")
+        .filter(|spec| spec.get("containers").is_some())
+    {
+        *spec = json!({ "nodeName": spec.get("nodeName") });
+    }
+}

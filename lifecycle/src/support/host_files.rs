@@ -1,0 +1,148 @@
+//! The host's configuration for a support bundle, and the secrets that the host has.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use cluster::{Role, SnapshotSchedule};
+use engine::{Error, Host, Result, read_optional};
+use k3s::paths;
+use serde_json::Value;
+
+use super::{CollectedFile, Redactor, pretty_json};
+
+/// Reads the configuration, and teaches the redactor all secrets of this host.
+///
+/// # Errors
+/// When a file is there and cannot be read.
+pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<CollectedFile>> {
+    for (_, text) in read_existing(secret_files())? {
+        let lines = text.lines().filter(|line| !line.starts_with("-----"));
+        lines.for_each(|line| redactor.learn_secret(line));
+    }
+    for (_, text) in read_existing(credential_files())? {
+        redactor.learn_from(&text);
+    }
+    for (_, text) in read_existing(vec![Path::new(Host::STATE).join("token-rotation")])? {
+        let pending: BTreeMap<String, Value> = serde_json::from_str(&text).unwrap_or_default();
+        pending
+            .values()
+            .filter_map(Value::as_str)
+            .for_each(|secret| redactor.learn_secret(secret));
+    }
+    let mut collected = Vec::new();
+    for (path, text) in read_existing(configuration_files())? {
+        let packed = if path.extension().is_some_and(|kind| kind == "yaml") {
+            yaml_as_json(&text)
+        } else {
+            Ok(without_comments(&text))
+        };
+        redactor.learn_from(packed.as_ref().unwrap_or(&text));
+        let name = path
+            .to_string_lossy()
+            .trim_start_matches('/')
+            .replace('/', "_");
+        collected.push((name, packed));
+    }
+    Ok(collected)
+}
+
+/// Files that are packed. The journal is not among them: it has what other files held before.
+fn configuration_files() -> Vec<PathBuf> {
+    let mut files = vec![
+        paths::env(Role::Server),
+        paths::env(Role::Agent),
+        paths::UPSTREAM_CONFIG.into(),
+        paths::REGISTRIES.into(),
+        keepalived::paths::CONFIG.into(),
+        SnapshotSchedule::PATH.into(),
+        Path::new(Host::STATE).join("membership.json"),
+    ];
+    files.extend(files_in("/etc/rancher/k3s/config.yaml.d", "yaml"));
+    files
+}
+
+/// Files of which each line is a secret.
+fn secret_files() -> Vec<PathBuf> {
+    let files = [
+        paths::NODE_TOKEN,
+        paths::AGENT_TOKEN,
+        "/etc/rancher/node/password",
+        "/var/lib/rancher/k3s/server/cred/ipsec.psk",
+    ];
+    files
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(files_in("/etc/smartup", "key"))
+        .collect()
+}
+
+/// Files with secrets behind their names, which are not packed.
+fn credential_files() -> Vec<PathBuf> {
+    let encryption = Path::new(paths::DATA).join("server/cred/encryption-config.json");
+    // k3s's own installer keeps the token in its unit, or beside it
+    let units = [
+        "k3s.service",
+        "k3s.service.env",
+        "k3s-agent.service",
+        "k3s-agent.service.env",
+    ];
+    let units = units.map(|name| Path::new("/etc/systemd/system").join(name));
+    units.into_iter().chain([encryption]).collect()
+}
+
+fn files_in(folder: &str, extension: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(move |path| path.extension().is_some_and(|e| e == extension))
+}
+
+fn read_existing(paths: Vec<PathBuf>) -> Result<Vec<(PathBuf, String)>> {
+    let mut found = Vec::new();
+    for path in paths {
+        if let Some(file) = read_optional(&path)? {
+            found.push((path, String::from_utf8_lossy(&file.content).into_owned()));
+        }
+    }
+    Ok(found)
+}
+
+/// Comments are where people keep the password before this one.
+fn without_comments(text: &str) -> String {
+    let lines = text.split_inclusive('\n');
+    lines
+        .filter(|line| !line.trim_start().starts_with(['#', '!', ';']))
+        .collect()
+}
+
+/// YAML as JSON: without comments, and with each value in quotes behind its name, where the redactor
+/// finds all of it.
+///
+/// # Errors
+/// When it is no YAML; the error does not quote it.
+pub fn yaml_as_json(text: &str) -> Result<String> {
+    let value = serde_saphyr::from_str::<Value>(text);
+    pretty_json(&value.map_err(|_| Error::failed("it is not valid YAML"))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_way_to_write_yaml_hides_a_secret() {
+        let yaml = "auth:\n  username: me # was PLANTED\n  password: >\n    two\n    PLANTED\n  token: plain PLANTED words\n";
+        let redacted = Redactor::new()
+            .unwrap()
+            .redact(&yaml_as_json(yaml).unwrap());
+        assert!(!redacted.contains("PLANTED"), "{redacted}");
+        assert!(redacted.contains(r#""username": "me""#), "{redacted}");
+        assert!(
+            !yaml_as_json("a: [PLANTED")
+                .unwrap_err()
+                .chain()
+                .contains("PLANTED")
+        );
+    }
+}

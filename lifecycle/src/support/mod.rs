@@ -1,0 +1,189 @@
+//! One host's part of a support bundle: states, logs and configuration, redacted before they leave it.
+//!
+//! Only what is listed here is collected. It is wanted most where the host is broken, so whatever
+//! cannot be had is a line in `missing.txt`, and no error.
+
+mod cluster_objects;
+mod host_files;
+mod redactor;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::{Context as _, Error, Result, run_command};
+use futures::future::join_all;
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+
+pub use self::host_files::yaml_as_json;
+pub use self::redactor::Redactor;
+use crate::doctor::{ExaminedHost, examine_host};
+use crate::status::gather_status;
+
+/// Texts by their file names, which have no folders.
+pub type SupportFiles = BTreeMap<String, String>;
+
+/// Name of a file, and its text or the reason why there is none.
+type CollectedFile = (String, Result<String>);
+
+/// Time limit of each source.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Size of all files of a host, in bytes: as JSON they fit into one line of `smartup node` (16 MiB).
+const BUDGET: usize = 6 << 20;
+
+/// Commands for a shell, by the files that get their output.
+const COMMANDS: [(&str, &str); 7] = [
+    (
+        "system.txt",
+        "date -u; uname -a; cat /etc/os-release /proc/uptime /proc/loadavg; head -n 3 /proc/meminfo; stat -fc 'cgroup: %T' /sys/fs/cgroup; PATH=$PATH:/usr/local/bin k3s --version",
+    ),
+    ("disks.txt", "df -hlT -x tmpfs; df -il -x tmpfs"),
+    ("network.txt", "ip address; ip route; ip -6 route; ss -lntu"),
+    ("firewall.txt", "firewall-cmd --list-all-zones"),
+    (
+        "units.txt",
+        "systemctl --failed; systemctl --all list-units 'k3s*' 'smartup*' 'keepalived*' 'firewalld*'",
+    ),
+    ("boots.txt", "journalctl --list-boots | tail -n 20"),
+    // from the disk: the API may be what is broken
+    (
+        "operator.log",
+        "tail -v -n 1000 /var/log/pods/vz-maintenance-operator_smartup-*/*/*.log",
+    ),
+];
+
+/// Filters for journalctl, by the files that get the last lines.
+const JOURNALS: [(&str, &str); 6] = [
+    ("k3s.log", "-u k3s-server -u k3s-agent -u k3s"),
+    ("keepalived.log", "-u keepalived"),
+    ("firewalld.log", "-u firewalld"),
+    ("smartup-runs.log", "-t smartup"),
+    ("smartup-units.log", "-u 'smartup-*'"),
+    ("kernel.log", "-p warning _TRANSPORT=kernel"),
+];
+
+/// Files that are packed also where the host's secrets cannot be read, as from a failing disk.
+const WITHOUT_SECRETS: [&str; 4] = ["system.txt", "disks.txt", "network.txt", "kernel.log"];
+
+/// Collects this host's files. Changes nothing.
+///
+/// # Errors
+/// When it does not run as root.
+pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Error::failed("smartup does not run as root")
+            .hint("run it with sudo, or from elsewhere with -f cluster.yaml"));
+    }
+    let mut redactor = Redactor::new()?;
+    let mut collected = match host_files::read_configuration(&mut redactor) {
+        Ok(configuration) => configuration,
+        // secrets that are not known could not be taken out of logs
+        Err(e) => {
+            let mut harmless = command_outputs().await;
+            harmless.retain(|(name, _)| WITHOUT_SECRETS.contains(&name.as_str()));
+            harmless.push(("all that may have secrets".into(), Err(e)));
+            return Ok(redacted_files(harmless, &redactor, BUDGET));
+        }
+    };
+    let (status, doctor, outputs, objects) = tokio::join!(
+        collect_file("status.json", async {
+            pretty_json(&gather_status(stop.clone()).await?)
+        }),
+        collect_file("doctor.json", doctor_findings(stop.clone())),
+        command_outputs(),
+        cluster_objects::read_objects(),
+    );
+    collected.extend([status, doctor].into_iter().chain(outputs).chain(objects));
+    Ok(redacted_files(collected, &redactor, BUDGET))
+}
+
+async fn collect_file(name: &str, text: impl Future<Output = Result<String>>) -> CollectedFile {
+    let text = tokio::time::timeout(TIMEOUT, Box::pin(text)).await;
+    (name.into(), text.context("no answer").flatten())
+}
+
+async fn doctor_findings(stop: CancellationToken) -> Result<String> {
+    let host = Arc::new(ExaminedHost::this_host(None, stop).await?);
+    pretty_json(&examine_host(&host, &[]).await)
+}
+
+async fn command_outputs() -> Vec<CollectedFile> {
+    let commands = COMMANDS.map(|(name, line)| (name, line.to_owned()));
+    let journals = JOURNALS.map(|(name, filter)| {
+        (
+            name,
+            format!("journalctl --utc -o short-iso -n 5000 {filter}"),
+        )
+    });
+    join_all(commands.iter().chain(&journals).map(async |(name, line)| {
+        let output = run_command("sh", &["-c", line], TIMEOUT).await;
+        (
+            (*name).to_owned(),
+            output.map(|output| output.stdout + &output.stderr),
+        )
+    }))
+    .await
+}
+
+fn pretty_json(value: &impl Serialize) -> Result<String> {
+    serde_json::to_string_pretty(value).context("cannot write JSON")
+}
+
+/// Redacts all files, and then cuts the largest until all fit into `budget` bytes: a secret that was
+/// cut first would not be recognised.
+fn redacted_files(
+    collected: Vec<CollectedFile>,
+    redactor: &Redactor,
+    mut budget: usize,
+) -> SupportFiles {
+    let (mut files, mut missing) = (Vec::new(), Vec::new());
+    for (name, text) in collected {
+        match text {
+            Ok(text) => files.push((name, redactor.redact(&text))),
+            Err(e) => missing.push(format!("{name}: {}\n", e.chain())),
+        }
+    }
+    if !missing.is_empty() {
+        files.push(("missing.txt".into(), redactor.redact(&missing.concat())));
+    }
+    files.sort_by_key(|(_, text)| text.len());
+    let count = files.len();
+    for (index, (_, text)) in files.iter_mut().enumerate() {
+        keep_end(text, budget / (count - index));
+        budget = budget.saturating_sub(text.len());
+    }
+    files.into_iter().collect()
+}
+
+fn keep_end(text: &mut String, limit: usize) {
+    if text.len() > limit {
+        let cut = (text.len() - limit..text.len()).find(|at| text.is_char_boundary(*at));
+        text.replace_range(..cut.unwrap_or(text.len()), "(cut)\n");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_logs_costs_no_other_file() {
+        let collected = vec![
+            ("flood.log".into(), Ok("ä".repeat(5000) + "the end")),
+            ("small.txt".into(), Ok("whole".into())),
+            (
+                "api.json".into(),
+                Err(Error::failed("https://me:pw@proxy is down")),
+            ),
+        ];
+        let files = redacted_files(collected, &Redactor::new().unwrap(), 300);
+        assert_eq!(files["small.txt"], "whole");
+        assert_eq!(
+            files["missing.txt"],
+            "api.json: https://(redacted)@proxy is down\n"
+        );
+        assert!(files["flood.log"].ends_with("äthe end"));
+        assert!((200..300).contains(&files["flood.log"].len()));
+    }
+}
