@@ -2,7 +2,7 @@
 STATIC := x86_64-unknown-linux-gnu
 BINARY := target/$(STATIC)/release/smartup
 
-.PHONY: all setup packages programs build test lint unit test-sign lab-test long-test demo verify bench soak fuzz deny advisories dist clean-lab
+.PHONY: all setup packages programs build test lint unit test-sign test-alerts site test-site lab-test long-test demo verify bench soak fuzz deny advisories dist clean-lab
 
 all: $(BINARY)
 
@@ -27,7 +27,7 @@ programs:
 build: programs target/tools/bin/nfpm target/tools/bin/helm
 	cargo build --workspace --lib --bin manager --bin bench --bin soak
 
-test: setup lint unit test-sign lab-test
+test: setup lint unit test-sign test-alerts test-site lab-test
 
 lint:
 	cargo fmt --all --check
@@ -39,6 +39,16 @@ unit:
 # signatures of releases
 test-sign:
 	.ci/test-sign
+
+test-alerts:
+	promtool test rules deploy/monitoring/alerts-test.yaml
+
+# the documentation as a site, in target/site; a link that leads nowhere fails it
+site: target/tools/bin/mdbook target/tools/bin/lychee
+	.ci/site
+
+test-site: site
+	node integration/browser/site.js target/site
 
 lab-test: build
 	integration/run-tests
@@ -75,11 +85,8 @@ advisories: deny
 	@if timeout 60 cargo deny fetch db; then cargo deny --offline check advisories; \
 	else echo "KNOWN HOLES WERE NOT LOOKED FOR: their database cannot be fetched from here" >&2; fi
 
-# what makes packages, and what installs charts
-target/tools/bin/nfpm:
-	GOBIN=$(CURDIR)/target/tools/bin go install github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0
-target/tools/bin/helm:
-	GOBIN=$(CURDIR)/target/tools/bin go install helm.sh/helm/v4/cmd/helm@v4.3.3
+target/tools/bin/%:
+	.ci/install-tool $*
 
 # SIGNING_KEY=FILE ARCHES="x86_64 aarch64" IMAGE=REF: what is published, in target/dist
 dist: target/tools/bin/nfpm

@@ -2,7 +2,7 @@
 # base.sh OUT full|plain|managers|new-managers
 #
 # Makes the root file system that all lab hosts share, in the folder OUT. `plain` has neither keepalived nor firewalld,
-# but a package repository that holds them (and what they need) as its only source of packages. `managers` is `full` with
+# but a package repository that holds them, Ansible, cloud-init and git (and what they need) as its only source of packages. `managers` is `full` with
 # the package managers of other distributions, and what makes packages and repositories for each; `new-managers` has those,
 # apt itself and the libraries they need out of Debian's newest suite, but keeps its own systemd.
 set -euo pipefail
@@ -14,6 +14,7 @@ packages=(
   curl ca-certificates socat netcat-openbsd tcpdump jq libseccomp2
 )
 later=(keepalived firewalld)
+provisioners=(ansible-core cloud-init git)
 managers=(
   dnf rpm createrepo-c zypper
   pacman-package-manager makepkg libarchive-tools zstd
@@ -34,7 +35,7 @@ cat > "$hooks/repository" <<HOOK
 #!/bin/sh -e
 mkdir -p "\$1$repository"
 chroot "\$1" apt-get clean
-chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${later[*]}
+chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${later[*]} ${provisioners[*]}
 mv "\$1"/var/cache/apt/archives/*.deb "\$1$repository/"
 cd "\$1$repository"
 apt-ftparchive packages . > Packages

@@ -2,7 +2,8 @@
 //!
 //! In the blocks of such a page,
 //! - a line after `$ ` is typed by root on the host from which all others are reached, one after
-//!   `node1# ` on that host; what ends with `\` goes on in the next line;
+//!   `node1# ` on that host; what ends with `\` goes on in the next line, what ends with
+//!   `<<'END'` up to the line `END`; a command that asks is answered with yes;
 //! - the lines below a command are what it says, where `…` stands for anything;
 //! - a block marked `yaml` whose first line is `# NAME` is the file of that name.
 
@@ -14,6 +15,26 @@ use crate::{Host, Lab};
 pub fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     let fenced = page.split("```").skip(1).step_by(2);
     fenced.filter_map(|block| block.split_once('\n'))
+}
+
+/// A page in parts, one for each block of commands, with the files that stand before it: for tests
+/// that have something to do in between.
+///
+/// # Errors
+/// When it has another number of such blocks: then some would not be typed.
+pub fn steps<const N: usize>(page: &str) -> Result<[String; N]> {
+    let (mut steps, mut step) = (Vec::new(), String::new());
+    for (language, block) in blocks(page) {
+        step.extend(["```", language, "\n", block, "```\n"]);
+        if language.is_empty() {
+            steps.push(std::mem::take(&mut step));
+        }
+    }
+    let count = steps.len();
+    steps
+        .try_into()
+        .ok()
+        .with_context(|| format!("the page has {count} blocks of commands, its test {N}"))
 }
 
 /// Types and writes all that a page says, or a part of one. `from` is the host on which that is
@@ -59,7 +80,7 @@ fn commands(block: &str) -> Result<Vec<Command<'_>>> {
     let mut commands: Vec<Command<'_>> = Vec::new();
     for line in block.lines() {
         match (commands.last_mut(), prompt(line)) {
-            (Some(last), _) if last.line.ends_with('\\') => {
+            (Some(last), _) if last.goes_on() => {
                 last.line.push('\n');
                 last.line.push_str(line);
             }
@@ -86,12 +107,23 @@ fn prompt(line: &str) -> Option<(Option<&str>, &str)> {
 }
 
 impl Command<'_> {
+    fn goes_on(&self) -> bool {
+        self.line.ends_with('\\')
+            || (self.line.contains("<<'END'") && !self.line.ends_with("\nEND"))
+    }
+
     fn run(&self, lab: &Lab, from: &Host) -> Result<()> {
         let host = self.host.map_or(Ok(from), |name| lab.host(name))?;
         let typed = format!("cd; exec 2>&1; {}", self.line);
-        let said = host
-            .sh(&typed)
-            .context("a command of the page does not work")?;
+        let said = match host.sh(&typed) {
+            Err(e) if format!("{e:#}").contains("no terminal to ask on") => {
+                let on_terminal = ["env", "TERM=dumb", "script", "-qec", &typed, "/dev/null"];
+                host.exec_with(on_terminal, b"y\n")?.checked()
+            }
+            said => said,
+        };
+        let said =
+            said.with_context(|| format!("a command of the page does not work: {}", self.line))?;
         let wanted = self.says.join("\n");
         ensure!(
             is_said(&said, &wanted),

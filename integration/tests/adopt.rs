@@ -339,6 +339,22 @@ fn updates_without_being_taken_over() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "minutes: make long-test"]
+fn as_the_page_says() -> Result<()> {
+    let [adopt, updates_alone] =
+        integration::page::steps(include_str!("../../docs/usage/adopt.md"))?;
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let h1 = lab.host("h1")?;
+    first_server(h1, &[])?;
+    is_ready(h1, 1)?;
+    let reader = common::reader::PageReader::on(&lab, Control::on(&lab, "h2", "")?.host);
+    reader.laptop.sh("rm /root/cluster.yaml")?;
+    reader.follows(&updates_alone)?;
+    reader.follows(&adopt)?;
+    is_one_cluster(&[h1], &[])
+}
+
 /// Killed with -9 once in each step on a server and on the agent, and run again each time.
 #[test]
 #[ignore = "many minutes: make long-test"]

@@ -303,3 +303,11 @@ fn what_was_done_is_undone_whoever_dies() -> Result<()> {
     ensure!(scene.drilled("keepalived")?.len() == 1);
     Ok(())
 }
+
+#[test]
+#[ignore = "minutes: make long-test"]
+fn as_the_page_says() -> Result<()> {
+    let lab = common::cluster()?;
+    common::reader::PageReader::on(&lab, lab.host("h5")?)
+        .follows(include_str!("../../docs/usage/drill.md"))
+}

@@ -4,36 +4,18 @@
 mod common;
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use common::release::{pack, root};
 use common::{Before, Control, LONG, done, init, smartup, yaml};
 use integration::page::follow;
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
 const INSTALL: &str = include_str!("../../docs/usage/install.md");
+const OPERATOR_PAGE: &str = include_str!("../../docs/usage/operator.md");
 const OPERATOR: &str = "vz-maintenance-operator";
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-/// Runs a script of `deploy/package` with the program under test.
-fn pack(script: &str, arguments: &[&str], folder: &Path) -> Result<()> {
-    let root = root();
-    let tools = root.join("target/tools/bin");
-    let path = std::env::var("PATH")?;
-    let packed = Command::new(root.join("deploy/package").join(script))
-        .arg(root.join("target/debug/smartup"))
-        .args(arguments)
-        .arg(folder)
-        .env("PATH", format!("{}:{path}", tools.display()))
-        .status()?;
-    ensure!(packed.success(), "{script} failed: {packed}");
-    Ok(())
-}
 
 /// Section of the page on installing.
 fn section(heading: &str) -> Result<&'static str> {
@@ -50,9 +32,11 @@ fn downloaded(host: &Host, folder: &Path) -> Result<Before> {
         let to = format!("/root/{}", file.file_name().to_string_lossy());
         host.write(&to, 0o644, fs::read(file.path())?)?;
     }
-    // folders that those distributions have
+    // folders that those distributions have, with files of other packages
     host.sh(
-        "cd /usr/share && mkdir -p fish/vendor_completions.d licenses man/man1 zsh/site-functions",
+        "for folder in doc fish/vendor_completions.d licenses man/man1 zsh/site-functions; do
+             install -D /dev/null /usr/share/$folder/other
+         done",
     )?;
     // where package managers write down what they did
     let records = [
@@ -186,7 +170,12 @@ fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
     let typo = helm("template x /root/operator.tgz --set jobhooks=true");
     ensure!(typo.is_err(), "a value that nobody reads is refused");
 
-    let notes = helm("install smartup-operator /root/operator.tgz --timeout 5m")?;
+    let names = [
+        (" --image registry.example.com/operator:0.1.0", ""),
+        ("$ helm", "$ KUBECONFIG=/etc/rancher/k3s/k3s.yaml helm"),
+    ];
+    follow(&lab, h1, OPERATOR_PAGE, &names)?;
+    let notes = helm("get notes smartup-operator")?;
     let (_, manager) = notes
         .split_once("<<EOF")
         .context("the notes say how to begin")?;

@@ -4,47 +4,14 @@ mod common;
 
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
+use common::snapshot_store::{IDENTITY, RECIPIENT, make_store, run_schedule, stored};
 use common::{
     CLUSTER, Control, FILE, cluster, create_secret, done, is_one_cluster, reads_secret,
-    restart_servers, side_by_side, smartup,
+    restart_servers, smartup,
 };
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
-
-/// A key of age's, made for this test, and whom it belongs to.
-const IDENTITY: &str = "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
-const RECIPIENT: &str = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
-const FOLDER: &str = "/srv/snapshots";
-
-/// Makes a host one that keeps snapshots, with a key for it. Answers the store as cluster.yaml has it.
-fn make_store(host: &Host) -> Result<String> {
-    host.sh(&format!(
-        "useradd -m -s /bin/sh keeper && install -d -o keeper {FOLDER} \
-         && ssh-keygen -q -t ed25519 -N '' -f /root/backup_key \
-         && install -d -m 700 -o keeper ~keeper/.ssh \
-         && install -m 600 -o keeper /root/backup_key.pub ~keeper/.ssh/authorized_keys"
-    ))?;
-    let key = host.sh("ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub")?;
-    let key = key.split(' ').nth(1).context("a fingerprint")?;
-    let address = host.ipv4();
-    Ok(format!(
-        "{{url: \"ssh://keeper@{address}{FOLDER}\", keyFile: backup_key, hostKey: \"{key}\"}}"
-    ))
-}
-
-fn stored(store: &Host) -> Result<Vec<String>> {
-    let names = store.sh(&format!("ls {FOLDER}"))?;
-    Ok(names.lines().map(str::to_owned).collect())
-}
-
-/// What the timer does, on all servers.
-fn run_schedule(servers: &[&Host]) -> Result<()> {
-    side_by_side(servers.iter().map(|host| {
-        move || host.sh("systemctl start smartup-snapshot.service || { journalctl -u smartup-snapshot -n 20; exit 1; }")
-    }))
-    .map(drop)
-}
 
 #[test]
 fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {

@@ -8,6 +8,8 @@ mod certificates;
 mod completions;
 mod config;
 mod disable;
+#[cfg(test)]
+mod docs_tests;
 mod doctor;
 mod drain;
 mod drill;

@@ -3,7 +3,10 @@
 
 mod control;
 pub mod driven;
+pub mod reader;
+pub mod release;
 pub mod repository;
+pub mod snapshot_store;
 mod updaters;
 pub mod updating;
 mod watch;

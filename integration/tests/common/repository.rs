@@ -16,3 +16,8 @@ pub fn packages(host: &Host, manager: &str, table: &str) -> Result<()> {
         .map(drop)
         .with_context(|| format!("{}: packages for {manager}", host.name()))
 }
+
+/// Installs a package of those that plain hosts have in their own repository.
+pub fn install(host: &Host, package: &str) -> Result<String> {
+    host.sh(&format!("apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq -y install --no-install-recommends {package}"))
+}

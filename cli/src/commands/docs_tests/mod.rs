@@ -1,0 +1,117 @@
+//! Tests that hold the documentation to the code.
+
+mod reference;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::{Command, CommandFactory as _};
+
+use super::Cli;
+
+fn in_repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
+
+/// Texts of a folder's files of one kind, by their paths in the repository.
+fn texts_in(folder: &str, suffix: &str) -> Vec<(String, String)> {
+    let entries = fs::read_dir(in_repository(folder)).unwrap();
+    entries
+        .map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display()))
+        .filter(|path| path.ends_with(suffix))
+        .map(|path| {
+            (
+                path.clone(),
+                fs::read_to_string(in_repository(&path)).unwrap(),
+            )
+        })
+        .collect()
+}
+
+fn command_line() -> Command {
+    let mut command = Cli::command();
+    command.build();
+    command
+}
+
+/// The first word after `smartup` that is no command or option of it. A synopsis may have brackets
+/// and alternatives.
+fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
+    let line = line.split([';', '#', '>', '(', ')']).next()?;
+    let words = line
+        .split_whitespace()
+        .take_while(|word| !matches!(*word, "--" | "kubectl" | "ssh" | "jq"));
+    for word in words.filter_map(|word| {
+        word.trim_start_matches('[')
+            .split(['[', ']', '=', '|', '\\'])
+            .next()
+    }) {
+        let mut options = command.get_arguments();
+        let is_known = if let Some(long) = word.strip_prefix("--") {
+            options.any(|option| option.get_long() == Some(long))
+        } else if let Some(short) = word.strip_prefix('-').and_then(|rest| rest.chars().next()) {
+            options.any(|option| option.get_short() == Some(short))
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
+            true
+        } else {
+            !command.has_subcommands() || !word.starts_with(char::is_lowercase)
+        };
+        if !is_known {
+            return Some(word);
+        }
+    }
+    None
+}
+
+#[test]
+fn commands_and_options_exist() {
+    let root = command_line();
+    assert_eq!(unknown_word(&root, "updates state"), Some("state"));
+    assert_eq!(
+        unknown_word(&root, "apply [--yes [--wait]]"),
+        Some("--wait")
+    );
+    let mut unknown = Vec::new();
+    for folder in [
+        ".",
+        "docs",
+        "docs/usage",
+        "docs/explanation",
+        "docs/reference",
+    ] {
+        for (path, page) in texts_in(folder, ".md") {
+            let code = page.split('`').skip(1).step_by(2).flat_map(str::lines);
+            // not the line with the publisher's key
+            let lines = code
+                .filter_map(|line| line.trim_start().strip_prefix("smartup "))
+                .filter(|line| !line.starts_with("namespaces="));
+            unknown.extend(lines.filter_map(|line| {
+                Some(format!("{path}: {} in: {line}", unknown_word(&root, line)?))
+            }));
+        }
+    }
+    assert!(unknown.is_empty(), "{unknown:#?}");
+}
+
+#[test]
+fn each_page_with_commands_is_followed() {
+    let tests = texts_in("integration/tests", ".rs");
+    for (path, page) in ["docs", "docs/usage", "docs/explanation"]
+        .iter()
+        .flat_map(|folder| texts_in(folder, ".md"))
+    {
+        let has_commands = page
+            .split("```")
+            .skip(1)
+            .step_by(2)
+            .any(|block| block.starts_with('\n'));
+        let is_followed = tests
+            .iter()
+            .any(|(_, test)| test.contains(&format!("{path}\")")));
+        assert!(
+            is_followed || !has_commands,
+            "no lab test types the commands of {path}"
+        );
+    }
+}

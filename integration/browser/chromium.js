@@ -1,0 +1,7 @@
+// The machine's own Chromium, without a window.
+import { execSync } from "node:child_process";
+import { chromium } from "playwright-core";
+
+export function launchChromium() {
+  return chromium.launch({ executablePath: execSync("command -v chromium").toString().trim() });
+}
