@@ -73,7 +73,8 @@ async fn keep_once(node: &Node, cluster_cidr: &str, kubeconfig: &Path) -> Result
 
     let mut peers = BTreeMap::new();
     let mut listed = BTreeMap::new();
-    let mut events = std::pin::pin!(watcher(api, watcher::Config::default()));
+    // a watch at a server without power is silent; client-go finds that out within 45 s
+    let mut events = std::pin::pin!(watcher(api, watcher::Config::default().timeout(30)));
     while let Some(event) = events.try_next().await? {
         match event {
             watcher::Event::Init => listed.clear(),
