@@ -633,7 +633,7 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
 
 fn difference_error(what: String) -> Result<()> {
     Err(Error::refused(what)
-        .hint("run again with what the cluster has, or `smartup reset` this host first"))
+        .hint("run again with what the cluster has, or `smartup reset` this host first, which deletes its part of the cluster with the data"))
 }
 
 /// True if k3s has become part of a cluster here.

@@ -22,6 +22,9 @@ use crate::signals::stop_on_signal;
 /// Texts by their paths in the archive.
 type BundleFiles = BTreeMap<String, String>;
 
+/// File with smartup's version, and a line for each host.
+const SUMMARY: &str = "summary.txt";
+
 /// Pack states, logs and configuration for somebody who helps, without secrets
 ///
 /// Tokens, passwords and keys are removed on each host, before anything leaves it. Names and
@@ -68,6 +71,7 @@ impl SupportCommand {
         let files = files.ok_or_else(|| Error::failed("interrupted; nothing was written"))??;
         write_archive(&mut archive, &files, now).context(&what)?;
         archive.persist_noclobber(path).context(&what)?;
+        anstream::eprint!("{}", files.get(SUMMARY).map_or("", String::as_str));
         anstream::println!("{}", path.display());
         anstream::eprintln!(
             "Secrets were removed; names and addresses were not. Look into it before you pass it on."
@@ -81,8 +85,9 @@ impl SupportCommand {
         stop: &CancellationToken,
     ) -> Result<BundleFiles> {
         let version = concat!("smartup ", env!("CARGO_PKG_VERSION"), "\n");
-        let mut bundle = BundleFiles::from([("version.txt".into(), version.into())]);
+        let mut bundle = BundleFiles::from([(SUMMARY.into(), version.into())]);
         let Some((remote, file)) = remote.zip(self.file.as_deref()) else {
+            anstream::eprintln!("Packing this host alone; -f cluster.yaml packs a cluster's.");
             let host = rustix::system::uname();
             add_host(
                 &mut bundle,
@@ -116,6 +121,14 @@ impl SupportCommand {
 
 /// Puts a host's files into its folder, and into no other, whatever it calls them.
 fn add_host(bundle: &mut BundleFiles, host: &str, files: SupportFiles) {
+    let mut summary = format!("{host}: {} files", files.len());
+    if files.contains_key("missing.txt") {
+        summary.push_str("; its missing.txt says what could not be had");
+    }
+    bundle
+        .entry(SUMMARY.into())
+        .or_default()
+        .extend([&summary, "\n"]);
     for (name, text) in files {
         bundle.insert(format!("{}/{}", plain_name(host), plain_name(&name)), text);
     }
@@ -163,7 +176,13 @@ mod tests {
         let paths: Vec<_> = bundle.keys().collect();
         assert_eq!(
             paths,
-            ["fd00__1/_", "fd00__1/_..", "fd00__1/a_b", "fd00__1/k3s.log"]
+            [
+                "fd00__1/_",
+                "fd00__1/_..",
+                "fd00__1/a_b",
+                "fd00__1/k3s.log",
+                SUMMARY
+            ]
         );
         write_archive(io::sink(), &bundle, Timestamp::UNIX_EPOCH).unwrap();
     }

@@ -218,7 +218,9 @@ impl OperatorPods {
     /// None where they cannot be read: they only explain.
     async fn pod_warnings(&self) -> deployment_status::Warnings {
         let events = Api::<Event>::namespaced(self.client.clone(), &self.namespace);
-        let of_pods = ListParams::default().fields("type=Warning,involvedObject.kind=Pod");
+        // each pod that starts fails its first probes; that it is not ready is said anyway
+        let of_pods =
+            ListParams::default().fields("type=Warning,involvedObject.kind=Pod,reason!=Unhealthy");
         deployment_status::last_warnings(
             events
                 .list(&of_pods)

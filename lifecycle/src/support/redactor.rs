@@ -166,6 +166,7 @@ fn is_harmless(before: &str, value: &str) -> bool {
         .iter()
         .any(|harmless| name.ends_with(harmless))
         && !has_password)
+        || matches!(value, "true" | "false")
         || (before.ends_with(": ") && HARMLESS_WORDS.contains(&value.trim_end_matches(',')))
 }
 
@@ -209,7 +210,7 @@ mod tests {
         let redactor = Redactor::new().unwrap();
         for text in [
             "K3S_URL=https://10.0.0.10:9443",
-            "--secrets-encryption --token-file=/etc/k3s/token --disable=traefik",
+            "--anonymous-auth=false --secrets-encryption --token-file=/etc/k3s/token --disable=traefik",
             r#"{"key": "node.kubernetes.io/unreachable", "auth_pass": null, "a": 1}"#,
             "failed to read the token: permission denied",
             "K3S_TOKEN_FILE=/etc/k3s/token",

@@ -51,10 +51,10 @@ impl RunUpdateCommand {
             })?;
             match current_obstacle(&manager, node) {
                 None => {
-                    anstream::println!("{node}: an update was asked for, and is for the next hour");
+                    anstream::println!("{node}: an update was asked for, which stands for an hour");
                 }
                 Some(why) => anstream::println!(
-                    "{node}: an update was asked for, and is for the next hour; at present: {why}"
+                    "{node}: an update was asked for, which stands for an hour; at present: {why}"
                 ),
             }
         }
