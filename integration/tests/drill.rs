@@ -308,6 +308,12 @@ fn what_was_done_is_undone_whoever_dies() -> Result<()> {
 #[ignore = "minutes: make long-test"]
 fn as_the_page_says() -> Result<()> {
     let lab = common::cluster()?;
+    // a drill refuses a cluster in which a server is still starting
+    for server in &lab.hosts()[..3] {
+        integration::until("its API is ready", common::LONG, || {
+            server.sh("k3s kubectl get --raw /readyz").map(Some)
+        })?;
+    }
     common::reader::PageReader::on(&lab, lab.host("h5")?)
         .follows(include_str!("../../docs/usage/drill.md"))
 }

@@ -37,10 +37,13 @@ fn command_line() -> Command {
 /// The first word after `smartup` that is no command or option of it. A synopsis may have brackets
 /// and alternatives.
 fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
-    let line = line.split([';', '#', '>', '(', ')']).next()?;
-    let words = line
-        .split_whitespace()
-        .take_while(|word| !matches!(*word, "--" | "kubectl" | "ssh" | "jq"));
+    let line = line.split([';', '#', '>', '(', ')', '&']).next()?;
+    // a bar before an option is an alternative, any other a pipe
+    let line = match line.split_once(" | ") {
+        Some((own, next)) if !next.starts_with('-') => own,
+        _ => line,
+    };
+    let words = line.split_whitespace().take_while(|word| *word != "--");
     for word in words.filter_map(|word| {
         word.trim_start_matches('[')
             .split(['[', ']', '=', '|', '\\'])
