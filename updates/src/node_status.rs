@@ -22,6 +22,11 @@ use crate::{
 /// has an hour for it.
 pub const SILENT_AFTER: SignedDuration = SignedDuration::from_hours(25);
 
+/// True if an agent's last report is older than [`SILENT_AFTER`].
+pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
+    now.duration_since(status.reported_at.0) > SILENT_AFTER
+}
+
 /// A node of the cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct StatusInput<'a> {
@@ -36,10 +41,22 @@ pub struct StatusInput<'a> {
 impl<'a> StatusInput<'a> {
     /// Policy that the node's label asks for, or else its group. None: the label is nonsense.
     fn requested_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
-        let of_group = || spec?.groups.group_of(self.labels)?.policy;
         match self.labels.get(POLICY_LABEL) {
             Some(label) => label.parse().ok(),
-            None => Some(of_group().unwrap_or_default()),
+            None => Some(self.group_policy(spec).unwrap_or_default()),
+        }
+    }
+
+    /// Policy of the node's group, if it has one.
+    fn group_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
+        spec?.groups.group_of(self.labels)?.policy
+    }
+
+    /// Request of the node for a stage.
+    fn stage_request(&self, spec: Option<&UpdateManagerSpec>) -> StageRequest {
+        StageRequest {
+            policy: self.requested_policy(spec).unwrap_or_default(),
+            kept: self.kept_stage(),
         }
     }
 
@@ -64,33 +81,25 @@ pub fn desired_specs<'a>(
     nodes: &[StatusInput<'a>],
     k3s: Option<&BTreeMap<String, K3sRequest>>,
 ) -> BTreeMap<&'a str, NodeUpdateSpec> {
-    let asked = |node: &StatusInput<'a>| {
-        (
-            node.name,
-            StageRequest {
-                policy: node.requested_policy(spec).unwrap_or_default(),
-                kept: node.kept_stage(),
-            },
-        )
-    };
-    let asked: BTreeMap<_, _> = nodes.iter().map(asked).collect();
+    let asked: BTreeMap<_, _> = nodes
+        .iter()
+        .map(|node| (node.name, node.stage_request(spec)))
+        .collect();
     let stages = assign_stages(&asked);
     let check = spec.map(|spec| check_token(spec, check_requested));
     let wanted = |node: &StatusInput<'a>| {
-        let before = || node.update.map(|u| u.spec.check.clone());
         let k3s = match k3s {
             Some(all) => all.get(node.name).cloned(),
             None => node.update.and_then(|u| u.spec.k3s.clone()),
         };
         // whoever is to run another k3s lists it at once
-        let with_k3s = |check: &String| match &k3s {
-            Some(request) => format!("{check}-{}", request.release),
-            None => check.clone(),
-        };
         let check = check
             .as_ref()
-            .map(with_k3s)
-            .or_else(before)
+            .map(|check| match &k3s {
+                Some(request) => format!("{check}-{}", request.release),
+                None => check.clone(),
+            })
+            .or_else(|| node.update.map(|u| u.spec.check.clone()))
             .unwrap_or_else(|| NEVER_ASKED.into());
         let (before, stage, policy) = (
             node.update.map(|u| &u.spec),
@@ -158,12 +167,6 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
 
 /// Every reason for which nothing starts on a node by itself; the first is the one in its status.
 pub fn hold_reasons(spec: Option<&UpdateManagerSpec>, node: &StatusInput<'_>) -> Vec<Reason> {
-    let is = |spec: &UpdateManagerSpec, storage: bool| {
-        [
-            (spec.suspend, Reason::ClusterSuspended),
-            (storage, Reason::StorageNode),
-        ]
-    };
     let by_label = [
         (
             node.labels.contains_key(SUSPEND_LABEL),
@@ -172,11 +175,13 @@ pub fn hold_reasons(spec: Option<&UpdateManagerSpec>, node: &StatusInput<'_>) ->
         (node.requested_policy(spec).is_none(), Reason::InvalidPolicy),
     ];
     let by_spec = match spec {
-        Some(spec) => is(
-            spec,
-            spec.suspend_storage_nodes && serves_storage(spec, node),
-        )
-        .to_vec(),
+        Some(spec) => vec![
+            (spec.suspend, Reason::ClusterSuspended),
+            (
+                spec.suspend_storage_nodes && serves_storage(spec, node),
+                Reason::StorageNode,
+            ),
+        ],
         None => vec![(true, Reason::InvalidSpec)],
     };
     by_label
@@ -224,14 +229,13 @@ pub fn node_statuses(
             .unwrap_or_default(),
         now,
     };
-    let status = |node: &StatusInput<'_>| {
-        judge.node_status(
-            node,
-            hold_reasons(spec, node).into_iter().next(),
-            wanted.get(node.name).map(|w| w.stage),
-        )
-    };
-    let mut statuses: Vec<_> = nodes.iter().map(status).collect();
+    let mut statuses: Vec<_> = nodes
+        .iter()
+        .map(|node| {
+            let held = hold_reasons(spec, node).into_iter().next();
+            judge.node_status(node, held, wanted.get(node.name).map(|w| w.stage))
+        })
+        .collect();
     statuses.sort_by(|a, b| a.id.cmp(&b.id));
     statuses
 }
@@ -240,8 +244,10 @@ pub fn node_statuses(
 fn closed_groups(spec: &UpdateManagerSpec, now: Timestamp) -> Vec<bool> {
     let common = &spec.maintenance_windows[..];
     let of_groups = spec.groups.iter().map(|(group, _)| group.windows(common));
-    let is_closed = |windows| matches!(window_gate(windows, now), WindowGate::Closed(_));
-    of_groups.chain([common]).map(is_closed).collect()
+    of_groups
+        .chain([common])
+        .map(|windows| matches!(window_gate(windows, now), WindowGate::Closed(_)))
+        .collect()
 }
 
 struct StatusBuilder<'a> {
@@ -276,8 +282,7 @@ impl StatusBuilder<'_> {
         stage: Option<UpdateStage>,
     ) -> NodeStatus {
         let report = node.report().ok_or(Reason::NotReported).and_then(|report| {
-            let late = self.now.duration_since(report.reported_at.0) > SILENT_AFTER;
-            if late {
+            if is_agent_silent(report, self.now) {
                 Err(Reason::AgentSilent)
             } else {
                 Ok(report)
@@ -340,29 +345,27 @@ impl StatusBuilder<'_> {
             return Err(Reason::NotReported);
         }
         let stage = stage.unwrap_or(UpdateStage::Stable);
-        let (delay, security_delay) = (
-            self.delays.delay_of(stage),
-            self.security_delays.delay_of(stage),
-        );
-        let due = |item: &&AvailableUpdate<T>| {
-            let delay = if item.security.is_some() {
-                security_delay
-            } else {
-                delay
-            };
-            self.installs && self.now.duration_since(item.since.0) >= delay
-        };
         let left: Vec<_> = listing
             .available
             .iter()
             .filter(|item| !banned(&item.name))
             .collect();
-        let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let due = left.iter().filter(|item| self.is_due(item, stage));
         Ok(ItemCount {
-            all: number(left.len()),
-            due: number(left.iter().filter(|item| due(item)).count()),
+            all: u32::try_from(left.len()).unwrap_or(u32::MAX),
+            due: u32::try_from(due.count()).unwrap_or(u32::MAX),
             partial: !listing.unreachable.is_empty(),
         })
+    }
+
+    /// True if an update is old enough for a stage, and smartup is the one that installs it.
+    fn is_due<T>(&self, item: &AvailableUpdate<T>, stage: UpdateStage) -> bool {
+        let delays = if item.security.is_some() {
+            &self.security_delays
+        } else {
+            &self.delays
+        };
+        self.installs && self.now.duration_since(item.since.0) >= delays.delay_of(stage)
     }
 
     fn items_status(found: &FoundItems, held: Option<Reason>, closed: bool) -> ItemsStatus {
@@ -392,13 +395,10 @@ impl StatusBuilder<'_> {
 pub fn summarize_nodes(nodes: &[NodeStatus]) -> NodeSummary {
     let mut summary = NodeSummary::default();
     for node in nodes {
-        let is = |state: &State| {
-            node.ready_kernel.status == *state || node.rpm_packages.status == *state
-        };
         summary.nodes += 1;
-        *if is(&State::Suspended) {
+        *if has_state(node, &State::Suspended) {
             &mut summary.suspended
-        } else if is(&State::Pending) && !is(&State::Unknown) {
+        } else if has_state(node, &State::Pending) && !has_state(node, &State::Unknown) {
             &mut summary.pending
         } else if node.ready_kernel.status == State::UpToDate
             && node.rpm_packages.status == State::UpToDate
@@ -411,6 +411,11 @@ pub fn summarize_nodes(nodes: &[NodeStatus]) -> NodeSummary {
     summary
 }
 
+/// True if a node's live patches or its packages are in this state.
+fn has_state(node: &NodeStatus, state: &State) -> bool {
+    node.ready_kernel.status == *state || node.rpm_packages.status == *state
+}
+
 /// The conditions of the `UpdateManager`: `before` are those it has, `spec_error` says why its spec
 /// cannot be understood.
 pub fn manager_conditions(
@@ -420,11 +425,11 @@ pub fn manager_conditions(
     generation: Option<i64>,
     now: Timestamp,
 ) -> Vec<Condition> {
-    let silent = |node: &&StatusInput<'_>| {
-        node.report()
-            .is_none_or(|r| now.duration_since(r.reported_at.0) > SILENT_AFTER)
-    };
-    let silent: Vec<_> = nodes.iter().filter(silent).map(|n| n.name).collect();
+    let silent: Vec<_> = nodes
+        .iter()
+        .filter(|node| node.report().is_none_or(|r| is_agent_silent(r, now)))
+        .map(|n| n.name)
+        .collect();
     let valid = match spec_error {
         None => ("Understood", "the spec is understood".to_owned()),
         Some(why) => (

@@ -15,8 +15,9 @@ use crate::names::BANS_ANNOTATION;
 /// The merge patch (RFC 7396) that makes one spec the other, with null for what goes; None: they
 /// are the same.
 pub fn spec_patch(before: &NodeUpdateSpec, after: &NodeUpdateSpec) -> Option<Value> {
-    let text = |spec| serde_json::to_value(spec).unwrap_or_default();
-    diff_patch(&text(before), &text(after)).map(|spec| json!({ "spec": spec }))
+    let before = serde_json::to_value(before).unwrap_or_default();
+    let after = serde_json::to_value(after).unwrap_or_default();
+    diff_patch(&before, &after).map(|spec| json!({ "spec": spec }))
 }
 
 /// Of all annotations of an object the API takes 256 KiB (apimachinery,
@@ -63,18 +64,20 @@ fn ban_notes(manager: &Value) -> Map<String, Value> {
     let mut notes: Map<String, Value> = text
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
-    let banned = |item: &str| {
-        let lists = ["bannedPackages", "bannedPatches"]
-            .map(|list| manager.pointer(&format!("/spec/{list}")));
-        lists
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_array)
-            .flatten()
-            .any(|entry| entry == item)
-    };
-    notes.retain(|item, _| banned(item));
+    notes.retain(|item, _| has_ban(manager, item));
     notes
+}
+
+/// True if an item is in one of an `UpdateManager`'s lists of bans.
+fn has_ban(manager: &Value, item: &str) -> bool {
+    let lists =
+        ["bannedPackages", "bannedPatches"].map(|list| manager.pointer(&format!("/spec/{list}")));
+    lists
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_array)
+        .flatten()
+        .any(|entry| entry == item)
 }
 
 fn write_notes(patch: &mut Value, notes: Map<String, Value>) {
@@ -130,14 +133,15 @@ pub fn unban_patch(
 fn newest_notes(notes: Map<String, Value>, room: usize) -> Map<String, Value> {
     let mut notes: Vec<_> = notes.into_iter().collect();
     notes.sort_by_key(|(_, note)| Reverse(noted_at(note)));
-    // the quotes around the item, a colon and a comma
-    let size = |(item, note): &(String, Value)| item.len() + note.to_string().len() + 4;
     let mut used = 0;
-    let fits = |note: &(String, Value)| {
-        used += size(note);
-        used <= room
-    };
-    notes.into_iter().take_while(fits).collect()
+    notes
+        .into_iter()
+        .take_while(|(item, note)| {
+            // the quotes around the item, a colon and a comma
+            used += item.len() + note.to_string().len() + 4;
+            used <= room
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -68,25 +68,39 @@ impl PlanContext<'_, '_> {
     /// Reason why this server may not be taken down. Of servers never more than one is away,
     /// wherever the cluster keeps its data.
     pub(super) fn quorum_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
-        let away = || {
-            self.input
-                .nodes
-                .iter()
-                .find(|other| other.server && !other.ready && other.name() != node.name())
-        };
-        let said = |other: &NodeInput<'_>| {
-            (
-                Reason::TooManyUnavailable,
-                format!("another server is not ready: {}", other.name()),
-            )
-        };
-        let keeps = || {
-            self.input
-                .etcd
-                .hold_reason(node.name())
-                .or_else(|| away().map(said))
-        };
-        node.server.then(keeps).flatten()
+        if !node.server {
+            return None;
+        }
+        self.input.etcd.hold_reason(node.name()).or_else(|| {
+            let away = self.other_unready_server(node)?;
+            let message = format!("another server is not ready: {away}");
+            Some((Reason::TooManyUnavailable, message))
+        })
+    }
+
+    /// Name of a server beside this node that is not ready.
+    fn other_unready_server(&self, node: &NodeInput<'_>) -> Option<&str> {
+        let other = self
+            .input
+            .nodes
+            .iter()
+            .find(|other| other.server && !other.ready && other.name() != node.name())?;
+        Some(other.name())
+    }
+
+    /// True if a server beside this node is ready.
+    pub(super) fn has_other_ready_server(&self, node: &NodeInput<'_>) -> bool {
+        self.input
+            .nodes
+            .iter()
+            .any(|other| other.server && other.ready && other.name() != node.name())
+    }
+
+    /// Reason why alerts, an operation or the quorum keep a node's update from beginning.
+    pub(super) fn cluster_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
+        self.alert_hold()
+            .or_else(|| self.operation_hold(node))
+            .or_else(|| self.quorum_hold(node))
     }
 }
 

@@ -104,7 +104,6 @@ pub(super) fn eligibility_of(
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
         };
     }
-    let failed = |error: Option<&String>| error.is_some();
     let reason = match why {
         Some(Permission::TooNew(due)) => {
             return Eligibility::NotYet(WaitReason::until(Reason::TooYoung, Some(due)));
@@ -119,8 +118,8 @@ pub(super) fn eligibility_of(
         Some(Permission::Banned) => Reason::Banned,
         Some(Permission::OfHost) => return Eligibility::Current,
         Some(Permission::Yes) | None => match (&status.packages, &status.patches) {
-            (Some(l), _) if failed(l.error.as_ref()) => Reason::CheckFailed,
-            (_, Some(l)) if failed(l.error.as_ref()) => Reason::CheckFailed,
+            (Some(l), _) if l.error.is_some() => Reason::CheckFailed,
+            (_, Some(l)) if l.error.is_some() => Reason::CheckFailed,
             (Some(l), _) if l.checked_at.is_none() => Reason::NotReported,
             (None, None) => Reason::NotSupported,
             _ => return Eligibility::Current,
@@ -144,10 +143,11 @@ pub(super) fn will_drain(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> bool {
-    let stops_pods = |package: &PackageName| {
-        scope.group.reboot == Reboots::Always || UpdateImpact::of_package(package.name()).is_some()
-    };
-    may_reboot(status, scope, rules) || due_packages(status, scope, rules).any(|p| stops_pods(&p))
+    may_reboot(status, scope, rules)
+        || due_packages(status, scope, rules).any(|package| {
+            scope.group.reboot == Reboots::Always
+                || UpdateImpact::of_package(package.name()).is_some()
+        })
 }
 
 /// The packages that are due on a node.
@@ -286,51 +286,71 @@ pub(super) fn cancel_reason(
             "updates were halted before anything was touched".into(),
         ));
     }
-    let changed = |item: &dyn std::fmt::Display, may: Permission| {
-        let is = match may {
-            Permission::Yes => return None,
-            Permission::TooNew(due) => format!("is due only at {due}"),
-            Permission::NotApproved => "is not approved any more".into(),
-            Permission::Suspected => "is suspected of a crash".into(),
-            Permission::HeldBack(until) => format!("is held back until {until}"),
-            Permission::Soaking(until) => format!("waits for earlier groups until {until}"),
-            Permission::EarlierGroup => "waits for earlier groups".into(),
-            Permission::Banned => "is banned".into(),
-            Permission::OfHost => "is left to the host's own updater".into(),
-        };
-        Some((Reason::SpecChanged, format!("{item} {is} now")))
-    };
     let packages = status
         .map(|s| listed_updates(s.packages.as_ref()))
         .unwrap_or_default();
     let patches = status
         .map(|s| listed_updates(s.patches.as_ref()))
         .unwrap_or_default();
-    let package = |name: &PackageName| {
-        let refused = rules
-            .refusal(name, scope)
-            .or((!transaction.trial && rules.is_suspect(name)).then_some(Permission::Suspected));
-        let listed = || {
-            packages
-                .iter()
-                .find(|item| item.name == *name)
-                .filter(|_| !transaction.trial)
-                .map(|item| rules.package_permission(item, scope))
-        };
-        changed(name, refused.or_else(listed)?)
-    };
-    let patch = |name: &PatchName| {
-        let listed = || {
-            patches
-                .iter()
-                .find(|item| item.name == *name)
-                .map(|item| rules.patch_permission(item, scope))
-        };
-        changed(name, rules.refuses_patch(*name, scope).or_else(listed)?)
-    };
     transaction
         .packages
         .iter()
-        .find_map(package)
-        .or_else(|| transaction.patches.iter().find_map(patch))
+        .find_map(|name| {
+            let may = recheck_package(name, transaction.trial, packages, scope, rules)?;
+            spec_change(name, may)
+        })
+        .or_else(|| {
+            transaction
+                .patches
+                .iter()
+                .find_map(|name| spec_change(name, recheck_patch(*name, patches, scope, rules)?))
+        })
+}
+
+/// Permission that a package of a transaction has by now; None: nothing is known against it.
+fn recheck_package(
+    name: &PackageName,
+    trial: bool,
+    listed: &[AvailableUpdate<PackageName>],
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<Permission> {
+    let refusal = rules.refusal(name, scope);
+    if refusal.is_some() || trial {
+        return refusal;
+    }
+    if rules.is_suspect(name) {
+        return Some(Permission::Suspected);
+    }
+    let item = listed.iter().find(|item| item.name == *name)?;
+    Some(rules.package_permission(item, scope))
+}
+
+/// Permission that a live patch of a transaction has by now; None: nothing is known against it.
+fn recheck_patch(
+    name: PatchName,
+    listed: &[AvailableUpdate<PatchName>],
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<Permission> {
+    rules.refuses_patch(name, scope).or_else(|| {
+        let item = listed.iter().find(|item| item.name == name)?;
+        Some(rules.patch_permission(item, scope))
+    })
+}
+
+/// Reason and message for an item that may not be installed any more; None: it may.
+fn spec_change(item: &dyn std::fmt::Display, may: Permission) -> Option<(Reason, String)> {
+    let is = match may {
+        Permission::Yes => return None,
+        Permission::TooNew(due) => format!("is due only at {due}"),
+        Permission::NotApproved => "is not approved any more".into(),
+        Permission::Suspected => "is suspected of a crash".into(),
+        Permission::HeldBack(until) => format!("is held back until {until}"),
+        Permission::Soaking(until) => format!("waits for earlier groups until {until}"),
+        Permission::EarlierGroup => "waits for earlier groups".into(),
+        Permission::Banned => "is banned".into(),
+        Permission::OfHost => "is left to the host's own updater".into(),
+    };
+    Some((Reason::SpecChanged, format!("{item} {is} now")))
 }

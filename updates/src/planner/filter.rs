@@ -103,13 +103,14 @@ impl NodeScope<'_> {
         self.group.approval == Approval::Manual
     }
 
-    /// Time until which an item is held back here. Whoever asks for the node's update has it tried.
-    fn held_until(&self, has: impl Fn(&CrashHold) -> bool) -> Option<Timestamp> {
+    /// Hold on an item after a crash here. Whoever asks for the node's update has it tried.
+    fn crash_hold(&self, has: impl Fn(&CrashHold) -> bool) -> Option<Permission> {
         self.holds
             .iter()
             .filter(|hold| self.requested.is_none_or(|at| at <= hold.at.0) && has(hold))
             .map(|hold| hold.until())
             .max()
+            .map(Permission::HeldBack)
     }
 }
 
@@ -156,10 +157,9 @@ impl<'a> UpdateFilter<'a> {
 
     /// Rules for one node.
     pub(super) fn node_scope(&self, node: &NodeInput<'_>) -> NodeScope<'_> {
-        let stage = node.spec().map_or(UpdateStage::Stable, |spec| spec.stage);
         let group = self.spec.groups.position_of(node.node.labels);
         NodeScope {
-            stage,
+            stage: node.update_stage(),
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
             requested: node.run_requested,
@@ -226,14 +226,12 @@ impl<'a> UpdateFilter<'a> {
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
     ) -> Permission {
-        let suspected = || self.is_suspect(&item.name).then_some(Permission::Suspected);
-        let held = || node.held_until(|hold| hold.packages.contains(&item.name));
         // the age first: it is a comparison, and most of what a slow stage lacks is young
         self.too_new(node.stage, item)
             .filter(|_| !self.is_of_host(&item.name))
             .or_else(|| self.refusal(&item.name, node))
-            .or_else(suspected)
-            .or_else(|| held().map(Permission::HeldBack))
+            .or_else(|| self.is_suspect(&item.name).then_some(Permission::Suspected))
+            .or_else(|| node.crash_hold(|hold| hold.packages.contains(&item.name)))
             .or_else(|| node.group.package_hold(&item.name))
             .unwrap_or(Permission::Yes)
     }
@@ -244,11 +242,10 @@ impl<'a> UpdateFilter<'a> {
         item: &AvailableUpdate<PatchName>,
         node: NodeScope<'_>,
     ) -> Permission {
-        let held = || node.held_until(|hold| hold.patches.contains(&item.name));
         self.too_new(node.stage, item)
             .filter(|_| !self.installs_nothing())
             .or_else(|| self.refuses_patch(item.name, node))
-            .or_else(|| held().map(Permission::HeldBack))
+            .or_else(|| node.crash_hold(|hold| hold.patches.contains(&item.name)))
             .or_else(|| node.group.patch_hold(item.name))
             .unwrap_or(Permission::Yes)
     }

@@ -16,7 +16,7 @@ use super::input::NodeInput;
 use crate::api::{
     GroupReboots, GroupStandings, GroupStatus, GroupUpdates, Phase, Reason, UpdateListing,
 };
-use crate::node_status::{SILENT_AFTER, hold_reasons};
+use crate::node_status::{SILENT_AFTER, hold_reasons, is_agent_silent};
 use crate::{EarlierCluster, GroupName, K3sUpdate, PackageName, PatchName, WindowDuration};
 
 /// Standings of all groups and clusters now. `harmed` says of each node of the input whether its
@@ -46,20 +46,20 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Grou
             group.add_node(node, *harmed, ctx);
         }
     }
-    let standing = |group: &GroupObservation<'_>| {
-        let later = observed.iter().filter(|other| other.wave > group.wave);
-        let known = find_standing(&before.groups, group.name);
-        group.standing(&later.collect::<Vec<_>>(), known, ctx)
-    };
     let all: Vec<_> = observed.iter().collect();
-    let cluster = |cluster: &EarlierCluster| observe_cluster(cluster, &all, ctx);
     GroupStandings {
         groups: if has_order {
-            observed.iter().map(standing).collect()
+            observed
+                .iter()
+                .map(|group| group.standing_among(&observed, ctx))
+                .collect()
         } else {
             Vec::new()
         },
-        earlier_clusters: clusters.iter().map(cluster).collect(),
+        earlier_clusters: clusters
+            .iter()
+            .map(|cluster| observe_cluster(cluster, &all, ctx))
+            .collect(),
         cluster: ctx.spec.share_standing.then(|| whole_cluster(&all, ctx)),
     }
 }
@@ -94,29 +94,17 @@ fn observe_cluster(
 ) -> GroupStatus {
     let known = &ctx.input.standings.earlier_clusters;
     let before = find_standing(known, Some(&cluster.name));
-    let unknown = |why: &str| GroupStatus {
-        unwell: Some(why.chars().take(LONGEST).collect()),
-        ..before.cloned().unwrap_or_else(|| GroupStatus {
-            name: Some(cluster.name.clone()),
-            nodes: 1,
-            well_since: None,
-            unwell: None,
-            reboots: GroupReboots {
-                needed: true,
-                since: Time(ctx.now),
-            },
-            updates: Vec::new(),
-        })
-    };
     let mut reports = ctx.input.cluster_reports.iter();
     let Some(report) = reports.find(|report| report.name == cluster.name) else {
-        let asked = || unknown("it has not answered yet");
-        return before.cloned().unwrap_or_else(asked);
+        let why = "it has not answered yet";
+        return before
+            .cloned()
+            .unwrap_or_else(|| unknown_standing(cluster, None, why, ctx.now));
     };
     let told = match &report.standing {
         Ok(told) => told,
         // it goes on where it was as soon as it can be asked again
-        Err(why) => return unknown(why),
+        Err(why) => return unknown_standing(cluster, before, why, ctx.now),
     };
     let mut observed = GroupObservation::new(Some(&cluster.name), cluster.soak_time, 0);
     observed.nodes = told.nodes;
@@ -127,8 +115,6 @@ fn observe_cluster(
     observed.well_since = told.well_since.as_ref().map(|since| since.0);
     observed.needs_reboot = told.reboots.needed;
     // what no node here lists is of no interest, however long the list there is
-    let lists_package = |name: &&PackageName| groups.iter().any(|g| g.packages.contains_key(name));
-    let lists_patch = |name: &&PatchName| groups.iter().any(|g| g.patches.contains_key(name));
     for updates in &told.updates {
         let standing = UpdateStanding::of(updates);
         let listed = ListedUpdate {
@@ -136,14 +122,43 @@ fn observe_cluster(
             installed: !standing.untried,
             had: standing.since.map(|_| standing),
         };
-        let packages = updates.packages.iter().filter(lists_package);
+        let packages = updates
+            .packages
+            .iter()
+            .filter(|name| groups.iter().any(|g| g.packages.contains_key(name)));
         observed
             .packages
             .extend(packages.map(|name| (name, listed)));
-        let patches = updates.patches.iter().filter(lists_patch);
+        let patches = updates
+            .patches
+            .iter()
+            .filter(|name| groups.iter().any(|g| g.patches.contains_key(name)));
         observed.patches.extend(patches.map(|name| (*name, listed)));
     }
     observed.standing(groups, before, ctx)
+}
+
+/// Standing of an earlier cluster that gives no answer: as `before`, but not well.
+fn unknown_standing(
+    cluster: &EarlierCluster,
+    before: Option<&GroupStatus>,
+    why: &str,
+    now: Timestamp,
+) -> GroupStatus {
+    GroupStatus {
+        unwell: Some(why.chars().take(LONGEST).collect()),
+        ..before.cloned().unwrap_or_else(|| GroupStatus {
+            name: Some(cluster.name.clone()),
+            nodes: 1,
+            well_since: None,
+            unwell: None,
+            reboots: GroupReboots {
+                needed: true,
+                since: Time(now),
+            },
+            updates: Vec::new(),
+        })
+    }
 }
 
 /// Standing of this cluster, for later ones.
@@ -185,6 +200,15 @@ impl ListedUpdate {
     fn add(&mut self, other: Self) {
         self.lacks |= other.lacks;
         self.installed |= other.installed;
+    }
+
+    /// Standing with an update that was not known before.
+    fn first_standing(self) -> Option<UpdateStanding> {
+        let lacking = UpdateStanding {
+            since: None,
+            untried: !self.installed,
+        };
+        self.had.or(self.lacks.then_some(lacking))
     }
 }
 
@@ -248,15 +272,14 @@ impl<'a> GroupObservation<'a> {
         // of a look that failed, what was known before still counts
         for item in last_known(status.packages.as_ref()) {
             if K3sUpdate::of_package(&item.name).is_none() {
-                let may = || ctx.rules.package_permission(item, scope);
-                let lacks = could_install(&item.since, &may);
+                let lacks =
+                    could_install(&item.since, &|| ctx.rules.package_permission(item, scope));
                 let known = self.packages.entry(&item.name).or_default();
                 known.lacks |= lacks;
             }
         }
         for item in last_known(status.patches.as_ref()) {
-            let may = || ctx.rules.patch_permission(item, scope);
-            let lacks = could_install(&item.since, &may);
+            let lacks = could_install(&item.since, &|| ctx.rules.patch_permission(item, scope));
             self.patches.entry(item.name).or_default().lacks |= lacks;
         }
         let Some(transaction) = node.transaction() else {
@@ -298,6 +321,13 @@ impl<'a> GroupObservation<'a> {
         for (name, listed) in &group.patches {
             self.patches.entry(*name).or_default().add(*listed);
         }
+    }
+
+    /// Standing of the group for those of `all` that come after it.
+    fn standing_among(&self, all: &[Self], ctx: &PlanContext<'_, '_>) -> GroupStatus {
+        let later: Vec<_> = all.iter().filter(|other| other.wave > self.wave).collect();
+        let before = find_standing(&ctx.input.standings.groups, self.name);
+        self.standing(&later, before, ctx)
     }
 
     /// Standing of the group, by what it was `before`.
@@ -417,13 +447,8 @@ impl<'k> UpdateFollower<'k> {
             let standing = self.next(updates, says, later.contains(&name));
             all.insert(name, standing);
         }
-        let lacking = |says: &ListedUpdate| UpdateStanding {
-            since: None,
-            untried: !says.installed,
-        };
         for (name, says) in listed {
-            let standing = says.had.or_else(|| says.lacks.then(|| lacking(says)));
-            all.entry(*name).or_insert(standing);
+            all.entry(*name).or_insert(says.first_standing());
         }
         // its agents may not have looked yet
         let unseen = self.has_nodes.then_some(UpdateStanding {
@@ -494,7 +519,7 @@ fn find_trouble(
     ];
     if !node.ready {
         Some(("it is not ready", true))
-    } else if now.duration_since(status.reported_at.0) > SILENT_AFTER {
+    } else if is_agent_silent(status, now) {
         Some(("its agent is silent", false))
     } else if listings.iter().any(Option::is_some) {
         Some(("it cannot look for updates", false))

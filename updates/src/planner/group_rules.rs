@@ -49,6 +49,14 @@ struct ProvenUpdate {
     from: Timestamp,
 }
 
+impl ProvenUpdate {
+    /// Counts more groups that have the update, and have had it for long enough at `from`.
+    fn add_groups(&mut self, groups: usize, from: Timestamp) {
+        self.groups += groups;
+        self.from = self.from.max(from);
+    }
+}
+
 impl<'a> GroupRules<'a> {
     /// Rules of a group of the spec; None: of the nodes that belong to none. `standings`: what the
     /// status says of the groups.
@@ -160,15 +168,13 @@ impl<'a> EarlierGroups<'a> {
                 continue;
             };
             let first = ProvenUpdate { groups: 0, from };
-            let add = |proven: &mut ProvenUpdate| {
-                proven.groups += counts;
-                proven.from = proven.from.max(from);
-            };
             for name in &updates.packages {
-                add(self.packages.entry(name).or_insert(first));
+                let proven = self.packages.entry(name).or_insert(first);
+                proven.add_groups(counts, from);
             }
             for name in &updates.patches {
-                add(self.patches.entry(*name).or_insert(first));
+                let proven = self.patches.entry(*name).or_insert(first);
+                proven.add_groups(counts, from);
             }
         }
     }

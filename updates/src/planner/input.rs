@@ -9,7 +9,7 @@ use crate::api::{
 };
 use crate::names::CORDONED_FOR;
 use crate::upgrade_plan::DuePlan;
-use crate::{CrashHold, NodeRequest, SuspectGroup, node_status};
+use crate::{CrashHold, NodeRequest, SuspectGroup, UpdateStage, node_status};
 
 /// All that is looked at.
 #[derive(Debug)]
@@ -82,6 +82,11 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
         self.spec()?.transaction.as_ref()
+    }
+
+    /// Stage of the node; stable as long as it has none.
+    pub(super) fn update_stage(&self) -> UpdateStage {
+        self.spec().map_or(UpdateStage::Stable, |spec| spec.stage)
     }
 }
 
@@ -169,4 +174,13 @@ pub enum PodBlocker {
     Pod(String),
     /// A pod that cannot be taken off with the spec's drain options, and why.
     Stays(String),
+}
+
+impl PodBlocker {
+    /// Text that names the obstacle.
+    pub(super) fn as_str(&self) -> &str {
+        match self {
+            Self::Budget(what) | Self::Pod(what) | Self::Stays(what) => what,
+        }
+    }
 }

@@ -52,11 +52,10 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     let spec = input.spec.unwrap_or(&empty);
     let rules = filter::UpdateFilter::new(spec, input.suspects, input.holds, input.standings, now);
     let nodes: BTreeMap<_, _> = input.nodes.iter().map(|n| (n.name(), n)).collect();
-    let owned = |lock: &&SlotLease<'a>| nodes.get(lock.node).is_some_and(|n| n.uid == lock.uid);
     let slots = input
         .locks
         .iter()
-        .filter(owned)
+        .filter(|lock| nodes.get(lock.node).is_some_and(|n| n.uid == lock.uid))
         .map(|lock| (lock.node, lock.slot))
         .collect();
     let ctx = PlanContext {
@@ -74,9 +73,11 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     };
     let mut slots = ctx.free_slots();
     // of servers one at a time goes further down, whatever has come about
-    let down =
-        |node: &&NodeInput<'a>| node.server && node.transaction().is_some_and(|t| is_down(t.phase));
-    let mut server = input.nodes.iter().find(down).map(NodeInput::name);
+    let mut server = input
+        .nodes
+        .iter()
+        .find(|node| node.server && node.transaction().is_some_and(|t| is_down(t.phase)))
+        .map(NodeInput::name);
     let mut under_way = BTreeMap::new();
     for node in input.nodes {
         let Some(transaction) = node.transaction() else {

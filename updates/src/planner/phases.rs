@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::context::{FreeSlots, PlanContext};
-use super::input::{DrainObservation, JobState, NodeCordon, NodeInput, PodBlocker};
+use super::input::{DrainObservation, JobState, NodeCordon, NodeInput, PodBlocker, SlotLease};
 use super::plan::{CrashAttribution, NextStep, PlanAction, WaitReason};
 use super::{backoff, eligibility, trial_assignment};
 use crate::api::{
@@ -61,21 +61,22 @@ pub(super) fn next<'i>(
 
 /// Slots that nobody has: their node is gone, or has no transaction.
 pub(super) fn orphaned_slots(ctx: &PlanContext<'_, '_>) -> Vec<u32> {
-    // of two leases of one node, one is enough
-    let held = |lock: &super::SlotLease<'_>| ctx.slots.get(lock.node) == Some(&lock.slot);
-    let busy = |lock: &super::SlotLease<'_>| {
-        held(lock)
-            && ctx
-                .nodes
-                .get(lock.node)
-                .is_some_and(|n| n.transaction().is_some())
-    };
     ctx.input
         .locks
         .iter()
-        .filter(|lock| !busy(lock))
+        .filter(|lock| !is_slot_in_use(ctx, lock))
         .map(|lock| lock.slot)
         .collect()
+}
+
+/// True if a lease is the one of a node that has a transaction.
+fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
+    // of two leases of one node, one is enough
+    ctx.slots.get(lock.node) == Some(&lock.slot)
+        && ctx
+            .nodes
+            .get(lock.node)
+            .is_some_and(|n| n.transaction().is_some())
 }
 
 /// Attribution that removes what is left over of suspects: those that were banned, or are not to be
@@ -156,6 +157,23 @@ fn is_without(node: &NodeInput<'_>, package: &PackageName) -> bool {
         .and_then(|s| s.packages.as_ref())
         .filter(|l| l.error.is_none());
     listing.is_some_and(|l| l.available.iter().all(|item| item.name != *package))
+}
+
+/// True if the node that a group of suspects belongs to is trying some of them.
+fn is_tried_on_own_node(ctx: &PlanContext<'_, '_>, group: &SuspectGroup) -> bool {
+    ctx.nodes
+        .get(group.node.as_str())
+        .is_some_and(|node| trial_assignment::is_trying(node, group))
+}
+
+/// True if a package is installed in this part of an installation, or the part is not known.
+fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
+    match part {
+        None => true,
+        Some(Part::Patches) => false,
+        Some(Part::Packages) => K3sUpdate::of_package(package).is_none(),
+        Some(Part::K3s) => K3sUpdate::of_package(package).is_some(),
+    }
 }
 
 /// A transaction that enters a phase now.
@@ -290,22 +308,18 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         // is cordoned, and is asked then
         let pods_go =
             t.drain_first || t.is_reboot_only() || !t.leaves_pods() && t.reboot == Reboots::Always;
-        let blocks = |b: &&PodBlocker| match b {
+        let blockers = look.blockers.iter().filter(|b| match b {
             PodBlocker::Pod(_) => true,
             PodBlocker::Stays(_) => pods_go && !self.ctx.spec.drain.force_reboot,
             PodBlocker::Budget(_) => false,
-        };
-        if let Some((reason, message)) = blocked_by(look.blockers.iter().filter(blocks)) {
+        });
+        if let Some((reason, message)) = blocked_by(blockers) {
             return self.abort_update(reason, &message);
         }
         if !self.node.ready {
             return self.abort_update(Reason::NodeNotReady, "the node is not ready");
         }
-        if let Some((reason, message)) = self.ctx.alert_hold() {
-            return self.abort_update(reason, &message);
-        }
-        let hold = self.ctx.operation_hold(self.node);
-        if let Some((reason, message)) = hold.or_else(|| self.ctx.quorum_hold(self.node)) {
+        if let Some((reason, message)) = self.ctx.cluster_hold(self.node) {
             return self.abort_update(reason, &message);
         }
         let downloads = t.plan.as_ref().is_none_or(|run| run.prepares) && t.request.is_none();
@@ -491,19 +505,21 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// The command that somebody has asked for.
     fn on_command(&self, request: &NodeRequest) -> NextStep {
-        let failed = |why: &str| {
-            let why = self.agent_message(why);
-            self.fail_with(Reason::CommandFailed, &why, Phase::Verifying)
-        };
         match self.agent_outcome() {
             Outcome::Done if request.reboot => {
                 self.enter_disruptive_phase(self.transaction.clone(), Phase::Rebooting)
             }
             Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
-            Outcome::Failed | Outcome::Crashed => failed("it does not say why"),
-            Outcome::Running if self.is_late() => failed("it did not end in time"),
+            Outcome::Failed | Outcome::Crashed => self.fail_command("it does not say why"),
+            Outcome::Running if self.is_late() => self.fail_command("it did not end in time"),
             Outcome::Running => self.keep_waiting(),
         }
+    }
+
+    /// Ends a command that failed, with the agent's message if there is one.
+    fn fail_command(&self, otherwise: &str) -> NextStep {
+        let why = self.agent_message(otherwise);
+        self.fail_with(Reason::CommandFailed, &why, Phase::Verifying)
     }
 
     fn on_installing(&self) -> NextStep {
@@ -611,11 +627,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return self.roll_back();
         }
         if t.phase == Phase::Verifying && self.is_late() {
-            let unwell = || self.agent_message("the node was not as well as before in time");
-            let message = self
-                .ctx
-                .alert_hold()
-                .map_or_else(unwell, |(_, message)| message);
+            let message = match self.ctx.alert_hold() {
+                Some((_, message)) => message,
+                None => self.agent_message("the node was not as well as before in time"),
+            };
             return self.fail_with(Reason::NotVerified, &message, Phase::Broken);
         }
         self.keep_waiting()
@@ -699,18 +714,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let spec = self.ctx.spec;
         let has_hook = !transaction.leaves_pods()
             && (spec.host.drain_command.is_some() || spec.drain_job.is_some());
-        // a server that is alone has nobody who could take it
-        let others = || {
-            self.ctx
-                .input
-                .nodes
-                .iter()
-                .any(|n| n.server && n.ready && n.name() != self.node.name())
-        };
         self.enter_disruptive_phase(
             transaction,
             match (has_vip, has_hook) {
-                (true, _) if others() => Phase::HandingOver,
+                // a server that is alone has nobody who could take it
+                (true, _) if self.ctx.has_other_ready_server(self.node) => Phase::HandingOver,
                 (false, true) => Phase::HandingOver,
                 _ => Phase::Draining,
             },
@@ -720,10 +728,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Into a phase that takes something from the cluster. What keeps it from that may pass until
     /// the deadline.
     fn enter_disruptive_phase(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
-        let unlocked = || {
-            (!self.is_locked()).then(|| (Reason::TooManyUnavailable, "its lease is gone".into()))
+        let hold = if self.is_locked() {
+            self.ctx.quorum_hold(self.node)
+        } else {
+            Some((Reason::TooManyUnavailable, "its lease is gone".into()))
         };
-        if let Some((reason, message)) = unlocked().or_else(|| self.ctx.quorum_hold(self.node)) {
+        if let Some((reason, message)) = hold {
             return if self.is_late() {
                 self.abort_update(reason, &message)
             } else {
@@ -806,14 +816,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// counts is what the controller saw, by its own clock: hosts' clocks may be wrong, and the API
     /// may have been away.
     fn is_silent(&self) -> bool {
-        let silent = |since: Timestamp| {
-            self.ctx
-                .now
-                .duration_since(since.max(self.transaction.since.0))
-        };
-        self.node
-            .quiet_since
-            .is_some_and(|since| silent(since) >= self.ctx.spec.timeouts.install.get())
+        self.node.quiet_since.is_some_and(|since| {
+            let since = since.max(self.transaction.since.0);
+            self.ctx.now.duration_since(since) >= self.ctx.spec.timeouts.install.get()
+        })
     }
 
     /// True if the agent has said that it began to install.
@@ -969,16 +975,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 "they were installed, and nothing crashed".into(),
             ),
             Outcome::Done if t.trial && tried.is_empty() => {
-                let keeps = |group: &SuspectGroup| {
-                    self.ctx
-                        .nodes
-                        .get(group.node.as_str())
-                        .is_some_and(|node| trial_assignment::is_trying(node, group))
-                };
-                (
-                    only(crash_bisect::left_out(suspects, name, &t.packages, keeps)),
-                    self.agent_message(LEFT_OUT),
-                )
+                let suspects = crash_bisect::left_out(suspects, name, &t.packages, |group| {
+                    is_tried_on_own_node(self.ctx, group)
+                });
+                (only(suspects), self.agent_message(LEFT_OUT))
             }
             // what was not begun failed for reasons of the host's
             Outcome::Failed if installing && t.trial && self.has_begun() => (
@@ -1004,20 +1004,21 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         } else {
             self.progress.and_then(|p| p.part)
         };
-        let unbanned = |patch: &PatchName| !rules.is_patch_banned(*patch);
         // each part begins when the one before it is through
         let patches: Vec<PatchName> = if part.is_some_and(|part| part > Part::Patches) {
             Vec::new()
         } else {
-            t.patches.iter().copied().filter(unbanned).collect()
+            t.patches
+                .iter()
+                .copied()
+                .filter(|patch| !rules.is_patch_banned(*patch))
+                .collect()
         };
-        let of_part = |package: &&PackageName| match part {
-            None => true,
-            Some(Part::Patches) => false,
-            Some(Part::Packages) => K3sUpdate::of_package(package).is_none(),
-            Some(Part::K3s) => K3sUpdate::of_package(package).is_some(),
-        };
-        let packages: Vec<PackageName> = tried.iter().filter(of_part).cloned().collect();
+        let packages: Vec<PackageName> = tried
+            .iter()
+            .filter(|package| belongs_to_part(package, part))
+            .cloned()
+            .collect();
         let packages = packages.as_slice();
         let banned = |p: &PackageName| rules.is_banned(p);
         let crash = ObservedCrash {
@@ -1105,9 +1106,6 @@ fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Rea
         PodBlocker::Pod(_) => Reason::BlockingPod,
         PodBlocker::Stays(_) => Reason::DrainFailed,
     };
-    let text = |b: &&'b PodBlocker| match b {
-        PodBlocker::Budget(what) | PodBlocker::Pod(what) | PodBlocker::Stays(what) => what.as_str(),
-    };
-    let texts: Vec<_> = all.iter().map(text).collect();
+    let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
     Some((reason, cluster::shorten_list(&texts, NAMED, "; ")))
 }

@@ -29,16 +29,13 @@ impl EtcdState {
     /// two voters bear no loss at all: whoever has no more has agreed to it, but both must be
     /// healthy, so that the one that goes comes back to the other.
     pub(super) fn hold_reason(&self, node: &str) -> Option<(Reason, String)> {
-        let unknown = || {
-            Some((
-                Reason::QuorumUnknown,
-                Reason::QuorumUnknown.meaning().to_owned(),
-            ))
-        };
         let voters = match self {
             Self::Elsewhere => return None,
             Self::Voters(voters) if !voters.is_empty() => voters,
-            Self::Unknown | Self::Voters(_) => return unknown(),
+            Self::Unknown | Self::Voters(_) => {
+                let message = Reason::QuorumUnknown.meaning().to_owned();
+                return Some((Reason::QuorumUnknown, message));
+            }
         };
         let needed = if voters.len() < 3 {
             voters.len().saturating_sub(1)
@@ -49,13 +46,13 @@ impl EtcdState {
             .iter()
             .filter(|v| v.healthy && v.node != node)
             .count();
-        let message = || {
-            format!(
+        (others < needed).then(|| {
+            let message = format!(
                 "of {} members of etcd {others} would be left that are well, and it needs {needed}",
                 voters.len()
-            )
-        };
-        (others < needed).then(|| (Reason::QuorumAtRisk, message()))
+            );
+            (Reason::QuorumAtRisk, message)
+        })
     }
 }
 

@@ -14,9 +14,9 @@ use super::plan::{NextStep, PlanAction, WaitReason};
 use super::stage_gate::{self, FailedStage};
 use super::{backoff, estimate, group_observation, phases, trial_assignment};
 use crate::api::{GroupStandings, NodeUpdateStatus, Phase, Reason};
-use crate::node_status::{SILENT_AFTER, hold_reasons};
+use crate::node_status::{hold_reasons, is_agent_silent};
 use crate::upgrade_plan::DuePlan;
-use crate::{NodeRequest, PackageName, SuspectGroup, UpdateStage, WindowGate};
+use crate::{NodeRequest, PackageName, SuspectGroup, WindowGate};
 
 /// A request for an update now is good for so long.
 const REQUEST: SignedDuration = SignedDuration::from_hours(1);
@@ -57,6 +57,17 @@ impl<'a> UpdateCandidate<'a, '_> {
         }
     }
 
+    /// True if it is the server that has the floating address.
+    fn has_vip(&self) -> bool {
+        self.node.server && self.status.has_vip
+    }
+
+    /// True if its turn is for updates for which pods will have to leave.
+    fn will_drain(&self, ctx: &PlanContext<'_, '_>) -> bool {
+        self.order.is_none()
+            && eligibility::will_drain(self.status, ctx.rules.node_scope(self.node), ctx.rules)
+    }
+
     /// Sort key: requested updates first, then the nodes whose last turn is the longest ago, then by
     /// name. One where nothing can be installed is tried again and again, and would be in the way of
     /// those that come after it.
@@ -95,7 +106,6 @@ pub(super) fn schedule_updates<'a>(
     let nodes = ctx.input.nodes;
     let trials = trial_assignment::assign_trials(ctx);
     let trial = |node: &NodeInput<'_>| trials.get(node.name()).map(Vec::as_slice);
-    let stage = |node: &NodeInput<'_>| node.spec().map_or(UpdateStage::Stable, |spec| spec.stage);
     let eligibilities: Vec<_> = nodes
         .iter()
         .map(|node| {
@@ -108,28 +118,7 @@ pub(super) fn schedule_updates<'a>(
             })
         })
         .collect();
-    // what was tried in vain waits for others, maybe for ever, and is installed nowhere
-    let in_vain: HashSet<_> = ctx
-        .input
-        .suspects
-        .iter()
-        .flat_map(SuspectGroup::in_vain)
-        .collect();
-    let undecided = |node: &NodeInput<'_>| {
-        let all = eligibility::listed_updates(node.status().and_then(|s| s.packages.as_ref()));
-        all.iter()
-            .any(|item| ctx.rules.is_suspect(&item.name) && !in_vain.contains(&item.name))
-    };
-    let needs = |node: &NodeInput<'_>, standing: &Option<Eligibility>| match standing {
-        None | Some(Eligibility::Due | Eligibility::Reboot) => true,
-        Some(Eligibility::NotYet(wait)) => wait.reason == Reason::Suspected && undecided(node),
-        Some(Eligibility::Current) => false,
-    };
-    let is_harmed = |(node, standing): (&NodeInput<'_>, &Option<Eligibility>)| {
-        let spec = node.spec();
-        spec.is_some_and(|spec| stage_gate::is_harmed(spec, || needs(node, standing)))
-    };
-    let harmed: Vec<_> = nodes.iter().zip(&eligibilities).map(is_harmed).collect();
+    let harmed = harmed_nodes(ctx, &eligibilities);
     let stages = nodes.iter().zip(&harmed);
     let stages = stages.filter_map(|(node, harmed)| Some((node.spec()?.stage, *harmed)));
     let failed = stage_gate::failed_stages(ctx, stages);
@@ -146,7 +135,7 @@ pub(super) fn schedule_updates<'a>(
             continue;
         }
         // a trial is how a failed stage is mended
-        let halted = stage_gate::is_halted(&failed, stage(node)) && trial(node).is_none();
+        let halted = stage_gate::is_halted(&failed, node.update_stage()) && trial(node).is_none();
         match blocked_reason(node, standing, halted, ctx, fleet, &failed_requests) {
             Err(obstacle) => next.push(obstacle),
             // the status that the rules go by may be older than the trouble
@@ -180,18 +169,13 @@ pub(super) fn schedule_updates<'a>(
             *slot = now;
         }
     }
-    let awaits_drain = |candidate: &&UpdateCandidate<'a, '_>| {
-        matches!(next.get(candidate.at), Some(NextStep::Wait(_)))
-            && candidate.order.is_none()
-            && eligibility::will_drain(
-                candidate.status,
-                ctx.rules.node_scope(candidate.node),
-                ctx.rules,
-            )
-    };
     let awaiting_drain = if ctx.spec.drain.prefer_no_schedule_taint {
-        let waiting = candidates.iter().filter(awaits_drain);
-        waiting.map(|candidate| candidate.node.name()).collect()
+        candidates
+            .iter()
+            .filter(|candidate| matches!(next.get(candidate.at), Some(NextStep::Wait(_))))
+            .filter(|candidate| candidate.will_drain(ctx))
+            .map(|candidate| candidate.node.name())
+            .collect()
     } else {
         BTreeSet::new()
     };
@@ -200,6 +184,41 @@ pub(super) fn schedule_updates<'a>(
         failed,
         standings,
         awaiting_drain,
+    }
+}
+
+/// Flags for all nodes, in the input's order: true if the last update did harm that is not mended.
+fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]) -> Vec<bool> {
+    // what was tried in vain waits for others, maybe for ever, and is installed nowhere
+    let suspects = ctx.input.suspects;
+    let in_vain: HashSet<_> = suspects.iter().flat_map(SuspectGroup::in_vain).collect();
+    let nodes = ctx.input.nodes.iter().zip(eligibilities);
+    nodes
+        .map(|(node, standing)| {
+            node.spec().is_some_and(|spec| {
+                stage_gate::is_harmed(spec, || {
+                    needs_update(node, standing.as_ref(), &in_vain, ctx)
+                })
+            })
+        })
+        .collect()
+}
+
+/// True if a node still needs an update: one is due, or waits for suspects that can yet be tried.
+fn needs_update(
+    node: &NodeInput<'_>,
+    standing: Option<&Eligibility>,
+    in_vain: &HashSet<&PackageName>,
+    ctx: &PlanContext<'_, '_>,
+) -> bool {
+    match standing {
+        None | Some(Eligibility::Due | Eligibility::Reboot) => true,
+        Some(Eligibility::NotYet(wait)) if wait.reason == Reason::Suspected => {
+            let all = eligibility::listed_updates(node.status().and_then(|s| s.packages.as_ref()));
+            all.iter()
+                .any(|item| ctx.rules.is_suspect(&item.name) && !in_vain.contains(&item.name))
+        }
+        Some(Eligibility::NotYet(_) | Eligibility::Current) => false,
     }
 }
 
@@ -226,7 +245,7 @@ fn blocked_reason<'a>(
     let Some(status) = node.status() else {
         return wait(Reason::NotReported);
     };
-    if ctx.now.duration_since(status.reported_at.0) > SILENT_AFTER {
+    if is_agent_silent(status, ctx.now) {
         return wait(Reason::AgentSilent);
     }
     let only_reboot = standing == Some(Eligibility::Reboot);
@@ -249,22 +268,19 @@ fn blocked_reason<'a>(
     if !node.ready {
         return wait(Reason::NodeNotReady);
     }
-    let cluster_hold = || {
-        ctx.alert_hold()
-            .or_else(|| ctx.operation_hold(node))
-            .or_else(|| ctx.quorum_hold(node))
-            .map(|(reason, _)| reason)
-    };
     if let Some(request) = request {
-        return match cluster_hold() {
-            Some(reason) => wait(reason),
+        return match ctx.cluster_hold(node) {
+            Some((reason, _)) => wait(reason),
             None => Ok((status, Some(NodeOrder::Request(request)))),
         };
     }
     let requested = is_requested(node, status, ctx.now);
-    let held = || updates_hold(node, status, (only_reboot, stage_failed), requested, ctx);
     // a Plan does not wait until updates that failed are tried again
-    let held = if nothing.is_none() { held() } else { None };
+    let held = if nothing.is_none() {
+        updates_hold(node, status, (only_reboot, stage_failed), requested, ctx)
+    } else {
+        None
+    };
     if let (Some(held), None) = (&held, node.plan) {
         return Err(NextStep::Wait(held.clone()));
     }
@@ -273,20 +289,15 @@ fn blocked_reason<'a>(
         _ if requested => {}
         WindowGate::Closed(opens) => return until(Reason::WindowClosed, opens),
         WindowGate::Open(end) => {
-            let fits = |fleet| {
-                estimate::fits_windows(
-                    estimate::of_node(node, fleet),
-                    end.duration_since(ctx.now),
-                    group.windows,
-                )
-            };
-            if !fleet.is_none_or(fits) {
+            let takes = fleet.map(|fleet| estimate::of_node(node, fleet));
+            let left = end.duration_since(ctx.now);
+            if takes.is_some_and(|takes| !estimate::fits_windows(takes, left, group.windows)) {
                 return wait(Reason::DoesNotFit);
             }
         }
         WindowGate::Always => {}
     }
-    if let Some(reason) = cluster_hold() {
+    if let Some((reason, _)) = ctx.cluster_hold(node) {
         return wait(reason);
     }
     // nor for what may be left out for ever
@@ -347,8 +358,7 @@ fn is_open(
     now: Timestamp,
 ) -> bool {
     let tried = status.history.iter().any(|run| run.is_of(request));
-    let has_failed = || failed.contains(&(request.at.0, request.describe().as_str()));
-    request.is_good(now) && !tried && !has_failed()
+    request.is_good(now) && !tried && !failed.contains(&(request.at.0, request.describe().as_str()))
 }
 
 /// True if Plans come to a node before they come to agents: to a server, but not to a witness.
@@ -431,11 +441,10 @@ impl<'i> StartBudget<'i> {
             .iter()
             .filter(|group| group.share_any(trial))
             .collect();
-        let same = |other: &[PackageName]| {
+        self.tried.iter().any(|other| {
             trial.iter().any(|p| other.contains(p))
                 || groups.iter().any(|group| group.share_any(other))
-        };
-        self.tried.iter().any(|other| same(other))
+        })
     }
 
     /// Reason why groups, racks or zones keep a candidate from starting now.
@@ -459,20 +468,18 @@ impl<'i> StartBudget<'i> {
         if !starts {
             self.free = 0;
         }
-        let has_vip = |c: &UpdateCandidate<'_, '_>| c.node.server && c.status.has_vip;
         // in the turn of the server that has the floating address another one goes, so that the
         // address moves but once
-        let has_place = |c: &UpdateCandidate<'_, 'i>| self.group_hold(c, ctx).is_none();
         let stand_in = candidates
             .iter()
-            .position(|c| c.node.server && !has_vip(c) && has_place(c));
+            .position(|c| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none());
         let mut started = BTreeSet::new();
         let mut passed_over = None;
         for (turn, candidate) in candidates.iter().enumerate() {
             if started.len() >= self.free {
                 break;
             }
-            let turn = match stand_in.filter(|_| has_vip(candidate) && !self.server) {
+            let turn = match stand_in.filter(|_| candidate.has_vip() && !self.server) {
                 Some(other) if !started.contains(&other) => {
                     passed_over = Some(turn);
                     other

@@ -189,11 +189,10 @@ pub fn simulate_updates(
             None => break,
         }
     }
-    let planned = |name: &str| simulation.planned.iter().any(|p| p.node == name);
     let waiting = first
         .unwrap_or_default()
         .into_iter()
-        .filter(|(name, _)| !planned(name))
+        .filter(|(name, _)| !simulation.planned.iter().any(|p| p.node == *name))
         .collect();
     UpdateForecast {
         planned: simulation.planned,
@@ -361,7 +360,7 @@ impl Simulation<'_> {
             .iter_mut()
             .filter_map(|n| n.update.as_mut()?.status.as_mut())
         {
-            if before.duration_since(status.reported_at.0) <= node_status::SILENT_AFTER {
+            if !node_status::is_agent_silent(status, before) {
                 status.reported_at = Time(at);
             }
         }
@@ -369,7 +368,6 @@ impl Simulation<'_> {
 
     /// Time at which something may be different.
     fn next_time(&self, decided: &SimulatedDecision) -> Option<Timestamp> {
-        let later = |at: &Timestamp| *at > self.now;
         let mut transactions = self
             .nodes
             .iter()
@@ -391,7 +389,7 @@ impl Simulation<'_> {
             .chain(&self.spec.maintenance_windows)
             .flat_map(|w: &MaintenanceWindow| w.openings(self.now, 1))
             .map(|o| o.from);
-        waits.chain(openings).filter(later).min()
+        waits.chain(openings).filter(|at| *at > self.now).min()
     }
 }
 
@@ -436,27 +434,14 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
         return false;
     };
     let takes = estimate_duration(&status.history).unwrap_or(usual);
-    let said = |p: &AgentProgress| {
+    let is_done = status.progress.as_ref().is_some_and(|p| {
         p.transaction == transaction.id
             && p.phase == transaction.phase
             && p.outcome == Outcome::Done
-    };
-    if status.progress.as_ref().is_some_and(said)
-        || matches!(transaction.phase, Phase::Checking | Phase::Draining)
-    {
+    });
+    if is_done || matches!(transaction.phase, Phase::Checking | Phase::Draining) {
         return false;
     }
-    let progress = |outcome| AgentProgress {
-        transaction: transaction.id.clone(),
-        phase: transaction.phase,
-        outcome,
-        at: Time(now),
-        message: None,
-        part: None,
-        left_out: Vec::new(),
-        patches_refused: false,
-        drain_first: false,
-    };
     // all the time that it takes is spent where nothing but the time passes
     let busy = now.duration_since(transaction.started_at.0) < takes;
     let soon_late = transaction
@@ -465,7 +450,7 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
         .is_some_and(|deadline| deadline.0.duration_since(now) <= STEP);
     match transaction.phase {
         Phase::Installing if busy => {
-            status.progress = Some(progress(Outcome::Running));
+            status.progress = Some(agent_progress(transaction, Outcome::Running, now));
             return false;
         }
         Phase::Rebooting if busy && !transaction.touched && !soon_late => return false,
@@ -500,8 +485,27 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
         _ => {}
     }
     status.reported_at = Time(now);
-    status.progress = Some(progress(Outcome::Done));
+    status.progress = Some(agent_progress(transaction, Outcome::Done, now));
     true
+}
+
+/// Progress that an agent would report for the phase that a transaction is in.
+fn agent_progress(
+    transaction: &UpdateTransaction,
+    outcome: Outcome,
+    now: Timestamp,
+) -> AgentProgress {
+    AgentProgress {
+        transaction: transaction.id.clone(),
+        phase: transaction.phase,
+        outcome,
+        at: Time(now),
+        message: None,
+        part: None,
+        left_out: Vec::new(),
+        patches_refused: false,
+        drain_first: false,
+    }
 }
 
 /// Boots that are not the one that is.

@@ -53,10 +53,10 @@ pub(super) fn failed_stages(
             count.failed += usize::from(harmed);
         }
     }
-    let limit = |nodes: usize| ctx.spec.halt_when_failed.count_of(nodes).min(nodes).max(1);
+    let share = ctx.spec.halt_when_failed;
     counts
         .map(|c| FailedStage {
-            limit: limit(c.nodes),
+            limit: share.count_of(c.nodes).min(c.nodes).max(1),
             ..c
         })
         .into_iter()

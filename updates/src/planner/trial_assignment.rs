@@ -6,7 +6,7 @@ use super::context::PlanContext;
 use super::eligibility::{self, Eligibility};
 use super::input::NodeInput;
 use crate::api::Phase;
-use crate::node_status::SILENT_AFTER;
+use crate::node_status::is_agent_silent;
 use crate::{PackageName, SuspectGroup};
 
 /// Packages that are tried, by node. Of each group one node at a time tries a part, so that a crash
@@ -14,9 +14,11 @@ use crate::{PackageName, SuspectGroup};
 /// nothing to wait for.
 pub(super) fn assign_trials<'a>(ctx: &PlanContext<'a, '_>) -> BTreeMap<&'a str, Vec<PackageName>> {
     let nodes = ctx.input.nodes;
-    let under_way = |group: &SuspectGroup| nodes.iter().any(|node| is_trying(node, group));
     let mut trials = BTreeMap::new();
-    for group in ctx.input.suspects.iter().filter(|group| !under_way(group)) {
+    for group in ctx.input.suspects {
+        if nodes.iter().any(|node| is_trying(node, group)) {
+            continue;
+        }
         let own = ctx.nodes.get(group.node.as_str()).copied();
         let mut stand_ins: Vec<_> = nodes.iter().collect();
         stand_ins.sort_by_key(|node| ctx.rules.node_scope(node).group.wave);
@@ -58,11 +60,7 @@ fn trial_part(
 ) -> Option<Vec<PackageName>> {
     let status = node.status()?;
     let broken = node.transaction().is_some_and(|t| t.phase == Phase::Broken);
-    if !node.ready
-        || broken
-        || !ctx.is_free(node)
-        || ctx.now.duration_since(status.reported_at.0) > SILENT_AFTER
-    {
+    if !node.ready || broken || !ctx.is_free(node) || is_agent_silent(status, ctx.now) {
         return None;
     }
     let there = eligibility::listed_updates(status.packages.as_ref())
@@ -85,12 +83,6 @@ fn in_turn(
 ) -> Option<Vec<PackageName>> {
     let (scope, status) = (ctx.rules.node_scope(node), node.status()?);
     let (rules, suspects) = (ctx.rules, ctx.input.suspects);
-    let there = |p: &PackageName| {
-        eligibility::listed_updates(status.packages.as_ref())
-            .iter()
-            .any(|item| item.name == *p)
-            && rules.refusal(p, scope).is_none()
-    };
     if !group.has_stuck(&part) {
         return Some(part);
     }
@@ -109,11 +101,13 @@ fn in_turn(
                 .collect(),
         ),
         _ => {
+            let listed = eligibility::listed_updates(status.packages.as_ref());
             let stuck = suspects
                 .iter()
                 .filter(|other| *other != group)
                 .flat_map(SuspectGroup::in_vain)
-                .filter(|p| there(p));
+                .filter(|p| listed.iter().any(|item| item.name == **p))
+                .filter(|p| rules.refusal(p, scope).is_none());
             Some(part.into_iter().chain(stuck.cloned()).collect())
         }
     }
