@@ -88,6 +88,21 @@ impl SuspectGroup {
         self.packages.iter().any(|p| packages.contains(p))
     }
 
+    /// True if each of these is one of them.
+    fn contains_all(&self, packages: &[PackageName]) -> bool {
+        packages.iter().all(|p| self.packages.contains(p))
+    }
+
+    /// True if these are all of them, and no others.
+    fn consists_of(&self, packages: &[PackageName]) -> bool {
+        self.packages.len() == packages.len() && self.packages.iter().all(|p| packages.contains(p))
+    }
+
+    /// True if one of them is among these, and was not yet tried without the others in vain.
+    fn has_untested_among(&self, packages: &[PackageName]) -> bool {
+        !self.has_stuck(&self.members_among(packages))
+    }
+
     /// Answers whether that changes anything. Those that are left may be told apart after all.
     fn retain_packages(&mut self, keep: impl Fn(&PackageName) -> bool) -> bool {
         let before = self.packages.len();
@@ -112,15 +127,11 @@ pub fn after_crash(
         bans: Vec::new(),
         suspects: suspects.to_vec(),
     };
-    let all = |group: &SuspectGroup| {
-        group.packages.len() == packages.len()
-            && group.packages.iter().all(|p| packages.contains(p))
-    };
     if packages.len() == 1
         || verdict
             .suspects
             .iter()
-            .any(|group| all(group) && group.has_stuck(packages))
+            .any(|group| group.consists_of(packages) && group.has_stuck(packages))
     {
         verdict
             .bans
@@ -128,11 +139,14 @@ pub fn after_crash(
         verdict.suspects = without_cleared(suspects, |p| packages.contains(p));
         return verdict;
     }
-    let suspected = |p: &PackageName| suspects.iter().any(|group| group.packages.contains(p));
-    let fresh = |group: &SuspectGroup| !group.has_stuck(&group.members_among(packages));
-    let within = |group: &SuspectGroup| packages.iter().all(|p| group.packages.contains(p));
-    let mixed = packages.iter().any(suspected) && !suspects.iter().any(within);
-    if mixed && !suspects.iter().any(fresh) && !packages.iter().any(&banned) {
+    let mixed = suspects.iter().any(|group| group.share_any(packages))
+        && !suspects.iter().any(|group| group.contains_all(packages));
+    if mixed
+        && !suspects
+            .iter()
+            .any(|group| group.has_untested_among(packages))
+        && !packages.iter().any(&banned)
+    {
         // they were tried with others, since they could not be without: from now on all of these
         // are suspected together
         verdict.suspects = without_cleared(suspects, |p| packages.contains(p));

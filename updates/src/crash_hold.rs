@@ -76,6 +76,12 @@ impl CrashHold {
             .unwrap_or(Timestamp::MAX)
     }
 
+    /// True if one of these packages or live patches is held back.
+    fn holds_any(&self, packages: &[PackageName], patches: &[PatchName]) -> bool {
+        self.packages.iter().any(|p| packages.contains(p))
+            || self.patches.iter().any(|p| patches.contains(p))
+    }
+
     fn retain(
         &mut self,
         package: impl Fn(&PackageName) -> bool,
@@ -126,12 +132,11 @@ pub fn after_crash(
     let mut holds = holds.to_vec();
     holds.retain_mut(|hold| hold.retain(|p| !packages.contains(p), |p| !patches.contains(&p)));
     if recorded.is_none() && !(held.is_empty() && held_patches.is_empty()) {
-        let again = |hold: &&CrashHold| {
-            hold.node == crash.node
-                && (hold.packages.iter().any(|p| held.contains(p))
-                    || hold.patches.iter().any(|p| held_patches.contains(p)))
-        };
-        let times = holds.iter().filter(again).map(|hold| hold.times).max();
+        let times = holds
+            .iter()
+            .filter(|hold| hold.node == crash.node && hold.holds_any(&held, &held_patches))
+            .map(|hold| hold.times)
+            .max();
         holds.retain_mut(|hold| {
             hold.node != crash.node
                 || hold.retain(|p| !held.contains(p), |p| !held_patches.contains(&p))

@@ -48,6 +48,18 @@ pub struct WhichWindow {
     pub time_zone: Option<TimeZoneName>,
 }
 
+impl WhichWindow {
+    /// True if a window has all that is given here.
+    fn matches_window(&self, window: &MaintenanceWindow) -> bool {
+        window.schedule == self.schedule
+            && self.duration.is_none_or(|d| d == window.duration)
+            && self
+                .time_zone
+                .as_ref()
+                .is_none_or(|zone| *zone == window.zone())
+    }
+}
+
 /// Result of several edits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EditResult {
@@ -216,27 +228,12 @@ impl SpecEditor<'_> {
 
     fn remove_window(&mut self, which: &WhichWindow) -> Result<String, EditRefusal> {
         let mut windows = self.list(WINDOWS);
-        let meant = |w: &MaintenanceWindow| {
-            w.schedule == which.schedule
-                && which.duration.is_none_or(|d| d == w.duration)
-                && which
-                    .time_zone
-                    .as_ref()
-                    .is_none_or(|zone| *zone == w.zone())
-        };
         let found: Vec<(usize, MaintenanceWindow)> = windows
             .iter()
             .enumerate()
             .filter_map(|(at, entry)| Some((at, read_window(entry)?)))
-            .filter(|(_, w)| meant(w))
+            .filter(|(_, w)| which.matches_window(w))
             .collect();
-        let names = |windows: &[MaintenanceWindow]| {
-            windows
-                .iter()
-                .map(show_window)
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
         match found.as_slice() {
             [(at, window)] => {
                 windows.remove(*at);
@@ -248,7 +245,7 @@ impl SpecEditor<'_> {
                 let hint = if there.is_empty() {
                     "there are no windows".into()
                 } else {
-                    format!("there are {}", names(&there))
+                    format!("there are {}", show_windows(&there))
                 };
                 Err(EditRefusal {
                     what: format!("no such window: '{}'", which.schedule),
@@ -257,7 +254,11 @@ impl SpecEditor<'_> {
             }
             several => {
                 let several: Vec<_> = several.iter().map(|(_, w)| w.clone()).collect();
-                let what = format!("'{}' could be any of {}", which.schedule, names(&several));
+                let what = format!(
+                    "'{}' could be any of {}",
+                    which.schedule,
+                    show_windows(&several)
+                );
                 Err(EditRefusal {
                     what,
                     hint: Some("give its duration and time zone too".into()),
@@ -327,6 +328,15 @@ fn show_window(window: &MaintenanceWindow) -> String {
         window.duration,
         window.zone()
     )
+}
+
+/// List of windows, for a message.
+fn show_windows(windows: &[MaintenanceWindow]) -> String {
+    windows
+        .iter()
+        .map(show_window)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Changes a node's labels; no other label is touched, so nobody else's change is lost.

@@ -2,6 +2,42 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Beginnings of the names of kernels that come in flavours.
+const KERNEL_STEMS: &[&str] = &[
+    "linux-image",
+    "linux-modules",
+    "kernel-core",
+    "kernel-modules",
+    "kernel-rt-core",
+    "kernel-rt-modules",
+    "kernel-default",
+    "kernel-uek",
+];
+/// Whole names of kernels.
+const KERNEL_PACKAGES: &[&str] = &[
+    "kernel",
+    "kernel-rt",
+    "kernel-azure",
+    "kernel-64k",
+    "vzkernel",
+    "raspberrypi-kernel",
+    "linux",
+    "linux-lts",
+    "linux-zen",
+    "linux-hardened",
+    "linux-rt",
+    "linux-rt-lts",
+];
+const CONTAINERD_PACKAGES: &[&str] = &["containerd", "containerd.io", "runc", "crun"];
+const DOCKER_PACKAGES: &[&str] = &[
+    "docker",
+    "docker.io",
+    "docker-ce",
+    "docker-engine",
+    "docker-latest",
+    "moby-engine",
+];
+
 /// Impact of a package's update on its node, which had better be drained before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -19,61 +55,34 @@ pub enum UpdateImpact {
 impl UpdateImpact {
     /// Impact of an update of the package of this name; None: nothing of the node's.
     pub fn of_package(package: &str) -> Option<Self> {
-        let is = |names: &[&str]| names.contains(&package);
-        // the kernel itself in its flavours, but not what is only named after it (headers, tools,
-        // macros)
-        let begins = |starts: &[&str]| {
-            starts
-                .iter()
-                .any(|start| package.strip_prefix(start).is_some_and(is_word_edge))
-        };
-        let kernel = begins(&[
-            "linux-image",
-            "linux-modules",
-            "kernel-core",
-            "kernel-modules",
-            "kernel-rt-core",
-            "kernel-rt-modules",
-            "kernel-default",
-            "kernel-uek",
-        ]) || is(&[
-            "kernel",
-            "kernel-rt",
-            "kernel-azure",
-            "kernel-64k",
-            "vzkernel",
-            "raspberrypi-kernel",
-        ]) || is(&[
-            "linux",
-            "linux-lts",
-            "linux-zen",
-            "linux-hardened",
-            "linux-rt",
-            "linux-rt-lts",
-        ]) || (package.starts_with("linux-generic")
-            || package.starts_with("linux-virtual"));
-        if kernel {
+        if is_kernel(package) {
             Some(Self::Kernel)
         } else if package == "k3s-certificates" {
             // a restart leaves the pods running
             None
-        } else if begins(&["k3s"]) {
+        } else if is_flavour_of(package, "k3s") {
             Some(Self::K3s)
-        } else if is(&["containerd", "containerd.io", "runc", "crun"]) {
+        } else if CONTAINERD_PACKAGES.contains(&package) {
             Some(Self::Containerd)
-        } else if is(&[
-            "docker",
-            "docker.io",
-            "docker-ce",
-            "docker-engine",
-            "docker-latest",
-            "moby-engine",
-        ]) {
+        } else if DOCKER_PACKAGES.contains(&package) {
             Some(Self::Docker)
         } else {
             None
         }
     }
+}
+
+/// True if a package is the kernel itself, and not only named after it (headers, tools, macros).
+fn is_kernel(package: &str) -> bool {
+    KERNEL_STEMS.iter().any(|stem| is_flavour_of(package, stem))
+        || KERNEL_PACKAGES.contains(&package)
+        || package.starts_with("linux-generic")
+        || package.starts_with("linux-virtual")
+}
+
+/// True if a package is `stem` itself, or one of its flavours.
+fn is_flavour_of(package: &str, stem: &str) -> bool {
+    package.strip_prefix(stem).is_some_and(is_word_edge)
 }
 
 /// True if a name may end or go on like this after a whole word of it.

@@ -38,18 +38,11 @@ impl IntOrPercent {
 impl FromStr for IntOrPercent {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let whole = |digits: &str, most: u32| {
-            let plain = digits.bytes().all(|b| b.is_ascii_digit()) && !digits.starts_with('0');
-            digits
-                .parse()
-                .ok()
-                .filter(|n| plain && (1..=most).contains(n))
-        };
         let found = match s.strip_suffix('%') {
-            Some(share) => whole(share, 100)
+            Some(share) => parse_count(share, 100)
                 .and_then(|n| u8::try_from(n).ok())
                 .map(Self::Percent),
-            None => whole(s, MOST).map(Self::Nodes),
+            None => parse_count(s, MOST).map(Self::Nodes),
         };
         found.ok_or_else(|| {
             InvalidInput::new(
@@ -59,6 +52,15 @@ impl FromStr for IntOrPercent {
             )
         })
     }
+}
+
+/// Number from 1 to `most`, written in digits alone and without a leading zero.
+fn parse_count(digits: &str, most: u32) -> Option<u32> {
+    let plain = digits.bytes().all(|b| b.is_ascii_digit()) && !digits.starts_with('0');
+    digits
+        .parse()
+        .ok()
+        .filter(|n| plain && (1..=most).contains(n))
 }
 
 impl fmt::Display for IntOrPercent {

@@ -42,36 +42,44 @@ impl fmt::Display for UpdateItem {
 /// one that it is the beginning of, another build of the same package, or one with up to two other
 /// letters.
 pub fn suggest_item<'a>(text: &str, known: &'a [UpdateItem]) -> Option<&'a UpdateItem> {
-    let begins = |item: &&UpdateItem| !text.is_empty() && item.to_string().starts_with(text);
-    let same_package = |item: &&UpdateItem| match item {
-        UpdateItem::Package(package) => text
-            .strip_prefix(package.name())
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with(['-', '=', ':'])),
-        UpdateItem::Patch(_) => false,
-    };
-    let distance = |item: &&UpdateItem| strsim::damerau_levenshtein(text, &item.to_string());
     // of bash and bash-completion, the longer name is the one that is meant
     let longest = known
         .iter()
-        .filter(same_package)
+        .filter(|item| names_package(text, item))
         .map(|item| item_name(item).len())
         .max();
     let builds = known
         .iter()
-        .filter(same_package)
+        .filter(|item| names_package(text, item))
         .filter(|item| Some(item_name(item).len()) == longest);
-    let texts: Vec<_> = known.iter().map(UpdateItem::to_string).collect();
-    let near = || {
-        known.get(texts.iter().position(|t| {
-            Some(t.as_str()) == nearest_word(text, texts.iter().map(String::as_str))
-        })?)
-    };
     known
         .iter()
-        .filter(begins)
-        .min_by_key(distance)
-        .or_else(|| builds.min_by_key(distance))
-        .or_else(near)
+        .filter(|item| !text.is_empty() && item.to_string().starts_with(text))
+        .min_by_key(|item| edit_distance(text, item))
+        .or_else(|| builds.min_by_key(|item| edit_distance(text, item)))
+        .or_else(|| nearest_item(text, known))
+}
+
+/// True if `text` names the package of which `item` is a build.
+fn names_package(text: &str, item: &UpdateItem) -> bool {
+    match item {
+        UpdateItem::Package(package) => text
+            .strip_prefix(package.name())
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(['-', '=', ':'])),
+        UpdateItem::Patch(_) => false,
+    }
+}
+
+/// Number of edits between `text` and an item.
+fn edit_distance(text: &str, item: &UpdateItem) -> usize {
+    strsim::damerau_levenshtein(text, &item.to_string())
+}
+
+/// Item of which `text` is most likely a misspelling.
+fn nearest_item<'a>(text: &str, known: &'a [UpdateItem]) -> Option<&'a UpdateItem> {
+    let texts: Vec<_> = known.iter().map(UpdateItem::to_string).collect();
+    let nearest = nearest_word(text, texts.iter().map(String::as_str))?;
+    known.get(texts.iter().position(|t| t == nearest)?)
 }
 
 fn item_name(item: &UpdateItem) -> &str {

@@ -74,8 +74,9 @@ impl NodeGroup {
     }
 
     fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
-        let has = |(key, value): (&String, &String)| labels.get(key) == Some(value);
-        self.node_selector.iter().all(has)
+        self.node_selector
+            .iter()
+            .all(|(key, value)| labels.get(key) == Some(value))
     }
 }
 
@@ -102,8 +103,7 @@ impl NodeGroups {
     /// Place of the group to which a node with these labels belongs, from 0; the number of groups
     /// where it belongs to none.
     pub fn position_of(&self, labels: &BTreeMap<String, String>) -> usize {
-        let selects = |group: &NodeGroup| group.selects(labels);
-        let found = self.groups.iter().position(selects);
+        let found = self.groups.iter().position(|group| group.selects(labels));
         found.unwrap_or(self.groups.len())
     }
 

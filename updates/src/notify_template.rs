@@ -59,12 +59,14 @@ impl NotifyTemplate {
     }
 
     fn render(&self, values: NotifyValues<'_>, escape: impl Fn(&str) -> String) -> String {
-        let part = |part: &TemplatePart| match part {
-            TemplatePart::Text(text) => text.clone(),
-            TemplatePart::Value { name, safe: true } => name.value_of(values).to_owned(),
-            TemplatePart::Value { name, safe: false } => escape(name.value_of(values)),
-        };
-        self.parts.iter().map(part).collect()
+        self.parts
+            .iter()
+            .map(|part| match part {
+                TemplatePart::Text(text) => text.clone(),
+                TemplatePart::Value { name, safe: true } => name.value_of(values).to_owned(),
+                TemplatePart::Value { name, safe: false } => escape(name.value_of(values)),
+            })
+            .collect()
     }
 }
 

@@ -114,8 +114,9 @@ impl PackageName {
         let (epoch, version) = split_epoch(evr).ok_or("has an epoch that is not a number")?;
         // rpm: build/parsePreamble.c and rpmbuild_internal.h, ALLOWED_CHARS_NAME,
         // ALLOWED_CHARS_VERREL
-        let first = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        if !name.starts_with(first) || !consists_of(name, "-._+") {
+        if !name.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+            || !consists_of(name, "-._+")
+        {
             return Err(format!("has a name that rpm does not allow: '{name}'"));
         }
         if version.is_empty()
@@ -141,14 +142,18 @@ impl PackageName {
             None => (name, None),
         };
         // Debian policy 5.6.7 (names) and 5.6.12 (versions)
-        let lower = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
         if name.len() < 2
-            || !name.starts_with(lower)
-            || !name.chars().all(|c| lower(c) || "+-.".contains(c))
+            || !name.starts_with(is_lower_or_digit)
+            || !name
+                .chars()
+                .all(|c| is_lower_or_digit(c) || "+-.".contains(c))
         {
             return Err(format!("has a name that Debian does not allow: '{name}'"));
         }
-        if arch.is_some_and(|a| !a.starts_with(lower) || !a.chars().all(|c| lower(c) || c == '-')) {
+        if arch.is_some_and(|a| {
+            !a.starts_with(is_lower_or_digit)
+                || !a.chars().all(|c| is_lower_or_digit(c) || c == '-')
+        }) {
             return Err("has an architecture that is not one, after the ':' in its name".into());
         }
         let (_, version) = split_epoch(evr).ok_or("has an epoch that is not a number")?;
@@ -194,6 +199,11 @@ const LONGEST: usize = 255;
 fn consists_of(text: &str, signs: &str) -> bool {
     text.chars()
         .all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+}
+
+/// True if a character is a small letter or a digit of ASCII.
+fn is_lower_or_digit(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit()
 }
 
 fn split_epoch(evr: &str) -> Option<(Option<u32>, &str)> {

@@ -14,17 +14,22 @@ pub struct PatchName([u32; 3]);
 impl FromStr for PatchName {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let number = |part: &str| part.parse().ok().filter(|n| *n < 1_000_000_000);
-        let parse = || {
-            let (x, rest) = s.split_once('-')?;
-            let (y, z) = rest.split_once("-r")?;
-            Some(Self([number(x)?, number(y)?, number(z)?]))
-        };
-        let found = parse().filter(|p| p.to_string() == s);
+        let found = parse_numbers(s).map(Self).filter(|p| p.to_string() == s);
         found.ok_or_else(|| {
             InvalidInput::new("patch", s, "is not of the form X-Y-rZ, as in 123-4-r5")
         })
     }
+}
+
+/// The three numbers of `X-Y-rZ`.
+fn parse_numbers(text: &str) -> Option<[u32; 3]> {
+    let (x, rest) = text.split_once('-')?;
+    let (y, z) = rest.split_once("-r")?;
+    let numbers: [u32; 3] = [x.parse().ok()?, y.parse().ok()?, z.parse().ok()?];
+    numbers
+        .iter()
+        .all(|n| *n < 1_000_000_000)
+        .then_some(numbers)
 }
 
 impl fmt::Display for PatchName {

@@ -237,17 +237,19 @@ impl std::str::FromStr for AlertPattern {
         if s.is_empty() || s.chars().count() > LONGEST {
             return Err(bad(format!("has not from 1 to {LONGEST} characters")));
         }
-        let why = |e: &regex::Error| {
-            e.to_string()
-                .lines()
-                .last()
-                .map(|l| l.trim_start_matches("error: ").to_owned())
-                .unwrap_or_default()
-        };
         Regex::new(s)
             .map(Self)
-            .map_err(|e| bad(format!("is no regular expression: {}", why(&e))))
+            .map_err(|e| bad(format!("is no regular expression: {}", regex_problem(&e))))
     }
+}
+
+/// Reason why a regular expression is refused, in one line.
+fn regex_problem(e: &regex::Error) -> String {
+    e.to_string()
+        .lines()
+        .last()
+        .map(|l| l.trim_start_matches("error: ").to_owned())
+        .unwrap_or_default()
 }
 
 impl std::fmt::Display for AlertPattern {

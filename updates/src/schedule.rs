@@ -116,18 +116,9 @@ impl CronField {
     }
 
     fn parse_value(&self, text: &str) -> Result<u8, String> {
-        let word = || {
-            u8::try_from(
-                self.words
-                    .iter()
-                    .position(|w| w.eq_ignore_ascii_case(text))?,
-            )
-            .ok()
-            .map(|at| at + self.least)
-        };
         let found = parse_number(text)
             .filter(|n| (self.least..=self.most).contains(n))
-            .or_else(word);
+            .or_else(|| self.parse_name(text));
         let words = if let [first, .., last] = self.words {
             format!(" or {first} to {last}")
         } else {
@@ -139,6 +130,15 @@ impl CronField {
                 self.name, self.least, self.most
             )
         })
+    }
+
+    /// Number that the name of a month or of a day stands for.
+    fn parse_name(&self, text: &str) -> Option<u8> {
+        let at = self
+            .words
+            .iter()
+            .position(|w| w.eq_ignore_ascii_case(text))?;
+        Some(u8::try_from(at).ok()? + self.least)
     }
 }
 
@@ -152,30 +152,33 @@ fn parse_number(text: &str) -> Option<u8> {
 impl CronSchedule {
     /// The first time after `after`.
     pub(crate) fn next(&self, after: Timestamp, zone: &TimeZoneName) -> Option<Timestamp> {
-        let find = |from: Timestamp, inclusive| {
-            self.cron
-                .find_next_occurrence(&from.to_zoned(zone.get().clone()), inclusive)
-                .ok()
-        };
-        Some(
-            find(after, false)
-                .or_else(|| find(after.checked_add(LEFT_OUT).ok()?, true))?
-                .timestamp(),
-        )
+        self.search_forward(after, zone, false)
+            .or_else(|| self.search_forward(after.checked_add(LEFT_OUT).ok()?, zone, true))
     }
 
     /// The last time that is not after `at`.
     pub(crate) fn last_before(&self, at: Timestamp, zone: &TimeZoneName) -> Option<Timestamp> {
-        let find = |from: Timestamp| {
-            self.cron
-                .find_previous_occurrence(&from.to_zoned(zone.get().clone()), true)
-                .ok()
-        };
-        Some(
-            find(at)
-                .or_else(|| find(at.checked_sub(LEFT_OUT).ok()?))?
-                .timestamp(),
-        )
+        self.search_back(at, zone)
+            .or_else(|| self.search_back(at.checked_sub(LEFT_OUT).ok()?, zone))
+    }
+
+    /// One search for the next time; it may fail at what the clocks left out.
+    fn search_forward(
+        &self,
+        from: Timestamp,
+        zone: &TimeZoneName,
+        inclusive: bool,
+    ) -> Option<Timestamp> {
+        let from = from.to_zoned(zone.get().clone());
+        let found = self.cron.find_next_occurrence(&from, inclusive).ok()?;
+        Some(found.timestamp())
+    }
+
+    /// One search for the last time up to `from`; it may fail at what the clocks left out.
+    fn search_back(&self, from: Timestamp, zone: &TimeZoneName) -> Option<Timestamp> {
+        let from = from.to_zoned(zone.get().clone());
+        let found = self.cron.find_previous_occurrence(&from, true).ok()?;
+        Some(found.timestamp())
     }
 }
 
@@ -236,27 +239,29 @@ const STEP: &str = "/[1-9][0-9]?";
 
 /// One pattern for each field, so that a refusal shows the one that is wrong.
 fn patterns() -> [String; 5] {
-    let field = |before: usize, name: &str, value: &str| {
-        let item = format!("({value}(-{value}({STEP})?)?|\\*{STEP})");
-        let before = if before == 0 {
-            String::new()
-        } else {
-            format!(r"(\S+\s+){{{before}}}")
-        };
-        format!(r"^\s*{before}(?P<{name}>\*|{item}(,{item})*)(\s|$)")
-    };
-    let last = field(4, "dayOfWeek", "(0?[0-7]|(?i:sun|mon|tue|wed|thu|fri|sat))");
+    let last = field_pattern(4, "dayOfWeek", "(0?[0-7]|(?i:sun|mon|tue|wed|thu|fri|sat))");
     [
-        field(0, "minute", "[0-5]?[0-9]"),
-        field(1, "hour", "([01]?[0-9]|2[0-3])"),
-        field(2, "dayOfMonth", "(0?[1-9]|[12][0-9]|3[01])"),
-        field(
+        field_pattern(0, "minute", "[0-5]?[0-9]"),
+        field_pattern(1, "hour", "([01]?[0-9]|2[0-3])"),
+        field_pattern(2, "dayOfMonth", "(0?[1-9]|[12][0-9]|3[01])"),
+        field_pattern(
             3,
             "month",
             "(0?[1-9]|1[0-2]|(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec))",
         ),
         last.replace(r"(\s|$)", r"\s*$"),
     ]
+}
+
+/// Pattern of the field that has `before` others before it, and whose values match `value`.
+fn field_pattern(before: usize, name: &str, value: &str) -> String {
+    let item = format!("({value}(-{value}({STEP})?)?|\\*{STEP})");
+    let before = if before == 0 {
+        String::new()
+    } else {
+        format!(r"(\S+\s+){{{before}}}")
+    };
+    format!(r"^\s*{before}(?P<{name}>\*|{item}(,{item})*)(\s|$)")
 }
 
 text_type!(

@@ -13,6 +13,16 @@ pub struct StageRequest {
     pub kept: Option<UpdateStage>,
 }
 
+impl StageRequest {
+    /// Stage that the node asks for or keeps; None: it has to be given one.
+    fn known_stage(self) -> Option<UpdateStage> {
+        match self.policy {
+            NodePolicy::Stage(stage) => Some(stage),
+            NodePolicy::Auto => self.kept,
+        }
+    }
+}
+
 /// The stage of each node, by name.
 ///
 /// Of the nodes with policy auto, 10 % get fast, 40 % slow and 50 % stable (7.4). A node keeps the
@@ -23,24 +33,18 @@ pub struct StageRequest {
 pub fn assign_stages<'a>(
     nodes: &BTreeMap<&'a str, StageRequest>,
 ) -> BTreeMap<&'a str, UpdateStage> {
-    let known = |asked: &StageRequest| match asked.policy {
-        NodePolicy::Stage(stage) => Some(stage),
-        NodePolicy::Auto => asked.kept,
-    };
-    let auto = || {
-        nodes
-            .iter()
-            .filter(|(_, asked)| asked.policy == NodePolicy::Auto)
-    };
+    let auto = nodes
+        .iter()
+        .filter(|(_, asked)| asked.policy == NodePolicy::Auto);
     let mut shares = StageShares::default();
-    auto()
+    auto.clone()
         .filter_map(|(_, asked)| asked.kept)
         .for_each(|stage| shares.add_node(stage));
     let mut stages: BTreeMap<_, _> = nodes
         .iter()
-        .filter_map(|(name, asked)| Some((*name, known(asked)?)))
+        .filter_map(|(name, asked)| Some((*name, asked.known_stage()?)))
         .collect();
-    for (name, _) in auto().filter(|(_, asked)| asked.kept.is_none()) {
+    for (name, _) in auto.filter(|(_, asked)| asked.kept.is_none()) {
         let stage = shares.most_lacking();
         shares.add_node(stage);
         stages.insert(*name, stage);
@@ -65,12 +69,11 @@ impl StageShares {
     /// The stage that is farthest below its share once there is one node more.
     fn most_lacking(&self) -> UpdateStage {
         let nodes = self.0.iter().sum::<i64>() + 1;
-        let lack = |(stage, has): &(UpdateStage, i64)| target_percent(*stage) * nodes - 100 * has;
         let behind = UpdateStage::ALL
             .into_iter()
             .zip(self.0)
             .rev()
-            .max_by_key(lack);
+            .max_by_key(|(stage, has)| target_percent(*stage) * nodes - 100 * has);
         behind.map_or(UpdateStage::Stable, |(stage, _)| stage)
     }
 }

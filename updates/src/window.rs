@@ -49,10 +49,11 @@ impl MaintenanceWindow {
     /// The next `n` openings that begin after `after`.
     pub fn openings(&self, after: Timestamp, n: usize) -> Vec<WindowOpening> {
         let zone = self.zone();
-        let next = |from: &WindowOpening| self.opening_after(from.from, &zone);
-        std::iter::successors(self.opening_after(after, &zone), next)
-            .take(n)
-            .collect()
+        std::iter::successors(self.opening_after(after, &zone), |last| {
+            self.opening_after(last.from, &zone)
+        })
+        .take(n)
+        .collect()
     }
 
     fn opening_after(&self, after: Timestamp, zone: &TimeZoneName) -> Option<WindowOpening> {
@@ -78,11 +79,10 @@ pub enum WindowGate {
 
 /// State of several windows together.
 pub fn window_gate(windows: &[MaintenanceWindow], now: Timestamp) -> WindowGate {
-    let open_at = |at: Timestamp| windows.iter().filter_map(|w| w.open_at(at)).max();
     if windows.is_empty() {
         return WindowGate::Always;
     }
-    let Some(mut until) = open_at(now) else {
+    let Some(mut until) = open_until(windows, now) else {
         return WindowGate::Closed(
             windows
                 .iter()
@@ -94,10 +94,15 @@ pub fn window_gate(windows: &[MaintenanceWindow], now: Timestamp) -> WindowGate 
     let horizon = now
         .saturating_add(SignedDuration::from_hours(24))
         .unwrap_or(Timestamp::MAX);
-    while let Some(next) = open_at(until).filter(|_| until < horizon) {
+    while let Some(next) = open_until(windows, until).filter(|_| until < horizon) {
         until = next;
     }
     WindowGate::Open(until)
+}
+
+/// Time at which the last of the windows closes that are open at `at`; None: none is.
+fn open_until(windows: &[MaintenanceWindow], at: Timestamp) -> Option<Timestamp> {
+    windows.iter().filter_map(|w| w.open_at(at)).max()
 }
 
 #[cfg(test)]

@@ -34,23 +34,15 @@ impl WindowDuration {
 impl FromStr for WindowDuration {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let bad = |why| InvalidInput::new("duration", s, why);
-        let form = || bad("is not of the form 1h30m, 2h or 45m (hours and minutes, whole numbers)");
-        let number = |digits: &str| {
-            if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-                Err(form())
-            } else {
-                digits.parse().map_err(|_| bad(LONG))
-            }
-        };
+        let bad = |why: &'static str| InvalidInput::new("duration", s, why);
         let (hours, rest) = match s.split_once('h') {
-            Some((hours, rest)) => (Some(number(hours)?), rest),
+            Some((hours, rest)) => (Some(parse_number(hours).map_err(bad)?), rest),
             None => (None, s),
         };
         let minutes: u16 = match (rest.strip_suffix('m'), hours) {
-            (Some(minutes), _) => number(minutes)?,
+            (Some(minutes), _) => parse_number(minutes).map_err(bad)?,
             (None, Some(_)) if rest.is_empty() => 0,
-            _ => return Err(form()),
+            _ => return Err(bad(MALFORMED)),
         };
         if hours.is_some() && minutes > 59 {
             return Err(bad("has more than 59 minutes beside its hours"));
@@ -68,6 +60,16 @@ impl FromStr for WindowDuration {
     }
 }
 
+/// Number of hours or of minutes, or the reason why it is none.
+fn parse_number(digits: &str) -> Result<u16, &'static str> {
+    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        Err(MALFORMED)
+    } else {
+        digits.parse().map_err(|_| LONG)
+    }
+}
+
+const MALFORMED: &str = "is not of the form 1h30m, 2h or 45m (hours and minutes, whole numbers)";
 const LONG: &str = "is longer than a week (168h)";
 
 impl fmt::Display for WindowDuration {

@@ -105,18 +105,20 @@ impl Default for SecurityDelays {
 impl SecurityDelays {
     /// Delays of security fixes where these are the delays of all updates.
     pub fn within(&self, all: &StageDelays) -> StageDelays {
-        let shorter = |security: u16, delay: u16| {
-            if delay == NEVER {
-                NEVER
-            } else {
-                security.min(delay)
-            }
-        };
         StageDelays {
-            fast: shorter(self.fast, all.fast),
-            slow: shorter(self.slow, all.slow),
-            stable: shorter(self.stable, all.stable),
+            fast: security_delay(self.fast, all.fast),
+            slow: security_delay(self.slow, all.slow),
+            stable: security_delay(self.stable, all.stable),
         }
+    }
+}
+
+/// Delay of a security fix: the shorter of the two, unless the stage installs nothing.
+fn security_delay(security: u16, delay: u16) -> u16 {
+    if delay == NEVER {
+        NEVER
+    } else {
+        security.min(delay)
     }
 }
 

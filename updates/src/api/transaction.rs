@@ -316,13 +316,12 @@ pub struct UpdateRun {
 impl UpdateRun {
     /// Entry in a node's history for its transaction, which is over at `finished_at`.
     pub fn of_transaction(transaction: &UpdateTransaction, finished_at: Timestamp) -> Self {
-        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Self {
             transaction: transaction.id.clone(),
             started_at: transaction.started_at.clone(),
             finished_at: Time(finished_at),
-            packages: count(transaction.packages.len()),
-            patches: count(transaction.patches.len()),
+            packages: u32::try_from(transaction.packages.len()).unwrap_or(u32::MAX),
+            patches: u32::try_from(transaction.patches.len()).unwrap_or(u32::MAX),
             order: transaction.describe_order(),
             requested_at: transaction
                 .request

@@ -26,15 +26,19 @@ pub fn secret_digest(secret: &Secret) -> String {
     ]);
     content.extend(secret.immutable.map(|is| ("immutable", json!(is))));
     let digest = hexadecimal(&Sha256::digest(json!(content).to_string()));
-    let letter = |c: char| match c {
+    digest.chars().take(10).map(encode_digit).collect()
+}
+
+/// Character that kubectl writes for a hexadecimal digit of a hash.
+fn encode_digit(c: char) -> char {
+    match c {
         '0' => 'g',
         '1' => 'h',
         '3' => 'k',
         'a' => 'm',
         'e' => 't',
         other => other,
-    };
-    digest.chars().take(10).map(letter).collect()
+    }
 }
 
 /// Hash of a Plan's release (`DigestStatus`): `plan` is all of the object, `secrets` are the digests

@@ -74,10 +74,9 @@ pub struct DuePlan {
 impl ObservedPlan {
     /// Reads a Plan; one that was written by another version of its API may say anything.
     pub fn from_object(object: Value) -> Self {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         Self {
-            namespace: text(&object["metadata"]["namespace"]),
-            name: text(&object["metadata"]["name"]),
+            namespace: metadata_text(&object, "namespace"),
+            name: metadata_text(&object, "name"),
             spec: UpgradePlanSpec::deserialize(&object["spec"]).map_err(|e| e.to_string()),
             status: UpgradePlanStatus::deserialize(&object["status"]).unwrap_or_default(),
             object,
@@ -99,12 +98,10 @@ impl ObservedPlan {
             .as_ref()
             .map_err(|e| PlanProblem::Invalid(e.clone()))?;
         validate(spec).map_err(PlanProblem::Invalid)?;
-        let digest = |name: &String| {
-            let missing = || PlanProblem::Invalid(format!("there is no Secret {name}"));
-            secrets.get(name).cloned().ok_or_else(missing)
-        };
         let counted = spec.secrets.iter().filter(|secret| !secret.ignore_updates);
-        let digests: Vec<String> = counted.map(|s| digest(&s.name)).collect::<Result<_, _>>()?;
+        let digests: Vec<String> = counted
+            .map(|s| find_digest(secrets, &s.name))
+            .collect::<Result<_, _>>()?;
         let version = match (spec.version.as_str(), spec.channel.as_str()) {
             ("", "") => {
                 let why = "neither version nor channel is given";
@@ -122,6 +119,22 @@ impl ObservedPlan {
     }
 }
 
+/// Text of a field of an object's metadata; empty where there is none.
+fn metadata_text(object: &Value, field: &str) -> String {
+    object["metadata"][field]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
+}
+
+/// Digest of a Secret that a Plan names.
+fn find_digest(secrets: &BTreeMap<String, String>, name: &str) -> Result<String, PlanProblem> {
+    secrets
+        .get(name)
+        .cloned()
+        .ok_or_else(|| PlanProblem::Invalid(format!("there is no Secret {name}")))
+}
+
 /// The first of these Plans that is due on a node with these labels. `backoffs` are the node's.
 pub fn due_plan<'p>(
     plans: impl Iterator<Item = (&'p ObservedPlan, &'p PlanRelease)>,
@@ -129,15 +142,10 @@ pub fn due_plan<'p>(
     backoffs: &[PlanBackoff],
     now: Timestamp,
 ) -> Option<DuePlan> {
-    let waits = |plan: &ObservedPlan, release: &PlanRelease| {
-        backoffs.iter().any(|known| {
-            known.plan == plan.name
-                && known.hash == release.hash
-                && known.backoff.not_before.0 > now
-        })
-    };
     plans
-        .filter(|(plan, release)| is_outstanding(plan, release, labels) && !waits(plan, release))
+        .filter(|(plan, release)| {
+            is_outstanding(plan, release, labels) && !is_in_backoff(plan, release, backoffs, now)
+        })
         .find_map(|(plan, release)| {
             let spec = plan.spec.as_ref().ok()?;
             let is_open = spec
@@ -151,20 +159,37 @@ pub fn due_plan<'p>(
         })
 }
 
+/// True if a Plan's release failed on a node, and is not to be tried again yet.
+fn is_in_backoff(
+    plan: &ObservedPlan,
+    release: &PlanRelease,
+    backoffs: &[PlanBackoff],
+    now: Timestamp,
+) -> bool {
+    backoffs.iter().any(|known| {
+        known.plan == plan.name && known.hash == release.hash && known.backoff.not_before.0 > now
+    })
+}
+
 /// True if a Plan is for a node with these labels, which does not have its release.
 pub(super) fn is_outstanding(
     plan: &ObservedPlan,
     release: &PlanRelease,
     labels: &BTreeMap<String, String>,
 ) -> bool {
-    let selects = |selector: &LabelSelector| {
-        Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(labels))
-    };
     let Ok(spec) = &plan.spec else { return false };
     let has = labels.get(&node_label(&plan.name));
     labels.contains_key(HOSTNAME)
         && has.is_none_or(|hash| hash != DISABLED && *hash != release.hash)
-        && spec.node_selector.as_ref().is_some_and(selects)
+        && spec
+            .node_selector
+            .as_ref()
+            .is_some_and(|selector| selects_labels(selector, labels))
+}
+
+/// True if a selector is valid, and finds a node with these labels.
+fn selects_labels(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
+    Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(labels))
 }
 
 fn plan_run(plan: &ObservedPlan, spec: &UpgradePlanSpec, release: &PlanRelease) -> PlanRun {

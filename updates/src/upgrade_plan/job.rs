@@ -161,27 +161,16 @@ fn job_container(
     stage: PlanStage,
     secrets: &[PlanSecret],
 ) -> Container {
-    let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
-        name: name.into(),
-        mount_path: path.into(),
-        read_only: read_only.then_some(true),
-        ..VolumeMount::default()
-    };
     let mut mounts = vec![
-        mount("host-root", "/host", false),
-        mount("pod-info", "/run/system-upgrade/pod", true),
+        volume_mount("host-root", "/host", false),
+        volume_mount("pod-info", "/run/system-upgrade/pod", true),
     ];
-    let secret = |(n, secret): (usize, &PlanSecret)| {
-        let path = match secret.path.as_str() {
-            "" => format!("{SECRETS}/{}", secret.name),
-            path if path.starts_with('/') => path.to_owned(),
-            path => format!("{SECRETS}/{path}"),
-        };
-        mount(&secret_volume(n), &path, true)
-    };
-    mounts.extend(secrets.iter().enumerate().map(secret));
+    for (number, secret) in secrets.iter().enumerate() {
+        let name = secret_volume_name(number);
+        mounts.push(volume_mount(&name, &secret_path(secret), true));
+    }
     let volumes = container.volumes.iter();
-    mounts.extend(volumes.map(|volume| mount(&volume.name, &volume.destination, false)));
+    mounts.extend(volumes.map(|volume| volume_mount(&volume.name, &volume.destination, false)));
     let root = SecurityContext {
         privileged: Some(true),
         capabilities: Some(Capabilities {
@@ -208,38 +197,71 @@ fn job_container(
     }
 }
 
+/// Mount of a volume in a Job's container.
+fn volume_mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
+    VolumeMount {
+        name: name.into(),
+        mount_path: path.into(),
+        read_only: read_only.then_some(true),
+        ..VolumeMount::default()
+    }
+}
+
+/// Folder in which a Job's container finds a Secret.
+fn secret_path(secret: &PlanSecret) -> String {
+    match secret.path.as_str() {
+        "" => format!("{SECRETS}/{}", secret.name),
+        path if path.starts_with('/') => path.to_owned(),
+        path => format!("{SECRETS}/{path}"),
+    }
+}
+
 /// Name of the volume of a Plan's Secret: the Secret's own may be none that a volume can have.
-fn secret_volume(number: usize) -> String {
+fn secret_volume_name(number: usize) -> String {
     format!("secret-{number}")
 }
 
 fn volumes(secrets: &[PlanSecret], folders: &[PlanVolume]) -> Vec<Volume> {
-    let host = |name: &str, path: &str, kind: Option<&str>| Volume {
+    let info = Volume {
+        name: "pod-info".into(),
+        downward_api: Some(DownwardAPIVolumeSource {
+            items: Some(vec![metadata_file("labels"), metadata_file("annotations")]),
+            ..DownwardAPIVolumeSource::default()
+        }),
+        ..Volume::default()
+    };
+    [host_volume("host-root", "/", Some("Directory")), info]
+        .into_iter()
+        .chain(
+            secrets
+                .iter()
+                .enumerate()
+                .map(|(n, secret)| secret_volume(n, secret)),
+        )
+        .chain(
+            folders
+                .iter()
+                .map(|v| host_volume(&v.name, &v.source, None)),
+        )
+        .collect()
+}
+
+/// Volume of a path on the host.
+fn host_volume(name: &str, path: &str, kind: Option<&str>) -> Volume {
+    Volume {
         name: name.into(),
         host_path: Some(HostPathVolumeSource {
             path: path.into(),
             type_: kind.map(str::to_owned),
         }),
         ..Volume::default()
-    };
-    let field = |name: &str| DownwardAPIVolumeFile {
-        path: name.into(),
-        field_ref: Some(ObjectFieldSelector {
-            field_path: format!("metadata.{name}"),
-            ..ObjectFieldSelector::default()
-        }),
-        ..DownwardAPIVolumeFile::default()
-    };
-    let info = Volume {
-        name: "pod-info".into(),
-        downward_api: Some(DownwardAPIVolumeSource {
-            items: Some(vec![field("labels"), field("annotations")]),
-            ..DownwardAPIVolumeSource::default()
-        }),
-        ..Volume::default()
-    };
-    let secret = |(n, secret): (usize, &PlanSecret)| Volume {
-        name: secret_volume(n),
+    }
+}
+
+/// Volume of a Plan's Secret.
+fn secret_volume(number: usize, secret: &PlanSecret) -> Volume {
+    Volume {
+        name: secret_volume_name(number),
         secret: Some(SecretVolumeSource {
             secret_name: Some(secret.name.clone()),
             default_mode: secret.default_mode,
@@ -247,12 +269,19 @@ fn volumes(secrets: &[PlanSecret], folders: &[PlanVolume]) -> Vec<Volume> {
             ..SecretVolumeSource::default()
         }),
         ..Volume::default()
-    };
-    [host("host-root", "/", Some("Directory")), info]
-        .into_iter()
-        .chain(secrets.iter().enumerate().map(secret))
-        .chain(folders.iter().map(|v| host(&v.name, &v.source, None)))
-        .collect()
+    }
+}
+
+/// File with a field of the pod's metadata.
+fn metadata_file(name: &str) -> DownwardAPIVolumeFile {
+    DownwardAPIVolumeFile {
+        path: name.into(),
+        field_ref: Some(ObjectFieldSelector {
+            field_path: format!("metadata.{name}"),
+            ..ObjectFieldSelector::default()
+        }),
+        ..DownwardAPIVolumeFile::default()
+    }
 }
 
 /// An image that has neither tag nor digest gets this tag.
@@ -266,12 +295,28 @@ fn with_tag(image: &str, tag: &str) -> String {
 }
 
 fn variables(run: &PlanRun) -> Vec<EnvVar> {
-    let value = |name: &str, value: &str| EnvVar {
+    vec![
+        field_variable("NODE_NAME", "spec.nodeName"),
+        field_variable("POD_NAME", "metadata.name"),
+        field_variable("POD_UID", "metadata.uid"),
+        fixed_variable("PLAN_NAME", &run.name),
+        fixed_variable("PLAN_LATEST_HASH", &run.hash),
+        fixed_variable("PLAN_LATEST_VERSION", &run.version),
+    ]
+}
+
+/// Environment variable with a fixed value.
+fn fixed_variable(name: &str, value: &str) -> EnvVar {
+    EnvVar {
         name: format!("SYSTEM_UPGRADE_{name}"),
         value: Some(value.to_owned()),
         ..EnvVar::default()
-    };
-    let field = |name: &str, path: &str| EnvVar {
+    }
+}
+
+/// Environment variable with the value of one of the pod's fields.
+fn field_variable(name: &str, path: &str) -> EnvVar {
+    EnvVar {
         name: format!("SYSTEM_UPGRADE_{name}"),
         value_from: Some(EnvVarSource {
             field_ref: Some(ObjectFieldSelector {
@@ -281,15 +326,7 @@ fn variables(run: &PlanRun) -> Vec<EnvVar> {
             ..EnvVarSource::default()
         }),
         ..EnvVar::default()
-    };
-    vec![
-        field("NODE_NAME", "spec.nodeName"),
-        field("POD_NAME", "metadata.name"),
-        field("POD_UID", "metadata.uid"),
-        value("PLAN_NAME", &run.name),
-        value("PLAN_LATEST_HASH", &run.hash),
-        value("PLAN_LATEST_VERSION", &run.version),
-    ]
+    }
 }
 
 #[cfg(test)]

@@ -24,11 +24,11 @@ impl PlanWindow {
         let closes = parse_time(&self.end_time, Time::MAX)?;
         let local = now.to_zoned(zone.get().clone());
         let (time, today) = (local.time(), local.weekday());
-        let is_on = |day: Weekday| days.contains(&day);
         Ok(if opens <= closes {
-            is_on(today) && (opens..=closes).contains(&time)
+            days.contains(&today) && (opens..=closes).contains(&time)
         } else {
-            is_on(today) && time >= opens || is_on(today.previous()) && time <= closes
+            days.contains(&today) && time >= opens
+                || days.contains(&today.previous()) && time <= closes
         })
     }
 }
@@ -54,12 +54,11 @@ fn parse_day(text: &str) -> Result<Weekday, String> {
         "friday",
         "saturday",
     ];
-    let named = |day: &str| text.len() >= 2 && day.starts_with(&text.to_lowercase());
     let day = match text.parse::<i8>() {
         Ok(number) => Weekday::from_sunday_zero_offset(number).ok(),
         Err(_) => DAYS
             .iter()
-            .position(|day| named(day))
+            .position(|day| text.len() >= 2 && day.starts_with(&text.to_lowercase()))
             .and_then(|n| Weekday::from_sunday_zero_offset(i8::try_from(n).ok()?).ok()),
     };
     day.ok_or_else(|| format!("{text} is no day of the week such as monday"))
