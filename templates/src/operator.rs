@@ -84,25 +84,33 @@ pub struct ChartTemplate<'a> {
 impl ChartTemplate<'_> {
     /// Each file's path in the chart, and what is in it.
     pub fn render(&self) -> Result<[(&'static str, String); 4], RenderError> {
-        let file = |path, text| render_template(path, text, self).map(|text| (path, text));
         Ok([
-            file(
+            self.render_file(
                 "Chart.yaml",
                 include_str!("../operator/chart/Chart.yaml.tera"),
             )?,
-            file(
+            self.render_file(
                 "values.yaml",
                 include_str!("../operator/chart/values.yaml.tera"),
             )?,
-            file(
+            self.render_file(
                 "values.schema.json",
                 include_str!("../operator/chart/values.schema.json"),
             )?,
-            file(
+            self.render_file(
                 "templates/NOTES.txt",
                 include_str!("../operator/chart/NOTES.txt.tera"),
             )?,
         ])
+    }
+
+    /// One file's path in the chart, and its content.
+    fn render_file(
+        &self,
+        path: &'static str,
+        text: &str,
+    ) -> Result<(&'static str, String), RenderError> {
+        render_template(path, text, self).map(|text| (path, text))
     }
 }
 
