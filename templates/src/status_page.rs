@@ -24,13 +24,13 @@ pub struct StatusPage {
     pub inventory: Vec<PageTable>,
 }
 
-/// How much attention something needs; shown as a word beside its colour.
+/// Degree of attention that something needs; shown as a word beside its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// None.
     Ok,
-    /// It cannot be told.
+    /// Not known.
     Unknown,
     /// Some, within days.
     Warning,
@@ -45,7 +45,7 @@ pub struct HealthCard {
     pub title: &'static str,
     /// Attention that it needs.
     pub severity: Severity,
-    /// Its state in a few words.
+    /// State of the part in a few words.
     pub headline: String,
     /// More about it, and what to do.
     pub detail: String,
@@ -93,9 +93,9 @@ pub struct WindowLane {
 /// One opening, in percent of the time line's width.
 #[derive(Debug, Serialize)]
 pub struct WindowBar {
-    /// Its left end.
+    /// Left end of the bar.
     pub start: f64,
-    /// Its width.
+    /// Width of the bar.
     pub width: f64,
 }
 

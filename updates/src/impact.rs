@@ -1,4 +1,4 @@
-//! What an update of a package disturbs, by its name.
+//! Impact of a package's update, by its name.
 
 use serde::{Deserialize, Serialize};
 

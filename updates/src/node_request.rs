@@ -1,4 +1,4 @@
-//! What an administrator asks of one node, to be done with the care of an update.
+//! An administrator's request of one node, to be done with the care of an update.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

@@ -1,4 +1,4 @@
-//! What the controller writes: to each `NodeUpdate`'s spec, and to the status of the
+//! Values that the controller writes: to each `NodeUpdate`'s spec, and to the status of the
 //! `UpdateManager`.
 
 use std::collections::{BTreeMap, HashSet};
@@ -34,7 +34,7 @@ pub struct StatusInput<'a> {
     pub name: &'a str,
     /// Labels.
     pub labels: &'a BTreeMap<String, String>,
-    /// Its `NodeUpdate`, as far as there is one.
+    /// The node's `NodeUpdate`, as far as there is one.
     pub update: Option<&'a NodeUpdate>,
 }
 
@@ -240,7 +240,7 @@ pub fn node_statuses(
     statuses
 }
 
-/// Whether each group's windows are closed, and at last those of nodes that belong to none.
+/// Flags for closed windows: one for each group, and at last one for nodes that belong to none.
 fn closed_groups(spec: &UpdateManagerSpec, now: Timestamp) -> Vec<bool> {
     let common = &spec.maintenance_windows[..];
     let of_groups = spec.groups.iter().map(|(group, _)| group.windows(common));

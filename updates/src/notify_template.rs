@@ -23,7 +23,7 @@ pub struct NotifyValues<'a> {
     pub node: &'a str,
     /// started, done or failed.
     pub event: &'a str,
-    /// What happened, for people.
+    /// Description of the event, for people.
     pub message: &'a str,
     /// ID of the update.
     pub transaction: &'a str,

@@ -1,4 +1,4 @@
-//! When builds were published, from the reports of all nodes.
+//! Publication dates of builds, from the reports of all nodes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

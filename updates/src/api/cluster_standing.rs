@@ -1,4 +1,4 @@
-//! What a cluster tells others whose updates come after its own.
+//! Standing that a cluster tells others whose updates come after its own.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub struct ClusterStanding {
 /// Answer of an earlier cluster: how it stands, or why that is not known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterReport {
-    /// Its name in the spec.
+    /// Name of the cluster in the spec.
     pub name: crate::GroupName,
     /// The answer.
     pub standing: Result<GroupStatus, String>,

@@ -1,4 +1,4 @@
-//! What later groups have to know of a group of nodes.
+//! Standing of a group of nodes, for the groups after it.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;

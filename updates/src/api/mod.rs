@@ -1,4 +1,4 @@
-//! What is in the API server: `UpdateManager` and `NodeUpdate`.
+//! Custom resources of smart updates: `UpdateManager` and `NodeUpdate`.
 
 mod cluster_standing;
 mod condition;

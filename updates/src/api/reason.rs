@@ -73,7 +73,7 @@ macro_rules! words {
 }
 
 words! {
-    /// How a node stands with its packages or its patches.
+    /// State of a node's packages or of its patches.
     State {
         /// Nothing is due by the node's stage.
         UpToDate,

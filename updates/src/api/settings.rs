@@ -1,4 +1,4 @@
-//! What the spec of the `UpdateManager` says about how a node is updated: groups of fields, all
+//! Settings in the spec of the `UpdateManager` for how a node is updated: groups of fields, all
 //! with defaults.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::{
 };
 
 choice! {
-    /// Who lets updates be installed.
+    /// Approval that updates need before they are installed.
     Approval, "approval", "automatic: all that is due is installed, manual: only what is approved." {
         /// All that is due is installed.
         #[default]
@@ -38,7 +38,7 @@ choice! {
 }
 
 choice! {
-    /// What somebody is notified of.
+    /// Event that somebody is notified of.
     Notice, "notice", "started, done: an update of a node; failed: one that did not come to a good end." {
         /// The update of a node has started.
         #[default]

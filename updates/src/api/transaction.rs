@@ -57,7 +57,7 @@ choice! {
 }
 
 choice! {
-    /// How far the agent is with what the phase asks.
+    /// Result so far of the agent's work in a phase.
     Outcome, "outcome", "Running, Done, Failed, or Crashed: the host or the program that installs ended in the middle, or hung." {
         /// At work.
         #[default]

@@ -1,4 +1,4 @@
-//! What decisions look like as writes to the API.
+//! Merge patches that write the planner's decisions to the API.
 
 use std::cmp::Reverse;
 

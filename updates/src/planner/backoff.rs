@@ -1,4 +1,4 @@
-//! When a node is tried again.
+//! Backoff: the time until a node is tried again.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -41,7 +41,7 @@ enum FailureKind {
     /// A budget stayed shut to the end: the other pods of the node were evicted for nothing, and
     /// would be each time, so that it is better left alone for hours.
     ShutBudget,
-    /// It was not the time for the update.
+    /// The update came at the wrong time.
     GivenBack,
 }
 

@@ -1,4 +1,4 @@
-//! What is known beside the nodes while a plan is made, and the slots that are left.
+//! Context of a plan: all that is known beside the nodes, and the slots that are left.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What is to be done to a node.
+//! Eligibility of a node for an update, and the transaction that is due on it.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

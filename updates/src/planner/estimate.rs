@@ -1,4 +1,4 @@
-//! How long an update takes, by what updates took so far.
+//! Estimate of an update's duration, by what updates took so far.
 
 use jiff::SignedDuration;
 

@@ -87,7 +87,7 @@ pub(super) enum Permission {
     OfHost,
 }
 
-/// What the rules need to know of a node.
+/// Facts about a node that the rules go by.
 #[derive(Clone, Copy)]
 pub(super) struct NodeScope<'h> {
     pub(super) stage: UpdateStage,

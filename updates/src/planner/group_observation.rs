@@ -184,7 +184,7 @@ fn whole_cluster(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) ->
 /// Most characters that a status has room for in `unwell`.
 const LONGEST: usize = 1024;
 
-/// What a group says of an update now.
+/// State of an update, as a group reports it now.
 #[derive(Debug, Clone, Copy, Default)]
 struct ListedUpdate {
     /// True if a node lacks it, and could install it.
@@ -220,7 +220,7 @@ struct Trouble {
     begins_anew: bool,
 }
 
-/// What the nodes of a group say, or an earlier cluster.
+/// Observation of the nodes of a group, or of an earlier cluster.
 struct GroupObservation<'a> {
     name: Option<&'a GroupName>,
     soak_time: Option<WindowDuration>,

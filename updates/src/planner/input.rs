@@ -1,4 +1,4 @@
-//! What the planner looks at.
+//! Input of the planner.
 
 use jiff::Timestamp;
 
@@ -157,11 +157,11 @@ pub struct JobObservation {
 /// State of a Job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobState {
-    /// It has not come to its end.
+    /// The Job has not come to its end.
     Running,
-    /// It came to a good end.
+    /// The Job came to a good end.
     Done,
-    /// It did not, or cannot be made, and why.
+    /// The Job failed, or cannot be made, and why.
     Failed(String),
 }
 

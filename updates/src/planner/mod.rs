@@ -1,4 +1,4 @@
-//! Who is updated next, and what is done next to those that are being updated. Pure: the time is an
+//! The planner: who is updated next, and what is done next to those that are being updated. Pure: the time is an
 //! argument.
 //!
 //! docs/development/updates.md has the phases, and what restarts lead to.

@@ -477,7 +477,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         (self.ctx.now < until).then_some(until)
     }
 
-    /// Its pods are gone, or are left where they are.
+    /// Next step once the node's pods are gone, or are left where they are.
     fn after_drain(&self, transaction: UpdateTransaction) -> NextStep {
         let next = if !transaction.is_reboot_only() && !transaction.touched {
             Phase::Installing
@@ -994,7 +994,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         news.then(|| lesson.attribute_to(name, because))
     }
 
-    /// What a crash teaches: `tried` are the packages that were being installed.
+    /// Lesson of a crash: `tried` are the packages that were being installed.
     fn learn_from_crash(&self, tried: &[PackageName]) -> CrashLesson {
         let (t, rules, name) = (self.transaction, self.ctx.rules, self.node.name());
         let suspects = self.ctx.input.suspects;
@@ -1062,7 +1062,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 }
 
-/// What was learnt from a crash, or from its absence.
+/// Lesson from a crash, or from its absence.
 struct CrashLesson {
     verdict: CrashVerdict,
     /// Live patches to be banned.

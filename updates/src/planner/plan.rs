@@ -1,4 +1,4 @@
-//! What the planner answers: the next step of each node.
+//! Output of the planner: the next step of each node.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Whether a server may be taken down.
+//! Hold on a server that etcd's quorum cannot do without.
 
 use crate::api::Reason;
 

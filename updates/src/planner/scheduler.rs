@@ -1,4 +1,4 @@
-//! Who starts, and why the others do not.
+//! The scheduler: who starts, and why the others do not.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};

@@ -36,7 +36,7 @@ pub struct SimulatedNode {
     pub cordon: NodeCordon,
     /// Time at which somebody asked for its update.
     pub run_requested: Option<Timestamp>,
-    /// Its `NodeUpdate`, as far as there is one.
+    /// The node's `NodeUpdate`, as far as there is one.
     pub update: Option<NodeUpdate>,
 }
 
@@ -88,7 +88,7 @@ pub struct PlannedUpdate {
     pub boot: Option<BootId>,
 }
 
-/// Whether a host is rebooted in a planned update.
+/// Reboot of a host in a planned update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedReboot {

@@ -65,7 +65,7 @@ pub enum PlanProblem {
 /// A Plan that is due on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuePlan {
-    /// What the node's update will have of it.
+    /// Part of the Plan that the node's update will keep.
     pub run: PlanRun,
     /// Number of nodes on which it may be under way at once.
     pub concurrency: u32,
@@ -83,7 +83,7 @@ impl ObservedPlan {
         }
     }
 
-    /// Its release. `secrets` are the digests of the Secrets in its namespace, by name; `channel` is
+    /// Release of the Plan. `secrets` are the digests of the Secrets in its namespace, by name; `channel` is
     /// what a URL said last.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! What a node's update has of a Plan: all that is needed to bring it to its end, whatever becomes of
+//! The part of a Plan that a node's update keeps: all that is needed to bring it to its end, whatever becomes of
 //! the Plan meanwhile.
 
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use super::due::is_outstanding;
 use super::{ObservedPlan, PlanCondition, PlanProblem, PlanRelease, UpgradePlanStatus};
 use crate::api::NodeUpdateSpec;
 
-/// How far a Plan's release is on its way to the nodes.
+/// Progress of a Plan's release on its way to the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlanProgress {
     /// Nodes that are being upgraded.

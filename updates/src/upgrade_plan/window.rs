@@ -1,4 +1,4 @@
-//! When a Plan's window is open.
+//! Times in which a Plan's window is open.
 
 use jiff::Timestamp;
 use jiff::civil::{Time, Weekday};
