@@ -1,8 +1,8 @@
 //! Every file that smartup writes, as a template with a typed context.
 //!
 //! One module for each part of the product, one context struct for each template. Only HTML is
-//! escaped: elsewhere every field's type must be one that cannot hold what would break the file (see
-//! the `cluster` crate).
+//! escaped: elsewhere every field's type must be one that cannot hold what would break the file
+//! (see the `cluster` crate).
 
 use serde::Serialize;
 

@@ -57,7 +57,8 @@ pub struct ManifestTemplate<'a> {
     pub plans: Option<&'a str>,
 }
 
-/// Objects that Plans of system-upgrade-controller need beside the operator: several YAML documents.
+/// Objects that Plans of system-upgrade-controller need beside the operator: several YAML
+/// documents.
 #[derive(Debug, Serialize)]
 pub struct PlansTemplate<'a> {
     /// smartup's version.

@@ -1,5 +1,5 @@
-//! Updates with which a node's host crashed. One node vetoes nothing: they are held back there alone,
-//! until enough nodes had the same. Pure.
+//! Updates with which a node's host crashed. One node vetoes nothing: they are held back there
+//! alone, until enough nodes had the same. Pure.
 
 use std::collections::BTreeSet;
 
@@ -94,8 +94,8 @@ impl CrashHold {
 }
 
 /// Judges a crash by those before it. `nodes`: number of nodes that have to crash with an update
-/// before it counts for all; `known`: whether a package counts for all already. Asked again with its
-/// own answer, it answers the same.
+/// before it counts for all; `known`: whether a package counts for all already. Asked again with
+/// its own answer, it answers the same.
 pub fn after_crash(
     holds: &[CrashHold],
     crash: ObservedCrash<'_>,

@@ -113,7 +113,8 @@ impl JsonSchema for IntOrPercent {
             "minimum": 1,
             "maximum": MOST,
             "pattern": "^([1-9][0-9]{0,4}|([1-9][0-9]?|100)%)$",
-            "description": "A number of nodes, as in 3, or a share of them, as in 10%: rounded down, but at least one.",
+            "description": "A number of nodes, as in 3, or a share of them, as in 10%: rounded \
+                down, but at least one.",
         })
     }
 }

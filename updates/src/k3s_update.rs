@@ -10,8 +10,8 @@ use crate::{K3sRelease, PackageName};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum K3sUpdate {
-    /// A restart, with which k3s renews its certificates. As a package `k3s-certificates=2027.03.01`, by
-    /// the day on which the first of them ends.
+    /// A restart, with which k3s renews its certificates. As a package
+    /// `k3s-certificates=2027.03.01`, by the day on which the first of them ends.
     Renewal,
     /// Another release, which is a restart as well. As a package `k3s=1.37.3+k3s1`.
     Release(K3sRelease),
@@ -32,7 +32,8 @@ impl K3sUpdate {
         }
     }
 
-    /// The package that stands for the renewal of certificates, the first of which ends on this day.
+    /// The package that stands for the renewal of certificates, the first of which ends on this
+    /// day.
     ///
     /// # Errors
     /// None for a day of our age.

@@ -21,7 +21,8 @@ pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at"
 /// The annotation of a Node that asks for its update now, first of all and outside of windows: a
 /// time, RFC 3339. It is good for an hour, and for one attempt.
 pub const RUN_ANNOTATION: &str = "maintenance.virtuozzo.io/run-requested-at";
-/// The annotation of a Node that asks for a command or a reboot of it: a [`crate::NodeRequest`] as JSON.
+/// The annotation of a Node that asks for a command or a reboot of it: a [`crate::NodeRequest`] as
+/// JSON.
 pub const REQUEST_ANNOTATION: &str = "maintenance.virtuozzo.io/request";
 /// The annotation of the `UpdateManager` that says who banned what, when and why: JSON, by item.
 pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";

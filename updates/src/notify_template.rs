@@ -148,7 +148,12 @@ impl std::fmt::Display for NotifyTemplate {
     }
 }
 
-text_type!(NotifyTemplate, { "type": "string", "minLength": 1, "maxLength": 8192, "description": "A text with {{ node }}, {{ event }}, {{ message }} and {{ transaction }}." });
+text_type!(NotifyTemplate, {
+    "type": "string",
+    "minLength": 1,
+    "maxLength": 8192,
+    "description": "A text with {{ node }}, {{ event }}, {{ message }} and {{ transaction }}.",
+});
 
 #[cfg(test)]
 mod tests {

@@ -268,10 +268,14 @@ impl fmt::Display for PackageName {
 text_type!(
     PackageName,
     pattern: concat!(
-        "^((?P<name>[A-Za-z0-9_][A-Za-z0-9._+-]*)-(?P<version>((0|[1-9][0-9]{0,8}):)?[A-Za-z0-9._+~^]+)-(?P<release>[A-Za-z0-9._+~^]+)",
-        r"\.(?P<arch>noarch|any|x86_64(_v[234])?|amd64|ia32e|i[3456]86|athlon|aarch64|armv6hl|armv7h?l|ppc64(le)?|s390x|riscv64|loongarch64)",
-        "|(?P<debian>[a-z0-9][a-z0-9+.-]+(:[a-z0-9][a-z0-9-]*)?)=((0|[1-9][0-9]{0,8}):)?[0-9]([A-Za-z0-9.+~-]*[A-Za-z0-9.+~])?)$"
+        "^((?P<name>[A-Za-z0-9_][A-Za-z0-9._+-]*)",
+        "-(?P<version>((0|[1-9][0-9]{0,8}):)?[A-Za-z0-9._+~^]+)-(?P<release>[A-Za-z0-9._+~^]+)",
+        r"\.(?P<arch>noarch|any|x86_64(_v[234])?|amd64|ia32e|i[3456]86|athlon",
+        "|aarch64|armv6hl|armv7h?l|ppc64(le)?|s390x|riscv64|loongarch64)",
+        "|(?P<debian>[a-z0-9][a-z0-9+.-]+(:[a-z0-9][a-z0-9-]*)?)",
+        "=((0|[1-9][0-9]{0,8}):)?[0-9]([A-Za-z0-9.+~-]*[A-Za-z0-9.+~])?)$"
     ),
     max: LONGEST,
-    "A build of a package: <name>-<version>-<release>.<arch>, as in bash-4.2.46-34.vl7.x86_64, or Debian's <name>=<version>."
+    "A build of a package: <name>-<version>-<release>.<arch>, as in bash-4.2.46-34.vl7.x86_64, or \
+     Debian's <name>=<version>."
 );

@@ -24,8 +24,13 @@ macro_rules! matched {
             type Err = InvalidInput;
             fn from_str(s: &str) -> Result<Self, InvalidInput> {
                 static FORM: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new($pattern).ok());
-                let is = s.chars().count() <= $max && FORM.as_ref().is_some_and(|form| form.is_match(s));
-                if is { Ok(Self(s.to_owned())) } else { Err(InvalidInput::new($what, s, concat!("is not ", $is))) }
+                let is = s.chars().count() <= $max
+                    && FORM.as_ref().is_some_and(|form| form.is_match(s));
+                if is {
+                    Ok(Self(s.to_owned()))
+                } else {
+                    Err(InvalidInput::new($what, s, concat!("is not ", $is)))
+                }
             }
         }
 
@@ -145,8 +150,8 @@ matched!(
 );
 
 matched!(
-    /// The namespace of Plans, and of system-upgrade-controller where it runs (Kubernetes, "Object Names
-    /// and IDs").
+    /// The namespace of Plans, and of system-upgrade-controller where it runs (Kubernetes, "Object
+    /// Names and IDs").
     PlanNamespace,
     "namespace",
     r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$",
@@ -171,7 +176,10 @@ matched!(
     /// The name of a label or an annotation (Kubernetes, "Labels and Selectors", syntax).
     MarkName,
     "name",
-    r"^([a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$",
+    concat!(
+        r"^([a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?",
+        "[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$"
+    ),
     max: 317,
     "the name of a label, as in example.com/patched"
 );
@@ -258,7 +266,12 @@ impl std::fmt::Display for AlertPattern {
     }
 }
 
-text_type!(AlertPattern, { "type": "string", "minLength": 1, "maxLength": 1024, "description": "A regular expression that is looked for in the names of alerts." });
+text_type!(AlertPattern, {
+    "type": "string",
+    "minLength": 1,
+    "maxLength": 1024,
+    "description": "A regular expression that is looked for in the names of alerts.",
+});
 
 #[cfg(test)]
 mod tests {

@@ -46,7 +46,11 @@ impl FromStr for UpdateStage {
     }
 }
 
-text_type!(UpdateStage, { "type": "string", "enum": ["fast", "slow", "stable"], "description": "fast: at once, slow: 14 days, stable: 42 days after an update's publication." });
+text_type!(UpdateStage, {
+    "type": "string",
+    "enum": ["fast", "slow", "stable"],
+    "description": "fast: at once, slow: 14 days, stable: 42 days after an update's publication.",
+});
 
 /// Policy that a node's label asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -82,4 +86,8 @@ impl FromStr for NodePolicy {
     }
 }
 
-text_type!(NodePolicy, { "type": "string", "enum": ["fast", "slow", "stable", "auto"], "description": "What the node's label maintenance.virtuozzo.io/auto-updates-policy asks for." });
+text_type!(NodePolicy, {
+    "type": "string",
+    "enum": ["fast", "slow", "stable", "auto"],
+    "description": "What the node's label maintenance.virtuozzo.io/auto-updates-policy asks for.",
+});

@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use crate::api::NodeUpdateStatus;
 use crate::{PackageName, PatchName};
 
-/// Publication dates of what nodes lack, all together: a build is as old as two nodes say, or as it is
-/// known here, so that a node that is new does not wait weeks for what the others have known of for as
-/// long. What one node alone says concerns only itself. Equal names are one in memory: thousands of
-/// nodes lack the same packages.
+/// Publication dates of what nodes lack, all together: a build is as old as two nodes say, or as it
+/// is known here, so that a node that is new does not wait weeks for what the others have known of
+/// for as long. What one node alone says concerns only itself. Equal names are one in memory:
+/// thousands of nodes lack the same packages.
 #[derive(Debug, Default)]
 pub struct PublicationDates {
     packages: HashMap<PackageName, KnownSince>,

@@ -193,7 +193,8 @@ impl FromStr for CronSchedule {
         if fields.len() != FIELDS.len() {
             let count = fields.len();
             return Err(bad(format!(
-                "needs 5 fields (minute, hour, day of the month, month, day of the week), not {count}; write for example '0 1 * * 1-5'"
+                "needs 5 fields (minute, hour, day of the month, month, day of the week), not \
+                 {count}; write for example '0 1 * * 1-5'"
             )));
         }
         FIELDS
@@ -270,8 +271,8 @@ text_type!(
         "type": "string",
         "maxLength": LONGEST,
         "allOf": patterns().map(|pattern| serde_json::json!({ "pattern": pattern })),
-        "description": "When the window opens, as crontab has it: minute, hour, day of the month, month, day of the week. \
-                        0 1 * * 1-5 is 01:00 from Monday to Friday.",
+        "description": "When the window opens, as crontab has it: minute, hour, day of the month, \
+            month, day of the week. 0 1 * * 1-5 is 01:00 from Monday to Friday.",
     }
 );
 

@@ -3,7 +3,9 @@
 /// An enum whose words a user writes or the controller decides on: each is known, and no other is
 /// taken.
 macro_rules! choice {
-    ($(#[$doc:meta])* $t:ident, $what:literal, $about:literal { $($(#[$meta:meta])+ $variant:ident = $word:literal,)+ }) => {
+    ($(#[$doc:meta])* $t:ident, $what:literal, $about:literal {
+        $($(#[$meta:meta])+ $variant:ident = $word:literal,)+
+    }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         pub enum $t {
@@ -33,12 +35,20 @@ macro_rules! choice {
             fn from_str(s: &str) -> Result<Self, cluster::InvalidInput> {
                 match s {
                     $($word => Ok(Self::$variant),)+
-                    _ => Err(cluster::InvalidInput::new($what, s, concat!("is none of", $(" ", $word),+))),
+                    _ => Err(cluster::InvalidInput::new(
+                        $what,
+                        s,
+                        concat!("is none of", $(" ", $word),+),
+                    )),
                 }
             }
         }
 
-        crate::string_type::text_type!($t, { "type": "string", "enum": [$($word),+], "description": $about });
+        crate::string_type::text_type!($t, {
+            "type": "string",
+            "enum": [$($word),+],
+            "description": $about,
+        });
     };
 }
 pub(crate) use choice;

@@ -5,7 +5,12 @@
 /// pattern takes can be one; what it takes may still be refused, as 30 February is.
 macro_rules! text_type {
     ($t:ident, pattern: $pattern:expr, max: $max:expr, $description:expr) => {
-        crate::string_type::text_type!($t, { "type": "string", "pattern": $pattern, "maxLength": $max, "description": $description });
+        crate::string_type::text_type!($t, {
+            "type": "string",
+            "pattern": $pattern,
+            "maxLength": $max,
+            "description": $description,
+        });
     };
     ($t:ident, { $($schema:tt)* }) => {
         impl serde::Serialize for $t {
@@ -15,7 +20,9 @@ macro_rules! text_type {
         }
         impl<'de> serde::Deserialize<'de> for $t {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                <String as serde::Deserialize>::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+                <String as serde::Deserialize>::deserialize(deserializer)?
+                    .parse()
+                    .map_err(serde::de::Error::custom)
             }
         }
         impl schemars::JsonSchema for $t {

@@ -81,7 +81,10 @@ impl fmt::Display for WindowDuration {
 
 text_type!(
     WindowDuration,
-    pattern: "^(([1-9][0-9]?|1[0-5][0-9]|16[0-7])h([0-5]?[0-9]m)?|0h([1-5][0-9]|0?[1-9])m|168h(00?m)?|[1-9][0-9]{0,3}m)$",
+    pattern: concat!(
+        "^(([1-9][0-9]?|1[0-5][0-9]|16[0-7])h([0-5]?[0-9]m)?",
+        "|0h([1-5][0-9]|0?[1-9])m|168h(00?m)?|[1-9][0-9]{0,3}m)$"
+    ),
     max: 7,
     "How long the window is: hours and minutes, as in 1h30m, 0h45m or 2h. At most a week (168h)."
 );

@@ -10,8 +10,8 @@ pub const AGENTS_REPORTING: &str = "AgentsReporting";
 /// Condition that the status names each node. It is there only where that is false: where a cluster
 /// is too large for one object.
 pub const ALL_LISTED: &str = "AllListed";
-/// Condition that nodes are updated only when their pods have left as their disruption budgets allow
-/// it. It is there only where that is false, by the spec's drain options.
+/// Condition that nodes are updated only when their pods have left as their disruption budgets
+/// allow it. It is there only where that is false, by the spec's drain options.
 pub const BUDGETS_RESPECTED: &str = "BudgetsRespected";
 
 /// Condition that updates start as they become due: neither did somebody halt them, nor do failures

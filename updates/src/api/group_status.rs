@@ -11,7 +11,8 @@ use crate::{GroupName, PackageName, PatchName};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupStandings {
-    /// Standing of each group, as later groups see it, and at last of the nodes that belong to none.
+    /// Standing of each group, as later groups see it, and at last of the nodes that belong to
+    /// none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupStatus>,
     /// Standing of each earlier cluster, as this one sees it.

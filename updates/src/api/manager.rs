@@ -97,8 +97,8 @@ pub struct UpdateManagerSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub earlier_clusters: Vec<EarlierCluster>,
-    /// true: the controller writes how the cluster stands into the `ConfigMap` smartup-standing, for
-    /// clusters that name this one in earlierClusters.
+    /// true: the controller writes how the cluster stands into the `ConfigMap` smartup-standing,
+    /// for clusters that name this one in earlierClusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub share_standing: bool,
     /// Number of days after its publication when an update is due, for each stage.

@@ -79,8 +79,8 @@ impl NodeUpdateSpec {
         }
     }
 
-    /// Backoff that the node's last failure led to: of the Plan that a transaction carries out, or of
-    /// updates.
+    /// Backoff that the node's last failure led to: of the Plan that a transaction carries out, or
+    /// of updates.
     pub fn backoff_of(&self, transaction: &UpdateTransaction) -> Option<&UpdateBackoff> {
         match &transaction.plan {
             None => self.retry.as_ref(),
@@ -168,7 +168,8 @@ pub struct NodeUpdateStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub certificates_end: Option<Time>,
-    /// Snapshots that are kept away from the servers; absent where the host has no schedule of them.
+    /// Snapshots that are kept away from the servers; absent where the host has no schedule of
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "StoredSnapshots")]
     pub snapshots: Option<StoredSnapshots>,
@@ -231,8 +232,8 @@ impl NodeUpdateStatus {
 pub struct StoredSnapshots {
     /// Interval from one snapshot to the next, in seconds.
     pub every_seconds: u32,
-    /// Time of the newest snapshot in the store that is furthest behind; absent until the server has
-    /// reached all stores in this boot, which only the one with the floating address tries.
+    /// Time of the newest snapshot in the store that is furthest behind; absent until the server
+    /// has reached all stores in this boot, which only the one with the floating address tries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub newest: Option<Time>,

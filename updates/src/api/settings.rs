@@ -15,7 +15,8 @@ use crate::{
 
 choice! {
     /// Approval that updates need before they are installed.
-    Approval, "approval", "automatic: all that is due is installed, manual: only what is approved." {
+    Approval, "approval",
+    "automatic: all that is due is installed, manual: only what is approved." {
         /// All that is due is installed.
         #[default]
         Automatic = "automatic",
@@ -26,7 +27,9 @@ choice! {
 
 choice! {
     /// Rule for when a node is rebooted.
-    Reboots, "reboot", "never, when-needed: when the host says that it needs one, always: after each update that installed packages." {
+    Reboots, "reboot",
+    "never, when-needed: when the host says that it needs one, always: after each update that \
+     installed packages." {
         /// Not even when it needs one.
         Never = "never",
         /// The host is rebooted when it says that it needs it; not when that is unknown.
@@ -39,7 +42,8 @@ choice! {
 
 choice! {
     /// Event that somebody is notified of.
-    Notice, "notice", "started, done: an update of a node; failed: one that did not come to a good end." {
+    Notice, "notice",
+    "started, done: an update of a node; failed: one that did not come to a good end." {
         /// The update of a node has started.
         #[default]
         Started = "started",
@@ -164,7 +168,9 @@ impl CrashBans {
 
 choice! {
     /// Installer of a host's updates.
-    Installer, "installer", "smartup: the host's own automatic updates are held back; host: they go on, and smartup only reboots." {
+    Installer, "installer",
+    "smartup: the host's own automatic updates are held back; host: they go on, and smartup only \
+     reboots." {
         /// smartup's agent; the host's own automatic updates are held back.
         #[default]
         Smartup = "smartup",

@@ -58,7 +58,9 @@ choice! {
 
 choice! {
     /// Result so far of the agent's work in a phase.
-    Outcome, "outcome", "Running, Done, Failed, or Crashed: the host or the program that installs ended in the middle, or hung." {
+    Outcome, "outcome",
+    "Running, Done, Failed, or Crashed: the host or the program that installs ended in the middle, \
+     or hung." {
         /// At work.
         #[default]
         Running = "Running",

@@ -48,7 +48,12 @@ pub fn bans_patch(
     };
     let mut notes = ban_notes(manager);
     for item in &attribution.bans {
-        let note = json!({ "by": "smartup", "node": attribution.node, "at": now.to_string(), "why": attribution.because });
+        let note = json!({
+            "by": "smartup",
+            "node": attribution.node,
+            "at": now.to_string(),
+            "why": attribution.because,
+        });
         notes.insert(item.to_string(), note);
     }
     write_notes(&mut patch, newest_notes(notes, NOTES));
@@ -102,8 +107,8 @@ pub fn oldest_ban(manager: &Value) -> Option<Timestamp> {
     ban_notes(manager).values().filter_map(noted_at).min()
 }
 
-/// The bans after crashes that were made before `until`, and the merge patch that takes them back; None
-/// where there is none. It holds the resource version.
+/// The bans after crashes that were made before `until`, and the merge patch that takes them back;
+/// None where there is none. It holds the resource version.
 ///
 /// # Errors
 /// None that an edit of bans has.

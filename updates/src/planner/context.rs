@@ -55,8 +55,8 @@ impl PlanContext<'_, '_> {
         Some((Reason::AlertsFiring, message))
     }
 
-    /// Reason why no server's update may begin, or go on where nothing was touched. An operation that
-    /// begins later is refused: it sees the server's slot.
+    /// Reason why no server's update may begin, or go on where nothing was touched. An operation
+    /// that begins later is refused: it sees the server's slot.
     pub(super) fn operation_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         let operation = self.input.operation.filter(|_| node.server)?;
         Some((

@@ -192,8 +192,8 @@ pub(super) fn due_transaction(
     }
 }
 
-/// A Plan that is due, as a transaction; it waits in `Checking`. Whether the host needs a reboot after
-/// it is a question of its own.
+/// A Plan that is due, as a transaction; it waits in `Checking`. Whether the host needs a reboot
+/// after it is a question of its own.
 pub(super) fn plan_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,

@@ -475,7 +475,8 @@ impl<'k> UpdateFollower<'k> {
         let untried = known.untried && !says.installed;
         let soaked = soaked_at(updates, soak_time(self.soak_time));
         let has_soaked = soaked.is_some_and(|at| at <= self.now);
-        // later groups may have it already: a node that is new here, and lacks it, takes nothing back
+        // later groups may have it already: a node that is new here, and lacks it, takes nothing
+        // back
         if says.lacks && (known.untried || !has_soaked) {
             let since = None;
             return Some(UpdateStanding { since, untried });
@@ -497,8 +498,8 @@ impl<'k> UpdateFollower<'k> {
     }
 }
 
-/// Reason why a node is not well, and whether its group's time begins anew for that; None: it is, or
-/// it is being updated.
+/// Reason why a node is not well, and whether its group's time begins anew for that; None: it is,
+/// or it is being updated.
 fn find_trouble(
     node: &NodeInput<'_>,
     harmed: bool,

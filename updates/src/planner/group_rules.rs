@@ -130,8 +130,8 @@ impl<'a> GroupRules<'a> {
 }
 
 impl<'a> EarlierGroups<'a> {
-    /// `earlier`: soak time and standing of each group and cluster that comes before; `own`: standing
-    /// of the group that comes after them. None where none comes before.
+    /// `earlier`: soak time and standing of each group and cluster that comes before; `own`:
+    /// standing of the group that comes after them. None where none comes before.
     fn new(
         earlier: impl Iterator<Item = (Option<WindowDuration>, Option<&'a GroupStatus>)>,
         own: Option<&GroupStatus>,
@@ -212,8 +212,8 @@ pub(super) fn soaked_at(updates: &GroupUpdates, soak: SignedDuration) -> Option<
     Some(later(since, soak.max(at_least)))
 }
 
-/// The same for reboots alone: `group` was rebooted since `own` needs one, or needs none for as long
-/// as it takes all agents to see that.
+/// The same for reboots alone: `group` was rebooted since `own` needs one, or needs none for as
+/// long as it takes all agents to see that.
 fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> Option<Timestamp> {
     let (group, own) = (&group.reboots, &own.reboots);
     if group.needed {

@@ -1,5 +1,5 @@
-//! The planner: who is updated next, and what is done next to those that are being updated. Pure: the time is an
-//! argument.
+//! The planner: who is updated next, and what is done next to those that are being updated. Pure:
+//! the time is an argument.
 //!
 //! docs/development/updates.md has the phases, and what restarts lead to.
 

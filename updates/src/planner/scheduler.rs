@@ -68,9 +68,9 @@ impl<'a> UpdateCandidate<'a, '_> {
             && eligibility::will_drain(self.status, ctx.rules.node_scope(self.node), ctx.rules)
     }
 
-    /// Sort key: requested updates first, then the nodes whose last turn is the longest ago, then by
-    /// name. One where nothing can be installed is tried again and again, and would be in the way of
-    /// those that come after it.
+    /// Sort key: requested updates first, then the nodes whose last turn is the longest ago, then
+    /// by name. One where nothing can be installed is tried again and again, and would be in the
+    /// way of those that come after it.
     fn priority_key(&self) -> (Reverse<bool>, Option<Timestamp>, &'a str) {
         (
             Reverse(self.requested),
@@ -222,8 +222,8 @@ fn needs_update(
     }
 }
 
-/// Checks whether a node could start now: `Ok` with its status, and the order that it starts with in the
-/// place of updates; or `Err` with what it waits for.
+/// Checks whether a node could start now: `Ok` with its status, and the order that it starts with
+/// in the place of updates; or `Err` with what it waits for.
 fn blocked_reason<'a>(
     node: &NodeInput<'a>,
     standing: Option<Eligibility>,
@@ -349,8 +349,8 @@ fn failed_requests<'a>(nodes: &[NodeInput<'a>]) -> HashSet<(Timestamp, &'a str)>
         .collect()
 }
 
-/// True if a request is good, was not tried yet on the node, and did not fail on any other: it was made
-/// of all of them at the same time.
+/// True if a request is good, was not tried yet on the node, and did not fail on any other: it was
+/// made of all of them at the same time.
 fn is_open(
     request: &NodeRequest,
     status: &NodeUpdateStatus,
@@ -422,7 +422,8 @@ impl<'i> StartBudget<'i> {
         }
     }
 
-    /// True if a candidate's Plan is under way on as many nodes as it may be, or servers come first.
+    /// True if a candidate's Plan is under way on as many nodes as it may be, or servers come
+    /// first.
     fn is_plan_held(&self, candidate: &UpdateCandidate<'_, '_>) -> bool {
         candidate.plan().is_some_and(|plan| {
             let under_way = self.plans.iter().filter(|name| **name == plan.run.name);

@@ -26,11 +26,13 @@ use crate::api::schema;
     namespaced,
     status = "UpgradePlanStatus",
     derive = "PartialEq",
-    doc = "A Plan of system-upgrade-controller: an upgrade of nodes by a container that is root on each of them.",
+    doc = "A Plan of system-upgrade-controller: an upgrade of nodes by a container that is root on \
+        each of them.",
     printcolumn = r#"{"name":"Image","type":"string","jsonPath":".spec.upgrade.image"}"#,
     printcolumn = r#"{"name":"Channel","type":"string","jsonPath":".spec.channel"}"#,
     printcolumn = r#"{"name":"Version","type":"string","jsonPath":".spec.version"}"#,
-    printcolumn = r#"{"name":"Complete","type":"string","jsonPath":".status.conditions[?(@.type=='Complete')].status"}"#
+    printcolumn = "{\"name\":\"Complete\",\"type\":\"string\",\
+        \"jsonPath\":\".status.conditions[?(@.type=='Complete')].status\"}"
 )]
 pub struct UpgradePlanSpec {
     /// Number of nodes that are upgraded at once, within the `UpdateManager`'s maxUnavailable. 0:

@@ -41,8 +41,8 @@ fn encode_digit(c: char) -> char {
     }
 }
 
-/// Hash of a Plan's release (`DigestStatus`): `plan` is all of the object, `secrets` are the digests
-/// of those that count.
+/// Hash of a Plan's release (`DigestStatus`): `plan` is all of the object, `secrets` are the
+/// digests of those that count.
 pub(super) fn release_digest(
     plan: &Value,
     version: &str,

@@ -83,8 +83,8 @@ impl ObservedPlan {
         }
     }
 
-    /// Release of the Plan. `secrets` are the digests of the Secrets in its namespace, by name; `channel` is
-    /// what a URL said last.
+    /// Release of the Plan. `secrets` are the digests of the Secrets in its namespace, by name;
+    /// `channel` is what a URL said last.
     ///
     /// # Errors
     /// Why it has none.

@@ -18,7 +18,8 @@ use super::{GROUP, ObservedPlan, PlanContainer, PlanRun, PlanSecret, PlanVolume,
 /// ended (system-upgrade-controller's own manifest).
 const DEADLINE: i64 = 900;
 const KEPT: i32 = 900;
-/// Number of failed pods with which a Job goes on: one that reboots its host loses its pod (the same).
+/// Number of failed pods with which a Job goes on: one that reboots its host loses its pod (the
+/// same).
 const FAILURES: i32 = 99;
 /// Folder of the Secrets whose place a Plan does not say.
 const SECRETS: &str = "/run/system-upgrade/secrets";

@@ -1,9 +1,9 @@
-//! Plans of system-upgrade-controller (`upgrade.cattle.io/v1`): what they ask for, where they are due,
-//! the Jobs that carry them out, and their status. Pure.
+//! Plans of system-upgrade-controller (`upgrade.cattle.io/v1`): what they ask for, where they are
+//! due, the Jobs that carry them out, and their status. Pure.
 //!
-//! Fields, labels, variables and folders are that controller's (its `pkg/apis` and `pkg/upgrade`), so
-//! that Plans run unchanged. What differs: its Jobs drain nodes themselves, and here nodes are drained
-//! as for any other update.
+//! Fields, labels, variables and folders are that controller's (its `pkg/apis` and `pkg/upgrade`),
+//! so that Plans run unchanged. What differs: its Jobs drain nodes themselves, and here nodes are
+//! drained as for any other update.
 
 mod api;
 mod digest;
@@ -34,8 +34,8 @@ pub const FOREIGN_CONTROLLER: &str = "system-upgrade-controller";
 /// The API group of Plans.
 pub const GROUP: &str = "upgrade.cattle.io";
 
-/// Definition of the `Plan`, for clusters that system-upgrade-controller has not given one. It fills
-/// nothing in: a Plan stays as somebody wrote it.
+/// Definition of the `Plan`, for clusters that system-upgrade-controller has not given one. It
+/// fills nothing in: a Plan stays as somebody wrote it.
 pub fn plan_definition() -> Value {
     fn drop_defaults(schema: &mut Value) {
         match schema {

@@ -1,5 +1,5 @@
-//! The part of a Plan that a node's update keeps: all that is needed to bring it to its end, whatever becomes of
-//! the Plan meanwhile.
+//! The part of a Plan that a node's update keeps: all that is needed to bring it to its end,
+//! whatever becomes of the Plan meanwhile.
 
 use std::collections::BTreeMap;
 
