@@ -739,6 +739,8 @@ impl From<WireFailure> for Error {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -793,5 +795,41 @@ mod tests {
             let back: ToNode = serde_json::from_str(line).unwrap();
             assert_eq!(serde_json::to_string(&back).unwrap(), line);
         }
+    }
+
+    /// Line of a setup job with every key.
+    fn setup_line(k3s: &Value) -> Value {
+        let recipient = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
+        let images = json!([{ "path": "/var/tmp/images", "sha256": "ab", "suffix": ".tar" }]);
+        json!({
+            "say": "job", "job": "setup", "plan": true,
+            "role": "server", "witness": false, "adopts": true,
+            "vip": "10.0.0.10/24", "port": 6443, "auth_pass": "mypasswd", "unicast": ["10.0.0.11"],
+            "interface": "eth0", "node_ip": "10.0.0.11", "runtime": "docker",
+            "k3s": k3s, "images": images, "registries": "mirrors: {}",
+            "firewall": true, "k3s_args": ["--disable=traefik"], "secrets_encryption": null,
+            "snapshot_recipients": [recipient], "snapshot_schedule": null,
+            "ignore": ["clock-offset"], "timeout_s": 600
+        })
+    }
+
+    #[test]
+    fn a_setup_job_keeps_its_words() {
+        for k3s in [
+            json!("host"),
+            json!({ "sent": { "path": "/var/tmp/k3s", "sha256": "cd", "size": 7 } }),
+            json!({ "release": { "version": "v1.31.2+k3s1", "mirror": null } }),
+            json!({ "release": { "version": "v1.31.2+k3s1", "mirror": "https://mirror" } }),
+        ] {
+            let line = setup_line(&k3s);
+            let read: ToNode = serde_json::from_str(&line.to_string()).unwrap();
+            assert_eq!(serde_json::to_value(&read).unwrap(), line);
+        }
+    }
+
+    #[test]
+    fn a_path_of_the_control_side_is_no_source_of_k3s() {
+        let line = setup_line(&json!({ "file": "./k3s" }));
+        assert!(serde_json::from_value::<ToNode>(line).is_err());
     }
 }
