@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
 use clap::Args;
-use cluster::file::{ClusterSpec, HostSpec, K3sFrom};
-use cluster::{AuthPass, JoinToken, RegistriesConfig, Role};
+use cluster::file::{ClusterSpec, HostSpec};
+use cluster::{AuthPass, JoinToken, K3sSource, RegistriesConfig, Role};
 use engine::{Context as _, Error, EventReporter, Result};
 use fleet::apply::HostWork;
 use fleet::orchestrator::ListedHost;
-use fleet::protocol::{FromNode, ImageArchiveWire, K3sWire, NodeJob, SetupJob, WireSecret};
+use fleet::protocol::{FromNode, ImageArchiveWire, NodeJob, SetupJob, WireSecret};
 use fleet::session::{SessionContext, SessionInput, run_session};
 use fleet::snapshot::ScheduleWire;
 use fleet::ssh::{self, PassphraseStore};
@@ -62,8 +62,8 @@ fn parse_binary(text: &str) -> Result<(String, PathBuf), String> {
 }
 
 /// A k3s that is sent to hosts that have another one.
-pub fn sent_k3s(file: &LocalFile) -> K3sWire {
-    K3sWire::Sent {
+pub fn sent_k3s(file: &LocalFile) -> K3sSource {
+    K3sSource::Sent {
         path: file.remote_path().into(),
         sha256: file.sha256.clone(),
         size: file.size,
@@ -160,7 +160,7 @@ impl RemoteHosts {
     pub fn with_files(mut self) -> Result<Self> {
         for host in &self.cluster.hosts {
             let k3s = match &host.k3s {
-                Some(K3sFrom::File(path)) => Some((path.as_path(), FileKind::K3s)),
+                K3sSource::File(path) => Some((path.as_path(), FileKind::K3s)),
                 _ => None,
             };
             for (path, kind) in k3s
@@ -212,14 +212,16 @@ impl RemoteHosts {
     }
 
     /// The hosts' own k3s, as the file has them: whether one of them is another than this.
-    pub fn asks_for_another(&self, wanted: &K3sWire) -> bool {
+    pub fn asks_for_another(&self, wanted: &K3sSource) -> bool {
         self.cluster
             .hosts
             .iter()
-            .filter(|h| h.k3s.is_some())
+            .filter(|h| h.k3s != K3sSource::Host)
             .any(|h| match (self.k3s_source(h), wanted) {
-                (K3sWire::Release { version: a, .. }, K3sWire::Release { version: b, .. })
-                | (K3sWire::Sent { sha256: a, .. }, K3sWire::Sent { sha256: b, .. }) => a != *b,
+                (K3sSource::Release { version: a, .. }, K3sSource::Release { version: b, .. }) => {
+                    a != *b
+                }
+                (K3sSource::Sent { sha256: a, .. }, K3sSource::Sent { sha256: b, .. }) => a != *b,
                 _ => true,
             })
     }
@@ -285,17 +287,13 @@ impl RemoteHosts {
         }
     }
 
-    fn k3s_source(&self, host: &HostSpec) -> K3sWire {
+    fn k3s_source(&self, host: &HostSpec) -> K3sSource {
         match &host.k3s {
-            None => K3sWire::Host,
-            Some(K3sFrom::Release { version, mirror }) => K3sWire::Release {
-                version: version.to_string(),
-                mirror: mirror.as_ref().map(ToString::to_string),
-            },
-            Some(K3sFrom::File(path)) => self
+            K3sSource::File(path) => self
                 .files
                 .get(&resolve_path(&self.folder, path))
-                .map_or(K3sWire::Host, sent_k3s),
+                .map_or(K3sSource::Host, sent_k3s),
+            other => other.clone(),
         }
     }
 

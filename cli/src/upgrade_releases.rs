@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use cluster::K3sVersion;
+use cluster::{K3sSource, K3sVersion};
 use engine::{Context as _, Error, Result};
-use fleet::protocol::K3sWire;
 use fleet::upload::{FileKind, LocalFile};
-use k3s::{
-    ComparableVersion, K3sSource, ReleaseChannels, RunningNode, UpgradeLeg, plan_upgrade_path,
-};
+use k3s::{ComparableVersion, ReleaseChannels, RunningNode, UpgradeLeg, plan_upgrade_path};
 
 use crate::remote::sent_k3s;
 
@@ -62,16 +59,16 @@ impl NewK3s {
         match self {
             Self::Release(release, _, mirror) => K3sSource::Release {
                 version: release,
-                mirror: mirror.unwrap_or_else(|| K3sSource::MIRROR.into()),
+                mirror,
             },
             Self::Binary(_, file) => K3sSource::File(file.path),
         }
     }
 
-    pub fn to_wire(&self) -> K3sWire {
+    pub fn to_wire(&self) -> K3sSource {
         match self {
-            Self::Release(release, _, mirror) => K3sWire::Release {
-                version: release.to_string(),
+            Self::Release(release, _, mirror) => K3sSource::Release {
+                version: release.clone(),
                 mirror: mirror.clone(),
             },
             Self::Binary(_, file) => sent_k3s(file),

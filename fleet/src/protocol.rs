@@ -42,7 +42,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cluster::{
-    AdvertInterval, AuthPass, EtcdTiming, InterfaceName, JoinTicket, NodeAttributes,
+    AdvertInterval, AuthPass, EtcdTiming, InterfaceName, JoinTicket, K3sSource, NodeAttributes,
     PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings, VrrpVersion,
 };
 use engine::{Error, ErrorKind, RunEvent};
@@ -216,7 +216,7 @@ pub struct UpgradeJob {
     /// Server or agent, as the cluster's file has it.
     pub role: Role,
     /// Source of the new k3s.
-    pub k3s: K3sWire,
+    pub k3s: K3sSource,
     /// Version, as in `v1.31.2+k3s1`.
     pub version: String,
     /// True if the node's pods go elsewhere before its minor version changes.
@@ -411,7 +411,7 @@ pub struct SetupJob {
     /// Container runtime; None = as before, or containerd.
     pub runtime: Option<cluster::ContainerRuntime>,
     /// Source of the k3s binary.
-    pub k3s: K3sWire,
+    pub k3s: K3sSource,
     /// The images that k3s imports from the host's disk.
     pub images: Vec<ImageArchiveWire>,
     /// k3s's registries.yaml; None = as it was before smartup wrote one.
@@ -431,30 +431,6 @@ pub struct SetupJob {
     pub ignore: Vec<PreflightCheck>,
     /// Time to wait for the host to be ready, in seconds.
     pub timeout_s: u64,
-}
-
-/// Source of the k3s binary, on its way.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum K3sWire {
-    /// The binary is on the host.
-    Host,
-    /// Sent by the control side if the host has another one.
-    Sent {
-        /// Path on the host.
-        path: PathBuf,
-        /// SHA-256 in hexadecimal.
-        sha256: String,
-        /// Size in bytes.
-        size: u64,
-    },
-    /// Downloaded by the host.
-    Release {
-        /// For example `v1.31.2+k3s1`; with the SHA-256 of its binary where that is pinned.
-        version: String,
-        /// None = k3s's own releases.
-        mirror: Option<String>,
-    },
 }
 
 /// An archive of container images, sent by the control side if the host has it not.

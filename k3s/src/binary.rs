@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::K3sVersion;
+use cluster::{K3sSource, K3sVersion};
 use engine::{
     Context as _, Error, Host, Result, Step, StepState, has_content, install_file, run_command,
     same_content,
@@ -16,122 +16,104 @@ use sha2::{Digest as _, Sha256};
 
 use crate::settings::paths;
 
-/// Source of the k3s binary.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum K3sSource {
-    /// The binary is on the host already.
-    Host,
-    /// A file on the host.
-    File(PathBuf),
-    /// A file on the host that was sent there for this, and is removed when it has been installed.
-    Sent {
-        /// Path of the binary; it need not be there when the right k3s is installed, nor for a dry
-        /// run.
-        path: PathBuf,
-        /// SHA-256 in hexadecimal.
-        sha256: String,
-        /// Size in bytes.
-        size: u64,
-    },
-    /// A release, from a mirror laid out like k3s's own releases: `MIRROR/VERSION/k3s` beside
-    /// `sha256sum-ARCH.txt`.
-    Release {
-        /// Release, such as `v1.31.2+k3s1`.
-        version: K3sVersion,
-        /// Without a slash at its end.
-        mirror: String,
-    },
+/// URL of k3s's own releases.
+const OWN_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
+
+/// Path of the k3s that is on this host.
+///
+/// # Errors
+/// When there is none.
+pub fn host_binary() -> Result<PathBuf> {
+    let usual = ["/usr/local/bin/k3s", "/usr/bin/k3s"];
+    which::which("k3s")
+        .ok()
+        .or_else(|| usual.into_iter().map(PathBuf::from).find(|p| p.exists()))
+        .ok_or_else(|| {
+            Error::invalid("k3s is not on this host").hint(
+                "give it with --k3s PATH, have it downloaded with --k3s-version VERSION, or \
+                 install its package",
+            )
+        })
 }
 
-impl K3sSource {
-    /// k3s's own releases.
-    pub const MIRROR: &'static str = "https://github.com/k3s-io/k3s/releases/download";
-
-    /// Path where the binary is, or will be.
-    ///
-    /// # Errors
-    /// When it should be on the host and is not.
-    pub fn path(&self) -> Result<PathBuf> {
-        match self {
-            Self::Host => which::which("k3s")
-                .ok()
-                .or_else(|| ["/usr/local/bin/k3s", "/usr/bin/k3s"].into_iter().map(PathBuf::from).find(|p| p.exists()))
-                .ok_or_else(|| {
-                    Error::invalid("k3s is not on this host")
-                        .hint("give it with --k3s PATH, have it downloaded with --k3s-version VERSION, or install its package")
-                }),
-            Self::File(_) | Self::Sent { .. } | Self::Release { .. } => Ok(paths::BINARY.into()),
+/// Path where the binary is, or will be.
+///
+/// # Errors
+/// When it should be on the host and is not.
+pub(crate) fn binary_path(source: &K3sSource) -> Result<PathBuf> {
+    match source {
+        K3sSource::Host => host_binary(),
+        K3sSource::File(_) | K3sSource::Sent { .. } | K3sSource::Release { .. } => {
+            Ok(paths::BINARY.into())
         }
     }
 }
 
-impl K3sSource {
-    /// The same with a release downloaded, if it is not the one at k3s's place already.
-    ///
-    /// # Errors
-    /// When it cannot be downloaded.
-    pub async fn downloaded(self, host: &Host) -> Result<Self> {
-        let Self::Release { version, mirror } = &self else {
-            return Ok(self);
-        };
-        if is_installed(host, version).await {
-            return Ok(self);
-        }
-        let path = Path::new(Host::STATE).join(Host::DOWNLOAD);
-        if let Err(error) = download_release(host, version, mirror, &path).await {
-            Self::forget_download()?;
-            return Err(error);
-        }
-        let what = || format!("cannot read {}", path.display());
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).context(what())?;
-        Self::fetched(path)
+/// The same source with a release downloaded, if it is not the one at k3s's place already.
+///
+/// # Errors
+/// When it cannot be downloaded.
+pub async fn download_source(host: &Host, source: &K3sSource) -> Result<K3sSource> {
+    let K3sSource::Release { version, mirror } = source else {
+        return Ok(source.clone());
+    };
+    if is_installed(host, version).await {
+        return Ok(source.clone());
     }
-
-    /// A file that was fetched for this, and is removed when it has been installed.
-    ///
-    /// # Errors
-    /// When it cannot be read.
-    pub fn fetched(path: PathBuf) -> Result<Self> {
-        let what = || format!("cannot read {}", path.display());
-        let (sha256, size) = (
-            engine::hash(&path).context(what())?,
-            fs::metadata(&path).context(what())?.len(),
-        );
-        Ok(Self::Sent { path, sha256, size })
+    let path = Path::new(Host::STATE).join(Host::DOWNLOAD);
+    if let Err(error) = download_release(host, version, mirror.as_deref(), &path).await {
+        forget_download()?;
+        return Err(error);
     }
+    let what = format!("cannot read {}", path.display());
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).context(what)?;
+    fetched_source(path)
+}
 
-    /// Removes what was downloaded and is not to be installed.
-    ///
-    /// # Errors
-    /// When it cannot be removed.
-    pub fn forget_download() -> Result<()> {
-        let folder = Path::new(Host::STATE);
-        engine::remove_file(&folder.join(Host::DOWNLOAD))?;
-        engine::remove_empty_folder(folder)
+/// A file that was fetched for this, and is removed when it has been installed.
+///
+/// # Errors
+/// When it cannot be read.
+pub fn fetched_source(path: PathBuf) -> Result<K3sSource> {
+    let what = format!("cannot read {}", path.display());
+    let (sha256, size) = (
+        engine::hash(&path).context(&what)?,
+        fs::metadata(&path).context(&what)?.len(),
+    );
+    Ok(K3sSource::Sent { path, sha256, size })
+}
+
+/// Removes what was downloaded and is not to be installed.
+///
+/// # Errors
+/// When it cannot be removed.
+pub fn forget_download() -> Result<()> {
+    let folder = Path::new(Host::STATE);
+    engine::remove_file(&folder.join(Host::DOWNLOAD))?;
+    engine::remove_empty_folder(folder)
+}
+
+/// The version of the k3s that will run; None while it cannot be told.
+pub async fn source_version(source: &K3sSource) -> Option<String> {
+    match source {
+        K3sSource::Release { version, .. } => Some(version.release().to_owned()),
+        _ => version_of(&source_program(source).await?).await,
     }
+}
 
-    /// The version of the k3s that will run; None while it cannot be told.
-    pub async fn version(&self) -> Option<String> {
-        match self {
-            Self::Release { version, .. } => Some(version.release().to_owned()),
-            _ => version_of(&self.program().await?).await,
-        }
-    }
-
-    /// The k3s that will run, where it is now; None while it is not on this host.
-    pub async fn program(&self) -> Option<PathBuf> {
-        let installed = Path::new(paths::BINARY);
-        match self {
-            Self::Host => self.path().ok(),
-            Self::File(path) => Some(path.clone()),
-            Self::Sent { path, .. } if path.exists() => Some(path.clone()),
-            Self::Sent { sha256, size, .. } => has_content(installed, sha256, *size)
-                .unwrap_or(false)
-                .then(|| installed.to_owned()),
-            Self::Release { version, .. } => says_version(installed, version)
-                .await
-                .then(|| installed.to_owned()),
-        }
+/// The k3s that will run, where it is now; None while it is not on this host.
+pub async fn source_program(source: &K3sSource) -> Option<PathBuf> {
+    let installed = Path::new(paths::BINARY);
+    match source {
+        K3sSource::Host => host_binary().ok(),
+        K3sSource::File(path) => Some(path.clone()),
+        K3sSource::Sent { path, .. } if path.exists() => Some(path.clone()),
+        K3sSource::Sent { sha256, size, .. } => has_content(installed, sha256, *size)
+            .unwrap_or(false)
+            .then(|| installed.to_owned()),
+        K3sSource::Release { version, .. } => says_version(installed, version)
+            .await
+            .then(|| installed.to_owned()),
     }
 }
 
@@ -185,7 +167,7 @@ impl Step for BinaryStep {
         let target = Path::new(paths::BINARY);
         Ok(match &self.source {
             K3sSource::Host => {
-                self.source.path()?;
+                host_binary()?;
                 StepState::InSync
             }
             K3sSource::File(file) if same_content(file, target)? => StepState::InSync,
@@ -205,8 +187,9 @@ impl Step for BinaryStep {
                 StepState::InSync
             }
             K3sSource::Release { version, mirror } => StepState::drifted(format!(
-                "download k3s {} from {mirror}, and install it",
-                version.release()
+                "download k3s {} from {}, and install it",
+                version.release(),
+                mirror.as_deref().unwrap_or(OWN_RELEASES)
             )),
         })
     }
@@ -222,8 +205,9 @@ impl Step for BinaryStep {
             }
             K3sSource::Release { version, mirror } => {
                 let file = Path::new(Host::STATE).join(Host::DOWNLOAD);
-                if let Err(error) = download_release(host, version, mirror, &file).await {
-                    K3sSource::forget_download()?;
+                if let Err(error) = download_release(host, version, mirror.as_deref(), &file).await
+                {
+                    forget_download()?;
                     return Err(error);
                 }
                 install_file(host, &file, target, 0o755, &self.unit).await?;
@@ -268,10 +252,11 @@ fn cluster_authorities() -> Vec<reqwest::Certificate> {
 async fn download_release(
     host: &Host,
     pinned: &K3sVersion,
-    mirror: &str,
+    mirror: Option<&str>,
     target: &Path,
 ) -> Result<()> {
     let version = pinned.release();
+    let mirror = mirror.unwrap_or(OWN_RELEASES);
     if pinned.sha256().is_none() && mirror.starts_with("http://") {
         return Err(Error::refused(format!(
             "k3s {version} would come from {mirror} without encryption, and nothing says which program it has to be"

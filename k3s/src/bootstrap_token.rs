@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster::JoinToken;
 use engine::{Error, Result, run_command};
 
-use crate::K3sSource;
+use crate::host_binary;
 
 /// Time for which a new one lets agents in, in Go's form: a day, as with kubeadm.
 const LIFETIME: &str = "24h";
@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// # Errors
 /// When the API does not take it.
 pub async fn create_bootstrap_token() -> Result<Option<JoinToken>> {
-    let k3s = K3sSource::Host.path()?;
+    let k3s = host_binary()?;
     let args = [
         "token",
         "create",

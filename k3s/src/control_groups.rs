@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use cluster::PreflightCheck;
+use cluster::{K3sSource, PreflightCheck};
 use engine::{Error, PreflightFinding, Result};
 
 use crate::skew::ComparableVersion;
-use crate::{EnvFile, K3sFlags, K3sSettings, K3sSource};
+use crate::{EnvFile, K3sFlags, K3sSettings, source_version};
 
 /// The first minor version whose kubelet refuses control groups of v1 unless it is told otherwise
 /// (kubelet's `failCgroupV1`).
@@ -20,7 +20,7 @@ pub async fn control_groups(
     settings: &K3sSettings,
     source: &K3sSource,
 ) -> Option<PreflightFinding> {
-    let version: ComparableVersion = source.version().await?.parse().ok()?;
+    let version: ComparableVersion = source_version(source).await?.parse().ok()?;
     let flags = settings.flags_in(&EnvFile::of_unit(settings.role));
     Some(match kubelet_starts(&version, &flags) {
         Ok(()) => PreflightFinding::ok(

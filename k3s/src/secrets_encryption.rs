@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::{Role, TcpPort};
+use cluster::{K3sSource, Role, TcpPort};
 use engine::{
     Context as _, Error, ErrorKind, FileStep, Host, ProbeResult, Result, encode_hex, read_optional,
     remove_file, write_atomically,
@@ -29,7 +29,7 @@ use crate::etcd::proto;
 use crate::server_api::ServerApi;
 use crate::settings::paths;
 use crate::skew::ComparableVersion;
-use crate::{EnvFile, EtcdClient, K3sSource, api_client, describe_api_error};
+use crate::{EnvFile, EtcdClient, api_client, describe_api_error, source_version};
 
 /// What kube-apiserver encrypts with, and k3s's note of it: its stage, and the hash of the former.
 /// All servers have the same. k3s takes them from etcd when it starts, once they are there.
@@ -143,8 +143,7 @@ fn state_text(stage: &str, provider: &str, key: &str) -> String {
 /// # Errors
 /// Refused when it is too old, or somebody has begun by hand.
 pub async fn check_secrets_encryption() -> Result<SecretsEncryption> {
-    let version: Option<ComparableVersion> = K3sSource::Host
-        .version()
+    let version: Option<ComparableVersion> = source_version(&K3sSource::Host)
         .await
         .and_then(|version| version.parse().ok());
     let oldest: ComparableVersion = OLDEST.parse()?;

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::paths;
-use crate::{EnvFile, K3sSource};
+use crate::{EnvFile, host_binary};
 
 /// Prefix of a snapshot's name; k3s adds the node and the time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,7 +148,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// # Errors
 /// When k3s does not run here, or cannot do it.
 pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSnapshot> {
-    let binary = K3sSource::Host.path()?;
+    let binary = host_binary()?;
     let binary = binary.to_string_lossy();
     let help = run_command(
         &binary,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cluster::{ContainerRuntime, Role};
+use cluster::{ContainerRuntime, K3sSource, Role};
 
 use engine::{
     Error, FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan,
@@ -13,7 +13,7 @@ use engine::{
 };
 
 use crate::adoption::{RetireStep, TakeOverStep};
-use crate::binary::{BinaryStep, K3sSource};
+use crate::binary::{BinaryStep, binary_path};
 use crate::etcd::{self, MemberState};
 use crate::etcd_join::{EtcdVoteStep, wait_for_etcd_turn};
 use crate::images::ImagesStep;
@@ -46,7 +46,7 @@ pub struct K3sSteps {
 pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Result<K3sSteps> {
     let unit = paths::unit(settings.role);
     let vendor = find_vendor_unit(host, settings.role).await?;
-    let binary = source.path()?;
+    let binary = binary_path(source)?;
     let mut steps = K3sSteps::default();
     let files = &mut steps.files;
     files.push(BinaryStep {

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cluster::{K3sVersion, PreflightCheck, Role, shorten_list};
+use cluster::{K3sSource, K3sVersion, PreflightCheck, Role, shorten_list};
 use engine::{
     Error, Host, PreflightFinding, Result, Step, StepPlan, StepState, install_file, keep_copy,
     kept_path, last_lines, same_content,
 };
 
-use crate::binary::{BinaryStep, K3sSource, version_of};
+use crate::binary::{BinaryStep, download_source, forget_download, source_version, version_of};
 use crate::control_groups::kubelet_starts;
 use crate::deprecated_apis::removed_apis_in_use;
 use crate::env_file::EnvFile;
@@ -180,7 +180,7 @@ impl K3sUpgrade {
         if !self.replaces_binary(host).await? {
             return Ok(());
         }
-        self.source = self.source.clone().downloaded(host).await?;
+        self.source = download_source(host, &self.source).await?;
         let file = match &self.source {
             K3sSource::File(path) | K3sSource::Sent { path, .. } => path.clone(),
             K3sSource::Host | K3sSource::Release { .. } => {
@@ -202,7 +202,7 @@ impl K3sUpgrade {
             ),
         };
         if fits.is_err() {
-            K3sSource::forget_download()?;
+            forget_download()?;
         }
         fits
     }
@@ -446,7 +446,7 @@ pub async fn another_version(role: Role, source: &K3sSource) -> Option<Preflight
         return None;
     }
     // one that was sent is there only where it is not in its place already
-    let wanted = source.version().await?;
+    let wanted = source_version(source).await?;
     let now = version_of(Path::new(paths::BINARY))
         .await
         .filter(|now| *now != wanted)?;
@@ -462,7 +462,7 @@ pub async fn check_joiner_version(
     source: &K3sSource,
     cluster: &K3sVersion,
 ) -> Option<PreflightFinding> {
-    let own = source.version().await?.parse().ok()?;
+    let own = source_version(source).await?.parse().ok()?;
     let cluster = cluster.release().parse().ok()?;
     let error = may_join(role, &own, &cluster).err()?;
     Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))

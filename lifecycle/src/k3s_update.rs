@@ -5,9 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::K3sVersion;
+use cluster::{K3sSource, K3sVersion};
 use engine::{Context as _, EventReporter, Host, Result, RunEvent};
-use k3s::K3sSource;
 use operator::K3sTask;
 use tokio_util::sync::CancellationToken;
 use updates::{K3sRelease, K3sUpdate};
@@ -47,7 +46,7 @@ pub async fn change_k3s(task: K3sTask) -> Result<()> {
         K3sTask::Update(K3sUpdate::Release(release)) => {
             let is_fetched = k3s::version_of(&fetched).await.as_deref() == Some(release.as_str());
             let source = if is_fetched {
-                K3sSource::fetched(fetched)?
+                k3s::fetched_source(fetched)?
             } else {
                 source_of(&release, fs::read_to_string(MIRROR).ok().as_deref())?
             };
@@ -89,13 +88,9 @@ fn source_of(release: &K3sRelease, mirror: Option<&str>) -> Result<K3sSource> {
             Some(folder) if folder.starts_with('/') => {
                 K3sSource::File(Path::new(folder).join(version.release()).join("k3s"))
             }
-            Some(url) => K3sSource::Release {
+            url => K3sSource::Release {
                 version,
-                mirror: url.trim_end_matches('/').to_owned(),
-            },
-            None => K3sSource::Release {
-                version,
-                mirror: K3sSource::MIRROR.into(),
+                mirror: url.map(|url| url.trim_end_matches('/').to_owned()),
             },
         },
     )
@@ -108,15 +103,15 @@ mod tests {
     #[test]
     fn root_says_where_releases_are() {
         let of = |mirror| source_of(&"v1.37.3+k3s1".parse().unwrap(), mirror).unwrap();
-        let release = |mirror: &str| K3sSource::Release {
+        let release = |mirror: Option<&str>| K3sSource::Release {
             version: "v1.37.3+k3s1".parse().unwrap(),
-            mirror: mirror.into(),
+            mirror: mirror.map(str::to_owned),
         };
-        assert_eq!(of(None), release(K3sSource::MIRROR));
-        assert_eq!(of(Some(" \n")), release(K3sSource::MIRROR));
+        assert_eq!(of(None), release(None));
+        assert_eq!(of(Some(" \n")), release(None));
         assert_eq!(
             of(Some("https://10.0.0.10:6443/static/k3s/\n")),
-            release("https://10.0.0.10:6443/static/k3s")
+            release(Some("https://10.0.0.10:6443/static/k3s"))
         );
         assert_eq!(
             of(Some("/srv/k3s\n")),

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{AuthPass, JoinTicket, JoinToken, RegistriesConfig, Role};
+use cluster::{AuthPass, JoinTicket, JoinToken, K3sSource, RegistriesConfig, Role};
 use engine::{
     Context as _, Error, EventReporter, Host, HostLock, ProbeResult, Result, RunMode, StepPlan,
     StepRun, run_plans,
@@ -17,7 +17,7 @@ use fleet::protocol::{
     HostState, KubeconfigAnswer, MemberIdentity, NodeJob, SetupSurvey, ToNode, Transport, VrrpWire,
     WireSecret,
 };
-use k3s::{EnvFile, ImageArchive, ImageSources, ImagesStep, K3sSource};
+use k3s::{EnvFile, ImageArchive, ImageSources, ImagesStep};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -449,7 +449,7 @@ async fn set_up(
     let timeout = Duration::from_secs(job.timeout_s);
     let mut host = Host::open(control.reporter(), stop.clone(), timeout).await?;
     let _lock = lock_host(&host, job.plan)?;
-    if let protocol::K3sWire::Sent { sha256, size, .. } = &job.k3s
+    if let K3sSource::Sent { sha256, size, .. } = &job.k3s
         && !engine::has_content(Path::new(k3s::paths::BINARY), sha256, *size)?
     {
         control.send(FromNode::Wants {
@@ -544,9 +544,8 @@ async fn run_upgrade(
     let timeout = Duration::from_secs(job.timeout_s);
     let mut host = Host::open(control.reporter(), stop.clone(), timeout).await?;
     let _lock = lock_host(&host, job.plan)?;
-    let k3s = k3s_source(job.k3s)?;
     let request = UpgradeRequest {
-        source: k3s.clone(),
+        source: job.k3s.clone(),
         version: job.version.parse()?,
         ordered: true,
         drain: job.drain,
@@ -589,7 +588,7 @@ async fn run_upgrade(
         return Err(control_gone());
     };
     if upgrade.replaces_binary(&host).await? {
-        if let K3sSource::Sent { path, sha256, .. } = &k3s {
+        if let K3sSource::Sent { path, sha256, .. } = &job.k3s {
             receive_file(&mut host, "the new k3s", path, sha256, control).await?;
         }
         // the new k3s may need other images from its first moment on
@@ -779,17 +778,6 @@ fn ca_hash(role: Role) -> Result<Option<String>> {
         .map(|file| engine::encode_hex(&Sha256::digest(file.content.trim_ascii()))))
 }
 
-fn k3s_source(k3s: protocol::K3sWire) -> Result<K3sSource> {
-    Ok(match k3s {
-        protocol::K3sWire::Host => K3sSource::Host,
-        protocol::K3sWire::Sent { path, sha256, size } => K3sSource::Sent { path, sha256, size },
-        protocol::K3sWire::Release { version, mirror } => K3sSource::Release {
-            version: version.parse()?,
-            mirror: mirror.unwrap_or_else(|| K3sSource::MIRROR.into()),
-        },
-    })
-}
-
 fn image_archives(images: Vec<protocol::ImageArchiveWire>) -> Vec<ImageArchive> {
     images
         .into_iter()
@@ -842,7 +830,7 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
         interface: job.interface,
         node_ip: job.node_ip,
         runtime: job.runtime,
-        source: k3s_source(job.k3s)?,
+        source: job.k3s,
         images: ImageSources {
             archives: image_archives(job.images),
             registries: job

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use cluster::{
     AgeRecipient, AuthPass, ContainerRuntime, EtcdTiming, InterfaceName, JoinTicket, JoinToken,
-    K3sVersion, PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
+    K3sSource, K3sVersion, PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
 };
 use engine::{
     CheckVerdict, Error, FileStep, Host, ModulesStep, PackageStep, PreflightFinding,
@@ -14,7 +14,7 @@ use engine::{
 };
 use fleet::protocol::VrrpWire;
 use fleet::snapshot::ScheduleWire;
-use k3s::{AGENT_TOKEN, ClusterPreflight, EnvFile, ImageSources, K3sFlags, K3sSource};
+use k3s::{AGENT_TOKEN, ClusterPreflight, EnvFile, ImageSources, K3sFlags};
 use operator::image::ImageStep;
 
 use crate::membership::Membership;
@@ -340,12 +340,12 @@ impl HostSetup {
             return Ok(());
         }
         if !plan {
-            self.source = self.source.clone().downloaded(host).await?;
+            self.source = k3s::download_source(host, &self.source).await?;
         }
-        if let Some(program) = self.source.program().await {
+        if let Some(program) = k3s::source_program(&self.source).await {
             let left_out = k3s::flags_of_the_other_role(&program, role, &new).await;
             if left_out.is_err() {
-                K3sSource::forget_download()?;
+                k3s::forget_download()?;
             }
             self.k3s.left_out = left_out?;
             self.k3s.args.remove_all(&self.k3s.left_out);

@@ -1,9 +1,9 @@
 //! Tickets: the lines with which new hosts join the cluster of this server.
 
-use cluster::{JoinToken, Role};
+use cluster::{JoinToken, K3sSource, Role};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::JoinTickets;
-use k3s::{AGENT_TOKEN, EnvFile, K3sSource};
+use k3s::{AGENT_TOKEN, EnvFile};
 
 use crate::membership::Membership;
 
@@ -69,8 +69,7 @@ pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster
         agent_token,
         vrrp,
         etcd,
-        k3s: K3sSource::Host
-            .version()
+        k3s: k3s::source_version(&K3sSource::Host)
             .await
             .and_then(|version| version.parse().ok()),
     })

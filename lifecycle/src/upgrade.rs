@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::Role;
+use cluster::{K3sSource, Role};
 use engine::{
     Context as _, Error, ErrorKind, Host, OnChange, Result, RunMode, RunSummary, StepPlan, StepRun,
     UnitStep, run_plans,
 };
-use k3s::{ComparableVersion, K3sSource};
+use k3s::ComparableVersion;
 use tokio_util::sync::CancellationToken;
 
 use crate::disruption::Disruption;

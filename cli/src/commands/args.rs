@@ -8,11 +8,11 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cluster::{
-    InterfaceName, InvalidInput, JoinToken, K3sArg, K3sMirror, K3sVersion, PreflightCheck, Role,
-    TcpPort, Timeout, Vip,
+    InterfaceName, InvalidInput, JoinToken, K3sArg, K3sMirror, K3sSource, K3sVersion,
+    PreflightCheck, Role, TcpPort, Timeout, Vip,
 };
 use engine::{Error, Result};
-use k3s::{ImageSources, K3sSource};
+use k3s::ImageSources;
 use lifecycle::setup::{SetupRequest, VrrpChoice};
 
 use crate::output::OutputArgs;
@@ -125,16 +125,10 @@ impl HostArgs {
                 path.display()
             ))),
             (Some(path), _) => Ok(K3sSource::File(path.clone())),
-            (None, Some(version)) => {
-                let mirror = self
-                    .k3s_mirror
-                    .clone()
-                    .unwrap_or_else(|| K3sSource::MIRROR.into());
-                Ok(K3sSource::Release {
-                    version: version.parse()?,
-                    mirror,
-                })
-            }
+            (None, Some(version)) => Ok(K3sSource::Release {
+                version: version.parse()?,
+                mirror: self.k3s_mirror.clone(),
+            }),
             (None, None) => Ok(K3sSource::Host),
         }
     }

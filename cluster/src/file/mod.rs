@@ -22,8 +22,8 @@ pub use schema::json_schema;
 
 use crate::{
     AgeRecipient, ContainerRuntime, HostKeyFingerprint, ImageArchive, InterfaceName, JumpHost,
-    K3sArg, K3sMirror, K3sVersion, NodeAttributes, PreflightCheck, Role, SnapshotSchedule, SshHost,
-    SshUser, TcpPort, Timeout, Vip,
+    K3sArg, K3sSource, NodeAttributes, PreflightCheck, Role, SnapshotSchedule, SshHost, SshUser,
+    TcpPort, Timeout, Vip,
 };
 
 /// A commented file, with every key.
@@ -79,8 +79,8 @@ pub struct HostSpec {
     pub runtime: Option<ContainerRuntime>,
     /// True if smartup opens the firewall.
     pub firewall: Option<bool>,
-    /// Source of the k3s binary; None = it is on the host.
-    pub k3s: Option<K3sFrom>,
+    /// Source of the k3s binary.
+    pub k3s: K3sSource,
     /// Archives of images for its containerd: those for all hosts, then the host's own.
     pub images: Vec<ImageArchive>,
     /// File with k3s's [`RegistriesConfig`].
@@ -106,20 +106,6 @@ pub struct SshSpec {
     pub identity_files: Option<Vec<PathBuf>>,
     /// The hosts on the way, the nearest first; empty = straight there.
     pub jump: Option<Vec<JumpHost>>,
-}
-
-/// Source of the k3s binary, as the file names it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum K3sFrom {
-    /// A binary where smartup is run.
-    File(PathBuf),
-    /// A release that the host downloads.
-    Release {
-        /// Which one.
-        version: K3sVersion,
-        /// From where; k3s's own place by default.
-        mirror: Option<K3sMirror>,
-    },
 }
 
 impl ClusterSpec {
@@ -154,7 +140,7 @@ impl ClusterSpec {
             interface: None,
             runtime: None,
             firewall: None,
-            k3s: None,
+            k3s: K3sSource::Host,
             images: Vec::new(),
             registries: None,
             k3s_args: Vec::new(),

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use super::problem::{FileProblems, TextSpan};
 use super::table::{Located, ValueReader, YamlTable, parse_path};
 use super::tree::{self, YamlNode};
-use super::{ClusterSpec, HostSpec, K3sFrom, SshSpec};
+use super::{ClusterSpec, HostSpec, SshSpec};
 use crate::{
     AgeRecipient, ContainerRuntime, HostKeyFingerprint, ImageArchive, InterfaceName, JumpHost,
-    K3sArg, LabelKey, NodeAttributes, PreflightCheck, RequestedRole, SnapshotSchedule,
-    SnapshotStore, SshHost, StoreUrl, TcpPort, Timeout, Vip,
+    K3sArg, K3sMirror, K3sSource, LabelKey, NodeAttributes, PreflightCheck, RequestedRole,
+    SnapshotSchedule, SnapshotStore, SshHost, StoreUrl, TcpPort, Timeout, Vip,
 };
 
 const SMALLEST: &str =
@@ -199,7 +199,7 @@ struct HostSettings {
     interface: Option<InterfaceName>,
     runtime: Option<ContainerRuntime>,
     firewall: Option<bool>,
-    k3s: Option<K3sFrom>,
+    k3s: Option<K3sSource>,
     images: Vec<ImageArchive>,
     registries: Option<PathBuf>,
     k3s_args: Vec<K3sArg>,
@@ -242,20 +242,20 @@ impl HostSettings {
     }
 }
 
-fn read_k3s(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> Option<K3sFrom> {
+fn read_k3s(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> Option<K3sSource> {
     let example = "'k3s: {path: ./k3s}' or 'k3s: {version: v1.31.2+k3s1}'";
     let mut table = outer.take_table(reader, "k3s", example)?;
     let at = table.at;
     let empty = table.is_empty();
     let path = table.take_path(reader, "path");
     let version = table.take_value(reader, "version");
-    let mirror = table.take_value(reader, "mirror");
+    let mirror: Option<Located<K3sMirror>> = table.take_value(reader, "mirror");
     table.report_unknown_keys(reader);
     match (path, version, mirror) {
-        (Some(path), None, None) => Some(K3sFrom::File(path.value)),
-        (None, Some(version), mirror) => Some(K3sFrom::Release {
+        (Some(path), None, None) => Some(K3sSource::File(path.value)),
+        (None, Some(version), mirror) => Some(K3sSource::Release {
             version: version.value,
-            mirror: mirror.map(|m| m.value),
+            mirror: mirror.map(|m| m.value.into()),
         }),
         (Some(path), _, _) => {
             reader.wrong_with_hint(
@@ -392,7 +392,7 @@ fn read_host(
         interface: own.interface.or_else(|| common.interface.clone()),
         runtime,
         firewall: own.firewall.or(common.firewall),
-        k3s: own.k3s.or_else(|| common.k3s.clone()),
+        k3s: own.k3s.or_else(|| common.k3s.clone()).unwrap_or_default(),
         images: [for_containerd.images.clone(), own.images].concat(),
         registries: own.registries.or_else(|| for_containerd.registries.clone()),
         k3s_args: [common.k3s_args.clone(), own.k3s_args].concat(),

@@ -111,14 +111,14 @@ fn a_host_may_say_otherwise() {
         (own.timeout.get(), common.timeout.get()),
         (Duration::from_secs(3600), Duration::from_secs(300))
     );
-    assert_eq!(own.k3s, Some(K3sFrom::File("./k3s".into())));
-    let mirror = Some("https://mirror.example.org/k3s".parse().unwrap());
+    assert_eq!(own.k3s, K3sSource::File("./k3s".into()));
+    let mirror = Some("https://mirror.example.org/k3s".to_owned());
     assert_eq!(
         common.k3s,
-        Some(K3sFrom::Release {
+        K3sSource::Release {
             version: "v1.31.2+k3s1".parse().unwrap(),
             mirror
-        })
+        }
     );
     assert_eq!(
         own.ssh,
@@ -832,10 +832,11 @@ fn render_host(h: &HostSpec) -> Value {
             .collect::<Vec<_>>()
             .join(","),
     });
-    let k3s = h.k3s.as_ref().map(|k3s| match k3s {
-        K3sFrom::File(path) => json!({ "path": path }),
-        K3sFrom::Release { version, mirror } => json!({ "version": version, "mirror": mirror }),
-    });
+    let k3s = match &h.k3s {
+        K3sSource::Host | K3sSource::Sent { .. } => Value::Null,
+        K3sSource::File(path) => json!({ "path": path }),
+        K3sSource::Release { version, mirror } => json!({ "version": version, "mirror": mirror }),
+    };
     json!({
         "host": h.host, "role": h.role, "nodeIp": h.node_ip, "hostKey": h.host_key, "interface": h.interface, "runtime": h.runtime,
         "firewall": h.firewall, "k3s": k3s, "k3sArgs": h.k3s_args, "ignore": h.ignore, "timeout": h.timeout.to_string(),
@@ -898,10 +899,11 @@ prop_compose! {
         ssh in ssh(),
         interface in prop::option::of(parsed("[a-z]{1,5}[0-9]?")),
         (runtime, firewall) in (prop::option::of(prop_oneof![Just(ContainerRuntime::Docker), Just(ContainerRuntime::Containerd)]), any::<Option<bool>>()),
-        k3s in prop::option::of(prop_oneof![
-            file_name().prop_map(K3sFrom::File),
-            prop::option::of(parsed("https://[a-z]{1,9}".boxed())).prop_map(|mirror| K3sFrom::Release { version: "v1.31.2+k3s1".parse().unwrap(), mirror }),
-        ]),
+        k3s in prop_oneof![
+            Just(K3sSource::Host),
+            file_name().prop_map(K3sSource::File),
+            prop::option::of("https://[a-z]{1,9}").prop_map(|mirror| K3sSource::Release { version: "v1.31.2+k3s1".parse().unwrap(), mirror }),
+        ],
         k3s_args in prop::collection::vec(parsed("--lab-[a-z-]{0,9}=[a-z0-9:,!&*{}@ %#'\"-]{0,9}"), 0..3),
         ignore in prop::collection::vec(prop::sample::select(&PreflightCheck::ALL[..]), 0..3),
         seconds in 1u32..100_000,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster::JoinToken;
 use engine::{Context as _, Error, Host, Result, remove_tree, run_command, write_atomically};
 
-use crate::{EnvFile, K3sSource, SnapshotFile};
+use crate::{EnvFile, SnapshotFile, host_binary};
 
 /// Time limit: as long as a big database on a slow disk takes.
 const LIMIT: Duration = Duration::from_secs(900);
@@ -50,7 +50,7 @@ async fn restore_into(
     let mut environment = EnvFile::parse("");
     environment.set("K3S_TOKEN", token.password());
     write_atomically(&folder.join("env"), environment.text().as_bytes(), 0o600)?;
-    let program = K3sSource::Host.path()?;
+    let program = host_binary()?;
     let arguments = trial_arguments(folder, &program, snapshot, encrypted_secrets);
     let out = run_command("systemd-run", &arguments, LIMIT).await?;
     if out.success() {

@@ -12,7 +12,7 @@ mod token_store;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, JoinTicket, JoinToken, Role};
+use cluster::{AgeRecipient, JoinTicket, JoinToken, K3sSource, Role};
 use engine::{Error, Host, HostLock, Result, StepPlan, read_optional, run_plans};
 use fleet::protocol::{JoinTickets, WireSecret};
 use k3s::restore::{
@@ -20,8 +20,7 @@ use k3s::restore::{
     old_data, restore_env_step,
 };
 use k3s::{
-    ClusterLease, EtcdSnapshot, ImageSources, K3sSource, LeaseHolder, Quorum, SnapshotFile,
-    SnapshotName,
+    ClusterLease, EtcdSnapshot, ImageSources, LeaseHolder, Quorum, SnapshotFile, SnapshotName,
 };
 use kube::Client;
 

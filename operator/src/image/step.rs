@@ -11,7 +11,7 @@ use engine::{
     Context as _, Error, Host, Result, Step, StepState, UndoRecord, UndoneChange, replace_file,
     run_command,
 };
-use k3s::K3sSource;
+use k3s::host_binary;
 use k3s::paths::IMAGES;
 use serde::{Deserialize, Serialize};
 
@@ -101,7 +101,7 @@ impl Step for ImageStep {
             ContainerdImage::NotRunning => Ok(()),
             _ => {
                 import_archive(
-                    &K3sSource::Host.path()?.to_string_lossy(),
+                    &host_binary()?.to_string_lossy(),
                     &["ctr", "images", "import"],
                     &file,
                 )
