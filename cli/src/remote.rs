@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 
 use clap::Args;
 use cluster::file::{ClusterSpec, HostSpec};
-use cluster::{AuthPass, JoinToken, K3sSource, RegistriesConfig, Role};
+use cluster::{AuthPass, HostOptions, JoinToken, K3sSource, RegistriesConfig, Role};
 use engine::{Context as _, Error, EventReporter, Result};
 use fleet::apply::HostWork;
 use fleet::orchestrator::ListedHost;
@@ -313,27 +313,19 @@ impl RemoteHosts {
     fn setup_job(&self, host: &HostSpec, plan: bool) -> SetupJob {
         SetupJob {
             plan,
-            role: host.role,
-            witness: host.witness,
-            adopts: self.adopts,
-            vip: self.cluster.vip,
-            port: self.cluster.port,
+            options: HostOptions {
+                adopts: self.adopts,
+                k3s: self.k3s_source(host),
+                ..HostOptions::from_spec(&self.cluster, host)
+            },
             auth_pass: self.auth_pass.clone().filter(|_| host.role == Role::Server),
             unicast: self.cluster.unicast.clone(),
-            interface: host.interface.clone(),
-            node_ip: host.node_ip,
-            runtime: host.runtime,
-            k3s: self.k3s_source(host),
             images: self.image_archives(host),
             registries: host.registries.as_ref().and_then(|path| {
                 self.registries
                     .get(&resolve_path(&self.folder, path))
                     .cloned()
             }),
-            firewall: host.firewall.unwrap_or(true),
-            k3s_args: host.k3s_args.iter().map(ToString::to_string).collect(),
-            secrets_encryption: self.cluster.secrets_encryption,
-            snapshot_recipients: self.snapshot_recipients(),
             snapshot_schedule: match host.role {
                 Role::Server => self.snapshot_schedule.clone(),
                 Role::Agent => None,

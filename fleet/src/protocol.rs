@@ -42,8 +42,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cluster::{
-    AdvertInterval, AuthPass, EtcdTiming, InterfaceName, JoinTicket, K3sSource, NodeAttributes,
-    PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings, VrrpVersion,
+    AdvertInterval, AuthPass, EtcdTiming, HostOptions, InterfaceName, JoinTicket, K3sSource,
+    NodeAttributes, PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings, VrrpVersion,
 };
 use engine::{Error, ErrorKind, RunEvent};
 use serde::{Deserialize, Serialize};
@@ -386,45 +386,20 @@ pub struct HostExamination {
 
 /// Job that sets up a host, as the cluster's file has it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a wish of its own")]
 pub struct SetupJob {
     /// Only say what would change.
     pub plan: bool,
-    /// Server or agent.
-    pub role: Role,
-    /// True for a server that runs etcd alone.
-    pub witness: bool,
-    /// True if k3s as its own installer has left it is taken over.
-    pub adopts: bool,
-    /// The floating address.
-    pub vip: Vip,
-    /// The API's port; None = as before, or the default.
-    pub port: Option<TcpPort>,
+    /// Options of the host.
+    #[serde(flatten)]
+    pub options: HostOptions,
     /// The VRRP password, which means version 2; None for agents.
     pub auth_pass: Option<WireSecret>,
     /// The servers' addresses, where the network has no multicast.
     pub unicast: Vec<IpAddr>,
-    /// Interface of the VIP and the pod network; None = the one whose subnet holds the VIP.
-    pub interface: Option<InterfaceName>,
-    /// The node's own address; None = the interface's.
-    pub node_ip: Option<IpAddr>,
-    /// Container runtime; None = as before, or containerd.
-    pub runtime: Option<cluster::ContainerRuntime>,
-    /// Source of the k3s binary.
-    pub k3s: K3sSource,
     /// The images that k3s imports from the host's disk.
     pub images: Vec<ImageArchiveWire>,
     /// k3s's registries.yaml; None = as it was before smartup wrote one.
     pub registries: Option<WireSecret>,
-    /// True if the firewall is smartup's to set.
-    pub firewall: bool,
-    /// More flags for k3s.
-    pub k3s_args: Vec<String>,
-    /// Whether Secrets are encrypted in etcd; None = a new cluster does, another one as before.
-    pub secrets_encryption: Option<bool>,
-    /// For whom a server encrypts the tokens that it keeps with snapshots (`age1…`); nobody = it
-    /// does not.
-    pub snapshot_recipients: Vec<String>,
     /// Snapshots that a server keeps elsewhere; None = it does not.
     pub snapshot_schedule: Option<ScheduleWire>,
     /// Checks that may fail.

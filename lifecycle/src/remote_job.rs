@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{AuthPass, JoinTicket, JoinToken, K3sSource, RegistriesConfig, Role};
+use cluster::{AuthPass, HostOptions, JoinTicket, JoinToken, K3sSource, RegistriesConfig, Role};
 use engine::{
     Context as _, Error, EventReporter, Host, HostLock, ProbeResult, Result, RunMode, StepPlan,
     StepRun, run_plans,
@@ -449,14 +449,14 @@ async fn set_up(
     let timeout = Duration::from_secs(job.timeout_s);
     let mut host = Host::open(control.reporter(), stop.clone(), timeout).await?;
     let _lock = lock_host(&host, job.plan)?;
-    if let K3sSource::Sent { sha256, size, .. } = &job.k3s
+    if let K3sSource::Sent { sha256, size, .. } = &job.options.k3s
         && !engine::has_content(Path::new(k3s::paths::BINARY), sha256, *size)?
     {
         control.send(FromNode::Wants {
             sha256: sha256.clone(),
         });
     }
-    control.send(FromNode::State(host_state(&host, &job)?));
+    control.send(FromNode::State(host_state(&host, &job.options)?));
 
     let begin = match next_order(incoming, control).await {
         Some(ToNode::Begin(begin)) => Some(begin),
@@ -705,18 +705,23 @@ async fn cluster_nodes(role: Role) -> Vec<protocol::ClusterNode> {
 }
 
 /// State of this host before anything is done.
-fn host_state(host: &Host, job: &protocol::SetupJob) -> Result<HostState> {
-    let member = member_of(host, Membership::load()?.as_ref(), job.vip, job.adopts)?;
+fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
+    let member = member_of(
+        host,
+        Membership::load()?.as_ref(),
+        options.vip,
+        options.adopts,
+    )?;
     let address = host
         .facts
-        .place_vip(job.vip, job.interface.as_ref(), job.node_ip)
+        .place_vip(options.vip, options.interface.as_ref(), options.node_ip)
         .ok()
         .map(|(_, own)| own.addr());
     Ok(HostState {
         name: host.facts.hostname.clone(),
         member,
         address,
-        holds_vip: host.facts.has_address(job.vip.addr()),
+        holds_vip: host.facts.has_address(options.vip.addr()),
     })
 }
 
@@ -810,27 +815,16 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
         },
     };
     Ok(SetupRequest {
-        role: job.role,
-        witness: job.witness,
-        adopts: job.adopts,
         first: begin.first,
-        vip: job.vip,
-        port: job.port,
         token: match &begin.token {
             Some(token) => Some(JoinToken::parse(&token.0)?),
             None => None,
         },
         vrrp,
-        etcd: begin.etcd.filter(|_| job.role == Role::Server),
-        secrets_encryption: job.secrets_encryption,
-        snapshot_recipients: snapshot::parse_recipients(&job.snapshot_recipients)?,
+        etcd: begin.etcd.filter(|_| job.options.role == Role::Server),
         snapshot_schedule: job.snapshot_schedule,
         cluster_k3s: None,
         agent_token: None,
-        interface: job.interface,
-        node_ip: job.node_ip,
-        runtime: job.runtime,
-        source: job.k3s,
         images: ImageSources {
             archives: image_archives(job.images),
             registries: job
@@ -839,8 +833,7 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
                 .transpose()
                 .map_err(|e| Error::invalid(e.to_string()))?,
         },
-        firewall: job.firewall,
-        k3s_args: job.k3s_args,
         declarative: true,
+        options: job.options,
     })
 }

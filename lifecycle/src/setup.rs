@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use cluster::{
-    AgeRecipient, AuthPass, ContainerRuntime, EtcdTiming, InterfaceName, JoinTicket, JoinToken,
-    K3sSource, K3sVersion, PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
+    AuthPass, EtcdTiming, HostOptions, JoinTicket, JoinToken, K3sSource, K3sVersion,
+    PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
 };
 use engine::{
     CheckVerdict, Error, FileStep, Host, ModulesStep, PackageStep, PreflightFinding,
@@ -23,20 +23,11 @@ use crate::operator_image::operator_image_if_possible;
 use crate::snapshot::{SnapshotTokensStep, schedule_plan};
 
 /// Request for what a host shall become.
-#[expect(clippy::struct_excessive_bools, reason = "each is a wish of its own")]
 pub struct SetupRequest {
-    /// Server or agent.
-    pub role: Role,
-    /// True for a server that runs etcd alone.
-    pub witness: bool,
-    /// True if k3s as its own installer has left it is taken over.
-    pub adopts: bool,
+    /// Options of the host.
+    pub options: HostOptions,
     /// True if it starts the cluster.
     pub first: bool,
-    /// The floating address.
-    pub vip: Vip,
-    /// The API's port; None = as before, or the default.
-    pub port: Option<TcpPort>,
     /// The token; None = as before; on a first server otherwise a new one, on a joiner one that
     /// comes later.
     pub token: Option<JoinToken>,
@@ -47,29 +38,12 @@ pub struct SetupRequest {
     /// The timing of the servers' etcd; None = as it is, or, on the server that starts a cluster,
     /// what that host bears.
     pub etcd: Option<EtcdTiming>,
-    /// Whether a new cluster encrypts Secrets in etcd; None = as k3s's flags say it, or yes. Who
-    /// joins does as the cluster does.
-    pub secrets_encryption: Option<bool>,
-    /// For whom a server encrypts the tokens that it keeps with snapshots.
-    pub snapshot_recipients: Vec<AgeRecipient>,
     /// Snapshots that a server keeps elsewhere.
     pub snapshot_schedule: Option<ScheduleWire>,
     /// The k3s of the servers that it joins; None where that is not known.
     pub cluster_k3s: Option<K3sVersion>,
-    /// Interface of the VIP and the pod network; None = the one whose subnet holds the VIP.
-    pub interface: Option<InterfaceName>,
-    /// This node's own address; None = as before, or the interface's.
-    pub node_ip: Option<IpAddr>,
-    /// Container runtime; None = as before, or containerd.
-    pub runtime: Option<ContainerRuntime>,
-    /// Source of the k3s binary.
-    pub source: K3sSource,
     /// Sources of k3s's images.
     pub images: ImageSources,
-    /// True if the firewall is smartup's to set.
-    pub firewall: bool,
-    /// More flags for k3s.
-    pub k3s_args: Vec<String>,
     /// True if this is all that is wanted, as it is in a cluster's file. Otherwise the flags, the
     /// recipients, and `firewall: false`, of earlier runs go on to count.
     pub declarative: bool,
@@ -187,104 +161,107 @@ impl HostSetup {
     /// # Errors
     /// When what is wanted cannot be, or contradicts what the host's cluster has.
     pub async fn resolve(host: &Host, wanted: SetupRequest) -> Result<Self> {
+        let options = wanted.options;
         let saved = Membership::load()?;
-        let port = wanted
+        let port = options
             .port
             .or(saved.as_ref().map(|s| s.port))
             .unwrap_or(TcpPort::API);
-        let here = existing_vrrp_settings(host, saved.as_ref(), wanted.vip)?;
-        let vrrp = match wanted.role {
-            Role::Server if !wanted.witness => Some(wanted.vrrp.settle(
+        let here = existing_vrrp_settings(host, saved.as_ref(), options.vip)?;
+        let vrrp = match options.role {
+            Role::Server if !options.witness => Some(wanted.vrrp.settle(
                 here.clone(),
                 saved.is_none() || !wanted.declarative,
-                wanted.vip,
+                options.vip,
             )?),
             Role::Server | Role::Agent => None,
         };
         if let Some(saved) = &saved {
-            check_unchanged(saved, wanted.vip, port)?;
-            check_witness_unchanged(saved, wanted.role, wanted.witness)?;
+            check_unchanged(saved, options.vip, port)?;
+            check_witness_unchanged(saved, options.role, options.witness)?;
         }
         if let (Some(old), Some(new)) = (&here, &vrrp) {
             check_vrrp_agrees(old, new)?;
         }
-        let node_ip = wanted.node_ip.or(saved
+        let node_ip = options.node_ip.or(saved
             .as_ref()
             .map(|s| s.node_ip)
             .filter(|a| host.facts.has_address(*a)));
         let (interface, own) =
             host.facts
-                .place_vip(wanted.vip, wanted.interface.as_ref(), node_ip)?;
-        let placed = wanted.vip.place_in_subnet(&own)?;
+                .place_vip(options.vip, options.interface.as_ref(), node_ip)?;
+        let placed = options.vip.place_in_subnet(&own)?;
         // the token of a joiner that k3s never took may be another cluster's
-        let keeps = wanted.first || has_joined(wanted.role);
+        let keeps = wanted.first || has_joined(options.role);
         let present = if keeps {
-            present_token(wanted.role)?
+            present_token(options.role)?
         } else {
             None
         };
         // every ticket of an agent has another token, and one that runs does not need it
-        let known = if wanted.role == Role::Agent && has_joined(wanted.role) && runs(host).await? {
+        let known = if options.role == Role::Agent && has_joined(options.role) && runs(host).await?
+        {
             present.or(wanted.token)
         } else {
             wanted.token.or(present)
         };
         let awaits_ticket = known.is_none() && !wanted.first;
-        if wanted.role == Role::Server && known.as_ref().is_some_and(|t| t.bootstrap_id().is_some())
+        if options.role == Role::Server
+            && known.as_ref().is_some_and(|t| t.bootstrap_id().is_some())
         {
             return Err(Error::invalid("this token lets in agents only")
                 .hint("print a server's ticket on a server: smartup ticket --role server"));
         }
         let token = known.map_or_else(generate_token, Ok)?;
         let mut membership = Membership {
-            role: wanted.role,
-            witness: wanted.witness,
+            role: options.role,
+            witness: options.witness,
             first: wanted.first,
             vip: placed.to_string().parse()?,
             port,
             interface: interface.clone(),
             node_ip: own.addr(),
-            runtime: wanted
+            runtime: options
                 .runtime
                 .or(saved.as_ref().map(|s| s.runtime))
                 .unwrap_or_default(),
-            firewall: wanted.firewall
+            firewall: options.firewall
                 && (wanted.declarative || saved.as_ref().is_none_or(|s| s.firewall)),
             networks: Vec::new(),
             services: BTreeSet::new(),
             vrrp: vrrp.as_ref().map(VrrpWire::from_settings),
             snapshot_recipients: match &saved {
-                _ if wanted.role == Role::Agent => Vec::new(),
+                _ if options.role == Role::Agent => Vec::new(),
                 Some(saved) if !wanted.declarative => saved.snapshot_recipients.clone(),
-                _ => wanted.snapshot_recipients,
+                _ => options.snapshot_recipients,
             },
         };
         let mut k3s = membership.k3s_settings(
             token,
-            wanted.k3s_args.into_iter().collect(),
+            options.k3s_args.into_iter().collect(),
             wanted.declarative,
         );
-        k3s.adopts = wanted.adopts;
+        k3s.adopts = options.adopts;
         k3s.images = wanted.images;
         k3s.etcd = wanted.etcd;
-        k3s.registered = has_joined(wanted.role);
+        k3s.registered = has_joined(options.role);
         k3s.agent_token = wanted.agent_token.filter(|_| !k3s.registered);
         if wanted.first
             && !k3s.registered
-            && EnvFile::of_unit(wanted.role).get(AGENT_TOKEN).is_none()
+            && EnvFile::of_unit(options.role).get(AGENT_TOKEN).is_none()
         {
             k3s.agent_token = Some(generate_token()?);
         }
         if wanted.first && !k3s.registered {
-            k3s.secrets_encryption = wanted
+            k3s.secrets_encryption = options
                 .secrets_encryption
                 .or(k3s.args.secrets_encryption())
                 .or(Some(true));
         }
         // an agent was told by a server, and has no flags that say it
-        let told = saved.filter(|_| wanted.role == Role::Agent && !k3s.args.say_network());
+        let told = saved.filter(|_| options.role == Role::Agent && !k3s.args.say_network());
         membership.set_network(told.map_or_else(
-            || k3s.network(&EnvFile::of_unit(wanted.role)),
+            || k3s.network(&EnvFile::of_unit(options.role)),
             |saved| saved.network(),
         ));
         let keepalived = vrrp.map(|vrrp| keepalived::KeepalivedSettings {
@@ -299,7 +276,7 @@ impl HostSetup {
             k3s,
             awaits_ticket,
             cluster_k3s: wanted.cluster_k3s,
-            source: wanted.source,
+            source: options.k3s,
             keepalived,
             snapshot_schedule: wanted.snapshot_schedule,
         })

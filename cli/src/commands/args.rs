@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cluster::{
-    InterfaceName, InvalidInput, JoinToken, K3sArg, K3sMirror, K3sSource, K3sVersion,
+    HostOptions, InterfaceName, InvalidInput, JoinToken, K3sArg, K3sMirror, K3sSource, K3sVersion,
     PreflightCheck, Role, TcpPort, Timeout, Vip,
 };
 use engine::{Error, Result};
@@ -92,27 +92,24 @@ impl HostArgs {
         vrrp: VrrpChoice,
     ) -> Result<SetupRequest> {
         Ok(SetupRequest {
-            role,
-            witness: false,
-            adopts: false,
+            options: HostOptions {
+                port,
+                interface: self.interface.clone(),
+                node_ip: self.node_ip,
+                runtime: self.runtime,
+                k3s: self.k3s_source()?,
+                firewall: !self.no_firewall,
+                k3s_args: self.k3s_arg.clone(),
+                ..HostOptions::new(role, vip)
+            },
             first,
-            vip,
-            port,
             token,
             vrrp,
             etcd: None,
-            secrets_encryption: None,
-            snapshot_recipients: Vec::new(),
             snapshot_schedule: None,
             cluster_k3s: None,
             agent_token: None,
-            interface: self.interface.clone(),
-            node_ip: self.node_ip,
-            runtime: self.runtime,
-            source: self.k3s_source()?,
             images: ImageSources::default(),
-            firewall: !self.no_firewall,
-            k3s_args: self.k3s_arg.clone(),
             declarative: false,
         })
     }

@@ -64,7 +64,7 @@ impl InitCommand {
         let mut wanted =
             self.host
                 .setup_request(Role::Server, true, self.vip, self.port, token, vrrp)?;
-        wanted.secrets_encryption = self.no_secrets_encryption.then_some(false);
+        wanted.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
         local_run::run_setup(wanted, &self.host, verbose).await
     }
 }

@@ -93,7 +93,7 @@ impl JoinCommand {
                 unicast: Vec::new(),
             },
         };
-        let wanted = self.host.setup_request(
+        let mut wanted = self.host.setup_request(
             role,
             false,
             ticket.vip,
@@ -101,8 +101,8 @@ impl JoinCommand {
             Some(ticket.token),
             vrrp,
         )?;
+        wanted.options.witness = witness;
         let wanted = SetupRequest {
-            witness,
             etcd: ticket.etcd,
             cluster_k3s: ticket.k3s,
             agent_token: ticket.agent_token,

@@ -65,7 +65,7 @@ async fn set_up(
 ) -> Result<(HostSetup, String, RunSummary)> {
     let host = Host::open(progress.reporter(), stop_on_signal()?, args.timeout).await?;
     let _lock = lifecycle::lock_host(&host, args.dry_run)?;
-    if wanted.first && !setup::has_joined(wanted.role) {
+    if wanted.first && !setup::has_joined(wanted.options.role) {
         wanted.etcd = Some(k3s::measure_etcd_timing(&[]).await?);
     }
     let mut setup = HostSetup::resolve(&host, wanted).await?;

@@ -12,7 +12,7 @@ mod token_store;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, JoinTicket, JoinToken, K3sSource, Role};
+use cluster::{AgeRecipient, HostOptions, JoinTicket, JoinToken, Role};
 use engine::{Error, Host, HostLock, Result, StepPlan, read_optional, run_plans};
 use fleet::protocol::{JoinTickets, WireSecret};
 use k3s::restore::{
@@ -289,30 +289,26 @@ async fn nothing_else(host: &Host, client: &Client) -> Result<()> {
 /// Request that sets this host up as it was, in its new place in the cluster.
 fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>) -> SetupRequest {
     SetupRequest {
-        role: membership.role,
-        witness: membership.witness,
-        adopts: false,
+        options: HostOptions {
+            witness: membership.witness,
+            port: Some(membership.port),
+            interface: Some(membership.interface.clone()),
+            node_ip: Some(membership.node_ip),
+            runtime: Some(membership.runtime),
+            firewall: membership.firewall,
+            ..HostOptions::new(membership.role, membership.vip)
+        },
         first,
-        vip: membership.vip,
-        port: Some(membership.port),
         token,
         vrrp: VrrpChoice::Own {
             auth: None,
             unicast: Vec::new(),
         },
         etcd: None,
-        secrets_encryption: None,
-        snapshot_recipients: Vec::new(),
         snapshot_schedule: None,
         cluster_k3s: None,
         agent_token: None,
-        interface: Some(membership.interface.clone()),
-        node_ip: Some(membership.node_ip),
-        runtime: Some(membership.runtime),
-        source: K3sSource::Host,
         images: ImageSources::default(),
-        firewall: membership.firewall,
-        k3s_args: Vec::new(),
         declarative: false,
     }
 }
