@@ -53,7 +53,8 @@ pub struct Membership {
 }
 
 impl Membership {
-    fn path() -> PathBuf {
+    /// Path of the file that it is written down in.
+    pub(crate) fn path() -> PathBuf {
         Path::new(Host::STATE).join("membership.json")
     }
 

@@ -43,13 +43,14 @@ pub struct TokenSurvey {
 
 /// The new secrets, on the server that begins, until every host has them.
 #[derive(Serialize, Deserialize)]
-struct NewSecrets {
+pub(crate) struct NewSecrets {
     server: String,
     agents: String,
 }
 
 impl NewSecrets {
-    fn path() -> PathBuf {
+    /// Path of the file that they are kept in.
+    pub(crate) fn path() -> PathBuf {
         Path::new(Host::STATE).join("token-rotation")
     }
 

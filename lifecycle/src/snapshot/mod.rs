@@ -4,7 +4,7 @@
 mod backup;
 mod job;
 mod report;
-mod schedule;
+pub(crate) mod schedule;
 mod sealed_archive;
 pub mod store;
 mod token_store;

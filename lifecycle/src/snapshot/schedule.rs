@@ -13,7 +13,7 @@ use templates::snapshot::{BackupService, BackupTimer};
 use crate::program_copy::ProgramCopyStep;
 
 /// Folder of the schedule and of the keys of its stores.
-pub(super) const FOLDER: &str = "/etc/smartup";
+pub(crate) const FOLDER: &str = "/etc/smartup";
 /// Path of the schedule.
 const SCHEDULE: &str = SnapshotSchedule::PATH;
 const PROGRAM: &str = "/usr/local/sbin/smartup-snapshot";

@@ -5,11 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster::{Role, SnapshotSchedule};
-use engine::{Error, Host, Result, read_optional};
+use engine::{Error, Result, read_optional};
 use k3s::paths;
 use serde_json::Value;
 
 use super::{CollectedFile, Redactor, pretty_json};
+use crate::membership::Membership;
+use crate::snapshot::schedule;
+use crate::token_rotation::NewSecrets;
 
 /// Reads the configuration, and teaches the redactor all secrets of this host.
 ///
@@ -23,7 +26,7 @@ pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<Collecte
     for (_, text) in read_existing(credential_files())? {
         redactor.learn_from(&text);
     }
-    for (_, text) in read_existing(vec![Path::new(Host::STATE).join("token-rotation")])? {
+    for (_, text) in read_existing(vec![NewSecrets::path()])? {
         let pending: BTreeMap<String, Value> = serde_json::from_str(&text).unwrap_or_default();
         pending
             .values()
@@ -56,7 +59,7 @@ fn configuration_files() -> Vec<PathBuf> {
         paths::REGISTRIES.into(),
         keepalived::paths::CONFIG.into(),
         SnapshotSchedule::PATH.into(),
-        Path::new(Host::STATE).join("membership.json"),
+        Membership::path(),
     ];
     files.extend(files_in("/etc/rancher/k3s/config.yaml.d", "yaml"));
     files
@@ -73,7 +76,7 @@ fn secret_files() -> Vec<PathBuf> {
     files
         .map(PathBuf::from)
         .into_iter()
-        .chain(files_in("/etc/smartup", "key"))
+        .chain(files_in(schedule::FOLDER, "key"))
         .collect()
 }
 
