@@ -35,12 +35,16 @@ pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<Collecte
     }
     let mut collected = Vec::new();
     for (path, text) in read_existing(configuration_files())? {
-        let packed = if path.extension().is_some_and(|kind| kind == "yaml") {
+        let mut packed = if path.extension().is_some_and(|kind| kind == "yaml") {
             yaml_as_json(&text)
         } else {
             Ok(without_comments(&text))
         };
         redactor.learn_from(packed.as_ref().unwrap_or(&text));
+        // only now: a password in such a comment may be in the logs too
+        if path == Path::new(keepalived::paths::CONFIG) {
+            packed = packed.map(|text| without_trailing_comments(&text));
+        }
         let name = path
             .to_string_lossy()
             .trim_start_matches('/')
@@ -119,6 +123,29 @@ fn without_comments(text: &str) -> String {
         .collect()
 }
 
+/// Text of a keepalived.conf without the comments at the ends of its lines.
+fn without_trailing_comments(text: &str) -> String {
+    text.lines()
+        .flat_map(|line| [before_comment(line), "\n"])
+        .collect()
+}
+
+/// Part of a line before its first `#` or `!` outside quotes. A value in quotes stays whole: the
+/// redactor would not recognise half of a secret.
+fn before_comment(line: &str) -> &str {
+    let (mut quoted, mut escaped) = (false, false);
+    for (at, character) in line.char_indices() {
+        match character {
+            _ if escaped => escaped = false,
+            '\\' if quoted => escaped = true,
+            '"' => quoted = !quoted,
+            '#' | '!' if !quoted => return line[..at].trim_end(),
+            _ => {}
+        }
+    }
+    line
+}
+
 /// YAML as JSON: without comments, and with each value in quotes behind its name, where the redactor
 /// finds all of it.
 ///
@@ -147,5 +174,17 @@ mod tests {
                 .chain()
                 .contains("PLANTED")
         );
+    }
+
+    #[test]
+    fn a_comment_at_the_end_of_a_line_of_keepalived_is_dropped() {
+        for (text, left) in [
+            ("  auth_pass new # was PLANTED\n}\n", "  auth_pass new\n}\n"),
+            ("priority 100!PLANTED", "priority 100\n"),
+            (r#"auth_pass "a#b" ! "PLANTED""#, "auth_pass \"a#b\"\n"),
+            (r#"script "a\"!b" # PLANTED"#, "script \"a\\\"!b\"\n"),
+        ] {
+            assert_eq!(without_trailing_comments(text), left);
+        }
     }
 }
