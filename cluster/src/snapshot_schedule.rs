@@ -3,7 +3,9 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::names::string_serde;
@@ -33,6 +35,12 @@ impl SnapshotSchedule {
     /// Path where a server notes the time (RFC 3339) up to which all stores have snapshots, for the
     /// operator's agent to report.
     pub const NEWEST_PATH: &str = "/run/smartup-snapshot.newest";
+
+    /// True if a whole interval has passed since the snapshot after `newest` was due, in whole
+    /// seconds. One that is as far in the future does not count as a snapshot.
+    pub fn is_overdue(newest: Timestamp, every: Duration, now: Timestamp) -> bool {
+        now.duration_since(newest).as_secs().unsigned_abs() > every.as_secs().saturating_mul(2)
+    }
 }
 
 /// Place where snapshots are kept, and how to get in.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::StoreUrl;
+use cluster::{SnapshotSchedule, StoreUrl};
 use engine::Result;
 use jiff::Timestamp;
 
@@ -28,7 +28,7 @@ pub(super) fn check_store(
             let taken = newest.strftime("%Y-%m-%d %H:%M UTC");
             let what = format!("{url}: the newest snapshot is of {taken}");
             // one that failed is tried again each 10 minutes
-            if now.duration_since(newest).unsigned_abs() > every * 2 {
+            if SnapshotSchedule::is_overdue(newest, every, now) {
                 DoctorFinding::fail(CHECK, what, LOG)
             } else {
                 DoctorFinding::ok(CHECK, what)

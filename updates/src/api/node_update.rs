@@ -1,5 +1,8 @@
 //! The `NodeUpdate`: the conversation of the controller with one node's agent.
 
+use std::time::Duration;
+
+use cluster::SnapshotSchedule;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::CustomResource;
@@ -240,12 +243,11 @@ pub struct StoredSnapshots {
 }
 
 impl StoredSnapshots {
-    /// True if none is known, or a whole interval has passed since one was due: the rule of
-    /// `smartup doctor`. One that is as far in the future does not count.
+    /// True if none is known, or the next one is overdue by [`SnapshotSchedule::is_overdue`].
     pub fn is_overdue(&self, now: Timestamp) -> bool {
-        let limit = 2 * i64::from(self.every_seconds);
+        let every = Duration::from_secs(self.every_seconds.into());
         let newest = self.newest.as_ref();
-        newest.is_none_or(|newest| now.duration_since(newest.0).as_secs().abs() > limit)
+        newest.is_none_or(|newest| SnapshotSchedule::is_overdue(newest.0, every, now))
     }
 }
 
