@@ -6,6 +6,7 @@ use std::path::Path;
 use engine::{Context as _, Error, Result};
 use futures::future::join_all;
 use k3s::paths::KUBECONFIG;
+use kube::Client;
 use serde_json::{Value, json};
 use updates::names::{GROUP, NAMESPACE, VERSION};
 
@@ -16,6 +17,10 @@ pub(super) async fn read_objects() -> Vec<CollectedFile> {
     if !Path::new(KUBECONFIG).exists() {
         return Vec::new();
     }
+    let client = match k3s::api_client(Path::new(KUBECONFIG), None).await {
+        Ok(client) => client,
+        Err(e) => return vec![("api-*.json".into(), Err(e))],
+    };
     let ours = format!("namespaces/{NAMESPACE}");
     let lists = [
         ("api-nodes.json", "/api/v1/nodes".into()),
@@ -45,13 +50,12 @@ pub(super) async fn read_objects() -> Vec<CollectedFile> {
     join_all(
         lists
             .iter()
-            .map(|(name, path)| collect_file(name, read_list(path))),
+            .map(|(name, path)| collect_file(name, read_list(&client, path))),
     )
     .await
 }
 
-async fn read_list(path: &str) -> Result<String> {
-    let client = k3s::api_client(Path::new(KUBECONFIG), None).await?;
+async fn read_list(client: &Client, path: &str) -> Result<String> {
     let request = http::Request::get(path).body(Vec::new()).context(path)?;
     let list = client.request::<Value>(request).await;
     let mut list = list.map_err(|e| Error::failed(k3s::describe_api_error(&e)))?;

@@ -80,8 +80,7 @@ pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
         Ok(configuration) => configuration,
         // secrets that are not known could not be taken out of logs
         Err(e) => {
-            let mut harmless = command_outputs().await;
-            harmless.retain(|(name, _)| WITHOUT_SECRETS.contains(&name.as_str()));
+            let mut harmless = command_outputs(|name| WITHOUT_SECRETS.contains(&name)).await;
             harmless.push(("all that may have secrets".into(), Err(e)));
             return Ok(redacted_files(harmless, &redactor, BUDGET));
         }
@@ -91,7 +90,7 @@ pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
             pretty_json(&gather_status(stop.clone()).await?)
         }),
         collect_file("doctor.json", doctor_findings(stop.clone())),
-        command_outputs(),
+        command_outputs(|_| true),
         cluster_objects::read_objects(),
     );
     collected.extend([status, doctor].into_iter().chain(outputs).chain(objects));
@@ -108,7 +107,8 @@ async fn doctor_findings(stop: CancellationToken) -> Result<String> {
     pretty_json(&examine_host(&host, &[]).await)
 }
 
-async fn command_outputs() -> Vec<CollectedFile> {
+/// Outputs of the commands and journals whose files are wanted.
+async fn command_outputs(is_wanted: fn(&str) -> bool) -> Vec<CollectedFile> {
     let commands = COMMANDS.map(|(name, line)| (name, line.to_owned()));
     let journals = JOURNALS.map(|(name, filter)| {
         (
@@ -116,7 +116,9 @@ async fn command_outputs() -> Vec<CollectedFile> {
             format!("journalctl --utc -o short-iso -n 5000 {filter}"),
         )
     });
-    join_all(commands.iter().chain(&journals).map(async |(name, line)| {
+    let all = commands.iter().chain(&journals);
+    let wanted = all.filter(|(name, _)| is_wanted(name));
+    join_all(wanted.map(async |(name, line)| {
         let output = run_command("sh", &["-c", line], TIMEOUT).await;
         (
             (*name).to_owned(),
