@@ -39,14 +39,9 @@ pub async fn acquire_server_lease(
 }
 
 async fn refuse_beside_updates(client: &Client, except: &str) -> Result<()> {
-    let cannot = |e: kube::Error| {
-        Error::failed(format!(
-            "cannot tell which nodes are being updated: {}",
-            k3s::describe_api_error(&e)
-        ))
-        .hint("smartup status on a server says whether the API answers")
-    };
-    let updating = operator::updating_nodes(client).await.map_err(cannot)?;
+    let updating = operator::updating_nodes(client)
+        .await
+        .map_err(|e| unknown_updates_error(&e))?;
     if updating.iter().all(|node| node == except) {
         return Ok(());
     }
@@ -62,6 +57,15 @@ async fn refuse_beside_updates(client: &Client, except: &str) -> Result<()> {
         .hint("run again when it is through (smartup updates status); smartup updates suspend keeps the next one from starting")),
         None => Ok(()),
     }
+}
+
+/// Error for an API that does not say which nodes are being updated.
+fn unknown_updates_error(error: &kube::Error) -> Error {
+    Error::failed(format!(
+        "cannot tell which nodes are being updated: {}",
+        k3s::describe_api_error(error)
+    ))
+    .hint("smartup status on a server says whether the API answers")
 }
 
 /// A disruption of this host, from the lease that keeps other operations away to its release.

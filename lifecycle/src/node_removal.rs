@@ -243,10 +243,13 @@ fn node_and_member(
     members: &[MemberState],
 ) -> (Option<NodeInfo>, Option<MemberState>) {
     let node = node_called(called, nodes);
-    let is = |text: &str| called.iter().any(|c| c == text);
     let is_its = |m: &&MemberState| match owner_of_member(&m.name, &m.address, nodes) {
         Some(owner) => node.is_some_and(|n| n.name == owner.name),
-        None => node.is_none() && (host_of_member(&m.name).is_some_and(is) || is(&m.address)),
+        None => {
+            node.is_none()
+                && (host_of_member(&m.name).is_some_and(|host| is_called(called, host))
+                    || is_called(called, &m.address))
+        }
     };
     let member = members.iter().find(is_its);
     (node.cloned(), member.cloned())
@@ -255,9 +258,13 @@ fn node_and_member(
 /// The node of one of these names, or else of one of these addresses: a stale node may have the same
 /// address as one that lives.
 fn node_called<'a>(called: &[String], nodes: &'a [NodeInfo]) -> Option<&'a NodeInfo> {
-    let is = |text: &str| called.iter().any(|c| c == text);
-    let of_name = nodes.iter().find(|n| is(&n.name));
-    of_name.or_else(|| nodes.iter().find(|n| is(&n.address)))
+    let of_name = nodes.iter().find(|n| is_called(called, &n.name));
+    of_name.or_else(|| nodes.iter().find(|n| is_called(called, &n.address)))
+}
+
+/// True if a name or an address is among those that a host is called by.
+fn is_called(called: &[String], text: &str) -> bool {
+    called.iter().any(|c| c == text)
 }
 
 /// The host that a member of etcd is named after: k3s adds eight digits.

@@ -374,7 +374,16 @@ async fn blocked_ports(examined: &ExaminedHost, doors: &[HostPort]) -> Result<Ve
             .into_iter()
             .filter(|r| r.runtime == Some(false))
             .collect();
-    let covers = |rule: &firewall::FirewallRule, door: &HostPort| match rule {
+    Ok(doors
+        .iter()
+        .filter(|d| missing.iter().any(|r| rule_covers_port(&r.rule, **d)))
+        .copied()
+        .collect())
+}
+
+/// True if a rule of the firewall is about this port.
+fn rule_covers_port(rule: &firewall::FirewallRule, door: HostPort) -> bool {
+    match rule {
         firewall::FirewallRule::Port { ports, protocol } => {
             let transport = if *protocol == firewall::PortProtocol::Tcp {
                 Transport::Tcp
@@ -384,12 +393,7 @@ async fn blocked_ports(examined: &ExaminedHost, doors: &[HostPort]) -> Result<Ve
             transport == door.transport && ports.covers(firewall::PortRange::single(door.port))
         }
         _ => false,
-    };
-    Ok(doors
-        .iter()
-        .filter(|d| missing.iter().any(|r| covers(&r.rule, d)))
-        .copied()
-        .collect())
+    }
 }
 
 /// The administrator's kubeconfig as k3s wrote it, and where the API is to be reached.
@@ -530,9 +534,8 @@ async fn set_up(
     }
     .await;
     disruption.end(&host, done).await?;
-    to_json(
-        &serde_json::json!({ "changed": run.summary().changed, "unchanged": run.summary().unchanged }),
-    )
+    let summary = run.summary();
+    to_json(&serde_json::json!({ "changed": summary.changed, "unchanged": summary.unchanged }))
 }
 
 async fn run_upgrade(

@@ -392,17 +392,10 @@ impl HostSetup {
         {
             return Ok(None);
         }
-        let kind = |unicast: &[IpAddr]| {
-            if unicast.is_empty() {
-                "by multicast"
-            } else {
-                "to each other alone (unicast)"
-            }
-        };
         let what = format!(
             "the servers speak VRRP {}, and are to speak {}: while some do and some do not, two would have the VIP",
-            kind(&old.unicast),
-            kind(&new.vrrp.unicast)
+            describe_vrrp_mode(&old.unicast),
+            describe_vrrp_mode(&new.vrrp.unicast)
         );
         let hint = "stop keepalived on all servers (systemctl stop keepalived), then run again: the VIP is away until the first of them is done";
         Ok(Some(PreflightFinding::fail(
@@ -555,6 +548,15 @@ impl HostSetup {
     }
 }
 
+/// Mode of VRRP with these peers, in words.
+fn describe_vrrp_mode(unicast: &[IpAddr]) -> &'static str {
+    if unicast.is_empty() {
+        "by multicast"
+    } else {
+        "to each other alone (unicast)"
+    }
+}
+
 /// Refuses what cannot be changed by running again with other options.
 fn check_unchanged(saved: &Membership, vip: Vip, port: TcpPort) -> Result<()> {
     if saved.vip.addr() != vip.addr() {
@@ -624,7 +626,8 @@ async fn runs(host: &Host) -> Result<bool> {
     Ok(host.systemd.unit_state(&unit).await?.is_running())
 }
 
-fn generate_token() -> Result<JoinToken> {
+/// A new random token.
+pub(crate) fn generate_token() -> Result<JoinToken> {
     JoinToken::generate().map_err(|e| Error::failed("no randomness for a token").because(e))
 }
 

@@ -92,6 +92,17 @@ struct RuleReport {
     permanent: Option<bool>,
 }
 
+impl From<RuleState> for RuleReport {
+    fn from(state: RuleState) -> Self {
+        Self {
+            rule: state.rule.to_string(),
+            zone: state.zone,
+            runtime: state.runtime,
+            permanent: state.permanent,
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct VipState {
     address: String,
@@ -242,16 +253,10 @@ async fn rule_reports(host: &Host, membership: &Membership) -> Result<Vec<RuleRe
             "the firewall is not smartup's here (--no-firewall)",
         ));
     }
-    let report = |r: RuleState| RuleReport {
-        rule: r.rule.to_string(),
-        zone: r.zone,
-        runtime: r.runtime,
-        permanent: r.permanent,
-    };
     Ok(firewall::firewall_state(host, &membership.firewall_rules())
         .await?
         .into_iter()
-        .map(report)
+        .map(RuleReport::from)
         .collect())
 }
 

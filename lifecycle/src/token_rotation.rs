@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disruption::Disruption;
 use crate::membership::Membership;
+use crate::setup::generate_token;
 use crate::snapshot::{keep_token_of_snapshots, own_token, parse_recipients};
 use crate::ticket::issue_ticket;
 
@@ -69,13 +70,12 @@ impl NewSecrets {
         if let Some(begun) = Self::load()? {
             return Ok(begun);
         }
-        let random = || JoinToken::generate().context("no randomness for a token");
         let new = Self {
             server: match given {
                 Some(token) => token.password().to_owned(),
-                None => random()?.password().to_owned(),
+                None => generate_token()?.password().to_owned(),
             },
-            agents: random()?.password().to_owned(),
+            agents: generate_token()?.password().to_owned(),
         };
         let text = serde_json::to_vec(&new).context("cannot write JSON")?;
         write_atomically(&Self::path(), &text, 0o600)?;

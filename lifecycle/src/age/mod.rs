@@ -235,8 +235,8 @@ pub fn decrypt_stream(
             }
         }
     }
-    let others = || cannot_open("it was encrypted for others than the identities given");
-    let file_key = file_key.ok_or_else(others)?;
+    let file_key = file_key
+        .ok_or_else(|| cannot_open("it was encrypted for others than the identities given"))?;
     hmac::verify(&header_key(&file_key)?, header.as_bytes(), &mac).map_err(|_| damaged())?;
     let mut nonce = [0; 16];
     input.read_exact(&mut nonce).map_err(|_| damaged())?;
@@ -246,15 +246,14 @@ pub fn decrypt_stream(
 
 /// The file's key from one recipient's two lines, if they are this identity's.
 fn open_stanza(head: &str, body: &str, identity: &AgeIdentity) -> Result<Option<Vec<u8>>> {
-    let decode = |text: &str| BASE64_STANDARD_NO_PAD.decode(text).ok();
     let Some(ephemeral) = head
         .strip_prefix("-> X25519 ")
-        .and_then(decode)
+        .and_then(decode_base64)
         .and_then(|e| <[u8; 32]>::try_from(e).ok())
     else {
         return Ok(None);
     };
-    let Some(mut body) = decode(body).filter(|b| b.len() == 32) else {
+    let Some(mut body) = decode_base64(body).filter(|b| b.len() == 32) else {
         return Ok(None);
     };
     let shared = MontgomeryPoint(ephemeral).mul_clamped(*identity.0.expose_secret());
@@ -267,6 +266,11 @@ fn open_stanza(head: &str, body: &str, identity: &AgeIdentity) -> Result<Option<
         &mut body,
     );
     Ok(opened.ok().map(|k| k.to_vec()))
+}
+
+/// Bytes of a text in base64 without padding, as a header has it.
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    BASE64_STANDARD_NO_PAD.decode(text).ok()
 }
 
 #[cfg(test)]

@@ -138,22 +138,13 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
 
 impl NodeAddresses {
     fn from_object(object: &DynamicObject) -> Self {
-        let text = |v: &Value| v.as_str().map(str::to_owned);
-        let of = |list: &Value, kind: &str| {
-            list.as_array()
-                .into_iter()
-                .flatten()
-                .filter(|c| c["type"] == kind)
-                .cloned()
-                .collect::<Vec<_>>()
-        };
-        let ready = of(&object.data["status"]["conditions"], "Ready")
+        let ready = entries_of_type(&object.data["status"]["conditions"], "Ready")
             .into_iter()
             .next()
             .unwrap_or_default();
-        let internal = of(&object.data["status"]["addresses"], "InternalIP")
+        let internal = entries_of_type(&object.data["status"]["addresses"], "InternalIP")
             .into_iter()
-            .filter_map(|a| Some(("InternalIP", text(&a["address"])?)));
+            .filter_map(|a| Some(("InternalIP", json_text(&a["address"])?)));
         let mut addresses: Vec<_> = internal.collect();
         let annotations = object.metadata.annotations.as_ref();
         for key in [
@@ -169,13 +160,28 @@ impl NodeAddresses {
         Self {
             name: object.metadata.name.clone().unwrap_or_default(),
             ready: (
-                text(&ready["status"]).unwrap_or_else(|| "Unknown".to_owned()),
-                text(&ready["message"]),
+                json_text(&ready["status"]).unwrap_or_else(|| "Unknown".to_owned()),
+                json_text(&ready["message"]),
             ),
             cordoned: object.data["spec"]["unschedulable"] == true,
             addresses,
         }
     }
+}
+
+/// Entries of a JSON list that have this `type`.
+fn entries_of_type(list: &Value, kind: &str) -> Vec<Value> {
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter(|c| c["type"] == kind)
+        .cloned()
+        .collect::<Vec<_>>()
+}
+
+/// Text of a JSON string; None for any other value.
+fn json_text(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
 }
 
 /// The checks `nodes` and `vip-not-a-node`. `own` is this host's node.

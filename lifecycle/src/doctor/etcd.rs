@@ -117,12 +117,11 @@ fn answering_members(members: &[MemberState]) -> impl Iterator<Item = (&str, &Me
 
 /// No database comes near the quota.
 fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
-    // in 128 bits nothing is too large to be multiplied
-    let percent = |h: &MemberHealth| u128::from(h.db_size) * 100 / u128::from(quota.max(1));
-    let full = answering_members(members).filter(|(_, h)| percent(h) >= u128::from(FULL));
+    let full =
+        answering_members(members).filter(|(_, h)| quota_percent(h, quota) >= u128::from(FULL));
     let found: Vec<DoctorFinding> = full
         .map(|(name, h)| {
-            let what = format!("{name}: {} MiB of {} MiB are used ({} %)", h.db_size / MIB, quota / MIB, percent(h));
+            let what = format!("{name}: {} MiB of {} MiB are used ({} %)", h.db_size / MIB, quota / MIB, quota_percent(h, quota));
             let hint = "at the quota the cluster takes no more writes: find who writes so much, defragment (etcd-defrag), or raise it with \
                         --k3s-arg=--etcd-arg=quota-backend-bytes=N";
             DoctorFinding::warn(SPACE, what, hint)
@@ -135,6 +134,12 @@ fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
             quota / MIB
         )
     })
+}
+
+/// Size of a member's database, in percent of the quota.
+fn quota_percent(health: &MemberHealth, quota: u64) -> u128 {
+    // in 128 bits nothing is too large to be multiplied
+    u128::from(health.db_size) * 100 / u128::from(quota.max(1))
 }
 
 /// No database is mostly air.

@@ -81,11 +81,10 @@ impl ExaminedHost {
 
     /// The API's port.
     pub fn port(&self) -> TcpPort {
-        let wished = || self.job.as_ref().and_then(|w| w.port);
         self.membership
             .as_ref()
             .map(|m| m.port)
-            .or_else(wished)
+            .or_else(|| self.job.as_ref().and_then(|w| w.port))
             .unwrap_or(TcpPort::API)
     }
 

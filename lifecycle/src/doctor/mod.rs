@@ -112,6 +112,14 @@ impl DoctorProbe {
         }
     }
 
+    /// Findings that say of each of its checks why it has no answer.
+    fn unknown_findings(self, why: &str, hint: Option<&str>) -> Vec<DoctorFinding> {
+        self.check_names()
+            .iter()
+            .map(|c| DoctorFinding::unknown(c, why, hint.map(str::to_owned)))
+            .collect()
+    }
+
     /// Time limit of the probe. Most take milliseconds; the wire is listened to for more than a
     /// second, and twice when something seems wrong; a slow disk is written to for a second; a file
     /// of a hundred megabytes is read.
@@ -305,19 +313,13 @@ async fn run_with_limit(look: DoctorProbe, examined: Arc<ExaminedHost>) -> Vec<D
     let runtime = tokio::runtime::Handle::current();
     // nobody waits for it when it is too late
     std::thread::spawn(move || answer.send(runtime.block_on(look.run_probe(&examined))));
-    let unknown = |why: &str, hint: &Option<String>| {
-        look.check_names()
-            .iter()
-            .map(|c| DoctorFinding::unknown(c, why, hint.clone()))
-            .collect()
-    };
     match tokio::time::timeout(look.time_limit(), answered).await {
         Ok(Ok(Ok(found))) => found,
-        Ok(Ok(Err(e))) => unknown(&e.chain(), &e.hint),
-        Ok(Err(_)) => unknown("the check broke off; please report this", &None),
-        Err(_) => unknown(
+        Ok(Ok(Err(e))) => look.unknown_findings(&e.chain(), e.hint.as_deref()),
+        Ok(Err(_)) => look.unknown_findings("the check broke off; please report this", None),
+        Err(_) => look.unknown_findings(
             &format!("no answer within {} s", look.time_limit().as_secs()),
-            &None,
+            None,
         ),
     }
 }
@@ -399,12 +401,15 @@ async fn vrrp_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
 }
 
 async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
-    let interval = |s: &KeepalivedSettings| s.vrrp.advert.as_duration();
     match (&examined.membership, &examined.keepalived) {
         (Some(member), settings) => {
             let vip = member.vip.addr();
-            let seen =
-                vrrp::observe_wire(&member.interface, vip, settings.as_ref().map(interval)).await?;
+            let seen = vrrp::observe_wire(
+                &member.interface,
+                vip,
+                settings.as_ref().map(advert_interval),
+            )
+            .await?;
             // asked anew: it may have moved since
             let here = engine::HostFacts::gather().await?.has_address(vip);
             let mut found = seen.check_vip(vip, here).to_vec();
@@ -415,13 +420,18 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
             let seen = vrrp::observe_wire(
                 &settings.interface,
                 settings.vip.addr(),
-                Some(interval(settings)),
+                Some(advert_interval(settings)),
             )
             .await?;
             Ok(seen.check_free(settings))
         }
         (None, None) => Ok(Vec::new()),
     }
+}
+
+/// Interval between the VRRP advertisements of a server.
+fn advert_interval(settings: &KeepalivedSettings) -> Duration {
+    settings.vrrp.advert.as_duration()
 }
 
 #[cfg(test)]

@@ -51,10 +51,9 @@ pub async fn observe_wire(
 impl WireState {
     /// Hosts that announce the VIP, and want to go on doing so.
     fn vip_announcers(&self, vip: IpAddr) -> BTreeMap<MacAddress, IpAddr> {
-        let holds = |h: &&HeardRouter| h.advert.addresses.contains(&vip) && h.advert.priority > 0;
         self.heard
             .iter()
-            .filter(holds)
+            .filter(|h| h.advert.addresses.contains(&vip) && h.advert.priority > 0)
             .map(|h| (h.mac, h.advert.source))
             .collect()
     }

@@ -162,10 +162,10 @@ fn vlan_on(links: &str, interface: &str) -> Result<Option<String>> {
     }
     let links: Vec<IpLink> =
         serde_json::from_str(links).context("cannot read what `ip -j link` says")?;
-    let kind = |l: &IpLink| l.info.as_ref().and_then(|i| i.kind.clone());
-    let vlan = links
-        .into_iter()
-        .find(|l| l.below.as_deref() == Some(interface) && kind(l).as_deref() == Some("vlan"));
+    let vlan = links.into_iter().find(|l| {
+        l.below.as_deref() == Some(interface)
+            && l.info.as_ref().and_then(|i| i.kind.as_deref()) == Some("vlan")
+    });
     Ok(vlan.and_then(|l| l.ifname))
 }
 
@@ -240,11 +240,10 @@ fn reroute_command(family: &str, line: &str, interface: &str) -> Option<Vec<Stri
         .split_whitespace()
         .filter(|w| !["linkdown", "dead", "\\"].contains(w))
         .collect();
-    let by = |who: &str| line.windows(2).any(|w| w == ["proto", who]);
     let kinds = ["local", "broadcast", "multicast", "anycast"];
     if line.is_empty()
-        || by("kernel")
-        || by("ra")
+        || has_route_protocol(&line, "kernel")
+        || has_route_protocol(&line, "ra")
         || line.first().is_some_and(|f| kinds.contains(f))
     {
         return None;
@@ -255,6 +254,11 @@ fn reroute_command(family: &str, line: &str, interface: &str) -> Option<Vec<Stri
         command.extend(to_words(&["dev", interface]));
     }
     Some(command)
+}
+
+/// True if the words of a route name this protocol as its origin.
+fn has_route_protocol(line: &[&str], protocol: &str) -> bool {
+    line.windows(2).any(|w| w == ["proto", protocol])
 }
 
 #[cfg(test)]

@@ -228,13 +228,12 @@ impl ApiObjects<'_> {
         but: Option<&str>,
     ) -> Result<Vec<ManifestObject>> {
         let api = Api::<Job>::namespaced(self.client.clone(), namespace);
-        let list = async || {
-            api.list_metadata(&ListParams::default())
-                .await
-                .map(|l| l.items)
-        };
         let all = self
-            .ask_api(&format!("listing the Jobs in {namespace}"), list)
+            .ask_api(&format!("listing the Jobs in {namespace}"), async || {
+                api.list_metadata(&ListParams::default())
+                    .await
+                    .map(|l| l.items)
+            })
             .await?;
         let others = all
             .iter()
@@ -352,18 +351,20 @@ impl ApiObjects<'_> {
 
 /// True if two states of an object are the same but for what the server writes down about it.
 fn is_same_content(before: &DynamicObject, now: &DynamicObject) -> bool {
-    let wish = |object: &DynamicObject| {
-        let mut value = serde_json::to_value(object).unwrap_or_default();
-        if let Value::Object(fields) = &mut value {
-            fields.remove("status");
-        }
-        if let Some(Value::Object(metadata)) = value.get_mut("metadata") {
-            metadata.remove("managedFields");
-            metadata.remove("resourceVersion");
-        }
-        value
-    };
-    wish(before) == wish(now)
+    desired_content(before) == desired_content(now)
+}
+
+/// Content of an object, without what the server writes down about it.
+fn desired_content(object: &DynamicObject) -> Value {
+    let mut value = serde_json::to_value(object).unwrap_or_default();
+    if let Value::Object(fields) = &mut value {
+        fields.remove("status");
+    }
+    if let Some(Value::Object(metadata)) = value.get_mut("metadata") {
+        metadata.remove("managedFields");
+        metadata.remove("resourceVersion");
+    }
+    value
 }
 
 async fn served_as(

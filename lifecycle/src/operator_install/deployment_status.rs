@@ -81,14 +81,10 @@ pub fn deployment_status(
         };
     }
     let all: Vec<&Pod> = ours.collect();
-    let line = |pod: &&Pod| {
-        let why = warnings
-            .get(&pod.name_any())
-            .map(|why| format!(" ({why})"))
-            .unwrap_or_default();
-        Some(format!("{}: {}{why}", pod_place(pod), waits_for(pod)?))
-    };
-    let waiting: Vec<String> = all.iter().filter_map(line).collect();
+    let waiting: Vec<String> = all
+        .iter()
+        .filter_map(|pod| describe_waiting_pod(pod, warnings))
+        .collect();
     let mut text = format!("{} of {} pods run", all.len() - waiting.len(), all.len());
     for line in waiting.iter().take(SHOWN) {
         text.push_str("; ");
@@ -100,22 +96,34 @@ pub fn deployment_status(
     DeploymentStatus::Going(text)
 }
 
+/// Line that says what a pod waits for; None = it does not wait.
+fn describe_waiting_pod(pod: &Pod, warnings: &Warnings) -> Option<String> {
+    let why = warnings
+        .get(&pod.name_any())
+        .map(|why| format!(" ({why})"))
+        .unwrap_or_default();
+    Some(format!("{}: {}{why}", pod_place(pod), waits_for(pod)?))
+}
+
 /// The last warning about each pod, by its name.
 pub type Warnings = BTreeMap<String, String>;
 
 /// Last warning about each pod, from the events.
 pub fn last_warnings(mut events: Vec<Event>) -> Warnings {
-    let time = |e: &Event| {
-        e.last_timestamp
-            .as_ref()
-            .map(|t| t.0)
-            .or(e.event_time.as_ref().map(|t| t.0))
-    };
-    events.sort_by_key(time);
+    events.sort_by_key(event_time);
     events
         .into_iter()
         .filter_map(|e| Some((e.involved_object.name?, e.message?)))
         .collect()
+}
+
+/// Time at which an event was last seen.
+fn event_time(event: &Event) -> Option<jiff::Timestamp> {
+    event
+        .last_timestamp
+        .as_ref()
+        .map(|t| t.0)
+        .or(event.event_time.as_ref().map(|t| t.0))
 }
 
 /// True if the Job stands in the way of this manifest's: it has failed, waits for an image in vain,
@@ -227,15 +235,17 @@ fn waits_for(pod: &Pod) -> Option<String> {
     }
     let waiting = container_statuses(&status)
         .find_map(|c| c.state.as_ref()?.waiting.as_ref()?.reason.clone());
-    let unready = || {
-        container_statuses(&status)
-            .any(|c| !c.ready)
-            .then(|| "not ready".to_owned())
-    };
     unschedulable_reason(pod)
         .or(waiting)
         .or_else(|| (phase != "Running").then_some(phase))
-        .or_else(unready)
+        .or_else(|| unready_reason(&status))
+}
+
+/// Reason to wait for a pod of which a container is not ready.
+fn unready_reason(status: &PodStatus) -> Option<String> {
+    container_statuses(status)
+        .any(|c| !c.ready)
+        .then(|| "not ready".to_owned())
 }
 
 fn pod_place(pod: &Pod) -> String {

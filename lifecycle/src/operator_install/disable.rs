@@ -64,19 +64,13 @@ pub async fn disable_updates(
         host,
         client: client.clone(),
     };
-    // which image it was does not matter for what is to go
-    let any = || {
-        "smartup.local/operator:any"
-            .parse()
-            .map_err(|e: cluster::InvalidInput| Error::failed(e.to_string()))
-    };
     let options = ManifestOptions {
         admission_policy: has_admission_policies(&objects).await?,
         // the controller's rights to them; Plans themselves stay
         plans: current_namespace(&objects).await?,
         ..ManifestOptions::default()
     };
-    let manifest = choose_manifest(named, &options, any)?;
+    let manifest = choose_manifest(named, &options, placeholder_image)?;
     let lease =
         node_removal::acquire_cluster_lease(host, &client, "disabling smart updates").await?;
     let done = async {
@@ -124,6 +118,13 @@ pub async fn disable_updates(
     done
 }
 
+/// Stand-in for the operator's image: which one it was does not matter for what is to go.
+fn placeholder_image() -> Result<operator::image::ImageReference> {
+    "smartup.local/operator:any"
+        .parse()
+        .map_err(|e: cluster::InvalidInput| Error::failed(e.to_string()))
+}
+
 /// Deletes objects, then waits until they are gone.
 async fn delete_objects(
     objects: &ApiObjects<'_>,
@@ -160,21 +161,11 @@ fn defined_kind(definition: &Value) -> Option<GroupVersionKind> {
 /// Lets no update start any more, and those that have touched their nodes come to their end. Broken
 /// ones do not by themselves.
 async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
-    let ours = async |kind: &str| {
-        let found = objects
-            .served_kind(&GroupVersionKind::gvk(names::GROUP, names::VERSION, kind))
-            .await?;
-        Ok::<_, Error>(found.map(|(resource, _)| {
-            Api::<DynamicObject>::namespaced_with(
-                objects.client.clone(),
-                names::NAMESPACE,
-                &resource,
-            )
-        }))
-    };
     // a vendor's operator does not say what is under way
-    let (Some(managers), Some(updates)) = (ours("UpdateManager").await?, ours("NodeUpdate").await?)
-    else {
+    let (Some(managers), Some(updates)) = (
+        operator_api(objects, "UpdateManager").await?,
+        operator_api(objects, "NodeUpdate").await?,
+    ) else {
         return Ok(());
     };
     let (how, halt) = (
@@ -190,26 +181,6 @@ async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
     halted.await?;
     // each node that is being updated has one: they are few, and small
     let leases = Api::<Lease>::namespaced(objects.client.clone(), names::NAMESPACE);
-    let under_way = async || {
-        let all = leases.list(&ListParams::default()).await?.items;
-        let mut busy = Vec::new();
-        for lease in all
-            .iter()
-            .filter(|l| l.name_any().starts_with(names::LOCK_PREFIX))
-        {
-            let Some(node) = lease.spec.as_ref().and_then(|s| s.holder_identity.as_ref()) else {
-                continue;
-            };
-            let update = updates.get_opt(node).await?;
-            busy.extend(update.and_then(|u| {
-                Some(format!(
-                    "{node} is being updated ({})",
-                    active_phase(&u.data)?
-                ))
-            }));
-        }
-        Ok::<_, kube::Error>(busy)
-    };
     objects
         .host
         .wait_for(
@@ -217,7 +188,9 @@ async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
             "the updates that have begun to come to their end (disable --now does not)",
             async || {
                 let busy = objects
-                    .ask_api("looking at the nodes' updates", &under_way)
+                    .ask_api("looking at the nodes' updates", async || {
+                        updates_under_way(&leases, &updates).await
+                    })
                     .await?;
                 Ok(if busy.is_empty() {
                     ProbeResult::Done(())
@@ -227,6 +200,41 @@ async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
             },
         )
         .await
+}
+
+/// API of one of the operator's own kinds; None where that is not served.
+async fn operator_api(objects: &ApiObjects<'_>, kind: &str) -> Result<Option<Api<DynamicObject>>> {
+    let found = objects
+        .served_kind(&GroupVersionKind::gvk(names::GROUP, names::VERSION, kind))
+        .await?;
+    Ok(found.map(|(resource, _)| {
+        Api::<DynamicObject>::namespaced_with(objects.client.clone(), names::NAMESPACE, &resource)
+    }))
+}
+
+/// Nodes whose updates go on by themselves, in words.
+async fn updates_under_way(
+    leases: &Api<Lease>,
+    updates: &Api<DynamicObject>,
+) -> kube::Result<Vec<String>> {
+    let all = leases.list(&ListParams::default()).await?.items;
+    let mut busy = Vec::new();
+    for lease in all
+        .iter()
+        .filter(|l| l.name_any().starts_with(names::LOCK_PREFIX))
+    {
+        let Some(node) = lease.spec.as_ref().and_then(|s| s.holder_identity.as_ref()) else {
+            continue;
+        };
+        let update = updates.get_opt(node).await?;
+        busy.extend(update.and_then(|u| {
+            Some(format!(
+                "{node} is being updated ({})",
+                active_phase(&u.data)?
+            ))
+        }));
+    }
+    Ok(busy)
 }
 
 /// The phase that a `NodeUpdate` is in, if it goes on by itself.

@@ -169,34 +169,35 @@ fn controller_rights(managers: &[&Value]) -> ManifestOptions {
 
 /// Checks that the cluster is well; with `waits`, waits until it is.
 async fn check_cluster_health(host: &Host, client: &Client, waits: bool) -> Result<()> {
-    let ailments = async || {
-        let nodes = k3s::list_nodes(client).await?;
-        // a cluster that smartup has not made may keep its data elsewhere
-        let members = if Path::new(k3s::paths::ETCD).exists() {
-            k3s::etcd_members().await?
-        } else {
-            Vec::new()
-        };
-        Ok::<_, Error>(deployment_status::cluster_problems(&nodes, &members))
-    };
     if waits {
-        let becomes = async || {
-            Ok(match ailments().await {
-                Ok(found) if found.is_empty() => ProbeResult::Done(()),
-                Ok(found) => ProbeResult::Missing(found.join("; ")),
-                Err(e) => ProbeResult::Missing(e.chain()),
-            })
-        };
         return host
-            .wait_for("cluster", "the cluster to be well", becomes)
+            .wait_for("cluster", "the cluster to be well", async || {
+                Ok(match find_cluster_problems(client).await {
+                    Ok(found) if found.is_empty() => ProbeResult::Done(()),
+                    Ok(found) => ProbeResult::Missing(found.join("; ")),
+                    Err(e) => ProbeResult::Missing(e.chain()),
+                })
+            })
             .await;
     }
-    let found = ailments().await?;
+    let found = find_cluster_problems(client).await?;
     if found.is_empty() {
         return Ok(());
     }
     Err(Error::refused(format!("the cluster is not well:\n  {}", found.join("\n  ")))
         .hint("smartup doctor says more; enable smart updates when all nodes are Ready and all members of etcd healthy"))
+}
+
+/// Problems of the cluster's nodes and of etcd's members, in words.
+async fn find_cluster_problems(client: &Client) -> Result<Vec<String>> {
+    let nodes = k3s::list_nodes(client).await?;
+    // a cluster that smartup has not made may keep its data elsewhere
+    let members = if Path::new(k3s::paths::ETCD).exists() {
+        k3s::etcd_members().await?
+    } else {
+        Vec::new()
+    };
+    Ok(deployment_status::cluster_problems(&nodes, &members))
 }
 
 /// The operator's pods: their namespace and images.

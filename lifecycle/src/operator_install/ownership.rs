@@ -13,16 +13,18 @@ pub fn is_foreign(kind: &str, meta: &ObjectMeta) -> bool {
     {
         return false;
     }
-    let account = || {
-        meta.annotations
-            .as_ref()
-            .is_some_and(|a| a.contains_key("kubernetes.io/service-account.name"))
-    };
     match (kind, meta.name.as_deref()) {
         ("ServiceAccount", Some("default")) | ("ConfigMap", Some("kube-root-ca.crt")) => false,
-        ("Secret", _) => !account(),
+        ("Secret", _) => !is_service_account_token(meta),
         _ => true,
     }
+}
+
+/// True if a Secret is the token of a service account.
+fn is_service_account_token(meta: &ObjectMeta) -> bool {
+    meta.annotations
+        .as_ref()
+        .is_some_and(|a| a.contains_key("kubernetes.io/service-account.name"))
 }
 
 #[cfg(test)]

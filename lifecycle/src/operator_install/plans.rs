@@ -95,10 +95,11 @@ async fn is_foreign_definition(objects: &ApiObjects<'_>, name: &str) -> Result<b
             definitions.get_metadata_opt(name).await
         })
         .await?;
-    let is_ours = |manager: &Option<String>| manager.as_deref() == Some(names::FIELD_MANAGER);
     Ok(found.is_some_and(|definition| {
         let managers = definition.metadata.managed_fields.unwrap_or_default();
-        !managers.iter().any(|field| is_ours(&field.manager))
+        !managers
+            .iter()
+            .any(|field| field.manager.as_deref() == Some(names::FIELD_MANAGER))
     }))
 }
 

@@ -204,8 +204,10 @@ const SKEW: SignedDuration = SignedDuration::from_mins(10);
 /// would go.
 fn without_future(listed: Vec<StoredSnapshot>, now: Timestamp) -> Result<Vec<StoredSnapshot>> {
     let all = listed.len();
-    let is_past = |snapshot: &StoredSnapshot| snapshot.name.taken <= now + SKEW;
-    let past: Vec<StoredSnapshot> = listed.into_iter().filter(is_past).collect();
+    let past: Vec<StoredSnapshot> = listed
+        .into_iter()
+        .filter(|snapshot| snapshot.name.taken <= now + SKEW)
+        .collect();
     if past.len() * 2 < all {
         return Err(Error::refused(format!(
             "most snapshots there are from the future: is this server's clock right? It says {now}"
@@ -267,8 +269,8 @@ async fn seal(
 ) -> Result<()> {
     let (from, to) = (snapshot.path.clone(), target.to_owned());
     let recipients = schedule.recipients.clone();
-    let work = move || seal_snapshot(&from, &token, &recipients, &to);
-    let done = tokio::task::spawn_blocking(work).await;
+    let done =
+        tokio::task::spawn_blocking(move || seal_snapshot(&from, &token, &recipients, &to)).await;
     done.context("the snapshot cannot be encrypted")?
 }
 

@@ -236,9 +236,8 @@ fn fitting_token(
         Some(token) => vec![(FittingToken::Given, Some(token))],
         None => vec![(FittingToken::Kept, kept), (FittingToken::Own, own)],
     };
-    let fits = |token: &JoinToken| file.accepts_token(token) != Some(false);
     all.into_iter()
-        .find(|(_, token)| token.is_some_and(fits))
+        .find(|(_, token)| token.is_some_and(|token| file.accepts_token(token) != Some(false)))
         .map_or(FittingToken::None, |(which, _)| which)
 }
 
@@ -424,14 +423,11 @@ pub async fn restore_snapshot(
 /// That no other server goes on with the old cluster: two would have the same VIP, and the same
 /// agents.
 async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) -> Result<()> {
-    let refuse = |what: String| {
-        Err(Error::refused(what).hint("on each other server, first: smartup snapshot stop"))
-    };
     if !seen.healthy.is_empty() {
-        return refuse(format!(
+        return Err(other_servers_error(format!(
             "other servers run: etcd's {} answer",
             seen.healthy.join(", ")
-        ));
+        )));
     }
     let vip = membership.vip.addr();
     if engine::HostFacts::gather().await?.has_address(vip) {
@@ -444,10 +440,15 @@ async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) 
                 "another server than {} serves the cluster at {vip}",
                 host.facts.hostname
             );
-            refuse(what)
+            Err(other_servers_error(what))
         }
         _ => Ok(()),
     }
+}
+
+/// Refusal of a restore beside other servers that run.
+fn other_servers_error(what: String) -> Error {
+    Error::refused(what).hint("on each other server, first: smartup snapshot stop")
 }
 
 /// Brings this host into the restored cluster: a server's old data is set aside, and it joins; an

@@ -36,22 +36,22 @@ pub fn seal_snapshot(
     recipients: &[AgeRecipient],
     target: &Path,
 ) -> Result<()> {
-    let what = || format!("cannot read {}", snapshot.display());
+    let what = format!("cannot read {}", snapshot.display());
     let name = snapshot.file_name().unwrap_or_default().to_string_lossy();
-    let file = File::open(snapshot).context(what())?;
-    let size = file.metadata().context(what())?.len();
+    let file = File::open(snapshot).context(&what)?;
+    let size = file.metadata().context(&what)?.len();
     let text = format!("{}\n", token.expose()).into_bytes();
-    let token_size = u64::try_from(text.len()).context(what())?;
+    let token_size = u64::try_from(text.len()).context(&what)?;
     let token_name = format!("{name}{TOKEN}");
     let mut archive = archive_entry(&name, size, BufReader::new(file))?
         .chain(archive_entry(&token_name, token_size, Cursor::new(text))?)
         .chain(std::io::repeat(0).take(2 * BLOCK));
-    let what = || format!("cannot write {}", target.display());
+    let what = format!("cannot write {}", target.display());
     let mut options = fs::OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let mut sealed = BufWriter::new(options.open(target).context(what())?);
+    let mut sealed = BufWriter::new(options.open(target).context(&what)?);
     age::encrypt_stream(&mut archive, &mut sealed, recipients)?;
-    sealed.flush().context(what())
+    sealed.flush().context(&what)
 }
 
 /// A file as it is in an archive: its header, its content, and zeros to the end of a block.
@@ -79,28 +79,28 @@ pub fn open_snapshot(
     identities: &[AgeIdentity],
     folder: &Path,
 ) -> Result<OpenedSnapshot> {
-    let what = || format!("cannot open {}", sealed.display());
+    let what = format!("cannot open {}", sealed.display());
     let archive = folder.join("archive.tar");
-    let mut input = BufReader::new(File::open(sealed).context(what())?);
-    let mut output = BufWriter::new(File::create(&archive).context(what())?);
+    let mut input = BufReader::new(File::open(sealed).context(&what)?);
+    let mut output = BufWriter::new(File::create(&archive).context(&what)?);
     age::decrypt_stream(&mut input, &mut output, identities)?;
-    output.flush().context(what())?;
+    output.flush().context(&what)?;
     let mut found = None;
     let mut token = None;
-    let mut entries = Archive::new(File::open(&archive).context(what())?);
-    for entry in entries.entries().context(what())? {
-        let mut entry = entry.context(what())?;
-        let name = entry.path().context(what())?.into_owned();
+    let mut entries = Archive::new(File::open(&archive).context(&what)?);
+    for entry in entries.entries().context(&what)? {
+        let mut entry = entry.context(&what)?;
+        let name = entry.path().context(&what)?.into_owned();
         // only a name: whoever could write the archive could name any file
         let name = name.file_name().unwrap_or_default().to_string_lossy();
         if name.ends_with(TOKEN) {
             let mut text = String::new();
-            entry.read_to_string(&mut text).context(what())?;
+            entry.read_to_string(&mut text).context(&what)?;
             token = Some(JoinToken::parse(text.trim())?);
         } else {
             let path = folder.join(&*name);
-            let mut file = File::create(&path).context(what())?;
-            std::io::copy(&mut entry, &mut file).context(what())?;
+            let mut file = File::create(&path).context(&what)?;
+            std::io::copy(&mut entry, &mut file).context(&what)?;
             found = Some(path);
         }
     }

@@ -75,17 +75,7 @@ enum StaleToken {
 
 /// The tokens beside this folder of snapshots that are not right.
 fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<StaleToken>> {
-    let names = |folder: &Path| -> Result<Vec<String>> {
-        let what = || format!("cannot read {}", folder.display());
-        match fs::read_dir(folder) {
-            Ok(entries) => entries
-                .map(|entry| Ok(entry.context(what())?.file_name().to_string_lossy().into()))
-                .collect(),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(e) => Err(e).context(what()),
-        }
-    };
-    let there = names(snapshots)?;
+    let there = file_names(snapshots)?;
     if there.is_empty() {
         // its file system may not be mounted
         return Ok(Vec::new());
@@ -103,7 +93,19 @@ fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<Sta
             None
         }
     };
-    Ok(names(&folder)?.into_iter().filter_map(judge).collect())
+    Ok(file_names(&folder)?.into_iter().filter_map(judge).collect())
+}
+
+/// Names of the files in a folder; none where it is not there.
+fn file_names(folder: &Path) -> Result<Vec<String>> {
+    let what = format!("cannot read {}", folder.display());
+    match fs::read_dir(folder) {
+        Ok(entries) => entries
+            .map(|entry| Ok(entry.context(&what)?.file_name().to_string_lossy().into()))
+            .collect(),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(e) => Err(e).context(&what),
+    }
 }
 
 /// Removes the tokens of snapshots that are gone, and encrypts those that are in the clear where

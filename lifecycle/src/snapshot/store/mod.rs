@@ -52,11 +52,13 @@ impl OpenStore {
             Self::Ssh(store) => store.list_files().await?,
             Self::S3(store) => store.list_objects().await?,
         };
-        let parse = |(name, size): (String, u64)| {
-            let name = name.parse().ok()?;
-            Some(StoredSnapshot { name, size })
-        };
-        let mut found: Vec<StoredSnapshot> = files.into_iter().filter_map(parse).collect();
+        let mut found: Vec<StoredSnapshot> = files
+            .into_iter()
+            .filter_map(|(name, size)| {
+                let name = name.parse().ok()?;
+                Some(StoredSnapshot { name, size })
+            })
+            .collect();
         found.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
     }

@@ -51,14 +51,14 @@ impl S3Store {
             ))
         })?;
         let scheme = if *tls { "https" } else { "http" };
-        let what = || format!("{} cannot be used", store.url);
-        let endpoint: Url = format!("{scheme}://{endpoint}").parse().context(what())?;
+        let what = format!("{} cannot be used", store.url);
+        let endpoint: Url = format!("{scheme}://{endpoint}").parse().context(&what)?;
         let region = store.region.clone().unwrap_or_else(|| REGION.into());
         let bucket = Bucket::new(endpoint, UrlStyle::Path, bucket.clone(), region);
         let slash = if prefix.is_empty() { "" } else { "/" };
         Ok(Self {
             url: store.url.clone(),
-            bucket: bucket.context(what())?,
+            bucket: bucket.context(&what)?,
             prefix: format!("{prefix}{slash}"),
             credentials: Credentials::new(id, secret),
             http: reqwest::Client::builder()
@@ -100,9 +100,9 @@ impl S3Store {
     }
 
     pub(super) async fn put(&self, name: &str, file: &Path) -> Result<()> {
-        let what = || format!("cannot read {}", file.display());
-        let source = File::open(file).await.context(what())?;
-        let size = source.metadata().await.context(what())?.len();
+        let what = format!("cannot read {}", file.display());
+        let source = File::open(file).await.context(&what)?;
+        let size = source.metadata().await.context(&what)?.len();
         if size > LARGEST {
             return Err(Error::refused(format!(
                 "{} takes 5 GiB at once, and the snapshot has {} MiB",
@@ -125,13 +125,13 @@ impl S3Store {
         let key = self.key(name);
         let get = self.bucket.get_object(Some(&self.credentials), &key);
         let mut answer = self.answer(self.http.get(get.sign(SIGNED_FOR))).await?;
-        let what = || format!("cannot write {}", file.display());
-        let mut target = File::create(file).await.context(what())?;
-        let broke_off = || format!("{}: the download broke off", self.url);
-        while let Some(chunk) = answer.chunk().await.context(broke_off())? {
-            target.write_all(&chunk).await.context(what())?;
+        let what = format!("cannot write {}", file.display());
+        let mut target = File::create(file).await.context(&what)?;
+        let broke_off = format!("{}: the download broke off", self.url);
+        while let Some(chunk) = answer.chunk().await.context(&broke_off)? {
+            target.write_all(&chunk).await.context(&what)?;
         }
-        target.flush().await.context(what())
+        target.flush().await.context(&what)
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {

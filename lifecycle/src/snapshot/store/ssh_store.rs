@@ -53,9 +53,9 @@ impl SshStore {
     }
 
     pub(super) async fn put(&self, name: &StoredName, file: &Path) -> Result<()> {
-        let what = || format!("cannot read {}", file.display());
-        let source = File::open(file).await.context(what())?;
-        let size = source.metadata().await.context(what())?.len();
+        let what = format!("cannot read {}", file.display());
+        let source = File::open(file).await.context(&what)?;
+        let size = source.metadata().await.context(&what)?.len();
         let folder = quote(&self.folder)?;
         // what an earlier try has left behind, of this node alone; neither has a character of the shell's
         let leftovers = format!("{}-*-{}.tar.age{PART}", name.cluster, name.node);
@@ -69,11 +69,11 @@ impl SshStore {
     }
 
     pub(super) async fn get(&self, name: &str, file: &Path) -> Result<()> {
-        let what = || format!("cannot write {}", file.display());
-        let mut target = File::create(file).await.context(what())?;
+        let what = format!("cannot write {}", file.display());
+        let mut target = File::create(file).await.context(&what)?;
         let path = quote(&format!("{}/{name}", self.folder))?;
         self.run(&format!("cat {path}"), None, &mut target).await?;
-        target.flush().await.context(what())
+        target.flush().await.context(&what)
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {

@@ -45,10 +45,9 @@ impl FromStr for StoredName {
         let mut next = || parts.next().ok_or(NotStored);
         let (cluster, taken, node) = (next()?, next()?, next()?);
         let is_digits = cluster.len() == 8 && cluster.bytes().all(|b| b.is_ascii_hexdigit());
-        let is_name = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
         // one that is still on its way has more behind the suffix
         let is_whole = !node.is_empty() && !node.contains(SUFFIX);
-        if !is_digits || !is_whole || !node.chars().all(is_name) {
+        if !is_digits || !is_whole || !node.chars().all(is_node_name_char) {
             return Err(NotStored);
         }
         let taken = DateTime::strptime(TIME, taken).map_err(|_| NotStored)?;
@@ -59,6 +58,11 @@ impl FromStr for StoredName {
             node: node.to_owned(),
         })
     }
+}
+
+/// True if a node's name may have this character.
+fn is_node_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '-' || c == '.'
 }
 
 #[cfg(test)]
