@@ -17,19 +17,19 @@ use crate::membership::Membership;
 /// Time that k3s may take to work again after its restart.
 pub const LIMIT: Duration = Duration::from_secs(600);
 
-/// Whether k3s's certificates have to be renewed.
+/// State of k3s's certificates, which says whether they have to be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CertificateState {
-    /// They are good for long enough.
+    /// Good for long enough.
     Good,
     /// One ends soon.
     Due,
-    /// They have ended: nobody new is let in.
+    /// Expired: nobody new is let in.
     Ended,
 }
 
-/// What a host says about its certificates.
+/// A host's report on its certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateSurvey {
     /// Name of its node.
@@ -38,7 +38,7 @@ pub struct CertificateSurvey {
     pub role: Role,
     /// True if it has the VIP.
     pub holds_vip: bool,
-    /// Whether they have to be renewed.
+    /// State of the certificates.
     pub state: CertificateState,
     /// Time at which the first of them ends; None where k3s has none.
     pub until: Option<Timestamp>,

@@ -1,4 +1,4 @@
-//! What the maintenance operator lets happen to a host's k3s: the same as `smartup upgrade`, on a node
+//! Changes of a host's k3s that the maintenance operator orders: the same as `smartup upgrade`, on a node
 //! that the operator has drained, and whose floating address is elsewhere.
 
 use std::fs;
@@ -16,7 +16,7 @@ use crate::lock::lock_host;
 use crate::membership::Membership;
 use crate::upgrade::{HostUpgrade, UpgradeRequest, unchanged};
 
-/// Where root says from where this host has its releases: a URL, or a folder. An `UpdateManager` cannot:
+/// File in which root says from where this host has its releases: a URL, or a folder. An `UpdateManager` cannot:
 /// whoever may edit maintenance windows would be root on every node.
 const MIRROR: &str = "/etc/smartup/k3s-mirror";
 /// Time for k3s to be ready in its new version, and again in the old one where it is put back.

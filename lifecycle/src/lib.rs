@@ -1,4 +1,4 @@
-//! What smartup does on one host of a cluster: joining, leaving, upgrading, resetting, restoring
+//! Life cycle of one host of a cluster: joining, leaving, upgrading, resetting, restoring
 //! and examining it, for the commands on the host itself and for `smartup node` alike. How several
 //! hosts take part is decided elsewhere (`cli`, `fleet`).
 

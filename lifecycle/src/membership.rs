@@ -1,4 +1,4 @@
-//! What this host is in the cluster, as smartup remembers it between runs.
+//! Membership of this host in its cluster, as smartup remembers it between runs.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -47,7 +47,7 @@ pub struct Membership {
     pub services: BTreeSet<NodeService>,
     /// VRRP settings of the servers that run the API; none elsewhere.
     pub vrrp: Option<VrrpWire>,
-    /// For whom a server encrypts the tokens that it keeps with snapshots; nobody = it does not.
+    /// Recipients for whom a server encrypts the tokens that it keeps with snapshots; nobody = it does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshot_recipients: Vec<AgeRecipient>,
 }

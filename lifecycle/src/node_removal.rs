@@ -1,4 +1,4 @@
-//! How a node goes out of the cluster: for the commands on a host and for `smartup node` alike.
+//! Removal of a node from the cluster: for the commands on a host and for `smartup node` alike.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

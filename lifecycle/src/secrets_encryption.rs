@@ -17,10 +17,10 @@ use crate::snapshot::server_membership;
 /// Time that all Secrets may take to be written once more.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// What a server says before anything is changed.
+/// A server's report before anything is changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptionSurvey {
-    /// What it does with Secrets.
+    /// State of its encryption of Secrets.
     pub state: SecretsEncryption,
     /// The key that it was given, if nothing is encrypted with it yet.
     pub key: Option<WireSecret>,

@@ -1,4 +1,4 @@
-//! How a host becomes part of a cluster: its settings, the checks, and the steps in their order.
+//! Setup of a host as a part of a cluster: its settings, the checks, and the steps in their order.
 //! The same for the commands on a host and for `smartup node`.
 
 use std::collections::BTreeSet;
@@ -53,7 +53,7 @@ pub struct SetupRequest {
 pub enum VrrpChoice {
     /// Just this: the cluster says so.
     Cluster(VrrpSettings),
-    /// As before on this host; for a new cluster with this password and these peers.
+    /// The settings that this host had before; for a new cluster with this password and these peers.
     Own {
         /// Means version 2.
         auth: Option<AuthPass>,

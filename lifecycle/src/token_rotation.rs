@@ -27,7 +27,7 @@ use crate::ticket::issue_ticket;
 /// Time that k3s may take to work again after its restart.
 pub const LIMIT: Duration = Duration::from_secs(600);
 
-/// What a host says before anything is changed.
+/// A host's report before anything is changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSurvey {
     /// Name of its node.

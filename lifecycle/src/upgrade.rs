@@ -1,4 +1,4 @@
-//! How k3s is upgraded on a host: for the command on it and for `smartup node` alike.
+//! Upgrade of k3s on a host: for the command on it and for `smartup node` alike.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::membership::Membership;
 use crate::upgrade_drain::UpgradeDrain;
 use crate::upgrade_snapshot::UpgradeSnapshotStep;
 
-/// What a host is upgraded to, and how.
+/// Request for the upgrade of a host: to which k3s, and how.
 #[derive(Debug, Clone)]
 pub struct UpgradeRequest {
     /// Source of the new k3s.

@@ -1,4 +1,4 @@
-//! What the API says: whether it answers through the VIP, what time it has, and how its nodes are.
+//! Checks of the API: whether it answers through the VIP, what time it has, and how its nodes are.
 
 use std::net::IpAddr;
 

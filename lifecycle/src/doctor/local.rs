@@ -1,4 +1,4 @@
-//! What smartup set up on this host, and what others left behind on it.
+//! Checks of what smartup set up on this host, and of what others left behind on it.
 
 use std::path::{Path, PathBuf};
 

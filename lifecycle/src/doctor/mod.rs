@@ -1,4 +1,4 @@
-//! What is wrong, on one host or between several.
+//! Checks that find what is wrong, on one host or between several.
 //!
 //! [`examine_host`] makes the checks of this host, each look with a time-out of its own; what is
 //! made of what was seen is pure, and beside it. [`port_probe`] opens and tries the ports between

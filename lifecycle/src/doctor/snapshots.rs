@@ -1,4 +1,4 @@
-//! Whether snapshots are kept away from the servers as often as they should be.
+//! Check that snapshots are kept away from the servers as often as they should be.
 
 use std::time::Duration;
 

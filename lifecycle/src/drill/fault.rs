@@ -1,4 +1,4 @@
-//! What is done to the holder of the VIP, and how it is undone.
+//! Faults of a drill on the holder of the VIP, and how they are undone.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the state of a Job, its pods, a cluster and an `UpdateManager` means. Pure.
+//! Meaning of the state of a Job, its pods, a cluster and an `UpdateManager`. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Which of a node's labels smartup has set. Pure.
+//! Labels of a node that smartup has set. Pure.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use updates::names;

@@ -1,4 +1,4 @@
-//! How the maintenance operator comes into a cluster, and how it goes out again.
+//! Installation of the maintenance operator in a cluster, and its removal.
 
 mod api;
 mod deployment_status;

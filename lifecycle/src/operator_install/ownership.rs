@@ -1,4 +1,4 @@
-//! What somebody else keeps in a namespace that is to go. Pure.
+//! Objects that somebody else keeps in a namespace that is to go. Pure.
 
 use kube::api::ObjectMeta;
 

@@ -1,4 +1,4 @@
-//! What Plans of system-upgrade-controller need, so that the operator can carry them out.
+//! Prerequisites that Plans of system-upgrade-controller need, so that the operator can carry them out.
 
 use engine::Result;
 use k8s_openapi::api::rbac::v1::Role;
@@ -18,7 +18,7 @@ const ROLE: &str = "smartup-controller";
 /// Other namespaces in which it has a role of that name.
 const OTHERS: [&str; 3] = [names::NAMESPACE, "kube-system", "default"];
 
-/// Which Plans the operator is to carry out.
+/// Choice of the Plans that the operator is to carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlansRequest {
     /// Those that it carries out now.
@@ -30,7 +30,7 @@ pub enum PlansRequest {
 }
 
 impl PlansRequest {
-    /// What a job for another host has for it.
+    /// The choice as a job for another host has it.
     pub fn to_wire(&self) -> Option<String> {
         match self {
             Self::Unchanged => None,
@@ -39,7 +39,7 @@ impl PlansRequest {
         }
     }
 
-    /// As a job for another host has it: a namespace, or nothing in its place for none.
+    /// Reads the choice from a job of another host's: a namespace, or nothing in its place for none.
     ///
     /// # Errors
     /// When it is no namespace.

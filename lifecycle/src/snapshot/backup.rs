@@ -31,7 +31,7 @@ pub struct BackupReport {
     pub name: String,
     /// The stores that have it.
     pub stores: Vec<StoreUrl>,
-    /// What went wrong all the same: with other stores, or with the trial.
+    /// Problems that came up all the same: with other stores, or with the trial.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<String>,
 }
@@ -111,7 +111,7 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
     k3s::save_snapshot(&prefix, membership.port).await
 }
 
-/// Whose a snapshot is, as [`StoredName`] has it. A copy of the cluster, made from a snapshot to try that, has
+/// Identifier of a snapshot's cluster, as [`StoredName`] has it. A copy of the cluster, made from a snapshot to try that, has
 /// another address.
 fn cluster_digits(membership: &Membership) -> Result<String> {
     let mut whose = fs::read(k3s::paths::SERVER_CA).context("cannot read the cluster's CA")?;

@@ -225,7 +225,7 @@ fn examine_snapshot(snapshot: EtcdSnapshot, given: Option<&JoinToken>) -> Result
     })
 }
 
-/// Which of the tokens is the snapshot's. Where it does not tell, the nearest is taken.
+/// The token that is the snapshot's. Where the file does not tell, the nearest is taken.
 fn fitting_token(
     file: &SnapshotFile,
     given: Option<&JoinToken>,
@@ -420,7 +420,7 @@ pub async fn restore_snapshot(
     })
 }
 
-/// That no other server goes on with the old cluster: two would have the same VIP, and the same
+/// Checks that no other server goes on with the old cluster: two would have the same VIP, and the same
 /// agents.
 async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) -> Result<()> {
     if !seen.healthy.is_empty() {

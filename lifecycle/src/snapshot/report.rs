@@ -1,4 +1,4 @@
-//! What a host says of its snapshots, and of what a restore would find.
+//! A host's reports on its snapshots, and on what a restore would find.
 
 use std::path::{Path, PathBuf};
 
@@ -57,7 +57,7 @@ pub struct FoundSnapshot {
     pub snapshot: EtcdSnapshot,
     /// Reason why it cannot be restored; None = it can.
     pub trouble: Option<String>,
-    /// Which token goes with it.
+    /// The token that goes with it.
     pub token: FittingToken,
     /// True if Secrets are encrypted in it.
     pub encrypted_secrets: bool,
@@ -65,7 +65,7 @@ pub struct FoundSnapshot {
     pub sealed: Option<String>,
 }
 
-/// Which token goes with a snapshot.
+/// The token that goes with a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FittingToken {

@@ -64,12 +64,12 @@ pub fn store_token(
     Ok(TokenKeeping::Encrypted)
 }
 
-/// What is not right with a token that is kept.
+/// A kept token that is not as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum StaleToken {
-    /// Its snapshot is gone.
+    /// A token whose snapshot is gone.
     Orphan(PathBuf),
-    /// It is in the clear, and there is somebody to encrypt it for.
+    /// A token in the clear, though there is somebody to encrypt it for.
     Plain(PathBuf),
 }
 
@@ -130,7 +130,7 @@ pub fn tidy_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<()> 
 
 /// The tokens that a server keeps with its snapshots are as they should be: see [`tidy_tokens`].
 pub struct SnapshotTokensStep {
-    /// For whom they are encrypted; nobody = they are not.
+    /// Recipients for whom the tokens are encrypted; nobody = they are not.
     pub recipients: Vec<AgeRecipient>,
 }
 

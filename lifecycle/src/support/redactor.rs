@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use engine::{Context as _, Result};
 use regex::Regex;
 
-/// What stands in the place of a secret.
+/// Text that stands in the place of a secret.
 const REDACTED: &str = "(redacted)";
 /// Length in bytes from which on a value is looked for everywhere. A shorter one is in many harmless
 /// words, whose gaps would give it away; it is still removed where it stands behind its name.

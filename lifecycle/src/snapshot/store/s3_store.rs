@@ -24,7 +24,7 @@ const LARGEST: u64 = 5 << 30;
 pub struct S3Store {
     url: StoreUrl,
     bucket: Bucket,
-    /// What the names of objects begin with: empty, or with a slash at its end.
+    /// Prefix of the objects' names: empty, or with a slash at its end.
     prefix: String,
     credentials: Credentials,
     http: reqwest::Client,
