@@ -82,11 +82,12 @@ pub fn survey_certificates(host: &Host) -> Result<CertificateSurvey> {
     })
 }
 
-/// Restarts k3s for new certificates, and waits until it works. `together`: as in [`CertificateJob`].
+/// Restarts k3s for new certificates, and waits until it works. `together`: as in
+/// [`CertificateJob`].
 ///
 /// # Errors
-/// Refused when another operation is under way, or etcd does not bear it; failed when k3s does not work
-/// afterwards, or has not renewed them.
+/// Refused when another operation is under way, or etcd does not bear it; failed when k3s does not
+/// work afterwards, or has not renewed them.
 pub async fn renew_certificates(host: &Host, together: bool) -> Result<()> {
     let membership = Membership::require()?;
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;

@@ -1,5 +1,5 @@
-//! A server that is about to stop for a while: nobody disturbs another one meanwhile, etcd bears it,
-//! and the VIP is elsewhere.
+//! A server that is about to stop for a while: nobody disturbs another one meanwhile, etcd bears
+//! it, and the VIP is elsewhere.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::upgrade::unchanged;
 /// Time that the VIP may be with nobody when it is given away: several times what a failover takes.
 const HAND_OVER: Duration = Duration::from_secs(15);
 
-/// Takes the cluster's lease for what stops a server. `except`: a node that is taken out of the cluster,
-/// and may be stuck in its update.
+/// Takes the cluster's lease for what stops a server. `except`: a node that is taken out of the
+/// cluster, and may be stuck in its update.
 ///
 /// # Errors
-/// Refused when another operation is under way, or smart updates have another server; failed when the
-/// API does not answer.
+/// Refused when another operation is under way, or smart updates have another server; failed when
+/// the API does not answer.
 pub async fn acquire_server_lease(
     host: &Host,
     client: &Client,
@@ -54,7 +54,10 @@ async fn refuse_beside_updates(client: &Client, except: &str) -> Result<()> {
             "smart updates have the server {} just now: two away at once could cost the quorum",
             server.name
         ))
-        .hint("run again when it is through (smartup updates status); smartup updates suspend keeps the next one from starting")),
+        .hint(
+            "run again when it is through (smartup updates status); smartup updates suspend \
+             keeps the next one from starting",
+        )),
         None => Ok(()),
     }
 }
@@ -71,7 +74,8 @@ fn unknown_updates_error(error: &kube::Error) -> Error {
 /// A disruption of this host, from the lease that keeps other operations away to its release.
 pub struct Disruption<'a> {
     membership: &'a Membership,
-    /// None on an agent, which nobody's quorum needs, where k3s goes on, and for a repair that cannot wait.
+    /// None on an agent, which nobody's quorum needs, where k3s goes on, and for a repair that
+    /// cannot wait.
     lease: Option<ClusterLease>,
     handed_over: bool,
 }
@@ -118,8 +122,8 @@ impl<'a> Disruption<'a> {
         })
     }
 
-    /// Begins what may stop k3s here; without the lease where it does not run as a server. An API that is
-    /// away keeps nobody from it: it may be what mends it.
+    /// Begins what may stop k3s here; without the lease where it does not run as a server. An API
+    /// that is away keeps nobody from it: it may be what mends it.
     ///
     /// # Errors
     /// Refused when another operation is under way, or a server is being updated.
@@ -143,7 +147,8 @@ impl<'a> Disruption<'a> {
         }
     }
 
-    /// The same for the steps that start k3s and keepalived; without the lease where they change nothing.
+    /// The same for the steps that start k3s and keepalived; without the lease where they change
+    /// nothing.
     ///
     /// # Errors
     /// As [`Disruption::begin_where_running`]; when a step cannot be compared.
@@ -161,8 +166,8 @@ impl<'a> Disruption<'a> {
         Ok(Self::without_lease(membership))
     }
 
-    /// One that keeps nobody away: of what stops no server, or repairs a cluster whose API may be away
-    /// because of what is repaired.
+    /// One that keeps nobody away: of what stops no server, or repairs a cluster whose API may be
+    /// away because of what is repaired.
     pub fn without_lease(membership: &'a Membership) -> Self {
         Self {
             membership,
@@ -171,8 +176,8 @@ impl<'a> Disruption<'a> {
         }
     }
 
-    /// Makes sure that k3s may stop here now: etcd bears it, and another server has the VIP, if there
-    /// is one that can.
+    /// Makes sure that k3s may stop here now: etcd bears it, and another server has the VIP, if
+    /// there is one that can.
     ///
     /// # Errors
     /// Refused, with the sum, when etcd does not bear it; failed when nobody takes the VIP.
@@ -201,12 +206,12 @@ impl<'a> Disruption<'a> {
         })
     }
 
-    /// Restarts k3s, waits until it works, and ends the disruption. `anyway`: also where k3s runs with
-    /// all files as they are.
+    /// Restarts k3s, waits until it works, and ends the disruption. `anyway`: also where k3s runs
+    /// with all files as they are.
     ///
     /// # Errors
-    /// Refused where k3s was not restarted: etcd does not bear it, or nobody takes the VIP. Failed when it
-    /// does not work afterwards.
+    /// Refused where k3s was not restarted: etcd does not bear it, or nobody takes the VIP. Failed
+    /// when it does not work afterwards.
     pub async fn restart_k3s(mut self, host: &Host, anyway: bool) -> Result<()> {
         let Membership { role, node_ip, .. } = *self.membership;
         let done = async {
@@ -221,8 +226,8 @@ impl<'a> Disruption<'a> {
         self.end(host, done).await
     }
 
-    /// Ends it, however it went: this server may have the VIP again, and others their turn. Answers what was
-    /// `done`.
+    /// Ends it, however it went: this server may have the VIP again, and others their turn. Answers
+    /// what was `done`.
     ///
     /// # Errors
     /// The one of `done`; when keepalived does not start.

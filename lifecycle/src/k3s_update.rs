@@ -1,5 +1,5 @@
-//! Changes of a host's k3s that the maintenance operator orders: the same as `smartup upgrade`, on a node
-//! that the operator has drained, and whose floating address is elsewhere.
+//! Changes of a host's k3s that the maintenance operator orders: the same as `smartup upgrade`, on
+//! a node that the operator has drained, and whose floating address is elsewhere.
 
 use std::fs;
 use std::path::Path;
@@ -16,8 +16,8 @@ use crate::lock::lock_host;
 use crate::membership::Membership;
 use crate::upgrade::{HostUpgrade, UpgradeRequest, unchanged};
 
-/// File in which root says from where this host has its releases: a URL, or a folder. An `UpdateManager` cannot:
-/// whoever may edit maintenance windows would be root on every node.
+/// File in which root says from where this host has its releases: a URL, or a folder. An
+/// `UpdateManager` cannot: whoever may edit maintenance windows would be root on every node.
 const MIRROR: &str = "/etc/smartup/k3s-mirror";
 /// Time for k3s to be ready in its new version, and again in the old one where it is put back.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -25,9 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Does to this host's k3s what its agent has ordered.
 ///
 /// # Errors
-/// Refused where nothing was changed: the release does not go with the others, etcd does not bear it, or
-/// another operation is under way. Failed where k3s does not work afterwards; a release that does not has
-/// made way for the one before it.
+/// Refused where nothing was changed: the release does not go with the others, etcd does not bear
+/// it, or another operation is under way. Failed where k3s does not work afterwards; a release that
+/// does not has made way for the one before it.
 pub async fn change_k3s(task: K3sTask) -> Result<()> {
     let reporter = EventReporter::new(|event| {
         if let RunEvent::Warning { what, .. } = event {

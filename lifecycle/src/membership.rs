@@ -47,7 +47,8 @@ pub struct Membership {
     pub services: BTreeSet<NodeService>,
     /// VRRP settings of the servers that run the API; none elsewhere.
     pub vrrp: Option<VrrpWire>,
-    /// Recipients for whom a server encrypts the tokens that it keeps with snapshots; nobody = it does not.
+    /// Recipients for whom a server encrypts the tokens that it keeps with snapshots; nobody = it
+    /// does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshot_recipients: Vec<AgeRecipient>,
 }
@@ -84,8 +85,11 @@ impl Membership {
     /// As [`Membership::load`]; refused on a host that smartup has not set up.
     pub fn require() -> Result<Self> {
         Self::load()?.ok_or_else(|| {
-            Error::refused("smartup has not set up this host")
-                .hint("is this the right host? From elsewhere, give -f FILE; a cluster of k3s's own installer is taken over first: smartup adopt; one that was made by hand: smartup apply")
+            Error::refused("smartup has not set up this host").hint(
+                "is this the right host? From elsewhere, give -f FILE; a cluster of k3s's \
+                 own installer is taken over first: smartup adopt; one that was made by \
+                 hand: smartup apply",
+            )
         })
     }
 

@@ -26,7 +26,8 @@ pub async fn node_filter_plan(host: &Host, membership: &Membership) -> Result<St
     }
     if !NodeFilter::is_possible() {
         host.reporter.warn(
-            "nftables is not installed: everybody who reaches this host may send packets into the pods' network",
+            "nftables is not installed: everybody who reaches this host may send packets into the \
+             pods' network",
             Some("install the package nftables, then run again".into()),
         );
         return Ok(plan);

@@ -132,8 +132,8 @@ pub async fn forecast_removals(nodes: &[String], joining: usize) -> Result<Vec<R
     Ok(forecasts)
 }
 
-/// Takes this server out of its cluster, and undoes what smartup did here. Once etcd has let it go there
-/// is no way back: then all the rest is done, also when the user wants to stop.
+/// Takes this server out of its cluster, and undoes what smartup did here. Once etcd has let it go
+/// there is no way back: then all the rest is done, also when the user wants to stop.
 ///
 /// # Errors
 /// As [`remove_node`]; and on an agent, which may not remove its own node.
@@ -255,8 +255,8 @@ fn node_and_member(
     (node.cloned(), member.cloned())
 }
 
-/// The node of one of these names, or else of one of these addresses: a stale node may have the same
-/// address as one that lives.
+/// The node of one of these names, or else of one of these addresses: a stale node may have the
+/// same address as one that lives.
 fn node_called<'a>(called: &[String], nodes: &'a [NodeInfo]) -> Option<&'a NodeInfo> {
     let of_name = nodes.iter().find(|n| is_called(called, &n.name));
     of_name.or_else(|| nodes.iter().find(|n| is_called(called, &n.address)))

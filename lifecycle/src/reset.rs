@@ -9,8 +9,9 @@ use crate::disruption::Disruption;
 use crate::membership::Membership;
 use crate::token_rotation;
 
-/// Undoes what smartup did on this host, which may be a server of a cluster that goes on: etcd is asked
-/// again whether it bears that, under the lease that keeps others from disturbing a server meanwhile.
+/// Undoes what smartup did on this host, which may be a server of a cluster that goes on: etcd is
+/// asked again whether it bears that, under the lease that keeps others from disturbing a server
+/// meanwhile.
 ///
 /// # Errors
 /// As [`undo_changes`]; refused when another operation is under way, or etcd does not bear it.
@@ -35,9 +36,14 @@ pub async fn reset_host(host: &Host, packages: bool) -> Result<Vec<UndoneChange>
 /// Refused, with the sum, where they do not, or nobody can tell.
 pub async fn check_departure(host: &Host) -> Result<()> {
     match Membership::load()? {
-        Some(member) if member.role == Role::Server => k3s::may_depart(host, member.node_ip).await.map_err(|e| {
-            e.hint("bring the server back that is not healthy, or give the cluster up: --force, or for all hosts smartup reset -f FILE")
-        }),
+        Some(member) if member.role == Role::Server => {
+            k3s::may_depart(host, member.node_ip).await.map_err(|e| {
+                e.hint(
+                    "bring the server back that is not healthy, or give the cluster up: \
+                     --force, or for all hosts smartup reset -f FILE",
+                )
+            })
+        }
         _ => Ok(()),
     }
 }

@@ -53,7 +53,8 @@ pub struct SetupRequest {
 pub enum VrrpChoice {
     /// Just this: the cluster says so.
     Cluster(VrrpSettings),
-    /// The settings that this host had before; for a new cluster with this password and these peers.
+    /// The settings that this host had before; for a new cluster with this password and these
+    /// peers.
     Own {
         /// Means version 2.
         auth: Option<AuthPass>,
@@ -293,9 +294,11 @@ impl HostSetup {
         let idle = self.k3s.idle_flags(&EnvFile::of_unit(role));
         for flag in idle.iter() {
             let hint = if K3sFlags::from_iter([flag]).secrets_encryption().is_some() {
-                "the other servers could not read what this one writes; for all of them at once, cluster.yaml has `secretsEncryption: true`"
+                "the other servers could not read what this one writes; for all of them at once, \
+                 cluster.yaml has `secretsEncryption: true`"
             } else {
-                "cluster.yaml has `labels` and `taints` for that; without a file: kubectl label node, kubectl taint node"
+                "cluster.yaml has `labels` and `taints` for that; without a file: kubectl label \
+                 node, kubectl taint node"
             };
             host.reporter.warn(
                 format!("{flag} does nothing: this host's node has registered already"),
@@ -393,11 +396,13 @@ impl HostSetup {
             return Ok(None);
         }
         let what = format!(
-            "the servers speak VRRP {}, and are to speak {}: while some do and some do not, two would have the VIP",
+            "the servers speak VRRP {}, and are to speak {}: while some do and some do not, two \
+             would have the VIP",
             describe_vrrp_mode(&old.unicast),
             describe_vrrp_mode(&new.vrrp.unicast)
         );
-        let hint = "stop keepalived on all servers (systemctl stop keepalived), then run again: the VIP is away until the first of them is done";
+        let hint = "stop keepalived on all servers (systemctl stop keepalived), then run again: \
+                    the VIP is away until the first of them is done";
         Ok(Some(PreflightFinding::fail(
             PreflightCheck::VrrpMatch,
             &Error::refused(what).hint(hint),
@@ -605,14 +610,17 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
         );
     }
     difference_error(format!(
-        "this host's cluster speaks VRRP version {o} with id {} each {} s, not version {n} with id {} each {} s; two kinds at once are a split brain",
+        "this host's cluster speaks VRRP version {o} with id {} each {} s, not version {n} with \
+         id {} each {} s; two kinds at once are a split brain",
         old.router_id, old.advert, new.router_id, new.advert
     ))
 }
 
 fn difference_error(what: String) -> Result<()> {
-    Err(Error::refused(what)
-        .hint("run again with what the cluster has, or `smartup reset` this host first, which deletes its part of the cluster with the data"))
+    Err(Error::refused(what).hint(
+        "run again with what the cluster has, or `smartup reset` this host first, which \
+         deletes its part of the cluster with the data",
+    ))
 }
 
 /// True if k3s has become part of a cluster here.

@@ -144,8 +144,10 @@ pub async fn describe_host(stop: CancellationToken) -> Result<HostStatus> {
 /// is said in the report.
 pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     let membership = Membership::load()?.ok_or_else(|| {
-        Error::failed("smartup has not set up this host")
-            .hint("to ask a cluster's hosts from here, give -f cluster.yaml; to make this host a node: smartup init --vip ADDR, or smartup join")
+        Error::failed("smartup has not set up this host").hint(
+            "to ask a cluster's hosts from here, give -f cluster.yaml; to make this host a \
+             node: smartup init --vip ADDR, or smartup join",
+        )
     })?;
     let host = Host::open(EventReporter::default(), stop, Duration::from_secs(30)).await?;
     let settings = membership

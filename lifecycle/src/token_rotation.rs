@@ -62,7 +62,13 @@ impl NewSecrets {
         };
         serde_json::from_slice(&file.content)
             .map(Some)
-            .map_err(|_| Error::failed(format!("{} is damaged", path.display())).hint("it has the new secrets of a rotation that was begun, which k3s may use already: keep a copy, and take a snapshot before any server is restarted"))
+            .map_err(|_| {
+                Error::failed(format!("{} is damaged", path.display())).hint(
+                    "it has the new secrets of a rotation that was begun, which k3s may use \
+                     already: keep a copy, and take a snapshot before any server is \
+                     restarted",
+                )
+            })
     }
 
     /// Those of a rotation that was begun, or new ones.
@@ -155,7 +161,11 @@ pub async fn begin_rotation(
     if membership.role == Role::Agent {
         return Err(Error::refused(
             "this host is an agent: the cluster's secrets are changed on a server",
-        ).hint("for all hosts: smartup token rotate -f FILE; by hand, an agent comes after the servers, with --ticket FILE"));
+        )
+        .hint(
+            "for all hosts: smartup token rotate -f FILE; by hand, an agent comes after the \
+             servers, with --ticket FILE",
+        ));
     }
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let present = issue_ticket(&membership, Role::Server).await?.token;
@@ -215,9 +225,12 @@ pub async fn adopt_ticket(
         .iter()
         .any(|ca| ticket.token.matches_ca(ca) == Some(true));
     if ticket.vip.addr() != membership.vip.addr() || !same_ca {
-        return Err(Error::invalid(format!(
-            "this ticket is for another cluster than {name}'s"
-        )).hint("print one with smartup ticket on a server of this host's cluster that has the new secrets"));
+        return Err(
+            Error::invalid(format!("this ticket is for another cluster than {name}'s")).hint(
+                "print one with smartup ticket on a server of this host's cluster that has \
+                 the new secrets",
+            ),
+        );
     }
     if membership.role == Role::Server
         && let Some(present) = own_token()?

@@ -1,6 +1,7 @@
 //! Pods of a node whose k3s changes its minor version: they go elsewhere before it, and may come
-//! back after it. Kubernetes asks for that (kubernetes.io/docs/tasks/administer-cluster/cluster-upgrade):
-//! a kubelet of another minor version may restart every container of its node.
+//! back after it. Kubernetes asks for that
+//! (kubernetes.io/docs/tasks/administer-cluster/cluster-upgrade): a kubelet of another minor
+//! version may restart every container of its node.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -121,10 +122,14 @@ impl Step for DrainStep {
         })?;
         if !found.blocked.is_empty() {
             return Err(Error::refused(format!(
-                "the minor version of k3s changes, and pods on {node} cannot go elsewhere before: {}",
+                "the minor version of k3s changes, and pods on {node} cannot go elsewhere before: \
+                 {}",
                 shorten_list(&found.blocked, NAMED, "; ")
             ))
-            .hint("move or delete them; or leave all pods where they are with --no-drain, and have their containers restarted"));
+            .hint(
+                "move or delete them; or leave all pods where they are with --no-drain, and \
+                 have their containers restarted",
+            ));
         }
         Ok(StepState::drifted(format!(
             "cordon the node, and evict its pods ({})",

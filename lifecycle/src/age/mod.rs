@@ -134,8 +134,8 @@ pub fn encrypt(text: &[u8], recipients: &[AgeRecipient]) -> Result<Vec<u8>> {
 /// Encrypts all of the input.
 ///
 /// # Errors
-/// Invalid when a recipient is nobody's key; when the input cannot be read, the output not be written, or
-/// the system has no randomness.
+/// Invalid when a recipient is nobody's key; when the input cannot be read, the output not be
+/// written, or the system has no randomness.
 pub fn encrypt_stream(
     input: &mut impl Read,
     output: &mut impl Write,
@@ -149,8 +149,10 @@ pub fn encrypt_stream(
         let shared = MontgomeryPoint(*recipient.public_key()).mul_clamped(secret);
         let key = wrapping_key(shared, &ephemeral, recipient)?.ok_or_else(|| {
             Error::invalid(format!(
-                "{recipient} is not a valid public key: everybody could open what is encrypted for it"
-            )).hint("use a public key that age-keygen has printed")
+                "{recipient} is not a valid public key: everybody could open what is encrypted \
+                 for it"
+            ))
+            .hint("use a public key that age-keygen has printed")
         })?;
         let mut body = file_key.to_vec();
         // used once: its key is new
@@ -215,8 +217,8 @@ fn read_header(input: &mut impl BufRead) -> Result<(String, Vec<u8>)> {
 /// Decrypts all of the input. What was written before an error is worth nothing.
 ///
 /// # Errors
-/// Invalid when it is no such file, is damaged, or was encrypted for nobody of these; when the input
-/// cannot be read, or the output not be written.
+/// Invalid when it is no such file, is damaged, or was encrypted for nobody of these; when the
+/// input cannot be read, or the output not be written.
 pub fn decrypt_stream(
     input: &mut impl BufRead,
     output: &mut impl Write,

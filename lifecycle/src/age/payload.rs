@@ -1,5 +1,5 @@
-//! The payload of a file of age's: chunks of 64 KiB, each encrypted with its number, so that none can
-//! be left out, moved or added.
+//! The payload of a file of age's: chunks of 64 KiB, each encrypted with its number, so that none
+//! can be left out, moved or added.
 
 use std::io::{Read, Write};
 

@@ -219,10 +219,19 @@ pub fn check_nodes(nodes: &[NodeAddresses], own: &str, vip: IpAddr) -> Vec<Docto
     let vip = vip.to_string();
     let wrong: Vec<DoctorFinding> = nodes
         .iter()
-        .flat_map(|n| n.addresses.iter().filter(|(_, a)| *a == vip).map(move |(place, _)| (n, *place)))
+        .flat_map(|n| {
+            n.addresses
+                .iter()
+                .filter(|(_, a)| *a == vip)
+                .map(move |(place, _)| (n, *place))
+        })
         .map(|(n, place)| {
-            let what = format!("the node {} has the VIP {vip} for its own address ({place})", n.name);
-            let hint = "the pod network breaks whenever the VIP moves; run smartup init or join there again, which pins --node-ip";
+            let what = format!(
+                "the node {} has the VIP {vip} for its own address ({place})",
+                n.name
+            );
+            let hint = "the pod network breaks whenever the VIP moves; run smartup init or join \
+                        there again, which pins --node-ip";
             DoctorFinding::fail(NOT_A_NODE, what, hint)
         })
         .collect();
@@ -248,7 +257,8 @@ fn not_ready(node: &NodeAddresses) -> DoctorFinding {
     DoctorFinding::fail(
         NODES,
         what,
-        "see journalctl -u k3s-server or k3s-agent on it, and whether it can reach the API through the VIP",
+        "see journalctl -u k3s-server or k3s-agent on it, and whether it can reach the API \
+         through the VIP",
     )
 }
 

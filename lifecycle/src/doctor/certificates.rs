@@ -35,7 +35,8 @@ pub fn check_certificates(
         let hint = if c.authority {
             "it is the cluster's own authority: see `k3s certificate rotate-ca`"
         } else {
-            "smartup certificates renew, here or with -f cluster.yaml: k3s renews them when it starts"
+            "smartup certificates renew, here or with -f cluster.yaml: k3s renews them when it \
+             starts"
         };
         let days = (not_after - now).div_euclid(DAY);
         if now > not_after {
@@ -123,11 +124,13 @@ fn certificate_problem(why: &CertificateError, vip: IpAddr) -> Option<(String, &
     Some(match why {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => (
             format!("this server's certificate does not name {vip}"),
-            "run smartup init or join here again (it gives k3s --tls-san), then `k3s certificate rotate` with k3s stopped",
+            "run smartup init or join here again (it gives k3s --tls-san), then `k3s certificate \
+             rotate` with k3s stopped",
         ),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => (
             "this server's certificate has expired".to_owned(),
-            "smartup certificates renew, here or with -f cluster.yaml: k3s renews them when it starts",
+            "smartup certificates renew, here or with -f cluster.yaml: k3s renews them when it \
+             starts",
         ),
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => (
             "this server's certificate is not good yet".to_owned(),

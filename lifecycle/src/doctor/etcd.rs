@@ -79,7 +79,9 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "start k3s-server on the servers that are down; if they are gone for ever, restore a snapshot, which loses what was written since: smartup snapshot list -f FILE, then smartup snapshot restore -f FILE NAME, with --without HOST for each lost server",
+            "start k3s-server on the servers that are down; if they are gone for ever, restore a \
+             snapshot, which loses what was written since: smartup snapshot list -f FILE, then \
+             smartup snapshot restore -f FILE NAME, with --without HOST for each lost server",
         );
     }
     if !ill.is_empty() {
@@ -87,7 +89,8 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "bring that server back (journalctl -u k3s-server there), or remove it for good (smartup remove HOST) and add another, so that another loss can be borne",
+            "bring that server back (journalctl -u k3s-server there), or remove it for good \
+             (smartup remove HOST) and add another, so that another loss can be borne",
         );
     }
     if !learners.is_empty() {
@@ -121,8 +124,14 @@ fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
         answering_members(members).filter(|(_, h)| quota_percent(h, quota) >= u128::from(FULL));
     let found: Vec<DoctorFinding> = full
         .map(|(name, h)| {
-            let what = format!("{name}: {} MiB of {} MiB are used ({} %)", h.db_size / MIB, quota / MIB, quota_percent(h, quota));
-            let hint = "at the quota the cluster takes no more writes: find who writes so much, defragment (etcd-defrag), or raise it with \
+            let what = format!(
+                "{name}: {} MiB of {} MiB are used ({} %)",
+                h.db_size / MIB,
+                quota / MIB,
+                quota_percent(h, quota)
+            );
+            let hint = "at the quota the cluster takes no more writes: find who writes so much, \
+                        defragment (etcd-defrag), or raise it with \
                         --k3s-arg=--etcd-arg=quota-backend-bytes=N";
             DoctorFinding::warn(SPACE, what, hint)
         })
@@ -148,11 +157,16 @@ fn check_fragmentation(members: &[MemberState]) -> Vec<DoctorFinding> {
         .filter(|(_, h)| h.db_size > SMALL && h.db_size_in_use < h.db_size / 2);
     let found: Vec<DoctorFinding> = airy
         .map(|(name, h)| {
-            let what = format!("{name}: {} MiB of {} MiB are in use", h.db_size_in_use / MIB, h.db_size / MIB);
+            let what = format!(
+                "{name}: {} MiB of {} MiB are in use",
+                h.db_size_in_use / MIB,
+                h.db_size / MIB
+            );
             DoctorFinding::warn(
                 DEFRAG,
                 what,
-                "defragment one member after the other, the leader last: etcdctl defrag; k3s does it when it starts",
+                "defragment one member after the other, the leader last: etcdctl defrag; k3s does \
+                 it when it starts",
             )
         })
         .collect();

@@ -14,8 +14,8 @@ const FILES: &str = "files";
 const RULES: &str = "firewall-rules";
 const LEFTOVERS: &str = "leftovers";
 
-/// The check `agent-secret`: agents are let in with another secret than servers, as the environment of
-/// a server's k3s has it.
+/// The check `agent-secret`: agents are let in with another secret than servers, as the environment
+/// of a server's k3s has it.
 pub fn check_agent_secret(env: &EnvFile) -> DoctorFinding {
     if env
         .get(AGENT_TOKEN)
@@ -25,7 +25,8 @@ pub fn check_agent_secret(env: &EnvFile) -> DoctorFinding {
     }
     DoctorFinding::warn(
         SECRET,
-        "the cluster has one secret for all: whoever is root on an agent can become a server, and so has the cluster",
+        "the cluster has one secret for all: whoever is root on an agent can become a server, and \
+         so has the cluster",
         "give it new ones, while it runs: smartup token rotate -f FILE",
     )
 }
@@ -117,7 +118,8 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
         .iter()
         .any(|r| r.runtime.is_none() || r.permanent.is_none())
     {
-        let hint = "if it should run: systemctl start firewalld; if it is not wanted: smartup init or join again with --no-firewall";
+        let hint = "if it should run: systemctl start firewalld; if it is not wanted: smartup \
+                    init or join again with --no-firewall";
         return vec![DoctorFinding::unknown(
             RULES,
             "firewalld does not run: nothing may be blocked, or something else may do it",
@@ -271,7 +273,8 @@ pub fn check_leftovers(left: &Leftovers) -> DoctorFinding {
     let hint = if left.changes > 0 {
         "smartup reset undoes them"
     } else {
-        "if nobody needs it any more: k3s-uninstall.sh or k3s-agent-uninstall.sh where they are, then remove the rest by hand"
+        "if nobody needs it any more: k3s-uninstall.sh or k3s-agent-uninstall.sh where they are, \
+         then remove the rest by hand"
     };
     DoctorFinding::warn(
         LEFTOVERS,

@@ -125,7 +125,8 @@ impl WireState {
         DoctorFinding::fail(
             DUPLICATE,
             what,
-            "find that host by its hardware address (ip neigh, the switch's table), and take the address off it",
+            "find that host by its hardware address (ip neigh, the switch's table), and take the \
+             address off it",
         )
     }
 
@@ -175,7 +176,8 @@ impl WireState {
 }
 
 fn split_brain(vip: IpAddr, count: usize, who: &str) -> DoctorFinding {
-    let hint = "they do not hear each other: VRRP (IP protocol 112) must pass between all servers, by multicast unless set up as unicast";
+    let hint = "they do not hear each other: VRRP (IP protocol 112) must pass between all \
+                servers, by multicast unless set up as unicast";
     DoctorFinding::fail(
         VIP,
         format!("{count} hosts hold {vip} at once: {who}"),

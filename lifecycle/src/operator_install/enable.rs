@@ -184,8 +184,14 @@ async fn check_cluster_health(host: &Host, client: &Client, waits: bool) -> Resu
     if found.is_empty() {
         return Ok(());
     }
-    Err(Error::refused(format!("the cluster is not well:\n  {}", found.join("\n  ")))
-        .hint("smartup doctor says more; enable smart updates when all nodes are Ready and all members of etcd healthy"))
+    Err(Error::refused(format!(
+        "the cluster is not well:\n  {}",
+        found.join("\n  ")
+    ))
+    .hint(
+        "smartup doctor says more; enable smart updates when all nodes are Ready and all \
+         members of etcd healthy",
+    ))
 }
 
 /// Problems of the cluster's nodes and of etcd's members, in words.
@@ -325,30 +331,57 @@ async fn await_job(
     pods: &OperatorPods,
 ) -> Result<()> {
     let host = objects.host;
-    host.wait_for("operator", &format!("the Job {} to be Complete", job.name), async || {
-        let found = objects.ask_api(&format!("looking at {job}"), async || pods.jobs_api().get_opt(&job.name).await).await?;
-        let found =
-            found.ok_or_else(|| Error::failed(format!("somebody has deleted the Job {}", job.name)).hint("run the same command again"))?;
-        match deployment_status::deployment_status(&found, &pods.list_pods(objects).await?, &pods.images, &pods.pod_warnings().await) {
-            DeploymentStatus::Complete => Ok(ProbeResult::Done(())),
-            DeploymentStatus::Going(text) => {
-                let left = deployment_status::time_left(host.deadline.saturating_duration_since(Instant::now()));
-                Ok(ProbeResult::Missing(format!("{text} ({left})")))
+    host.wait_for(
+        "operator",
+        &format!("the Job {} to be Complete", job.name),
+        async || {
+            let found = objects
+                .ask_api(&format!("looking at {job}"), async || {
+                    pods.jobs_api().get_opt(&job.name).await
+                })
+                .await?;
+            let found = found.ok_or_else(|| {
+                Error::failed(format!("somebody has deleted the Job {}", job.name))
+                    .hint("run the same command again")
+            })?;
+            match deployment_status::deployment_status(
+                &found,
+                &pods.list_pods(objects).await?,
+                &pods.images,
+                &pods.pod_warnings().await,
+            ) {
+                DeploymentStatus::Complete => Ok(ProbeResult::Done(())),
+                DeploymentStatus::Going(text) => {
+                    let left = deployment_status::time_left(
+                        host.deadline.saturating_duration_since(Instant::now()),
+                    );
+                    Ok(ProbeResult::Missing(format!("{text} ({left})")))
+                }
+                DeploymentStatus::Failed { why, pod, no_image } => {
+                    let log = match pod {
+                        Some(pod) => last_lines(pods, &pod).await,
+                        None => String::new(),
+                    };
+                    let hint = if no_image {
+                        "smartup enable-updates -f FILE puts smartup's own image on every host; \
+                         so do init and join, run again there"
+                            .into()
+                    } else {
+                        format!(
+                            "k3s kubectl -n {} describe pods says more; run the same command \
+                             again when it is mended",
+                            pods.namespace
+                        )
+                    };
+                    Err(Error::failed(format!(
+                        "the Job {} will not be Complete: {why}{log}",
+                        job.name
+                    ))
+                    .hint(hint))
+                }
             }
-            DeploymentStatus::Failed { why, pod, no_image } => {
-                let log = match pod {
-                    Some(pod) => last_lines(pods, &pod).await,
-                    None => String::new(),
-                };
-                let hint = if no_image {
-                    "smartup enable-updates -f FILE puts smartup's own image on every host; so do init and join, run again there".into()
-                } else {
-                    format!("k3s kubectl -n {} describe pods says more; run the same command again when it is mended", pods.namespace)
-                };
-                Err(Error::failed(format!("the Job {} will not be Complete: {why}{log}", job.name)).hint(hint))
-            }
-        }
-    })
+        },
+    )
     .await
 }
 

@@ -1,4 +1,4 @@
-//! Prerequisites that Plans of system-upgrade-controller need, so that the operator can carry them out.
+//! Prerequisites for the operator to carry out Plans of system-upgrade-controller.
 
 use engine::Result;
 use k8s_openapi::api::rbac::v1::Role;
@@ -39,7 +39,8 @@ impl PlansRequest {
         }
     }
 
-    /// Reads the choice from a job of another host's: a namespace, or nothing in its place for none.
+    /// Reads the choice from a job of another host's: a namespace, or nothing in its place for
+    /// none.
     ///
     /// # Errors
     /// When it is no namespace.
@@ -68,8 +69,8 @@ pub(super) async fn current_namespace(objects: &ApiObjects<'_>) -> Result<Option
     Ok(of_plans.map(|name| name.parse()).transpose()?)
 }
 
-/// Makes what Plans need beside the operator. A definition of the Plan that is somebody else's stays as
-/// it is.
+/// Makes what Plans need beside the operator. A definition of the Plan that is somebody else's
+/// stays as it is.
 pub(super) async fn apply_plan_objects(
     objects: &ApiObjects<'_>,
     namespace: &PlanNamespace,
@@ -103,8 +104,8 @@ async fn is_foreign_definition(objects: &ApiObjects<'_>, name: &str) -> Result<b
     }))
 }
 
-/// Takes from the operator the rights that it had for the Plans in a namespace; what people wrote there
-/// stays. `options` are those of the manifest that holds now.
+/// Takes from the operator the rights that it had for the Plans in a namespace; what people wrote
+/// there stays. `options` are those of the manifest that holds now.
 pub(super) async fn revoke_plans(
     objects: &ApiObjects<'_>,
     namespace: PlanNamespace,

@@ -1,5 +1,5 @@
-//! A snapshot that is kept away from the servers: taken, tried, encrypted, and put into each store; the
-//! oldest go.
+//! A snapshot that is kept away from the servers: taken, tried, encrypted, and put into each store;
+//! the oldest go.
 
 use std::fs;
 use std::io::Write as _;
@@ -44,11 +44,13 @@ struct DueStore<'a> {
     listed: Vec<StoredSnapshot>,
 }
 
-/// Takes a snapshot, tries it, and puts it into the stores of this server's schedule. `only_if_due`: where
-/// this server has the VIP, and only into those stores whose newest is old enough; None when there is none.
+/// Takes a snapshot, tries it, and puts it into the stores of this server's schedule.
+/// `only_if_due`: where this server has the VIP, and only into those stores whose newest is old
+/// enough; None when there is none.
 ///
 /// # Errors
-/// Refused without a schedule; failed when a snapshot cannot be taken or restored, or has reached no store.
+/// Refused without a schedule; failed when a snapshot cannot be taken or restored, or has reached
+/// no store.
 pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     let membership = server_membership()?;
     let schedule = load_schedule()?.ok_or_else(|| {
@@ -91,8 +93,8 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     }))
 }
 
-/// Notes up to when all stores have snapshots. `newest` has a time for each store that is up to date;
-/// where one is not, the note stays as it is, and grows old.
+/// Notes up to when all stores have snapshots. `newest` has a time for each store that is up to
+/// date; where one is not, the note stays as it is, and grows old.
 fn note_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
     let path = Path::new(SnapshotSchedule::NEWEST_PATH);
     if newest.len() == schedule.stores.len()
@@ -103,7 +105,8 @@ fn note_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
     }
 }
 
-/// Takes a snapshot that stays on the server only until it is elsewhere, so its token is not kept with it.
+/// Takes a snapshot that stays on the server only until it is elsewhere, so its token is not kept
+/// with it.
 async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     engine::audit_changes();
@@ -111,8 +114,8 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
     k3s::save_snapshot(&prefix, membership.port).await
 }
 
-/// Identifier of a snapshot's cluster, as [`StoredName`] has it. A copy of the cluster, made from a snapshot to try that, has
-/// another address.
+/// Identifier of a snapshot's cluster, as [`StoredName`] has it. A copy of the cluster, made from a
+/// snapshot to try that, has another address.
 fn cluster_digits(membership: &Membership) -> Result<String> {
     let mut whose = fs::read(k3s::paths::SERVER_CA).context("cannot read the cluster's CA")?;
     whose.extend(membership.vip.addr().to_string().bytes());
@@ -200,8 +203,8 @@ const SKEW: SignedDuration = SignedDuration::from_mins(10);
 /// Leaves out snapshots of a server whose clock was ahead: they would be the newest for years.
 ///
 /// # Errors
-/// Refused when most are from the future: then it is this server's clock that is wrong, and what it takes for old
-/// would go.
+/// Refused when most are from the future: then it is this server's clock that is wrong, and what it
+/// takes for old would go.
 fn without_future(listed: Vec<StoredSnapshot>, now: Timestamp) -> Result<Vec<StoredSnapshot>> {
     let all = listed.len();
     let past: Vec<StoredSnapshot> = listed

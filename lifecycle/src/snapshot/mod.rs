@@ -420,8 +420,8 @@ pub async fn restore_snapshot(
     })
 }
 
-/// Checks that no other server goes on with the old cluster: two would have the same VIP, and the same
-/// agents.
+/// Checks that no other server goes on with the old cluster: two would have the same VIP, and the
+/// same agents.
 async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) -> Result<()> {
     if !seen.healthy.is_empty() {
         return Err(other_servers_error(format!(
@@ -469,10 +469,13 @@ pub async fn rejoin_cluster(
         setup.accept_ticket(ticket)?;
     }
     if setup.awaits_ticket {
-        return Err(Error::invalid("this host has no token any more").hint(format!(
-            "on the restored server: smartup ticket --role {}; then here: smartup snapshot rejoin --ticket FILE",
-            membership.role
-        )));
+        return Err(
+            Error::invalid("this host has no token any more").hint(format!(
+                "on the restored server: smartup ticket --role {}; then here: smartup snapshot \
+                 rejoin --ticket FILE",
+                membership.role
+            )),
+        );
     }
     if membership.role == Role::Agent {
         host.systemd

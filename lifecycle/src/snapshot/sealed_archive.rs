@@ -1,5 +1,5 @@
-//! A snapshot on its way to a store: with its token in an archive of tar's, encrypted with age. Without
-//! smartup: `age -d -i KEY FILE | tar x`.
+//! A snapshot on its way to a store: with its token in an archive of tar's, encrypted with age.
+//! Without smartup: `age -d -i KEY FILE | tar x`.
 
 use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Cursor, Read, Write as _};
@@ -12,8 +12,8 @@ use tar::{Archive, Header};
 
 use crate::age::{self, AgeIdentity};
 
-/// Name of the token in the archive: that of the snapshot with this at its end, as `snapshot restore`
-/// looks for it.
+/// Name of the token in the archive: that of the snapshot with this at its end, as
+/// `snapshot restore` looks for it.
 const TOKEN: &str = ".token";
 /// Size of a block of tar's, in bytes.
 const BLOCK: u64 = 512;

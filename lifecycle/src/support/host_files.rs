@@ -146,8 +146,8 @@ fn before_comment(line: &str) -> &str {
     line
 }
 
-/// YAML as JSON: without comments, and with each value in quotes behind its name, where the redactor
-/// finds all of it.
+/// YAML as JSON: without comments, and with each value in quotes behind its name, where the
+/// redactor finds all of it.
 ///
 /// # Errors
 /// When it is no YAML; the error does not quote it.

@@ -1,4 +1,5 @@
-//! One host's part of a support bundle: states, logs and configuration, redacted before they leave it.
+//! One host's part of a support bundle: states, logs and configuration, redacted before they leave
+//! it.
 //!
 //! Only what is listed here is collected. It is wanted most where the host is broken, so whatever
 //! cannot be had is a line in `missing.txt`, and no error.
@@ -29,21 +30,25 @@ type CollectedFile = (String, Result<String>);
 
 /// Time limit of each source.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Size of all files of a host, in bytes: as JSON they fit into one line of `smartup node` (16 MiB).
+/// Size of all files of a host, in bytes: as JSON they fit into one line of `smartup node`
+/// (16 MiB).
 const BUDGET: usize = 6 << 20;
 
 /// Commands for a shell, by the files that get their output.
 const COMMANDS: [(&str, &str); 7] = [
     (
         "system.txt",
-        "date -u; uname -a; cat /etc/os-release /proc/uptime /proc/loadavg; head -n 3 /proc/meminfo; stat -fc 'cgroup: %T' /sys/fs/cgroup; PATH=$PATH:/usr/local/bin k3s --version",
+        "date -u; uname -a; cat /etc/os-release /proc/uptime /proc/loadavg; \
+         head -n 3 /proc/meminfo; stat -fc 'cgroup: %T' /sys/fs/cgroup; \
+         PATH=$PATH:/usr/local/bin k3s --version",
     ),
     ("disks.txt", "df -hlT -x tmpfs; df -il -x tmpfs"),
     ("network.txt", "ip address; ip route; ip -6 route; ss -lntu"),
     ("firewall.txt", "firewall-cmd --list-all-zones"),
     (
         "units.txt",
-        "systemctl --failed; systemctl --all list-units 'k3s*' 'smartup*' 'keepalived*' 'firewalld*'",
+        "systemctl --failed; systemctl --all list-units 'k3s*' 'smartup*' 'keepalived*' \
+         'firewalld*'",
     ),
     ("boots.txt", "journalctl --list-boots | tail -n 20"),
     // from the disk: the API may be what is broken
@@ -132,8 +137,8 @@ fn pretty_json(value: &impl Serialize) -> Result<String> {
     serde_json::to_string_pretty(value).context("cannot write JSON")
 }
 
-/// Redacts all files, and then cuts the largest until all fit into `budget` bytes: a secret that was
-/// cut first would not be recognised.
+/// Redacts all files, and then cuts the largest until all fit into `budget` bytes: a secret that
+/// was cut first would not be recognised.
 fn redacted_files(
     collected: Vec<CollectedFile>,
     redactor: &Redactor,

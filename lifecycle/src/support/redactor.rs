@@ -11,12 +11,14 @@ use regex::Regex;
 
 /// Text that stands in the place of a secret.
 const REDACTED: &str = "(redacted)";
-/// Length in bytes from which on a value is looked for everywhere. A shorter one is in many harmless
-/// words, whose gaps would give it away; it is still removed where it stands behind its name.
+/// Length in bytes from which on a value is looked for everywhere. A shorter one is in many
+/// harmless words, whose gaps would give it away; it is still removed where it stands behind its
+/// name.
 const SHORTEST: usize = 6;
 
 /// End of a name whose value is a secret.
-const NAME: &str = "(?i-u:token|secret|pass(?:word|wd|phrase)?|credentials?|auth|[a-z_-]key(?:[_-]?(?:id|data))?|pwd|datastore[_-]endpoint)";
+const NAME: &str = "(?i-u:token|secret|pass(?:word|wd|phrase)?|credentials?|auth|\
+                    [a-z_-]key(?:[_-]?(?:id|data))?|pwd|datastore[_-]endpoint)";
 /// A value in escaped quotes, in double quotes, in single quotes, or in none.
 const VALUE: &str = r#"(?:\\"(.+?)\\"|"((?:[^"\\\n]|\\.)+)"|'([^'\n]+)'|((?:[^\s"\\]|\\[^"\s])+))"#;
 /// Secrets that are told by what is around them, or by their form; the group is the secret.
@@ -51,7 +53,8 @@ const HARMLESS_NAMES: [&str; 5] = [
     "config-secret=",
     "config-secret\": ",
 ];
-/// Words of JSON, and those with which the cause begins in `cannot read the token: permission denied`.
+/// Words of JSON, and those with which the cause begins in
+/// `cannot read the token: permission denied`.
 const HARMLESS_WORDS: [&str; 15] = [
     "null",
     "true",

@@ -57,12 +57,15 @@ impl SshStore {
         let source = File::open(file).await.context(&what)?;
         let size = source.metadata().await.context(&what)?.len();
         let folder = quote(&self.folder)?;
-        // what an earlier try has left behind, of this node alone; neither has a character of the shell's
+        // what an earlier try has left behind, of this node alone; neither has a character of the
+        // shell's
         let leftovers = format!("{}-*-{}.tar.age{PART}", name.cluster, name.node);
         let (part, whole) = (quote(&format!("{name}{PART}"))?, quote(&name.to_string())?);
         // a connection that breaks off is an end of the input as well
         let command = format!(
-            "umask 077 && mkdir -p {folder} && cd {folder} && rm -f {leftovers} && {{ cat > {part} && test $(wc -c < {part}) -eq {size} && mv {part} {whole} || {{ rm -f {part}; exit 1; }}; }} && sync"
+            "umask 077 && mkdir -p {folder} && cd {folder} && rm -f {leftovers} \
+             && {{ cat > {part} && test $(wc -c < {part}) -eq {size} \
+             && mv {part} {whole} || {{ rm -f {part}; exit 1; }}; }} && sync"
         );
         self.run(&command, Some(source), &mut tokio::io::sink())
             .await

@@ -10,12 +10,12 @@ use jiff::tz::TimeZone;
 const SUFFIX: &str = ".tar.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
-/// Name of a snapshot in a store, as in `3f9a0c1b-20261222T183342Z-node1.tar.age`. By name they are in the
-/// order of their clusters, then of their times.
+/// Name of a snapshot in a store, as in `3f9a0c1b-20261222T183342Z-node1.tar.age`. By name they are
+/// in the order of their clusters, then of their times.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredName {
-    /// The first 8 hexadecimal digits of the SHA-256 of the cluster's authority: several clusters may share
-    /// a store.
+    /// The first 8 hexadecimal digits of the SHA-256 of the cluster's authority: several clusters
+    /// may share a store.
     pub cluster: String,
     /// Time at which it was taken.
     pub taken: Timestamp,
