@@ -77,20 +77,22 @@ pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<Unreac
 
 /// `E: Failed to fetch URL  WHY`, and `E: The repository 'URL SUITE Release' does not have …`.
 fn parse_unreachable(stderr: &str) -> Vec<UnreachableRepository> {
-    let parse = |line: &str| {
-        let line = line
-            .strip_prefix("E: ")
-            .or_else(|| line.strip_prefix("W: "))?;
-        let (name, why) = match line.strip_prefix("Failed to fetch ") {
-            Some(rest) => rest.split_once("  ")?,
-            None => line.strip_prefix("The repository '")?.split_once("' ")?,
-        };
-        Some(UnreachableRepository {
-            name: name.to_owned(),
-            why: why.trim().to_owned(),
-        })
+    stderr.lines().filter_map(parse_fetch_failure).collect()
+}
+
+/// Repository that a line of `apt-get update` complains about.
+fn parse_fetch_failure(line: &str) -> Option<UnreachableRepository> {
+    let line = line
+        .strip_prefix("E: ")
+        .or_else(|| line.strip_prefix("W: "))?;
+    let (name, why) = match line.strip_prefix("Failed to fetch ") {
+        Some(rest) => rest.split_once("  ")?,
+        None => line.strip_prefix("The repository '")?.split_once("' ")?,
     };
-    stderr.lines().filter_map(parse).collect()
+    Some(UnreachableRepository {
+        name: name.to_owned(),
+        why: why.trim().to_owned(),
+    })
 }
 
 /// True if any repository was reached: `Hit:3 …` or `Get:3 …` is the last that is said of
@@ -168,36 +170,42 @@ fn simulated_changes(simulated: &str) -> Result<Vec<PackageChange>> {
     let lines = simulated
         .lines()
         .filter_map(|line| line.strip_prefix("Inst "));
-    let parse = |line: &str| {
-        let (name, rest) = line.split_once(' ')?;
-        let build = |version: &str| format!("{name}={version}").parse().ok();
-        let (from, rest) = match rest.strip_prefix('[') {
-            Some(rest) => rest.split_once("] ").map(|(old, rest)| (Some(old), rest))?,
-            None => (None, rest),
-        };
-        let version = rest.strip_prefix('(')?.split([' ', ')']).next()?;
-        Some(PackageChange {
-            from: from.and_then(build),
-            to: build(version)?,
-        })
-    };
     lines
-        .map(|line| parse(line).ok_or_else(|| unexpected_output("what apt-get simulates", line)))
+        .map(|line| {
+            parse_simulated_change(line)
+                .ok_or_else(|| unexpected_output("what apt-get simulates", line))
+        })
         .collect()
+}
+
+/// Change in a line of a simulation, after its `Inst `.
+fn parse_simulated_change(line: &str) -> Option<PackageChange> {
+    let (name, rest) = line.split_once(' ')?;
+    let (from, rest) = match rest.strip_prefix('[') {
+        Some(rest) => rest.split_once("] ").map(|(old, rest)| (Some(old), rest))?,
+        None => (None, rest),
+    };
+    let version = rest.strip_prefix('(')?.split([' ', ')']).next()?;
+    Some(PackageChange {
+        from: from.and_then(|old| format!("{name}={old}").parse().ok()),
+        to: format!("{name}={version}").parse().ok()?,
+    })
 }
 
 /// `'http://…/bash_5.2-1_amd64.deb' bash_5.2-1_amd64.deb 1490000 MD5Sum:…`: how much there is to
 /// download, by name=version.
 fn download_sizes(uris: &str) -> BTreeMap<String, u64> {
     let lines = uris.lines().filter(|line| line.starts_with('\''));
-    let parse = |line: &str| {
-        let mut words = line.rsplitn(4, ' ');
-        let (_, size, file) = (words.next()?, words.next()?, words.next()?);
-        let mut parts = file.splitn(3, '_');
-        let (name, version) = (parts.next()?, parts.next()?.replace("%3a", ":"));
-        Some((format!("{name}={version}"), size.parse().ok()?))
-    };
-    lines.filter_map(parse).collect()
+    lines.filter_map(parse_download_size).collect()
+}
+
+/// Build and its size in a line of `--print-uris`.
+fn parse_download_size(line: &str) -> Option<(String, u64)> {
+    let mut words = line.rsplitn(4, ' ');
+    let (_, size, file) = (words.next()?, words.next()?, words.next()?);
+    let mut parts = file.splitn(3, '_');
+    let (name, version) = (parts.next()?, parts.next()?.replace("%3a", ":"));
+    Some((format!("{name}={version}"), size.parse().ok()?))
 }
 
 pub(crate) async fn dry_run(host: &HostAccess, wanted: &BTreeSet<PackageName>) -> Result<DryRun> {
@@ -281,23 +289,24 @@ pub(crate) async fn install_transaction(
         ))
         .await?;
     let auto: BTreeSet<_> = auto.stdout.lines().collect();
-    // Debian's package with an architecture has it in its name there
-    let name = |text: &str| {
-        text.split_once('=')
-            .map_or(text, |(name, _)| name)
-            .to_owned()
-    };
     let mut mark = vec!["apt-mark".to_owned(), "auto".to_owned()];
     mark.extend(
         wanted
             .iter()
-            .map(|w| name(w))
+            .map(|w| without_version(w))
             .filter(|n| auto.contains(n.as_str())),
     );
     if mark.len() > 2 {
         host.run_command(&mark).await?;
     }
     check_output("install packages", &out)
+}
+
+/// Name in `name=version`; Debian's package with an architecture has it in its name there.
+fn without_version(text: &str) -> String {
+    text.split_once('=')
+        .map_or(text, |(name, _)| name)
+        .to_owned()
 }
 
 pub(crate) async fn recover_dpkg(
@@ -319,10 +328,6 @@ pub(crate) async fn recover_dpkg(
             "-a",
         ])
         .await?;
-    let people = |why: &str| {
-        let what = format!("packages are not configured, and that cannot be mended: {why}");
-        Error::failed(what).hint("see dpkg --audit; dpkg --configure -a; apt-get -f install")
-    };
     // what is only half there is fetched again, and what it depends on, but nothing is removed
     let simulated = host
         .run_command(&apt_command(&["-s", "--fix-broken", "install"], []))
@@ -333,7 +338,7 @@ pub(crate) async fn recover_dpkg(
         Vec::new()
     };
     if !more.is_empty() {
-        return Err(people(&format!(
+        return Err(unrecoverable_error(&format!(
             "apt-get -f install would also install {}",
             more.join(", ")
         )));
@@ -352,7 +357,13 @@ pub(crate) async fn recover_dpkg(
     } else {
         &configured
     };
-    Err(people(&out.last_lines(6)))
+    Err(unrecoverable_error(&out.last_lines(6)))
+}
+
+/// Error for a state of dpkg that an administrator has to mend.
+fn unrecoverable_error(why: &str) -> Error {
+    let what = format!("packages are not configured, and that cannot be mended: {why}");
+    Error::failed(what).hint("see dpkg --audit; dpkg --configure -a; apt-get -f install")
 }
 
 /// Changes that nobody has decided on, or that are banned by now.
@@ -390,16 +401,18 @@ fn parse_installed(query: &str) -> BTreeSet<PackageName> {
     let names = query
         .lines()
         .filter_map(|line| line.strip_suffix("\tinstalled"));
-    let both = |name: &str| {
-        let (package, version) = name.split_once('=')?;
-        let bare = package.split_once(':').map_or(package, |(bare, _)| bare);
-        Some([name.to_owned(), format!("{bare}={version}")])
-    };
     names
-        .filter_map(both)
+        .filter_map(with_and_without_arch)
         .flatten()
         .filter_map(|name| name.parse().ok())
         .collect()
+}
+
+/// Both spellings of a build: `name:arch=version` and `name=version`.
+fn with_and_without_arch(name: &str) -> Option<[String; 2]> {
+    let (package, version) = name.split_once('=')?;
+    let bare = package.split_once(':').map_or(package, |(bare, _)| bare);
+    Some([name.to_owned(), format!("{bare}={version}")])
 }
 
 #[cfg(test)]

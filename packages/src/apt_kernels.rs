@@ -48,19 +48,23 @@ fn removed_names(simulated: &str) -> impl Iterator<Item = &str> {
 }
 
 fn parse_old_kernels(simulated: &str, running: &str) -> BTreeSet<OldKernelPackage> {
-    let parse = |name: &str| {
-        let release = VERSIONED
-            .iter()
-            .find_map(|start| name.strip_prefix(start))?;
-        let release = release.split(':').next()?;
-        // linux-image-amd64 is no release
-        let is_release = release.starts_with(|first: char| first.is_ascii_digit());
-        (is_release && release != running).then(|| OldKernelPackage {
-            name: name.to_owned(),
-            release: release.to_owned(),
-        })
-    };
-    removed_names(simulated).filter_map(parse).collect()
+    removed_names(simulated)
+        .filter_map(|name| parse_old_kernel(name, running))
+        .collect()
+}
+
+/// Package of this name, if it belongs to another kernel than the one that runs.
+fn parse_old_kernel(name: &str, running: &str) -> Option<OldKernelPackage> {
+    let release = VERSIONED
+        .iter()
+        .find_map(|start| name.strip_prefix(start))?;
+    let release = release.split(':').next()?;
+    // linux-image-amd64 is no release
+    let is_release = release.starts_with(|first: char| first.is_ascii_digit());
+    (is_release && release != running).then(|| OldKernelPackage {
+        name: name.to_owned(),
+        release: release.to_owned(),
+    })
 }
 
 /// Removes these packages, if nothing else goes with them.

@@ -25,10 +25,9 @@ pub(crate) async fn check_boot_space(
     running: &str,
     removed: impl AsyncFnOnce() -> BTreeSet<String>,
 ) -> Result<()> {
-    let is_kernel = |name: &str| UpdateImpact::of_package(name) == Some(UpdateImpact::Kernel);
     if !transaction
         .packages()
-        .any(|package| is_kernel(package.name()))
+        .any(|package| UpdateImpact::of_package(package.name()) == Some(UpdateImpact::Kernel))
     {
         return Ok(());
     }
@@ -49,13 +48,17 @@ pub(crate) async fn check_boot_space(
     if free >= needed {
         return Ok(());
     }
-    let megabytes = |bytes: u64| bytes.div_ceil(1 << 20);
     Err(Error::refused(format!(
         "{BOOT} has no room for another kernel: {} MiB are free, and it takes {} MiB; remove old kernels",
-        megabytes(free),
-        megabytes(needed)
+        whole_mebibytes(free),
+        whole_mebibytes(needed)
     ))
     .hint("remove kernels that are not needed any more"))
+}
+
+/// Size in MiB, rounded up.
+fn whole_mebibytes(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
 }
 
 /// Bytes of all files that a release of the kernel has in a folder, and of the largest.

@@ -56,14 +56,22 @@ fn upgrade_command(
         });
     }
     argv.extend(options);
-    let name = |package: &PackageName| match manager {
-        PackageManager::Yum => package.to_string(),
-        _ => with_epoch(package),
-    };
     argv.into_iter()
         .map(str::to_owned)
-        .chain(packages.iter().map(name))
+        .chain(
+            packages
+                .iter()
+                .map(|package| package_argument(manager, package)),
+        )
         .collect()
+}
+
+/// Name of a build on this manager's command line.
+fn package_argument(manager: PackageManager, package: &PackageName) -> String {
+    match manager {
+        PackageManager::Yum => package.to_string(),
+        _ => with_epoch(package),
+    }
 }
 
 /// True where packages are upgraded by `install`: dnf 5 does not `upgrade` to another architecture.
@@ -149,18 +157,22 @@ pub(crate) async fn refresh_repositories(
 
 /// `… metadata for repo 'ID': WHY`, or with dnf 5 `… for repository "ID": WHY`.
 fn parse_unreachable(stderr: &str) -> Option<UnreachableRepository> {
-    let parse = |line: &str| {
-        let (_, rest) = line
-            .split_once(" for repo '")
-            .or_else(|| line.split_once(" for repository \""))?;
-        let (name, why) = rest.split_once("': ").or_else(|| rest.split_once("\": "))?;
-        Some(UnreachableRepository {
-            name: name.to_owned(),
-            why: why.trim().to_owned(),
-        })
-    };
-    let failed = |line: &&str| line.contains("Failed to download metadata");
-    stderr.lines().filter(failed).find_map(parse)
+    stderr
+        .lines()
+        .filter(|line| line.contains("Failed to download metadata"))
+        .find_map(parse_metadata_failure)
+}
+
+/// Repository in a line that says that its metadata could not be downloaded.
+fn parse_metadata_failure(line: &str) -> Option<UnreachableRepository> {
+    let (_, rest) = line
+        .split_once(" for repo '")
+        .or_else(|| line.split_once(" for repository \""))?;
+    let (name, why) = rest.split_once("': ").or_else(|| rest.split_once("\": "))?;
+    Some(UnreachableRepository {
+        name: name.to_owned(),
+        why: why.trim().to_owned(),
+    })
 }
 
 /// Upgrades that are available, those included that take the place of packages of another name.
@@ -328,13 +340,17 @@ fn parse_upgrade(line: &str, there: &BTreeSet<PackageName>) -> Result<Option<Pac
 
 /// dnf 4 prints `2024-05-01 12:34`, in UTC; the others the seconds of the epoch.
 fn parse_time(text: &str) -> Option<Timestamp> {
-    let seconds = || Timestamp::from_second(text.parse().ok()?).ok();
-    let date = || {
-        Offset::UTC
-            .to_timestamp(DateTime::strptime("%Y-%m-%d %H:%M", text).ok()?)
-            .ok()
-    };
-    seconds().or_else(date)
+    text.parse()
+        .ok()
+        .and_then(|seconds| Timestamp::from_second(seconds).ok())
+        .or_else(|| parse_utc_date(text))
+}
+
+/// Time that is written as a date with hour and minute, in UTC.
+fn parse_utc_date(text: &str) -> Option<Timestamp> {
+    Offset::UTC
+        .to_timestamp(DateTime::strptime("%Y-%m-%d %H:%M", text).ok()?)
+        .ok()
 }
 
 /// Packages that take the place of an installed one of another name, each with that one: what an
@@ -422,26 +438,32 @@ fn solver_complaint(text: &str) -> String {
     let lines = text
         .lines()
         .map(|line| line.trim().trim_start_matches("- "));
-    let about = |line: &&str| {
-        let signs = [
-            "Problem",
-            "nothing provides",
-            "requires",
-            "Requires: ",
-            "filtered out",
-            "conflicts",
-            "match",
-            "available, but",
-            "Nothing to do",
-        ];
-        signs.iter().any(|sign| line.contains(sign))
-    };
-    let said = lines.filter(about).take(3).collect::<Vec<_>>().join("; ");
+    let said = lines
+        .filter(|line| is_solver_complaint(line))
+        .take(3)
+        .collect::<Vec<_>>()
+        .join("; ");
     if said.is_empty() {
         "not all of it would be installed".into()
     } else {
         said
     }
+}
+
+/// True if the line says why a transaction is not possible.
+fn is_solver_complaint(line: &str) -> bool {
+    let signs = [
+        "Problem",
+        "nothing provides",
+        "requires",
+        "Requires: ",
+        "filtered out",
+        "conflicts",
+        "match",
+        "available, but",
+        "Nothing to do",
+    ];
+    signs.iter().any(|sign| line.contains(sign))
 }
 
 pub(crate) async fn download_packages(

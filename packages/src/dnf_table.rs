@@ -84,21 +84,20 @@ impl TableSection {
     /// None: a heading that is not known.
     fn from_heading(heading: &str) -> Option<Self> {
         let heading = heading.trim_end().trim_end_matches(':').to_lowercase();
-        let begins = |word| heading.starts_with(word);
         let others = ["modules", "module streams", "module profiles", "groups"];
-        if begins("skipp")
-            || begins("changing reason")
+        if heading.starts_with("skipp")
+            || heading.starts_with("changing reason")
             || others.iter().any(|end| heading.ends_with(end))
         {
             Some(Self::Others)
-        } else if begins("remov") {
+        } else if heading.starts_with("remov") {
             Some(Self::Gone)
-        } else if begins("install") {
+        } else if heading.starts_with("install") {
             Some(Self::New)
         } else {
             ["upgrad", "updat", "reinstall", "downgrad"]
                 .into_iter()
-                .any(begins)
+                .any(|word| heading.starts_with(word))
                 .then_some(Self::Newer)
         }
     }
@@ -179,8 +178,11 @@ impl<'a> TableReader<'a> {
             _ => return None,
         };
         let transaction = &mut self.table.transaction;
-        let stays = |change: &PackageChange| change.to.name() == package.name();
-        if !transaction.changes.iter().any(stays) {
+        let stays = transaction
+            .changes
+            .iter()
+            .any(|change| change.to.name() == package.name());
+        if !stays {
             transaction.removed.insert(package.clone());
             self.table.successors.insert(self.last.clone()?, package);
         }

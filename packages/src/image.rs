@@ -147,13 +147,8 @@ impl ImageUpdater {
         let out = host.run_command(&[self.program(), "upgrade"]).await?;
         check_output("stage the image", &out)?;
         let staged = self.status(host).await?.staged;
-        let is_wanted = |staged: &PackageName| {
-            transaction
-                .packages()
-                .any(|wanted| wanted == staged || wanted.to_string().contains(DIFFERENCE))
-        };
         match staged {
-            Some(staged) if is_wanted(&staged.package) => Ok(()),
+            Some(staged) if is_wanted_image(transaction, &staged.package) => Ok(()),
             Some(other) => {
                 // whatever reboots the host would start it
                 let undeploy = ["ostree", "admin", "undeploy", "0"];
@@ -189,18 +184,29 @@ impl ImageUpdater {
     }
 }
 
+/// True if the staged image is the one that the transaction is for.
+fn is_wanted_image(transaction: &PackageTransaction, staged: &PackageName) -> bool {
+    transaction
+        .packages()
+        .any(|wanted| wanted == staged || wanted.to_string().contains(DIFFERENCE))
+}
+
 /// Package for an image of this version; `more` tells it from others of the same one.
 fn image_package(version: Option<&str>, more: &str) -> Option<PackageName> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || ".+~-".contains(c);
     let version = version.unwrap_or("0");
     let mut version: String = version
         .chars()
-        .map(|c| if allowed(c) { c } else { '.' })
+        .map(|c| if is_version_char(c) { c } else { '.' })
         .collect();
     if !version.starts_with(|c: char| c.is_ascii_digit()) {
         version.insert_str(0, "0.");
     }
     format!("{NAME}={version}{more}").parse().ok()
+}
+
+/// True if a package's version may have this character.
+fn is_version_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || ".+~-".contains(c)
 }
 
 /// `+967b7b8d624e`
@@ -212,20 +218,22 @@ fn short_checksum(checksum: &str) -> String {
 /// `rpm-ostree status --json`
 fn parse_rpm_ostree(status: &Value) -> Option<ImageStatus> {
     let deployments = status["deployments"].as_array()?;
-    let find = |key: &str| {
-        let found = deployments.iter().find(|d| d[key] == true)?;
-        ostree_image(found)
-    };
     let booted = deployments.iter().find(|d| d["booted"] == true)?;
     Some(ImageStatus {
-        booted: find("booted"),
-        staged: find("staged"),
+        booted: flagged_image(deployments, "booted"),
+        staged: flagged_image(deployments, "staged"),
         available: cached_update(&status["cached-update"], booted),
         // in the order in which they would be booted
         goes_back: deployments
             .first()
             .is_some_and(|next| next["booted"] != true && next["staged"] != true),
     })
+}
+
+/// Image of the first deployment of which `key` is true.
+fn flagged_image(deployments: &[Value], key: &str) -> Option<SystemImage> {
+    let found = deployments.iter().find(|d| d[key] == true)?;
+    ostree_image(found)
 }
 
 /// A deployment's image. Of one that came from a registry only the version is told of its successor,

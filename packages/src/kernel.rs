@@ -1,7 +1,6 @@
 //! The kernels that are installed on a host, and whether a reboot would start another one than runs.
 
 use std::cmp::Ordering;
-use std::ffi::CStr;
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
@@ -29,11 +28,10 @@ pub(crate) struct RunningKernel {
 impl RunningKernel {
     pub(crate) fn detect() -> Self {
         let uname = rustix::system::uname();
-        let text = |field: &CStr| field.to_string_lossy().into_owned();
         let uptime = clock_gettime(ClockId::Boottime).tv_sec;
         Self {
-            release: text(uname.release()),
-            build: text(uname.version()),
+            release: uname.release().to_string_lossy().into_owned(),
+            build: uname.version().to_string_lossy().into_owned(),
             booted: Timestamp::now() - SignedDuration::from_secs(uptime),
         }
     }

@@ -190,11 +190,10 @@ impl PackageManager {
         if transaction.is_empty() {
             return Ok(());
         }
-        let unclear = |e| Error::refused("it is not known what would be installed").because(e);
         match self
             .dry_run(host, &transaction.wanted)
             .await
-            .map_err(unclear)?
+            .map_err(|e| Error::refused("it is not known what would be installed").because(e))?
         {
             Ok(now) if now == *transaction => {}
             Ok(now) => {
@@ -306,32 +305,43 @@ impl PackageManager {
 }
 
 fn transaction_difference(decided: &PackageTransaction, now: &PackageTransaction) -> String {
-    let texts = |t: &PackageTransaction| {
-        let change = |c: &crate::PackageChange| {
-            c.from.as_ref().map_or(format!("install {}", c.to), |from| {
-                format!("{from} → {}", c.to)
-            })
-        };
-        let removed = t.removed.iter().map(|r| format!("remove {r}"));
-        t.changes
-            .iter()
-            .map(change)
-            .chain(removed)
-            .collect::<BTreeSet<_>>()
-    };
-    let (was, is) = (texts(decided), texts(now));
-    let only = |what: &str, a: &BTreeSet<String>, b: &BTreeSet<String>| {
-        let all: Vec<_> = a.difference(b).cloned().collect();
-        (!all.is_empty()).then(|| format!("{what} {}", all.join(", ")))
-    };
-    let parts: Vec<String> = [only("also", &is, &was), only("not", &was, &is)]
-        .into_iter()
-        .flatten()
-        .collect();
+    let (was, is) = (describe_changes(decided), describe_changes(now));
+    let parts: Vec<String> = [
+        describe_surplus("also", &is, &was),
+        describe_surplus("not", &was, &is),
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
     format!(
         "the package manager would not do by now what was decided, but {}",
         parts.join("; and ")
     )
+}
+
+/// All changes and removals of a transaction, in words.
+fn describe_changes(transaction: &PackageTransaction) -> BTreeSet<String> {
+    let removed = transaction.removed.iter().map(|r| format!("remove {r}"));
+    transaction
+        .changes
+        .iter()
+        .map(describe_change)
+        .chain(removed)
+        .collect()
+}
+
+/// One change, in words.
+fn describe_change(change: &crate::PackageChange) -> String {
+    match &change.from {
+        Some(from) => format!("{from} → {}", change.to),
+        None => format!("install {}", change.to),
+    }
+}
+
+/// List of what `a` has and `b` has not, after the word `what`; None if there is nothing.
+fn describe_surplus(what: &str, a: &BTreeSet<String>, b: &BTreeSet<String>) -> Option<String> {
+    let all: Vec<_> = a.difference(b).cloned().collect();
+    (!all.is_empty()).then(|| format!("{what} {}", all.join(", ")))
 }
 
 #[cfg(test)]

@@ -46,9 +46,11 @@ pub(crate) fn by_name(installed: &BTreeSet<PackageName>) -> BTreeMap<&str, Vec<&
 /// Checks that no script of a package has failed. rpm says so in the midst of a transaction, which
 /// goes on, and may be a success in the end.
 pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
-    let failed =
-        |line: &&str| line.contains("scriptlet failed") || line.starts_with("Non-fatal POST");
-    let lines = out.stdout.lines().chain(out.stderr.lines()).filter(failed);
+    let lines = out
+        .stdout
+        .lines()
+        .chain(out.stderr.lines())
+        .filter(|line| is_scriptlet_failure(line));
     let said: BTreeSet<_> = lines
         .map(|line| {
             let line = line.split("</").next().unwrap_or_default();
@@ -70,6 +72,11 @@ pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
         "a script of a package failed: {}",
         said.into_iter().collect::<Vec<_>>().join("; ")
     )))
+}
+
+/// True if the line says that a package's script has failed.
+fn is_scriptlet_failure(line: &str) -> bool {
+    line.contains("scriptlet failed") || line.starts_with("Non-fatal POST")
 }
 
 #[cfg(test)]

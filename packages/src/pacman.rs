@@ -153,16 +153,6 @@ async fn find_successors<'a, 'b>(
     local: &'a PackageInfos<'b>,
 ) -> Result<Vec<(&'a PackageInfo<'b>, &'a PackageInfo<'b>)>> {
     let ignored = host.run_command(&["pacman-conf", "IgnorePkg"]).await?;
-    let is_ignored = |name: &str| {
-        let patterns = ignored.stdout.lines();
-        // of a pattern, what is before its first wildcard: rather too much is ignored
-        patterns
-            .into_iter()
-            .any(|p| match p.split_once(['*', '?', '[']) {
-                Some((begin, _)) => name.starts_with(begin),
-                None => name == p,
-            })
-    };
     let names: BTreeSet<&str> = local.keys().map(|(name, _)| *name).collect();
     let new = all
         .iter()
@@ -173,12 +163,25 @@ async fn find_successors<'a, 'b>(
     let mut found = Vec::new();
     for new in new {
         for ((name, _), old) in local {
-            if !is_ignored(name) && relations(new).takes_place_of(host, &relations(old)).await? {
+            if !is_ignored_package(&ignored.stdout, name)
+                && relations(new).takes_place_of(host, &relations(old)).await?
+            {
                 found.push((new, old));
             }
         }
     }
     Ok(found)
+}
+
+/// True if one of the patterns of `IgnorePkg`, one in a line, may mean this package.
+fn is_ignored_package(patterns: &str, name: &str) -> bool {
+    // of a pattern, what is before its first wildcard: rather too much is ignored
+    patterns
+        .lines()
+        .any(|p| match p.split_once(['*', '?', '[']) {
+            Some((begin, _)) => name.starts_with(begin),
+            None => name == p,
+        })
 }
 
 async fn read_upgrades(host: &HostAccess) -> Result<String> {
@@ -206,17 +209,20 @@ pub(crate) async fn left_behind(
 /// The upgrades that are not wanted.
 fn other_upgrades(upgrades: &str, wanted: &BTreeSet<PackageName>) -> Vec<String> {
     let builds: Vec<String> = wanted.iter().map(ToString::to_string).collect();
-    // a version has no dot at its end: what follows is the architecture
-    let is_wanted = |build: &str| {
-        builds
-            .iter()
-            .any(|b| b.rsplit_once('.').is_some_and(|(b, _arch)| b == build))
-    };
     let all = upgrades
         .lines()
         .filter_map(parse_newer)
         .map(|(name, _, version)| format!("{name}-{version}"));
-    all.filter(|build| !is_wanted(build)).collect()
+    all.filter(|build| !contains_build(&builds, build))
+        .collect()
+}
+
+/// True if `build`, which names no architecture, is one of `builds`, which do.
+fn contains_build(builds: &[String], build: &str) -> bool {
+    // a version has no dot at its end: what follows is the architecture
+    builds
+        .iter()
+        .any(|b| b.rsplit_once('.').is_some_and(|(b, _arch)| b == build))
 }
 
 /// `bash 5.1-1 -> 5.2-1`; `[ignored]` at its end: the host's configuration holds it back.
@@ -329,15 +335,11 @@ pub(crate) async fn dry_run(host: &HostAccess, wanted: &BTreeSet<PackageName>) -
         Ok(removed) => removed,
         Err(why) => return Ok(Err(why)),
     };
-    let from = |to: &PackageName| {
-        let older = local.iter().find(|((name, _), _)| *name == to.name());
-        older.and_then(|(_, info)| named(info))
-    };
     // what is there already is named as well when it is wanted
     let changes = planned
         .into_iter()
         .map(|to| PackageChange {
-            from: from(&to),
+            from: installed_build(&local, &to),
             to,
         })
         .filter(|c| c.from.as_ref() != Some(&c.to))
@@ -347,6 +349,12 @@ pub(crate) async fn dry_run(host: &HostAccess, wanted: &BTreeSet<PackageName>) -
         changes,
         removed,
     }))
+}
+
+/// Installed build of the package that `to` is a build of.
+fn installed_build(local: &PackageInfos<'_>, to: &PackageName) -> Option<PackageName> {
+    let older = local.iter().find(|((name, _), _)| *name == to.name());
+    older.and_then(|(_, info)| named(info))
 }
 
 /// Installed packages whose place is taken by some that are `planned`; or a conflict with one that
@@ -475,11 +483,8 @@ async fn install_files(host: &HostAccess, more: &[&str], files: Vec<String>) -> 
         .collect();
     let out = host.run_command(&argv).await?;
     check_output("install packages", &out)?;
-    // alpm's word for a script that failed; it goes on
-    let failed = |line: &&str| {
-        line.contains("command failed to execute correctly") || line.contains("scriptlet failed")
-    };
-    match out.stdout.lines().chain(out.stderr.lines()).find(failed) {
+    let mut lines = out.stdout.lines().chain(out.stderr.lines());
+    match lines.find(|line| is_script_failure(line)) {
         None => Ok(()),
         Some(line) => Err(Error::failed(format!(
             "a script of a package failed: {}",
@@ -488,16 +493,20 @@ async fn install_files(host: &HostAccess, more: &[&str], files: Vec<String>) -> 
     }
 }
 
+/// True if the line has alpm's words for a script that failed; alpm goes on after it.
+fn is_script_failure(line: &str) -> bool {
+    line.contains("command failed to execute correctly") || line.contains("scriptlet failed")
+}
+
 /// Removes a lock that no process has open; whether there was one.
 fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
     let path = host.host_path(lock);
     let Ok(file) = fs::metadata(&path) else {
         return Ok(false);
     };
-    let list = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     // pacman keeps it open as long as it holds it
-    let held = list(&host.host_path("/proc"))
-        .flat_map(|process| list(&process.path().join("fd")))
+    let held = folder_entries(&host.host_path("/proc"))
+        .flat_map(|process| folder_entries(&process.path().join("fd")))
         .any(|open| {
             fs::metadata(open.path())
                 .is_ok_and(|open| (open.dev(), open.ino()) == (file.dev(), file.ino()))
@@ -509,6 +518,11 @@ fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
     }
     fs::remove_file(&path).context(format!("cannot remove {lock}, which nobody holds"))?;
     Ok(true)
+}
+
+/// Entries of a folder, as far as they can be read.
+fn folder_entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
 pub(crate) async fn recover_database(

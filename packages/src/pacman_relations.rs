@@ -28,15 +28,14 @@ struct Relation<'a> {
 
 impl<'a> Relation<'a> {
     fn parse(text: &'a str) -> Self {
-        let operator = |c| "<>=".contains(c);
-        let Some((name, _)) = text.split_once(operator) else {
+        let Some((name, _)) = text.split_once(is_operator_char) else {
             return Self {
                 name: text,
                 bound: None,
             };
         };
         let rest = text.get(name.len()..).unwrap_or_default();
-        let version = rest.trim_start_matches(operator);
+        let version = rest.trim_start_matches(is_operator_char);
         let bound = rest.strip_suffix(version).map(|sign| (sign, version));
         Self { name, bound }
     }
@@ -62,6 +61,11 @@ impl<'a> Relation<'a> {
             None => Ok(false),
         }
     }
+}
+
+/// True if the character is part of a comparison, as in `>=`.
+fn is_operator_char(c: char) -> bool {
+    "<>=".contains(c)
 }
 
 fn satisfies(order: Ordering, sign: &str) -> bool {

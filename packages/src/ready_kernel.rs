@@ -19,11 +19,9 @@ pub struct ReadyKernel;
 impl ReadyKernel {
     /// Finds it, if the host has it.
     pub fn detect(host: &HostAccess) -> Option<Self> {
-        let has =
-            |folder: &str| fs::symlink_metadata(host.host_path(folder).join("readykernel")).is_ok();
         ["/usr/bin", "/usr/sbin"]
             .into_iter()
-            .any(has)
+            .any(|folder| fs::symlink_metadata(host.host_path(folder).join("readykernel")).is_ok())
             .then_some(Self)
     }
 
@@ -98,16 +96,18 @@ async fn loaded_patches(host: &HostAccess) -> Result<BTreeSet<PatchName>> {
 /// Every patch that is named in a text, as X-Y-rZ or in the name of its module.
 fn parse_patches(text: &str) -> BTreeSet<PatchName> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)));
-    let parse = |word: &str| {
-        let word = word.replace('_', "-");
-        let parts: Vec<&str> = word.split('-').collect();
-        // of kpatch-cumulative-123-4-r5, or readykernel-patch-123-4-r5.vl7: the three that belong
-        // together
-        parts
-            .windows(3)
-            .find_map(|three| three.join("-").split('.').next()?.parse().ok())
-    };
-    words.filter_map(parse).collect()
+    words.filter_map(parse_patch_name).collect()
+}
+
+/// Live patch in the name of a module or a package.
+fn parse_patch_name(word: &str) -> Option<PatchName> {
+    let word = word.replace('_', "-");
+    let parts: Vec<&str> = word.split('-').collect();
+    // of kpatch-cumulative-123-4-r5, or readykernel-patch-123-4-r5.vl7: the three that belong
+    // together
+    parts
+        .windows(3)
+        .find_map(|three| three.join("-").split('.').next()?.parse().ok())
 }
 
 #[cfg(test)]

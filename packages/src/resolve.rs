@@ -44,12 +44,11 @@ where
     F: AsyncFnMut(&BTreeSet<PackageName>) -> Result<DryRun>,
 {
     let (banned, wanted): (Vec<_>, Vec<_>) = wanted.iter().cloned().partition(|p| bans.includes(p));
-    let why = || "it is banned".to_owned();
     let mut excluded: Vec<_> = banned
         .into_iter()
         .map(|package| ExcludedPackage {
             package,
-            why: why(),
+            why: "it is banned".to_owned(),
         })
         .collect();
     let mut transaction = PackageTransaction::default();

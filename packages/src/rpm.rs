@@ -103,11 +103,15 @@ fn duplicate_builds<'a>(
     interrupted: Option<&'a PackageTransaction>,
 ) -> Vec<&'a PackageChange> {
     let changes = interrupted.into_iter().flat_map(|t| &t.changes);
-    let both = |change: &&PackageChange| {
-        let from = change.from.as_ref();
-        installed.contains(&change.to) && from.is_some_and(|from| installed.contains(from))
-    };
-    changes.filter(both).collect()
+    changes
+        .filter(|change| has_both_builds(installed, change))
+        .collect()
+}
+
+/// True if the builds from before and after the change are both installed.
+fn has_both_builds(installed: &BTreeSet<PackageName>, change: &PackageChange) -> bool {
+    let from = change.from.as_ref();
+    installed.contains(&change.to) && from.is_some_and(|from| installed.contains(from))
 }
 
 /// Keeps the downloaded packages of a transaction for [`recover_transaction`]. For package managers
@@ -178,12 +182,18 @@ async fn cached_files(
     // folders that are not there are an error of find's, and none of ours
     let find = [&["find"], &CACHES[..], &["-name", "*.rpm"]].concat();
     let out = host.run_command(&find).await?;
-    let found = |name: &String| {
-        let mut paths = out.stdout.lines();
-        let path = paths.find(|path| path.rsplit('/').next() == Some(name))?;
-        Some(path.to_owned())
-    };
-    Ok(names.iter().filter_map(found).collect())
+    Ok(names
+        .iter()
+        .filter_map(|name| find_file_path(&out.stdout, name))
+        .collect())
+}
+
+/// First of the paths, one in a line, whose file has this name.
+fn find_file_path(paths: &str, name: &str) -> Option<String> {
+    paths
+        .lines()
+        .find(|path| path.rsplit('/').next() == Some(name))
+        .map(str::to_owned)
 }
 
 /// `bash-5.2-1.x86_64.rpm`: repositories leave out the epoch.

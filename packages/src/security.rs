@@ -41,13 +41,15 @@ impl SecurityFixes {
 /// Parses what dnf and yum list of advisories: `NAME Important/Sec. bash-5.2-2.x86_64`, or with dnf
 /// 5 `NAME security Important bash-5.2-2.x86_64 2026-12-01 10:00:00` below a head.
 pub(crate) fn parse_advisories(listed: &str) -> Vec<(&str, PackageName)> {
-    let parse = |line| {
-        let mut words = str::split_whitespace(line);
-        let name = words.next()?;
-        let package = words.find_map(|word| word.parse::<PackageName>().ok())?;
-        Some((name, package))
-    };
-    listed.lines().filter_map(parse).collect()
+    listed.lines().filter_map(parse_advisory_line).collect()
+}
+
+/// Name of an advisory or a vulnerability, and the build that its line names.
+fn parse_advisory_line(line: &str) -> Option<(&str, PackageName)> {
+    let mut words = line.split_whitespace();
+    let name = words.next()?;
+    let package = words.find_map(|word| word.parse::<PackageName>().ok())?;
+    Some((name, package))
 }
 
 #[cfg(test)]

@@ -24,31 +24,38 @@ impl VersionLocks {
 
     /// True if dnf would not install this build.
     pub(crate) fn refuse(&self, package: &PackageName) -> bool {
-        let forms = [package.to_string(), with_epoch(package)];
-        let without_arch = |form: &String| form.rsplit_once('.').map(|(rest, _)| rest.to_owned());
-        let short: Vec<_> = forms.iter().filter_map(without_arch).collect();
-        let is_it = |pattern: &str| {
-            forms
-                .iter()
-                .chain(&short)
-                .any(|form| matches(pattern, form))
-        };
-        let is_of_package = |pattern: &str| {
-            let name = pattern.rsplitn(3, '-').nth(2);
-            name.is_some_and(|name| matches(name, package.name()))
-        };
         let lines = self.0.lines().map(str::trim);
         let (excluded, locked): (Vec<&str>, Vec<&str>) = lines
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
             .partition(|line| line.starts_with('!'));
-        let locks: Vec<&str> = locked.into_iter().filter(|p| is_of_package(p)).collect();
+        let locks: Vec<&str> = locked
+            .into_iter()
+            .filter(|p| matches_package_name(p, package))
+            .collect();
         // of several locks of one package, each lets its own build be installed
-        let is_locked = !locks.is_empty() && !locks.into_iter().any(is_it);
+        let is_locked = !locks.is_empty() && !locks.into_iter().any(|p| matches_build(p, package));
         is_locked
             || excluded
                 .iter()
-                .any(|line| is_it(line.trim_start_matches('!')))
+                .any(|line| matches_build(line.trim_start_matches('!'), package))
     }
+}
+
+/// True if the pattern means this build, with or without its epoch and its architecture.
+fn matches_build(pattern: &str, package: &PackageName) -> bool {
+    let forms = [package.to_string(), with_epoch(package)];
+    forms.iter().any(|form| {
+        matches(pattern, form)
+            || form
+                .rsplit_once('.')
+                .is_some_and(|(short, _arch)| matches(pattern, short))
+    })
+}
+
+/// True if the pattern is about this package, in whichever build.
+fn matches_package_name(pattern: &str, package: &PackageName) -> bool {
+    let name = pattern.rsplitn(3, '-').nth(2);
+    name.is_some_and(|name| matches(name, package.name()))
 }
 
 /// True if a text is of this form, in which `*` stands for anything.

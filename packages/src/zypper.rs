@@ -89,19 +89,23 @@ pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<Unreac
 /// `[ID|URL] Failed to retrieve new repository metadata.`, and after it what every try ended with.
 fn parse_unreachable(xml: &str) -> Result<Vec<UnreachableRepository>> {
     let document = parse_xml(xml)?;
-    let parse = |text: &str| {
-        let (_, rest) = text.split_once("\n[")?;
-        let (name, rest) = rest.split_once('|')?;
-        let why = rest
-            .lines()
-            .find_map(|line| line.trim().strip_prefix("Error message: "))
-            .or_else(|| Some(rest.lines().next()?.split_once("] ")?.1));
-        Some(UnreachableRepository {
-            name: name.to_owned(),
-            why: why.unwrap_or("it does not say why").to_owned(),
-        })
-    };
-    Ok(error_texts(&document).filter_map(parse).collect())
+    Ok(error_texts(&document)
+        .filter_map(parse_refresh_failure)
+        .collect())
+}
+
+/// Repository that one of zypper's error messages complains about.
+fn parse_refresh_failure(text: &str) -> Option<UnreachableRepository> {
+    let (_, rest) = text.split_once("\n[")?;
+    let (name, rest) = rest.split_once('|')?;
+    let why = rest
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("Error message: "))
+        .or_else(|| Some(rest.lines().next()?.split_once("] ")?.1));
+    Some(UnreachableRepository {
+        name: name.to_owned(),
+        why: why.unwrap_or("it does not say why").to_owned(),
+    })
 }
 
 fn error_texts<'a>(document: &'a Document<'_>) -> impl Iterator<Item = &'a str> {
@@ -301,23 +305,9 @@ fn parse_upgrades(xml: &str) -> Result<Vec<PackageUpgrade>> {
     let updates = document
         .descendants()
         .filter(|node| node.has_tag_name("update"));
-    let upgrade = |node: Node<'_, '_>| {
-        let (name, arch) = (node.attribute("name")?, node.attribute("arch")?);
-        let package = package_name(name, node.attribute("edition")?, arch)?;
-        let old_arch = node.attribute("arch-old").unwrap_or(arch);
-        let installed = package_name(name, node.attribute("edition-old")?, old_arch);
-        Some(PackageUpgrade {
-            package,
-            installed,
-            published: None,
-            download: None,
-            impact: UpdateImpact::of_package(name),
-            security: None,
-        })
-    };
     let mut all = Vec::new();
     for node in updates {
-        if let Some(upgrade) = upgrade(node) {
+        if let Some(upgrade) = parse_update_element(node) {
             all.push(upgrade);
         } else {
             tracing::warn!(
@@ -327,6 +317,22 @@ fn parse_upgrades(xml: &str) -> Result<Vec<PackageUpgrade>> {
         }
     }
     Ok(all)
+}
+
+/// Upgrade in an `<update>`; None if its name is not understood.
+fn parse_update_element(node: Node<'_, '_>) -> Option<PackageUpgrade> {
+    let (name, arch) = (node.attribute("name")?, node.attribute("arch")?);
+    let package = package_name(name, node.attribute("edition")?, arch)?;
+    let old_arch = node.attribute("arch-old").unwrap_or(arch);
+    let installed = package_name(name, node.attribute("edition-old")?, old_arch);
+    Some(PackageUpgrade {
+        package,
+        installed,
+        published: None,
+        download: None,
+        impact: UpdateImpact::of_package(name),
+        security: None,
+    })
 }
 
 /// zypper itself does not say when a package was built, nor how large it is; what it keeps of its
@@ -390,20 +396,8 @@ fn parse_summary(xml: &str, wanted: &BTreeSet<PackageName>) -> Result<PackageTra
         .descendants()
         .filter(|n| n.has_tag_name("solvable") && n.attribute("type") == Some("package"))
     {
-        let name = |edition: &str, arch: &str| {
-            package_name(
-                node.attribute("name")?,
-                node.attribute(edition)?,
-                node.attribute(arch).or(node.attribute("arch"))?,
-            )
-        };
-        let unclear = || {
-            unexpected_output(
-                "what zypper would install",
-                node.attribute("name").unwrap_or_default(),
-            )
-        };
-        let package = name("edition", "arch").ok_or_else(unclear)?;
+        let package =
+            solvable_build(node, "edition", "arch").ok_or_else(|| unexpected_solvable(node))?;
         match node.parent().map_or("", |parent| parent.tag_name().name()) {
             "to-remove" => drop(all.removed.insert(package)),
             "to-install" => drop(all.changes.insert(PackageChange {
@@ -417,14 +411,31 @@ fn parse_summary(xml: &str, wanted: &BTreeSet<PackageName>) -> Result<PackageTra
             | "to-change-vendor"
             | "to-upgrade-change-arch" => {
                 all.changes.insert(PackageChange {
-                    from: name("edition-old", "arch-old"),
+                    from: solvable_build(node, "edition-old", "arch-old"),
                     to: package,
                 });
             }
-            _ => return Err(unclear()),
+            _ => return Err(unexpected_solvable(node)),
         }
     }
     Ok(all)
+}
+
+/// Build of a `<solvable>`, by the names of the attributes with its version and architecture.
+fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
+    package_name(
+        node.attribute("name")?,
+        node.attribute(edition)?,
+        node.attribute(arch).or(node.attribute("arch"))?,
+    )
+}
+
+/// Error for a `<solvable>` that is not understood.
+fn unexpected_solvable(node: Node<'_, '_>) -> Error {
+    unexpected_output(
+        "what zypper would install",
+        node.attribute("name").unwrap_or_default(),
+    )
 }
 
 /// Problem that stands in the way, without the solutions that are offered.
