@@ -27,15 +27,14 @@ pub async fn log_run(what: &str, keyboard: Option<&str>, error: Option<&Error>) 
     if !CHANGES.swap(false, Ordering::Relaxed) {
         return;
     }
-    let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     // sudo drops the variable
-    let address = match env("SSH_CONNECTION") {
+    let address = match non_empty_variable("SSH_CONNECTION") {
         Some(connection) => connection.split(' ').next().map(str::to_owned),
         None => tokio::time::timeout(LOGIND, login_address())
             .await
             .unwrap_or_default(),
     };
-    let user = env("SUDO_USER").unwrap_or_else(|| "root".into());
+    let user = non_empty_variable("SUDO_USER").unwrap_or_else(|| "root".into());
     let entry = journal_entry(&describe_run(
         what,
         &user,
@@ -44,6 +43,11 @@ pub async fn log_run(what: &str, keyboard: Option<&str>, error: Option<&Error>) 
         error,
     ));
     let _ = UnixDatagram::unbound().and_then(|socket| socket.send_to(entry.as_bytes(), JOURNAL));
+}
+
+/// Value of a variable of the environment, unless it is empty.
+fn non_empty_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 async fn login_address() -> Option<String> {

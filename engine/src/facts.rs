@@ -35,6 +35,17 @@ pub struct NetworkLink {
     pub addrs: Vec<Subnet>,
 }
 
+impl NetworkLink {
+    /// Own address in the VIP's subnet: `node_ip`, or the first one; never the VIP itself.
+    fn address_beside_vip(&self, vip: Vip, node_ip: Option<IpAddr>) -> Option<Subnet> {
+        self.addrs
+            .iter()
+            .filter(|a| a.addr() != vip.addr() && a.trunc().contains(&vip.addr()))
+            .find(|a| node_ip.is_none_or(|n| n == a.addr()))
+            .copied()
+    }
+}
+
 /// Facts about a host: interfaces, routes, memory, SELinux.
 #[derive(Debug, Clone)]
 pub struct HostFacts {
@@ -142,13 +153,6 @@ impl HostFacts {
         wanted: Option<&InterfaceName>,
         node_ip: Option<IpAddr>,
     ) -> Result<(InterfaceName, Subnet)> {
-        let own = |l: &NetworkLink| -> Option<Subnet> {
-            l.addrs
-                .iter()
-                .filter(|a| a.addr() != vip.addr() && a.trunc().contains(&vip.addr()))
-                .find(|a| node_ip.is_none_or(|n| n == a.addr()))
-                .copied()
-        };
         let hosts: Vec<&NetworkLink> = self
             .links
             .iter()
@@ -175,11 +179,14 @@ impl HostFacts {
                     Error::invalid(format!("this host has no interface {name}"))
                         .hint(self.overview())
                 })?;
-                own(link).map(|a| (link, a)).into_iter().collect()
+                link.address_beside_vip(vip, node_ip)
+                    .map(|a| (link, a))
+                    .into_iter()
+                    .collect()
             }
             None => hosts
                 .iter()
-                .filter_map(|l| own(l).map(|a| (*l, a)))
+                .filter_map(|l| l.address_beside_vip(vip, node_ip).map(|a| (*l, a)))
                 .collect(),
         };
         match found.as_slice() {

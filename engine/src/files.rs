@@ -119,11 +119,7 @@ impl FileStep {
 
     fn render_diff(&self, before: &[u8], after: &[u8]) -> Option<String> {
         let mask = self.mask?;
-        let text = |b: &[u8]| {
-            let t = std::str::from_utf8(b).ok()?;
-            Some(t.lines().fold(String::new(), |s, l| s + &mask(l) + "\n"))
-        };
-        let (before, after) = (text(before)?, text(after)?);
+        let (before, after) = (masked_text(before, mask)?, masked_text(after, mask)?);
         let path = self.path.display().to_string();
         let diff = TextDiff::from_lines(before.as_str(), after.as_str());
         let shown = diff
@@ -133,6 +129,12 @@ impl FileStep {
             .to_string();
         (!shown.is_empty()).then_some(shown)
     }
+}
+
+/// Content of a file with each line masked; None if it is not text.
+fn masked_text(content: &[u8], mask: impl Fn(&str) -> String) -> Option<String> {
+    let text = std::str::from_utf8(content).ok()?;
+    Some(text.lines().fold(String::new(), |s, l| s + &mask(l) + "\n"))
 }
 
 #[async_trait(?Send)]

@@ -23,10 +23,8 @@ impl ImageTool {
         }
         // an ordinary SUSE may have the tool, too
         let usr = root.join("usr");
-        let read_only =
-            || statvfs(&usr).is_ok_and(|usr| usr.f_flag.contains(StatVfsMountFlags::RDONLY));
         let has_tool = usr.join("sbin/transactional-update").exists();
-        (has_tool && read_only()).then_some(Self::TransactionalUpdate)
+        (has_tool && is_mounted_read_only(&usr)).then_some(Self::TransactionalUpdate)
     }
 
     /// Command that puts a package into the next image.
@@ -47,6 +45,11 @@ impl ImageTool {
         ))
         .hint(format!("{command}; then reboot, and run smartup again"))
     }
+}
+
+/// True if the path is on a file system that is mounted read-only.
+fn is_mounted_read_only(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
 #[cfg(test)]

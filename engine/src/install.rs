@@ -105,18 +105,22 @@ pub fn keep_copy(file: &Path, kept: &Path) -> Result<()> {
 /// When one is there and cannot be read.
 pub fn same_content(a: &Path, b: &Path) -> Result<bool> {
     let what = || format!("cannot compare {} with {}", a.display(), b.display());
-    let size = |p: &Path| match fs::metadata(p) {
-        Ok(m) => Ok(Some(m.len())),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-    };
-    match (size(a).context(what())?, size(b).context(what())?) {
+    match (file_size(a).context(what())?, file_size(b).context(what())?) {
         (Some(m), Some(n)) if m == n => same_bytes(
             File::open(a).context(what())?,
             File::open(b).context(what())?,
         )
         .context(what()),
         _ => Ok(false),
+    }
+}
+
+/// Size of a file; None if it is not there.
+fn file_size(path: &Path) -> std::io::Result<Option<u64>> {
+    match fs::metadata(path) {
+        Ok(m) => Ok(Some(m.len())),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(e),
     }
 }
 

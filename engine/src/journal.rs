@@ -102,6 +102,14 @@ impl UndoRecord {
             _ => None,
         }
     }
+
+    /// True if both are about the same file, or are the same record.
+    fn has_same_subject(&self, other: &Self) -> bool {
+        match (self.written_path(), other.written_path()) {
+            (Some(a), Some(b)) => a == b,
+            _ => self == other,
+        }
+    }
 }
 
 /// One change.
@@ -154,16 +162,18 @@ impl Journal {
     pub fn has_written(&self, path: &Path) -> bool {
         self.entries()
             .iter()
-            .any(|e| matches!(&e.undo, UndoRecord::File { path: p, .. } | UndoRecord::Installed { path: p, .. } if p == path))
+            .any(|e| e.undo.written_path() == Some(path))
     }
 
     /// The SHA-256s of all that smartup has installed as this file.
     pub fn installed_as(&self, path: &Path) -> Vec<String> {
-        let installed = |e: JournalEntry| match e.undo {
-            UndoRecord::Installed { path: p, after, .. } if p == path => Some(after),
-            _ => None,
-        };
-        self.entries().into_iter().filter_map(installed).collect()
+        self.entries()
+            .into_iter()
+            .filter_map(|e| match e.undo {
+                UndoRecord::Installed { path: p, after, .. } if p == path => Some(after),
+                _ => None,
+            })
+            .collect()
     }
 
     /// Writes down a change that is about to be made, and returns when it is on the disk. What is
@@ -174,14 +184,10 @@ impl Journal {
     /// When it cannot be written; the change must then not be made.
     pub fn record(&self, undo: UndoRecord) -> Result<()> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let about_it = |e: &&JournalEntry| match (e.undo.written_path(), undo.written_path()) {
-            (Some(a), Some(b)) => a == b,
-            _ => e.undo == undo,
-        };
         if entries
             .iter()
             .rev()
-            .find(about_it)
+            .find(|e| e.undo.has_same_subject(&undo))
             .is_some_and(|e| e.undo == undo)
         {
             return Ok(());

@@ -52,18 +52,20 @@ impl Step for ModulesStep {
 /// Loaded, or built in. A built-in module without parameters has no folder in /sys/module.
 pub(crate) fn is_loaded(module: &str) -> bool {
     let name = module.replace('-', "_");
-    let builtin = || {
-        let release = rustix::system::uname()
-            .release()
-            .to_string_lossy()
-            .into_owned();
-        let list = fs::read_to_string(format!("/lib/modules/{release}/modules.builtin"))
-            .unwrap_or_default();
-        list.lines()
-            .filter_map(|l| Path::new(l).file_stem()?.to_str())
-            .any(|l| l.replace('-', "_") == name)
-    };
-    Path::new("/sys/module").join(&name).exists() || feature_present(&name) || builtin()
+    Path::new("/sys/module").join(&name).exists() || feature_present(&name) || is_built_in(&name)
+}
+
+/// True if the running kernel has this module built in; `name` is written with underscores.
+fn is_built_in(name: &str) -> bool {
+    let release = rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned();
+    let list =
+        fs::read_to_string(format!("/lib/modules/{release}/modules.builtin")).unwrap_or_default();
+    list.lines()
+        .filter_map(|l| Path::new(l).file_stem()?.to_str())
+        .any(|l| l.replace('-', "_") == name)
 }
 
 /// Checks for what the module brings, for kernels that have it built in but ship no list of that.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Error, Host, ImageTool, Result, Step, StepState, UndoRecord, run_command};
+use crate::{
+    CommandOutput, Error, Host, ImageTool, Result, Step, StepState, UndoRecord, run_command,
+};
 
 /// A host's own package manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +90,11 @@ impl PackageInstaller {
             )))
         }
     }
+
+    /// Tries once to install a package; the output says whether it went well.
+    async fn install_package(self, package: &str) -> Result<CommandOutput> {
+        run_command(self.program(), &self.install_command(package), LIMIT).await
+    }
 }
 
 /// A slow mirror over a slow line; a package manager that hangs longer will not come back.
@@ -139,19 +146,11 @@ impl Step for PackageStep {
                 active: false,
             })?;
         }
-        let install = || async {
-            run_command(
-                manager.program(),
-                &manager.install_command(self.package),
-                LIMIT,
-            )
-            .await
-        };
-        let mut out = install().await?;
+        let mut out = manager.install_package(self.package).await?;
         if out.stderr.contains("dpkg was interrupted") {
             // a run that was killed in the middle of an installation leaves it half done
             run_command("dpkg", &["--configure", "-a"], LIMIT).await?;
-            out = install().await?;
+            out = manager.install_package(self.package).await?;
         }
         if !out.success() && manager == PackageInstaller::Apt {
             // apt does not fetch its lists by itself
@@ -168,7 +167,7 @@ impl Step for PackageStep {
                 ))
                 .hint(hint));
             }
-            out = install().await?;
+            out = manager.install_package(self.package).await?;
         }
         if !out.success() {
             return Err(Error::failed(format!(

@@ -226,17 +226,7 @@ fn check_disk(path: &Path) -> PreflightFinding {
 /// process.
 fn check_clock() -> PreflightFinding {
     let synced = Path::new("/run/systemd/timesync/synchronized").exists();
-    let daemon = || {
-        let names = ["chronyd", "ntpd", "ptp4l", "systemd-timesyn"];
-        fs::read_dir("/proc")
-            .into_iter()
-            .flatten()
-            .flatten()
-            .any(|p| {
-                fs::read_to_string(p.path().join("comm")).is_ok_and(|c| names.contains(&c.trim()))
-            })
-    };
-    if synced || daemon() {
+    if synced || is_time_daemon_running() {
         PreflightFinding::ok(PreflightCheck::Clock, "the clock is kept right")
     } else {
         PreflightFinding::warn(
@@ -245,6 +235,16 @@ fn check_clock() -> PreflightFinding {
             "install chrony, or enable systemd-timesyncd",
         )
     }
+}
+
+/// True if a daemon runs that keeps the clock right.
+fn is_time_daemon_running() -> bool {
+    let names = ["chronyd", "ntpd", "ptp4l", "systemd-timesyn"];
+    fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|p| fs::read_to_string(p.path().join("comm")).is_ok_and(|c| names.contains(&c.trim())))
 }
 
 #[cfg(test)]

@@ -205,17 +205,14 @@ impl Systemd {
     /// When there is none.
     pub async fn connect_to_root(root: &Path) -> Result<Self> {
         let socket = root.join("run/dbus/system_bus_socket");
-        let what = || {
-            format!(
-                "cannot reach the system bus (D-Bus) at {}",
-                socket.display()
-            )
-        };
         let address = format!("unix:path={}", socket.display());
         let bus = zbus::connection::Builder::address(address.as_str())
             .build()
             .await
-            .context(what())?;
+            .context(format!(
+                "cannot reach the system bus (D-Bus) at {}",
+                socket.display()
+            ))?;
         Ok(Self { bus })
     }
 
@@ -313,14 +310,10 @@ impl Systemd {
             }
             return Ok(states);
         };
-        let state = |name: &&str| {
-            listed
-                .iter()
-                .find(|unit| unit.0 == *name)
-                .map_or("inactive", |unit| state_with_job(&unit.3, &unit.8))
-                .to_owned()
-        };
-        Ok(names.iter().map(state).collect())
+        Ok(names
+            .iter()
+            .map(|name| listed_state(&listed, name))
+            .collect())
     }
 
     /// Forgets that a unit has failed.
@@ -361,10 +354,7 @@ impl Systemd {
             Ok(login) => login.list_inhibitors().await.unwrap_or_default(),
             Err(_) => Vec::new(),
         };
-        let blocks = |(what, _, _, how, ..): &Inhibitor| {
-            how == "block" && what.split(':').any(|one| one == "shutdown")
-        };
-        let blockers = inhibitors.into_iter().filter(blocks);
+        let blockers = inhibitors.into_iter().filter(blocks_shutdown);
         blockers
             .map(|(_, who, why, ..)| format!("{who} ({why})"))
             .collect()
@@ -410,11 +400,10 @@ impl Systemd {
             .await
             .context(what())?;
         let starters: Vec<String> = starters.try_into().context(what())?;
-        let is_socket = |unit: &&str| Path::new(unit).extension().is_some_and(|e| e == "socket");
         let sockets: Vec<&str> = starters
             .iter()
             .map(String::as_str)
-            .filter(is_socket)
+            .filter(|unit| Path::new(unit).extension().is_some_and(|e| e == "socket"))
             .collect();
         let states = self.active_states(&sockets).await?;
         Ok(states.iter().any(|state| state == "active"))
@@ -635,6 +624,20 @@ impl Systemd {
             .await
             .context("cannot make systemd read its units again")
     }
+}
+
+/// True if the inhibitor forbids a shutdown, rather than delays it.
+fn blocks_shutdown((what, _, _, how, ..): &Inhibitor) -> bool {
+    how == "block" && what.split(':').any(|one| one == "shutdown")
+}
+
+/// Active state of a unit in systemd's list; one that is not listed is inactive.
+fn listed_state(listed: &[Listed], name: &str) -> String {
+    listed
+        .iter()
+        .find(|unit| unit.0 == name)
+        .map_or("inactive", |unit| state_with_job(&unit.3, &unit.8))
+        .to_owned()
 }
 
 /// The last lines that a unit wrote, after `since` if given, oldest first. Empty when the journal

@@ -87,8 +87,11 @@ where
                     continue;
                 }
                 // what is gone is not brought back as an earlier run wrote it, not even for a moment
-                let ours = |file: &FileState| has_written(&entries[..n], path, file);
-                if before.as_ref().is_some_and(ours) && read_optional(path)?.is_none() {
+                if before
+                    .as_ref()
+                    .is_some_and(|file| has_written(&entries[..n], path, file))
+                    && read_optional(path)?.is_none()
+                {
                     continue;
                 }
                 let one = undo_file(host, path, before.as_ref(), after).await?;
@@ -98,10 +101,10 @@ where
                 one
             }
             UndoRecord::Installed { path, kept, .. } => {
-                let ours = |sum: &str| {
-                    entries.iter().any(|e| matches!(&e.undo, UndoRecord::Installed { path: p, after, .. } if p == path && after == sum))
-                };
-                undo_installed(host, path, kept.as_deref(), ours).await?
+                undo_installed(host, path, kept.as_deref(), |sum| {
+                    has_installed(&entries, path, sum)
+                })
+                .await?
             }
             UndoRecord::Folder { path } => undo_folder(path)?,
             UndoRecord::Unit {
@@ -150,12 +153,21 @@ where
     Ok(done)
 }
 
+/// True if smartup installed a file with this checksum at the path.
+fn has_installed(entries: &[JournalEntry], path: &Path, sum: &str) -> bool {
+    entries.iter().any(|e| match &e.undo {
+        UndoRecord::Installed { path: p, after, .. } => p == path && after == sum,
+        _ => false,
+    })
+}
+
 /// True if smartup wrote this content to the file.
 fn has_written(entries: &[JournalEntry], path: &Path, file: &FileState) -> bool {
     let sum = sha256_hex(&file.content);
-    entries.iter().any(
-        |e| matches!(&e.undo, UndoRecord::File { path: p, after, .. } if p == path && *after == sum),
-    )
+    entries.iter().any(|e| match &e.undo {
+        UndoRecord::File { path: p, after, .. } => p == path && *after == sum,
+        _ => false,
+    })
 }
 
 async fn undo_file(
