@@ -30,6 +30,14 @@ pub struct ServerLatency {
     pub busy: bool,
 }
 
+impl ServerLatency {
+    /// True if a round trip and an fsync take at most so many milliseconds.
+    fn is_within_millis(self, round_trip: u64, fsync: u64) -> bool {
+        self.round_trip.unwrap_or(Duration::from_millis(10)) <= Duration::from_millis(round_trip)
+            && self.fsync <= Duration::from_millis(fsync)
+    }
+}
+
 impl EtcdTiming {
     /// Timing that k3s sets unless it is told otherwise (`pkg/etcd/etcd.go`).
     pub const K3S: Self = Self {
@@ -56,16 +64,11 @@ impl EtcdTiming {
     /// eight of the lab's hosts on two processors elected a leader again and again with an election
     /// after 1 s, and k3s ends whenever that takes long.
     pub fn for_latency(latency: ServerLatency) -> Self {
-        let within = |round_trip: u64, fsync: u64| {
-            latency.round_trip.unwrap_or(Duration::from_millis(10))
-                <= Duration::from_millis(round_trip)
-                && latency.fsync <= Duration::from_millis(fsync)
-        };
         if latency.busy {
             Self::K3S
-        } else if within(5, 10) && latency.processors >= 4 {
+        } else if latency.is_within_millis(5, 10) && latency.processors >= 4 {
             Self::FAST
-        } else if within(20, 50) {
+        } else if latency.is_within_millis(20, 50) {
             Self::ETCD
         } else {
             Self::K3S

@@ -23,16 +23,9 @@ impl FromStr for K3sVersion {
             .strip_prefix('v')
             .and_then(|number| number.split_once("+k3s"))
             .unwrap_or_default();
-        let begins = |part: &str| part.starts_with(|c: char| c.is_ascii_digit());
-        let is_digest = |text: &str| {
-            text.len() == 64
-                && text
-                    .bytes()
-                    .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
-        };
-        if begins(kubernetes)
-            && begins(build)
-            && digest.is_none_or(is_digest)
+        if starts_with_digit(kubernetes)
+            && starts_with_digit(build)
+            && digest.is_none_or(is_sha256_hex)
             && release
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
@@ -46,6 +39,19 @@ impl FromStr for K3sVersion {
             ))
         }
     }
+}
+
+/// True if this part of a version begins with a digit.
+fn starts_with_digit(part: &str) -> bool {
+    part.starts_with(|c: char| c.is_ascii_digit())
+}
+
+/// True if the text is a SHA-256 in lower-case hexadecimal digits.
+fn is_sha256_hex(text: &str) -> bool {
+    text.len() == 64
+        && text
+            .bytes()
+            .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 }
 
 /// Between a release and the SHA-256 of its binary.

@@ -76,16 +76,23 @@ impl fmt::Display for InterfaceName {
 impl FromStr for InterfaceName {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let bad = |why: &str| Err(InvalidInput::new("interface", s, why));
         if s.is_empty() || s.len() > 15 {
-            return bad("must have 1 to 15 characters");
+            return Err(InvalidInput::new(
+                "interface",
+                s,
+                "must have 1 to 15 characters",
+            ));
         }
         if s == "."
             || s == ".."
             || s.chars()
                 .any(|c| c.is_whitespace() || c.is_control() || "/:\"'\\{}!#$".contains(c))
         {
-            return bad("is not a name that an interface can have");
+            return Err(InvalidInput::new(
+                "interface",
+                s,
+                "is not a name that an interface can have",
+            ));
         }
         Ok(Self(s.to_owned()))
     }
@@ -146,25 +153,36 @@ impl FromStr for Hostname {
     /// k3s lowers the case of a host's name, so that is done here too.
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let name = s.to_ascii_lowercase();
-        let bad = |why: &str| Err(InvalidInput::new("hostname", s, why));
         if name == "localhost" || name.starts_with("localhost.") {
-            return bad("would be the same on every host");
+            return Err(InvalidInput::new(
+                "hostname",
+                s,
+                "would be the same on every host",
+            ));
         }
-        let label = |l: &str| {
-            !l.is_empty()
-                && l.len() <= 63
-                && !l.starts_with('-')
-                && !l.ends_with('-')
-                && l.bytes()
-                    .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
-        };
-        if name.len() > 253 || !name.split('.').all(label) {
-            return bad(
+        if name.len() > 253
+            || !name
+                .split('.')
+                .all(|label| label.len() <= 63 && is_dns_label(label))
+        {
+            return Err(InvalidInput::new(
+                "hostname",
+                s,
                 "is not a DNS name (letters, digits, '-' and '.'), and so cannot be a node's name",
-            );
+            ));
         }
         Ok(Self(name))
     }
+}
+
+/// True if it has the form of a part of a DNS name, in lower case; of whatever length.
+pub(crate) fn is_dns_label(label: &str) -> bool {
+    !label.is_empty()
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+        && label
+            .bytes()
+            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
 }
 
 string_serde!(Hostname);

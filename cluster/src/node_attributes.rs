@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
-use crate::names::string_serde;
+use crate::names::{is_dns_label, string_serde};
 
 /// Labels and taints that a cluster's file gives a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,27 +63,16 @@ const SET_BY_KUBERNETES: [&str; 7] = [
 ];
 
 fn is_name(text: &str) -> bool {
-    let is_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     text.len() <= 63
-        && is_end(text.chars().next())
-        && is_end(text.chars().last())
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.ends_with(|c: char| c.is_ascii_alphanumeric())
         && text
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
 fn is_dns_name(text: &str) -> bool {
-    let is_label = |label: &str| {
-        !label.starts_with('-')
-            && !label.ends_with('-')
-            && label
-                .chars()
-                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
-    };
-    text.len() <= 253
-        && text
-            .split('.')
-            .all(|label| !label.is_empty() && is_label(label))
+    text.len() <= 253 && text.split('.').all(is_dns_label)
 }
 
 impl FromStr for LabelKey {
@@ -183,18 +172,11 @@ impl Taint {
 impl FromStr for Taint {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let bad = || {
-            InvalidInput::new(
-                "taint",
-                s,
-                "is not KEY=VALUE:EFFECT, with NoSchedule, PreferNoSchedule or NoExecute as its effect",
-            )
-        };
-        let (rest, effect) = s.rsplit_once(':').ok_or_else(bad)?;
+        let (rest, effect) = s.rsplit_once(':').ok_or_else(|| malformed_taint(s))?;
         let effect = TaintEffect::ALL
             .into_iter()
             .find(|e| e.as_str() == effect)
-            .ok_or_else(bad)?;
+            .ok_or_else(|| malformed_taint(s))?;
         let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
         Ok(Self {
             key: key.parse()?,
@@ -202,6 +184,15 @@ impl FromStr for Taint {
             effect,
         })
     }
+}
+
+/// Error for a text that does not have the form of a taint.
+fn malformed_taint(s: &str) -> InvalidInput {
+    InvalidInput::new(
+        "taint",
+        s,
+        "is not KEY=VALUE:EFFECT, with NoSchedule, PreferNoSchedule or NoExecute as its effect",
+    )
 }
 
 impl fmt::Display for Taint {

@@ -116,14 +116,16 @@ impl JoinToken {
 /// Id of a text that is a bootstrap token: six letters or digits, a dot, and sixteen more
 /// (kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens).
 fn bootstrap_id(text: &str) -> Option<&str> {
-    let fits = |part: &str, length| {
-        part.len() == length
-            && part
-                .bytes()
-                .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
-    };
     let (id, secret) = text.split_once('.')?;
-    (fits(id, 6) && fits(secret, 16)).then_some(id)
+    (is_bootstrap_part(id, 6) && is_bootstrap_part(secret, 16)).then_some(id)
+}
+
+/// True if this part of a bootstrap token is `length` lower-case letters and digits.
+fn is_bootstrap_part(part: &str, length: usize) -> bool {
+    part.len() == length
+        && part
+            .bytes()
+            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
 }
 
 fn encode_hex(bytes: &[u8]) -> String {

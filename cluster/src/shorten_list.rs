@@ -3,16 +3,18 @@
 /// The names with `between` between them; of many only the first `shown`, and how many more there
 /// are. One more takes no more room than its number, and is named.
 pub fn shorten_list<T: AsRef<str>>(names: &[T], shown: usize, between: &str) -> String {
-    let join = |names: &[T]| {
-        let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
-        names.join(between)
-    };
     match names.split_at_checked(shown) {
         Some((first, rest)) if rest.len() > 1 => {
-            format!("{} and {} more", join(first), rest.len())
+            format!("{} and {} more", join_names(first, between), rest.len())
         }
-        _ => join(names),
+        _ => join_names(names, between),
     }
+}
+
+/// All of the names in one text.
+fn join_names<T: AsRef<str>>(names: &[T], between: &str) -> String {
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    names.join(between)
 }
 
 #[cfg(test)]

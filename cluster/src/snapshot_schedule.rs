@@ -100,11 +100,7 @@ impl FromStr for StoreUrl {
         match scheme {
             "s3" | "s3+http" => {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-                let fits = |text: &str, more: &str| {
-                    let fine = |c: char| c.is_ascii_alphanumeric() || more.contains(c);
-                    !text.is_empty() && text.chars().all(fine)
-                };
-                if !fits(place, ".-:[]") || !fits(bucket, ".-_") {
+                if !is_url_part(place, ".-:[]") || !is_url_part(bucket, ".-_") {
                     return Err(bad("must be s3://ENDPOINT/BUCKET/PREFIX"));
                 }
                 Ok(Self::S3 {
@@ -129,6 +125,14 @@ impl FromStr for StoreUrl {
             )),
         }
     }
+}
+
+/// True if the text is not empty, and has only letters, digits and characters of `more`.
+fn is_url_part(text: &str, more: &str) -> bool {
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || more.contains(c))
 }
 
 impl fmt::Display for StoreUrl {

@@ -64,28 +64,34 @@ impl FileProblem {
         self.hint = Some(hint.into());
         self
     }
+
+    /// Text of the problem, with its place in `file`, its line and its hint.
+    fn render_in_file(&self, file: &str) -> String {
+        let snippet = self
+            .snippet
+            .as_ref()
+            .map(|s| s.render_line(self.line))
+            .unwrap_or_default();
+        let hint = self
+            .hint
+            .as_ref()
+            .map(|h| format!("\n{:MARGIN$}   hint: {h}", ""))
+            .unwrap_or_default();
+        format!(
+            "{file}:{}:{}: {}{snippet}{hint}",
+            self.line, self.column, self.message
+        )
+    }
 }
 
 impl FileProblems {
     /// All of them as text for people, the file's name before each.
     pub fn to_text(&self, file: &str) -> String {
-        let each = |p: &FileProblem| {
-            let snippet = p
-                .snippet
-                .as_ref()
-                .map(|s| s.render_line(p.line))
-                .unwrap_or_default();
-            let hint = p
-                .hint
-                .as_ref()
-                .map(|h| format!("\n{:MARGIN$}   hint: {h}", ""))
-                .unwrap_or_default();
-            format!(
-                "{file}:{}:{}: {}{snippet}{hint}",
-                p.line, p.column, p.message
-            )
-        };
-        self.0.iter().map(each).collect::<Vec<_>>().join("\n")
+        self.0
+            .iter()
+            .map(|problem| problem.render_in_file(file))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }
 
@@ -165,25 +171,27 @@ pub(super) fn names_a_secret(key: &str) -> bool {
 /// printed.
 fn without_secret(line: &str) -> String {
     let lower = line.to_ascii_lowercase();
-    let secret = |word: &&str| {
-        lower.match_indices(*word).find_map(|(at, _)| {
-            let end = at + word.len();
-            let rest = lower.get(end..)?;
-            let sign = rest.find(|c: char| !c.is_whitespace() && !"'\"".contains(c))?;
-            rest.get(sign..)?
-                .starts_with([':', '='])
-                .then_some(end + sign + 1)
-        })
-    };
     match SECRETS
         .iter()
-        .filter_map(secret)
+        .filter_map(|key| value_offset(&lower, key))
         .min()
         .and_then(|end| line.get(..end))
     {
         Some(shown) if shown.len() < line.len() => format!("{shown} …"),
         _ => line.to_owned(),
     }
+}
+
+/// Offset just behind the first ':' or '=' that follows `key` in the line.
+fn value_offset(line: &str, key: &str) -> Option<usize> {
+    line.match_indices(key).find_map(|(at, _)| {
+        let end = at + key.len();
+        let rest = line.get(end..)?;
+        let sign = rest.find(|c: char| !c.is_whitespace() && !"'\"".contains(c))?;
+        rest.get(sign..)?
+            .starts_with([':', '='])
+            .then_some(end + sign + 1)
+    })
 }
 
 #[cfg(test)]

@@ -346,6 +346,16 @@ struct LocatedHost {
     node_ip_at: TextSpan,
 }
 
+impl LocatedHost {
+    /// True if both hosts have the same name, in whichever case.
+    fn has_same_name(&self, other: &Self) -> bool {
+        self.spec
+            .host
+            .as_str()
+            .eq_ignore_ascii_case(other.spec.host.as_str())
+    }
+}
+
 fn read_host(
     reader: &mut ValueReader<'_>,
     node: YamlNode,
@@ -434,18 +444,13 @@ fn node_address(text: &str) -> Result<IpAddr, String> {
 /// No two hosts with one name or one address: that would be one machine with two roles.
 fn no_host_twice(reader: &mut ValueReader<'_>, hosts: &[LocatedHost]) {
     for (i, later) in hosts.iter().enumerate() {
-        let same_name = |h: &&LocatedHost| {
-            h.spec
-                .host
-                .as_str()
-                .eq_ignore_ascii_case(later.spec.host.as_str())
-        };
         let Some(earlier) = hosts.iter().take(i).find(|h| {
-            same_name(h) || later.spec.addr().is_some() && h.spec.addr() == later.spec.addr()
+            h.has_same_name(later)
+                || later.spec.addr().is_some() && h.spec.addr() == later.spec.addr()
         }) else {
             continue;
         };
-        if same_name(&earlier) {
+        if earlier.has_same_name(later) {
             reader.wrong_with_hint(
                 later.host_at,
                 format!(

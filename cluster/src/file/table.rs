@@ -113,26 +113,21 @@ fn replace_variables(
                 .get(..2 + name.len() + usize::from(end.is_some()))
                 .unwrap_or(from)
                 .to_owned();
-            let bad = |message: String, hint: String| {
-                Err(UnresolvedVariable {
-                    found: found.clone(),
-                    message,
-                    hint,
-                })
-            };
             if end.is_none() || !is_variable(name) {
-                return bad(
-                    format!("'{found}' is not of the form ${{NAME}}"),
-                    "write $${ where no variable is meant".into(),
-                );
+                return Err(UnresolvedVariable {
+                    message: format!("'{found}' is not of the form ${{NAME}}"),
+                    hint: "write $${ where no variable is meant".into(),
+                    found,
+                });
             }
             match env(name) {
                 Some(value) => out.push_str(&value),
                 None => {
-                    return bad(
-                        format!("the environment has no variable {name}"),
-                        format!("set {name} before the command"),
-                    );
+                    return Err(UnresolvedVariable {
+                        message: format!("the environment has no variable {name}"),
+                        hint: format!("set {name} before the command"),
+                        found,
+                    });
                 }
             }
             rest = inner.get(name.len() + 1..).unwrap_or_default();

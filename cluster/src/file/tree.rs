@@ -163,12 +163,16 @@ fn written_word(source: &str, at: &Location) -> Option<String> {
 }
 
 fn span_of(at: &Location) -> TextSpan {
-    let number = |n: u64| usize::try_from(n).unwrap_or(usize::MAX).max(1);
     TextSpan {
-        line: number(at.line()),
-        column: number(at.column()),
-        length: number(at.span().len()),
+        line: at_least_one(at.line()),
+        column: at_least_one(at.column()),
+        length: at_least_one(at.span().len()),
     }
+}
+
+/// Line, column or length from the parser, as a number from 1 on.
+fn at_least_one(n: u64) -> usize {
+    usize::try_from(n).unwrap_or(usize::MAX).max(1)
 }
 
 /// The parser's complaint, in our words where its own are about its settings or its callers.
