@@ -1,5 +1,6 @@
-//! The step that installs a package.
+//! Detection of a host's package manager, and the step that installs a package.
 
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,11 +26,51 @@ pub enum PackageInstaller {
 }
 
 impl PackageInstaller {
-    /// The first one that this host has.
+    /// All of them, in the order in which they are looked for.
+    const ALL: [Self; 5] = [Self::Apt, Self::Dnf, Self::Yum, Self::Zypper, Self::Pacman];
+
+    /// This host's own package manager, of those in `PATH`.
     pub fn detect() -> Option<Self> {
-        [Self::Apt, Self::Dnf, Self::Yum, Self::Zypper, Self::Pacman]
-            .into_iter()
-            .find(|m| which::which(m.program()).is_ok())
+        Self::detect_at(Path::new("/"), |m| which::which(m.program()).is_ok())
+    }
+
+    /// Own package manager of the host whose root is seen as `root`, of those that the caller can
+    /// run there.
+    ///
+    /// Some distributions carry the package managers of others; os-release(5) says which one is at
+    /// home. Where it does not, or that one is missing, it is the first one that is there.
+    pub fn detect_at(root: &Path, can_run: impl Fn(Self) -> bool) -> Option<Self> {
+        let os_release = ["etc/os-release", "usr/lib/os-release"]
+            .iter()
+            .find_map(|path| fs::read_to_string(root.join(path)).ok())
+            .unwrap_or_default();
+        let native = distribution_ids(&os_release)
+            .find_map(Self::of_distribution)
+            .unwrap_or_default();
+        native
+            .iter()
+            .copied()
+            .chain(Self::ALL)
+            .find(|&manager| can_run(manager))
+    }
+
+    /// Package managers of the distribution with this id in os-release(5), the newer one first.
+    fn of_distribution(id: &str) -> Option<&'static [Self]> {
+        match id {
+            "debian" | "ubuntu" => Some(&[Self::Apt]),
+            "rhel" | "fedora" | "centos" | "virtuozzo" => Some(&[Self::Dnf, Self::Yum]),
+            "suse" | "opensuse" | "sles" => Some(&[Self::Zypper]),
+            "arch" => Some(&[Self::Pacman]),
+            _ => None,
+        }
+    }
+
+    /// Error for a host on which none is detected.
+    pub fn not_found_error() -> Error {
+        let programs = Self::ALL.map(Self::program).join(", ");
+        Error::failed(format!(
+            "no package manager is known on this host ({programs})"
+        ))
     }
 
     /// Command of the package manager.
@@ -97,6 +138,14 @@ impl PackageInstaller {
     }
 }
 
+/// Ids in os-release(5): the distribution's own, then those of the ones that it is like.
+fn distribution_ids(os_release: &str) -> impl Iterator<Item = &str> {
+    ["ID=", "ID_LIKE="]
+        .into_iter()
+        .filter_map(move |key| os_release.lines().find_map(|line| line.strip_prefix(key)))
+        .flat_map(|ids| ids.trim_matches(['"', '\'']).split(' '))
+}
+
 /// A slow mirror over a slow line; a package manager that hangs longer will not come back.
 const LIMIT: Duration = Duration::from_secs(900);
 
@@ -130,12 +179,10 @@ impl Step for PackageStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let hint = format!("install {} by hand, then run again", self.package);
-        let manager = host.facts.manager.ok_or_else(|| {
-            Error::failed(
-                "no package manager is known on this host (apt-get, dnf, yum, zypper, pacman)",
-            )
-            .hint(hint.clone())
-        })?;
+        let manager = host
+            .facts
+            .manager
+            .ok_or_else(|| PackageInstaller::not_found_error().hint(hint.clone()))?;
         host.journal.record(UndoRecord::Package {
             package: self.package.into(),
         })?;
@@ -192,7 +239,60 @@ pub(crate) fn is_installed(program: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::PackageInstaller::{Apt, Dnf, Pacman, Yum, Zypper};
     use super::*;
+
+    fn detected(files: &[(&str, &str)], there: &[PackageInstaller]) -> Option<PackageInstaller> {
+        let root = tempfile::tempdir().unwrap();
+        for (folder, os_release) in files {
+            let folder = root.path().join(folder);
+            fs::create_dir_all(&folder).unwrap();
+            fs::write(folder.join("os-release"), os_release).unwrap();
+        }
+        PackageInstaller::detect_at(root.path(), |manager| there.contains(&manager))
+    }
+
+    #[test]
+    fn of_several_managers_the_distributions_own_is_taken() {
+        for (os_release, own) in [
+            ("ID=debian\n", Apt),
+            ("VERSION_ID=9\nID=rocky\nID_LIKE=\"rhel centos\"\n", Dnf),
+            ("ID=leap\nID_LIKE='other suse'\n", Zypper),
+            ("ID_LIKE=debian\nID=arch\n", Pacman),
+        ] {
+            let found = detected(&[("etc", os_release)], &PackageInstaller::ALL);
+            assert_eq!(found, Some(own), "{os_release}");
+        }
+        assert_eq!(detected(&[("etc", "ID=centos\n")], &[Apt, Yum]), Some(Yum));
+    }
+
+    #[test]
+    fn the_only_manager_is_taken_whatever_the_distribution() {
+        for os_release in ["", "ID=mine\n", "ID=debian\n", "ID=fedora\n"] {
+            let files = [("etc", os_release)];
+            for manager in PackageInstaller::ALL {
+                assert_eq!(detected(&files, &[manager]), Some(manager), "{os_release}");
+            }
+            assert_eq!(detected(&files, &[]), None, "{os_release}");
+        }
+    }
+
+    #[test]
+    fn the_vendors_os_release_counts_where_there_is_no_other() {
+        let all = PackageInstaller::ALL;
+        let (own, vendors) = (("etc", "ID=arch\n"), ("usr/lib", "ID=sles\n"));
+        assert_eq!(detected(&[own, vendors], &all), Some(Pacman));
+        assert_eq!(detected(&[vendors], &all), Some(Zypper));
+        assert_eq!(detected(&[], &all), Some(Apt));
+    }
+
+    #[test]
+    fn a_host_without_a_manager_is_told_which_are_known() {
+        assert_eq!(
+            PackageInstaller::not_found_error().to_string(),
+            "no package manager is known on this host (apt-get, dnf, yum, zypper, pacman)"
+        );
+    }
 
     #[test]
     fn installs_without_asking() {

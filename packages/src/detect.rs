@@ -1,8 +1,8 @@
-//! Which package manager is the host's own.
+//! The tool that updates a host, from what `engine` detects there.
 
 use std::fs;
 
-use engine::{Error, ImageTool, Result};
+use engine::{Error, ImageTool, PackageInstaller, Result};
 
 use crate::{HostAccess, ImageUpdater, PackageManager};
 
@@ -16,39 +16,20 @@ fn has_program(host: &HostAccess, program: &str) -> bool {
         .any(|folder| fs::symlink_metadata(host.host_path(folder).join(program)).is_ok())
 }
 
-/// Family of packages that the names in os-release(5), its own and those that it is like, say that
-/// the host's packages are made for.
-fn distribution_family(os_release: &str) -> Option<DistributionFamily> {
-    let value = |key: &str| {
-        os_release
-            .lines()
-            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-    };
-    let names = [value("ID"), value("ID_LIKE")]
-        .into_iter()
-        .flatten()
-        .flat_map(|v| v.trim_matches(['"', '\'']).split(' '));
-    names.into_iter().find_map(|name| match name {
-        "debian" | "ubuntu" => Some(DistributionFamily::Debian),
-        "rhel" | "fedora" | "centos" | "virtuozzo" => Some(DistributionFamily::RedHat),
-        "suse" | "opensuse" | "sles" => Some(DistributionFamily::Suse),
-        "arch" => Some(DistributionFamily::Arch),
-        _ => None,
-    })
+/// True if the host has a program of this package manager.
+fn has_installer(host: &HostAccess, installer: PackageInstaller) -> bool {
+    match installer {
+        PackageInstaller::Dnf => ["dnf5", "dnf", "dnf-3"]
+            .iter()
+            .any(|program| has_program(host, program)),
+        _ => has_program(host, installer.program()),
+    }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DistributionFamily {
-    Debian,
-    RedHat,
-    Suse,
-    Arch,
-}
-
-/// Some distributions carry the package managers of others; os-release(5) says which one is at
-/// home.
+/// Tool that updates the host: its image's, or else its own package manager.
 pub(crate) fn detect_manager(host: &HostAccess) -> Result<PackageManager> {
-    match ImageTool::detect(&host.host_path("/")) {
+    let root = host.host_path("/");
+    match ImageTool::detect(&root) {
         Some(ImageTool::TransactionalUpdate) => return Ok(PackageManager::TransactionalUpdate),
         // both may be there; rpm-ostree also knows of what was installed on top of the image
         Some(ImageTool::Ostree) if has_program(host, "rpm-ostree") => {
@@ -64,42 +45,16 @@ pub(crate) fn detect_manager(host: &HostAccess) -> Result<PackageManager> {
         }
         None => {}
     }
-    let os_release = ["/etc/os-release", "/usr/lib/os-release"]
-        .iter()
-        .find_map(|path| fs::read_to_string(host.host_path(path)).ok());
-    let families = [
-        DistributionFamily::Debian,
-        DistributionFamily::RedHat,
-        DistributionFamily::Suse,
-        DistributionFamily::Arch,
-    ];
-    let known = os_release.as_deref().and_then(distribution_family);
-    let found = known
-        .into_iter()
-        .chain(families)
-        .find_map(|family| match family {
-            DistributionFamily::Debian => {
-                has_program(host, "apt-get").then_some(PackageManager::Apt)
-            }
-            // `dnf` is one of the two, and `yum` may be a link to either
-            DistributionFamily::RedHat if has_program(host, "dnf5") => Some(PackageManager::Dnf5),
-            DistributionFamily::RedHat
-                if has_program(host, "dnf") || has_program(host, "dnf-3") =>
-            {
-                Some(PackageManager::Dnf4)
-            }
-            DistributionFamily::RedHat => has_program(host, "yum").then_some(PackageManager::Yum),
-            DistributionFamily::Suse => {
-                has_program(host, "zypper").then_some(PackageManager::Zypper)
-            }
-            DistributionFamily::Arch => {
-                has_program(host, "pacman").then_some(PackageManager::Pacman)
-            }
-        });
-    found.ok_or_else(|| {
-        Error::failed(
-            "no package manager is known on this host (apt-get, dnf, yum, zypper, pacman)",
-        )
+    let installer = PackageInstaller::detect_at(&root, |installer| has_installer(host, installer))
+        .ok_or_else(PackageInstaller::not_found_error)?;
+    Ok(match installer {
+        PackageInstaller::Apt => PackageManager::Apt,
+        // `dnf` is one of the two, and `yum` may be a link to either
+        PackageInstaller::Dnf if has_program(host, "dnf5") => PackageManager::Dnf5,
+        PackageInstaller::Dnf => PackageManager::Dnf4,
+        PackageInstaller::Yum => PackageManager::Yum,
+        PackageInstaller::Zypper => PackageManager::Zypper,
+        PackageInstaller::Pacman => PackageManager::Pacman,
     })
 }
 
@@ -160,6 +115,11 @@ mod tests {
             ("ID=arch\n", &all, Some(PackageManager::Pacman)),
             ("ID=mine\n", &["zypper"], Some(PackageManager::Zypper)),
             ("ID=debian\n", &["zypper"], Some(PackageManager::Zypper)),
+            (
+                "ID=fedora\n",
+                &["apt-get", "dnf5"],
+                Some(PackageManager::Dnf5),
+            ),
             ("ID=alpine\n", &[], None),
             (
                 "ID=ol\nID_LIKE=fedora\n",
