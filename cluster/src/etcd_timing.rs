@@ -25,7 +25,7 @@ pub struct ServerLatency {
     pub fsync: Duration,
     /// Number of processors, which etcd shares with the API server and all pods.
     pub processors: usize,
-    /// Whether, on an average of the last minute, more than two threads for each of them wanted to
+    /// True if, on an average of the last minute, more than two threads for each of them wanted to
     /// run.
     pub busy: bool,
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::InvalidInput;
 use crate::names::string_serde;
 
-/// A release of k3s, as in `v1.31.2+k3s1`; pinned to one binary where the SHA-256 of that follows, as in
-/// `v1.31.2+k3s1@sha256:0123…`. The release becomes a part of a URL.
+/// A release of k3s, as in `v1.31.2+k3s1`; pinned to one binary where the SHA-256 of that follows,
+/// as in `v1.31.2+k3s1@sha256:0123…`. The release becomes a part of a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct K3sVersion(String);
@@ -35,7 +35,8 @@ impl FromStr for K3sVersion {
             Err(InvalidInput::new(
                 "k3s version",
                 s,
-                "is not a release of k3s; write it as v1.31.2+k3s1, or with the binary's SHA-256 as v1.31.2+k3s1@sha256:…",
+                "is not a release of k3s; write it as v1.31.2+k3s1, or with the binary's \
+                 SHA-256 as v1.31.2+k3s1@sha256:…",
             ))
         }
     }
@@ -107,11 +108,13 @@ const NOT_YOURS: [(&[&str], &str); 7] = [
     ),
     (
         &["data-dir", "d"],
-        "would put k3s's data where smartup does not find it: mount, or link, /var/lib/rancher/k3s to where it shall be",
+        "would put k3s's data where smartup does not find it: mount, or link, \
+         /var/lib/rancher/k3s to where it shall be",
     ),
     (
         &["write-kubeconfig", "o"],
-        "would put the kubeconfig where smartup does not find it: `smartup kubeconfig` writes one anywhere",
+        "would put the kubeconfig where smartup does not find it: `smartup kubeconfig` \
+         writes one anywhere",
     ),
     (
         &["node-name", "with-node-id"],
@@ -131,8 +134,8 @@ const NOT_YOURS: [(&[&str], &str); 7] = [
     ),
 ];
 
-/// Flags of k3s whose value is a secret, and what takes their place. What stands on a command line can be
-/// read by everybody on the host, and is shown in diffs.
+/// Flags of k3s whose value is a secret, and what takes their place. What stands on a command line
+/// can be read by everybody on the host, and is shown in diffs.
 const SECRETS: [(&[&str], &str); 6] = [
     (
         &[
@@ -205,7 +208,8 @@ impl FromStr for K3sArg {
         // systemd's releases differ in how they read a backslash within quotes
         if s.contains(|c: char| c.is_control() || c == '\\') {
             return bad(
-                "has a backslash or a control character in it, which systemd does not pass on as it is",
+                "has a backslash or a control character in it, which systemd does not \
+                 pass on as it is",
             );
         }
         match NOT_YOURS.iter().find(|(names, _)| names.contains(&name)) {

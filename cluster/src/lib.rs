@@ -1,4 +1,4 @@
-//! What a cluster is made of: validated types and their rules. Pure, no I/O.
+//! The parts of a cluster: validated types and their rules. Pure, no I/O.
 
 mod address;
 mod age_recipient;

@@ -103,7 +103,8 @@ impl FromStr for LabelValue {
             Err(InvalidInput::new(
                 "value",
                 s,
-                "must have at most 63 letters, digits, '-', '_' and '.', and begin and end with a letter or digit",
+                "must have at most 63 letters, digits, '-', '_' and '.', and begin and end with \
+                 a letter or digit",
             ))
         }
     }

@@ -1,4 +1,4 @@
-//! What nodes have from each other in some clusters only.
+//! Services that nodes have from each other in some clusters only.
 
 use serde::{Deserialize, Serialize};
 

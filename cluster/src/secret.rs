@@ -34,14 +34,16 @@ impl JoinToken {
             .any(|c| c.is_whitespace() || c.is_control() || "\"'\\`$#".contains(c))
         {
             return bad(
-                "has white space, a quote, '\\', '`', '$' or '#' in it, which an environment file cannot carry safely",
+                "has white space, a quote, '\\', '`', '$' or '#' in it, which an environment \
+                 file cannot carry safely",
             );
         }
         let token = Self(text.to_owned().into());
         if text.starts_with("K10") {
             if token.ca_hash().is_none() {
                 return bad(
-                    "begins with K10 but is neither K10<sha256>::<user>:<secret> nor K10<sha256>::<id>.<secret>; was it cut off?",
+                    "begins with K10 but is neither K10<sha256>::<user>:<secret> nor \
+                     K10<sha256>::<id>.<secret>; was it cut off?",
                 );
             }
         } else if text.contains("::") {

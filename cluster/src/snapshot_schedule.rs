@@ -71,7 +71,7 @@ pub enum StoreUrl {
         endpoint: String,
         /// Name of the bucket.
         bucket: String,
-        /// What the names of objects begin with; without slashes at its ends, or empty.
+        /// Prefix of the names of objects; without slashes at its ends, or empty.
         prefix: String,
     },
     /// `ssh://USER@HOST:PORT/FOLDER`.

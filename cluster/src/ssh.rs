@@ -164,7 +164,8 @@ impl FromStr for HostKeyFingerprint {
             _ => Err(InvalidInput::new(
                 "host key",
                 s,
-                "is not a fingerprint; on the host, `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` prints it as SHA256:…",
+                "is not a fingerprint; on the host, `ssh-keygen -lf \
+                 /etc/ssh/ssh_host_ed25519_key.pub` prints it as SHA256:…",
             )),
         }
     }

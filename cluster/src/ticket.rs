@@ -21,8 +21,8 @@ pub struct JoinTicket {
     pub port: TcpPort,
     /// The token of the role, in the long form that pins the CA.
     pub token: JoinToken,
-    /// The agents' secret, for another server; None where the cluster has one secret for all, or it is
-    /// not known.
+    /// The agents' secret, for another server; None where the cluster has one secret for all, or it
+    /// is not known.
     pub agent_token: Option<JoinToken>,
     /// VRRP settings of the servers; a ticket with them is a server's, one without them an agent's.
     pub vrrp: Option<VrrpSettings>,

@@ -1,4 +1,4 @@
-//! Whether this host has an address, asked of the kernel without a program: cheap enough to be
+//! Look-up of an address of this host, asked of the kernel without a program: cheap enough to be
 //! asked every few milliseconds.
 
 use std::io;

@@ -1,4 +1,4 @@
-//! Who ran what on this host: a line in systemd's journal for each run that may have changed it.
+//! The audit log: a line in systemd's journal for each run that may have changed this host.
 
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ const LOGIND: Duration = Duration::from_secs(3);
 /// True from the first change of this run on, until the run is in the log.
 static CHANGES: AtomicBool = AtomicBool::new(false);
 
-/// Whoever is about to change this host, or the cluster from here, says so: the run goes into the log.
+/// Marks the run for the log; called before this host, or the cluster from here, is changed.
 pub fn audit_changes() {
     CHANGES.store(true, Ordering::Relaxed);
 }

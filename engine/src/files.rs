@@ -95,7 +95,7 @@ impl FileStep {
         }
     }
 
-    /// What has to be done to a file that is like this now.
+    /// Change that a file needs which is like this now.
     fn find_drift(&self, now: Option<&FileState>, wanted: &[u8]) -> Option<StateChange> {
         let path = self.path.display();
         match now {

@@ -1,4 +1,4 @@
-//! What `ip` prints, for the fuzz targets.
+//! Parsers of what `ip` prints, for the fuzz targets.
 
 /// Reads interfaces and routes.
 pub fn read_network(json: &str) {

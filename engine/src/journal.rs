@@ -264,8 +264,15 @@ fn parse_journal(text: &[u8], path: &Path) -> Result<Vec<JournalEntry>> {
         .enumerate()
         .map(|(n, line)| {
             serde_json::from_slice(line).map_err(|_| {
-                Error::failed(format!("the journal {} is damaged in line {}", path.display(), n + 1))
-                    .hint("reset cannot tell what that change was; correct or remove the line by hand, then run again")
+                Error::failed(format!(
+                    "the journal {} is damaged in line {}",
+                    path.display(),
+                    n + 1
+                ))
+                .hint(
+                    "reset cannot tell what that change was; correct or remove the line by \
+                     hand, then run again",
+                )
             })
         })
         .collect()

@@ -41,8 +41,14 @@ impl Step for ModulesStep {
             })?;
             let out = run_command("modprobe", &[module], Duration::from_secs(30)).await?;
             if !out.success() {
-                return Err(Error::failed(format!("cannot load the kernel module {module}: {}", out.last_lines(2)))
-                    .hint("install the kernel's extra modules (RHEL 10: kernel-modules-extra), or boot the installed kernel"));
+                return Err(Error::failed(format!(
+                    "cannot load the kernel module {module}: {}",
+                    out.last_lines(2)
+                ))
+                .hint(
+                    "install the kernel's extra modules (RHEL 10: kernel-modules-extra), or \
+                     boot the installed kernel",
+                ));
             }
         }
         Ok(())

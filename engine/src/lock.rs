@@ -31,8 +31,13 @@ impl HostLock {
             .context(format!("cannot open the lock {}", path.display()))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self(file)),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::refused("another smartup run is under way on this host")
-                .hint("wait until it has ended (lslocks shows its process); do not delete the lock file: the lock ends with that process")),
+            Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::refused(
+                "another smartup run is under way on this host",
+            )
+            .hint(
+                "wait until it has ended (lslocks shows its process); do not delete the \
+                 lock file: the lock ends with that process",
+            )),
             Err(e) => Err(e).context(format!("cannot lock {}", path.display())),
         }
     }

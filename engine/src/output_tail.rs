@@ -1,4 +1,4 @@
-//! What programs write, kept with a bound.
+//! Output of programs, kept with a bound.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,6 @@
 //! Deletion that stays where it began: links are not followed, and what is mounted below is not
-//! touched. `std::fs::remove_dir_all` minds no mounts: it would empty a pod's volume, on the storage.
+//! touched. `std::fs::remove_dir_all` minds no mounts: it would empty a pod's volume, on the
+//! storage.
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -20,8 +21,8 @@ const DEEPEST: usize = 64;
 /// Removes a file, a link, or a folder with all that is in it; answers whether there was one.
 ///
 /// # Errors
-/// Refused when something is mounted there or below: that mount is not touched, and what is beside it
-/// may be gone. Failed when something cannot be removed.
+/// Refused when something is mounted there or below: that mount is not touched, and what is beside
+/// it may be gone. Failed when something cannot be removed.
 pub fn remove_tree(path: &Path) -> Result<bool> {
     let what = || format!("cannot remove {}", path.display());
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
@@ -137,8 +138,8 @@ impl TreeRemoval {
     }
 }
 
-/// Id of the mount that an open folder is on (proc(5), fdinfo): also a folder that is mounted elsewhere
-/// on the same file system has one of its own.
+/// Id of the mount that an open folder is on (proc(5), fdinfo): also a folder that is mounted
+/// elsewhere on the same file system has one of its own.
 fn mount_of(folder: BorrowedFd<'_>) -> io::Result<String> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", folder.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));

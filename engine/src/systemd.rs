@@ -88,7 +88,8 @@ trait LoginSession {
     fn remote_host(&self) -> zbus::Result<String>;
 }
 
-/// What is inhibited, who asks for it, why, how, the user's number and the process.
+/// An inhibitor lock: what is inhibited, who asks for it, why, how, the user's number and the
+/// process.
 type Inhibitor = (String, String, String, String, u32, u32);
 
 const SERVICE: &str = "org.freedesktop.systemd1";
@@ -194,7 +195,12 @@ impl Systemd {
         let bus = Connection::system()
             .await
             .context("cannot reach the system bus (D-Bus)")
-            .map_err(|e| e.hint("smartup needs a host that systemd runs, with dbus; run it as root on the host itself"))?;
+            .map_err(|e| {
+                e.hint(
+                    "smartup needs a host that systemd runs, with dbus; run it as root on \
+                     the host itself",
+                )
+            })?;
         Ok(Self { bus })
     }
 
@@ -339,7 +345,8 @@ impl Systemd {
         if by_logind.is_ok() {
             return Ok(());
         }
-        // there may be no logind. Manager.Reboot would stop no service (org.freedesktop.systemd1(5))
+        // there may be no logind. Manager.Reboot would stop no service
+        // (org.freedesktop.systemd1(5))
         self.manager()
             .await?
             .start_unit("reboot.target", "replace-irreversibly")

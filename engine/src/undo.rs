@@ -86,7 +86,8 @@ where
                 if edited.contains(path) {
                     continue;
                 }
-                // what is gone is not brought back as an earlier run wrote it, not even for a moment
+                // what is gone is not brought back as an earlier run wrote it, not even for a
+                // moment
                 if before
                     .as_ref()
                     .is_some_and(|file| has_written(&entries[..n], path, file))

@@ -1,4 +1,4 @@
-//! What a wait is told by its probe.
+//! The answer of a probe to a wait.
 
 /// Result of a probe for something that is awaited.
 #[derive(Debug)]

@@ -49,7 +49,8 @@ pub(crate) async fn check_boot_space(
         return Ok(());
     }
     Err(Error::refused(format!(
-        "{BOOT} has no room for another kernel: {} MiB are free, and it takes {} MiB; remove old kernels",
+        "{BOOT} has no room for another kernel: {} MiB are free, and it takes {} MiB; \
+         remove old kernels",
         whole_mebibytes(free),
         whole_mebibytes(needed)
     ))

@@ -20,8 +20,8 @@ use crate::{
     HostAccess, PackageManager, PackageTransaction, PackageUpgrade, UnreachableRepository,
 };
 
-/// What is known of a repository counts, whether it can be asked or not. Fedora's own repositories
-/// are set up not to be passed over; even a command that asks none fails then.
+/// Option by which what is known of a repository counts, whether it can be asked or not. Fedora's
+/// own repositories are set up not to be passed over; even a command that asks none fails then.
 pub(crate) const SKIP_UNREACHABLE: &str = "--setopt=*.skip_if_unavailable=True";
 /// dnf 5.4 and later wait for another dnf 5, even if that only waits for an answer, before they
 /// read anything; those before do not know the option.
@@ -309,8 +309,8 @@ fn is_virtuozzos(repository: &str) -> bool {
     repository == "virtuozzo" || repository.starts_with("virtuozzo-")
 }
 
-/// A line of `repoquery`; None: a package that is left alone, since its name could not be banned, or
-/// its vendor updates it.
+/// A line of `repoquery`; None: a package that is left alone, since its name could not be banned,
+/// or its vendor updates it.
 fn parse_upgrade(line: &str, there: &BTreeSet<PackageName>) -> Result<Option<PackageUpgrade>> {
     let fields: Vec<&str> = line.trim_end().split('\t').collect();
     let [name, epoch, version, release, arch, built, size, repository] = fields.as_slice() else {

@@ -1,5 +1,5 @@
-//! Hosts whose system is one image, which rpm-ostree or bootc replaces as a whole: the next image is
-//! put beside the running one, and started by a reboot.
+//! Hosts whose system is one image, which rpm-ostree or bootc replaces as a whole: the next image
+//! is put beside the running one, and started by a reboot.
 //!
 //! Such a host has one package, its image: `system-image=42.20261201.3.0+967b7b8d624e`, with the
 //! version that the publisher gave it, and the beginning of its checksum where the tool says it of
@@ -21,7 +21,7 @@ use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade};
 
 /// Name of the package that an image is.
 const NAME: &str = "system-image";
-/// What stands before the digest of a difference: an image that has the version of the one before it,
+/// Marker before the digest of a difference: an image that has the version of the one before it,
 /// as with packages that are installed on top of it.
 const DIFFERENCE: &str = "+diff.";
 /// Number of digits of a checksum that tell images apart.
@@ -236,8 +236,8 @@ fn flagged_image(deployments: &[Value], key: &str) -> Option<SystemImage> {
     ostree_image(found)
 }
 
-/// A deployment's image. Of one that came from a registry only the version is told of its successor,
-/// too.
+/// A deployment's image. Of one that came from a registry only the version is told of its
+/// successor, too.
 fn ostree_image(deployment: &Value) -> Option<SystemImage> {
     let text = |key: &str| deployment[key].as_str();
     let checksum = text("base-checksum").or(text("checksum"))?;
@@ -254,7 +254,8 @@ fn ostree_image(deployment: &Value) -> Option<SystemImage> {
     })
 }
 
-/// What rpm-ostree found when it was last asked to look (its D-Bus interface, `CachedUpdate`).
+/// Image that rpm-ostree found when it was last asked to look (its D-Bus interface,
+/// `CachedUpdate`).
 fn cached_update(update: &Value, booted: &Value) -> Option<SystemImage> {
     let (version, security) = (update["version"].as_str(), security_fix(update));
     if update["ref-has-new-commit"] == true {

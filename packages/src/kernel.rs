@@ -1,4 +1,5 @@
-//! The kernels that are installed on a host, and whether a reboot would start another one than runs.
+//! The kernels that are installed on a host, and whether a reboot would start another one than
+//! runs.
 
 use std::cmp::Ordering;
 use std::fs;
@@ -17,9 +18,9 @@ const MODULES: [&str; 2] = ["/usr/lib/modules", "/lib/modules"];
 /// The kernel that runs, as uname(2) has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RunningKernel {
-    /// As `uname -r` prints it: `6.1.0-18-amd64`.
+    /// Release, as `uname -r` prints it: `6.1.0-18-amd64`.
     pub release: String,
-    /// As `uname -v` prints it: `#1 SMP PREEMPT_DYNAMIC Debian 6.1.76-1 (2024-02-01)`.
+    /// Build, as `uname -v` prints it: `#1 SMP PREEMPT_DYNAMIC Debian 6.1.76-1 (2024-02-01)`.
     pub build: String,
     /// Time at which the host booted, by the clock as it is now.
     pub booted: Timestamp,
@@ -37,7 +38,7 @@ impl RunningKernel {
     }
 }
 
-/// What the installed kernels say of the one that runs.
+/// State of the running kernel, compared with those that are installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum KernelStatus {
     /// Nothing newer was installed since the boot.

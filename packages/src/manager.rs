@@ -15,7 +15,7 @@ use crate::{
     transactional_update, zypper,
 };
 
-/// What installs a host's updates.
+/// Tool that installs a host's updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PackageManager {
@@ -53,8 +53,8 @@ impl PackageManager {
     ///
     /// # Errors
     /// When the package manager fails, or no repository can be asked. With [`Self::Pacman`] and
-    /// [`Self::Yum`] one that cannot be asked is an error: the first must not upgrade only a part of
-    /// a host, the second does not say which one it is.
+    /// [`Self::Yum`] one that cannot be asked is an error: the first must not upgrade only a part
+    /// of a host, the second does not say which one it is.
     pub async fn available(self, host: &HostAccess) -> Result<AvailableUpgrades> {
         let unreachable = match self {
             Self::Apt => apt::refresh_repositories(host).await?,
@@ -143,8 +143,8 @@ impl PackageManager {
     /// Downloads all that a transaction installs, into the package manager's own cache.
     ///
     /// # Errors
-    /// When the package manager or a repository fails, there is no space, or, of kind Refused, no room
-    /// in `/boot` for a new kernel.
+    /// When the package manager or a repository fails, there is no space, or, of kind Refused, no
+    /// room in `/boot` for a new kernel.
     pub async fn download(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
         let running = RunningKernel::detect().release;
         let removed = async || {
@@ -178,9 +178,9 @@ impl PackageManager {
         })
     }
 
-    /// Installs exactly this transaction, from what was downloaded; with [`Self::TransactionalUpdate`]
-    /// and [`Self::Image`] for the next boot. Kernels that apt marks as no
-    /// longer needed are removed before.
+    /// Installs exactly this transaction, from what was downloaded; with
+    /// [`Self::TransactionalUpdate`] and [`Self::Image`] for the next boot. Kernels that apt marks
+    /// as no longer needed are removed before.
     ///
     /// # Errors
     /// Kind Refused, with nothing changed, when the package manager would do anything else by now,
@@ -245,7 +245,8 @@ impl PackageManager {
             return Ok(());
         }
         Err(Error::failed(format!(
-            "the package manager reports success, but these are still installed beside their newer builds: {}",
+            "the package manager reports success, but these are still installed beside their \
+             newer builds: {}",
             left.join(", ")
         )))
     }

@@ -145,8 +145,8 @@ pub(crate) async fn list_successors(
     Ok(pairs.collect())
 }
 
-/// What `pacman -Su` would ask for: each package that replaces an installed one, unless that is to
-/// be ignored.
+/// Replacements that `pacman -Su` would ask for: each package that replaces an installed one,
+/// unless that is to be ignored.
 async fn find_successors<'a, 'b>(
     host: &HostAccess,
     all: &'a PackageInfos<'b>,
@@ -240,7 +240,7 @@ type PackageInfo<'a> = BTreeMap<&'a str, &'a str>;
 /// Descriptions by name and version.
 type PackageInfos<'a> = BTreeMap<(&'a str, &'a str), PackageInfo<'a>>;
 
-/// What `-Si` and `-Qi` print.
+/// Descriptions of packages, as `-Si` and `-Qi` print them.
 fn parse_infos(printed: &str) -> PackageInfos<'_> {
     let blocks = printed.split("\n\n").map(|block| {
         let pairs = block

@@ -1,4 +1,4 @@
-//! Whether a host needs a reboot.
+//! Detection of a host's need for a reboot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,16 +32,16 @@ pub enum RebootSentinel {
     Command(Vec<String>),
 }
 
-/// Files of a host each of which says that a reboot is needed: Debian's, which may have one beside it
-/// with the packages that ask for it; zypper's; rpm-ostree's, when another image is ready.
+/// Files of a host each of which says that a reboot is needed: Debian's, which may have one beside
+/// it with the packages that ask for it; zypper's; rpm-ostree's, when another image is ready.
 pub const REBOOT_SENTINELS: [&str; 3] = [
     "/run/reboot-required",
     "/run/reboot-needed",
     "/run/ostree/staged-deployment",
 ];
 
-/// Links of which one is there when updates are staged, which the next boot installs before anything
-/// else runs: systemd.offline-updates(7).
+/// Links of which one is there when updates are staged, which the next boot installs before
+/// anything else runs: systemd.offline-updates(7).
 const STAGED: [&str; 2] = ["/system-update", "/etc/system-update"];
 
 /// Asks the host's kernels, what the distribution has for it, and the user's sentinel: each may ask
@@ -80,8 +80,8 @@ pub async fn needs_reboot(
     Ok(combine_statuses(distribution, sentinel))
 }
 
-/// The kernels decide, and where they ask for none, the distribution's own tool, which knows of more
-/// that only a reboot renews. Without that tool, the kernels' answer holds.
+/// The kernels decide, and where they ask for none, the distribution's own tool, which knows of
+/// more that only a reboot renews. Without that tool, the kernels' answer holds.
 async fn by_distribution(
     host: &HostAccess,
     manager: Option<PackageManager>,

@@ -75,7 +75,8 @@ where
             }
         }
     }
-    // one that is not possible alone may come along with another, as the builds of two architectures
+    // one that is not possible alone may come along with another, as the builds of two
+    // architectures
     let installed: BTreeSet<_> = transaction.packages().collect();
     excluded.retain(|left| !installed.contains(&left.package));
     excluded.sort_by(|a, b| a.package.cmp(&b.package));

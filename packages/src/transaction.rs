@@ -40,7 +40,7 @@ pub struct AvailableUpgrades {
 /// A repository that could not be asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnreachableRepository {
-    /// Its id in the package manager's configuration, or with apt its URL.
+    /// Id of the repository in the package manager's configuration, or with apt its URL.
     pub name: String,
     /// Reason, in the package manager's words.
     pub why: String,

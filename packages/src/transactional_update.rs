@@ -9,7 +9,7 @@ use updates::PackageName;
 use crate::output::{check_output, check_scriptlets};
 use crate::{HostAccess, PackageTransaction, rpm, zypper};
 
-/// What a command in the next snapshot begins with. It goes on from the one that the next boot would
+/// Prefix of a command in the next snapshot. It goes on from the one that the next boot would
 /// start anyway, so that nothing that somebody else has put there is lost. A command that ends with
 /// anything but 0 has failed there, also where zypper only says that a reboot is needed (zypper(8),
 /// EXIT CODES).

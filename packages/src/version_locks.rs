@@ -1,5 +1,5 @@
-//! Builds that an administrator holds with dnf 4's plugin versionlock (dnf-versionlock(8)). It keeps
-//! dnf from installing others, but not `repoquery` from listing them; dnf 5's does both.
+//! Builds that an administrator holds with dnf 4's plugin versionlock (dnf-versionlock(8)). It
+//! keeps dnf from installing others, but not `repoquery` from listing them; dnf 5's does both.
 
 use std::fs;
 
@@ -8,11 +8,11 @@ use updates::PackageName;
 use crate::HostAccess;
 use crate::rpm::with_epoch;
 
-/// Where the plugin keeps them, unless its configuration names another file.
+/// File in which the plugin keeps the locks, unless its configuration names another.
 const LIST: &str = "/etc/dnf/plugins/versionlock.list";
 
-/// Patterns of builds, as the plugin writes them: `bash-0:5.2-1.*` lets only that build be installed,
-/// `!bash-0:5.2-2.*` any but that one.
+/// Patterns of builds, as the plugin writes them: `bash-0:5.2-1.*` lets only that build be
+/// installed, `!bash-0:5.2-2.*` any but that one.
 #[derive(Debug, Default)]
 pub(crate) struct VersionLocks(String);
 

@@ -338,13 +338,16 @@ fn parse_update_element(node: Node<'_, '_>) -> Option<PackageUpgrade> {
 /// zypper itself does not say when a package was built, nor how large it is; what it keeps of its
 /// repositories does. Prints `name arch epoch version release built size` of the packages that are
 /// its arguments, of every build.
-const PRIMARY: &str = r#"
+const PRIMARY: &str = concat!(
+    r#"
 for file in /var/cache/zypp/raw/*/repodata/*primary.xml*; do
   case $file in
-    *.gz) zcat "$file" ;; *.zst) zstdcat "$file" ;; *.xz) xzcat "$file" ;; *.bz2) bzcat "$file" ;; *.xml) cat "$file" ;;
+    *.gz) zcat "$file" ;; *.zst) zstdcat "$file" ;; *.xz) xzcat "$file" ;; "#,
+    r#"*.bz2) bzcat "$file" ;; *.xml) cat "$file" ;;
   esac
 done | awk -v names="$*" '
-  function value(key) { return match($0, key "=\"[^\"]*\"") ? substr($0, RSTART + length(key) + 2, RLENGTH - length(key) - 3) : "" }
+  function value(key) { return match($0, key "=\"[^\"]*\"") "#,
+    r#"? substr($0, RSTART + length(key) + 2, RLENGTH - length(key) - 3) : "" }
   function text() { sub(/^[^>]*>/, ""); sub(/<.*/, ""); return $0 }
   BEGIN { n = split(names, list, " "); for (i = 1; i <= n; i++) wanted[list[i]] = 1 }
   /^ *<name>/ { name = text() }
@@ -353,7 +356,8 @@ done | awk -v names="$*" '
   /^ *<time / { built = value("build") }
   /^ *<size / { size = value("package") }
   /^ *<\/package>/ && (name in wanted) { print name "\t" arch "\t" version "\t" built "\t" size }
-'"#;
+'"#
+);
 
 fn add_descriptions(upgrades: &mut [PackageUpgrade], primary: &str) {
     for line in primary.lines() {

@@ -43,7 +43,7 @@ pub struct ClusterSpec {
     pub token_file: Option<PathBuf>,
     /// File with a VRRP password: VRRP version 2.
     pub auth_pass_file: Option<PathBuf>,
-    /// Whether Secrets are encrypted in etcd. None = a new cluster does; one that runs stays as it
+    /// True if Secrets are encrypted in etcd. None = a new cluster does; one that runs stays as it
     /// is.
     pub secrets_encryption: Option<bool>,
     /// For whom the tokens that are kept with snapshots are encrypted; empty = they are not.
@@ -155,7 +155,8 @@ impl ClusterSpec {
         let servers = self.servers().count();
         if self.api_servers().count() == 1 && servers > 1 {
             return vec![
-                "there is one server beside the witness: without it there is no API, whatever etcd says"
+                "there is one server beside the witness: without it there is no API, \
+                 whatever etcd says"
                     .into(),
             ];
         }
@@ -163,7 +164,8 @@ impl ClusterSpec {
         let bears = servers.saturating_sub(1) / 2;
         if servers > 0 && servers.is_multiple_of(2) {
             vec![format!(
-                "{servers} servers bear the loss of {bears}, no more than {} would; use an odd number, in which a witness counts",
+                "{servers} servers bear the loss of {bears}, no more than {} would; use an odd \
+                 number, in which a witness counts",
                 servers - 1
             )]
         } else {

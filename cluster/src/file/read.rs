@@ -475,7 +475,8 @@ fn vip_is_free(reader: &mut ValueReader<'_>, vip: Vip, hosts: &[LocatedHost]) {
             reader.wrong_with_hint(
                 h.host_at,
                 "the VIP is given as the address of a host",
-                "the VIP moves between the servers: choose a free address for it, and name the host by its own",
+                "the VIP moves between the servers: choose a free address for it, and name the \
+                 host by its own",
             );
         } else if h.spec.node_ip == Some(vip.addr()) {
             reader.report_problem(h.node_ip_at, "the VIP cannot be a node's own address");
@@ -496,12 +497,20 @@ fn vrrp_peers(
             Some(addr) if addr.is_ipv4() == vip.addr().is_ipv4() => peers.push(addr),
             Some(addr) => reader.wrong_with_hint(
                 server.node_ip_at,
-                format!("unicast VRRP (line {}) needs a server's address of the VIP's family, and {addr} is not", at.line),
+                format!(
+                    "unicast VRRP (line {}) needs a server's address of the VIP's family, \
+                     and {addr} is not",
+                    at.line
+                ),
                 format!("give 'nodeIp' of the family of {}", vip.addr()),
             ),
             None => reader.wrong_with_hint(
                 server.host_at,
-                format!("unicast VRRP (line {}) needs the addresses of all servers, and '{}' is a name", at.line, server.spec.host),
+                format!(
+                    "unicast VRRP (line {}) needs the addresses of all servers, and \
+                     '{}' is a name",
+                    at.line, server.spec.host
+                ),
                 "give its 'nodeIp'",
             ),
         }

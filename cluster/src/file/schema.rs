@@ -169,7 +169,10 @@ struct SettingsShape {
 
 #[derive(Default, JsonSchema)]
 #[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(extend("oneOf" = [{"required": ["path"]}, {"required": ["version"]}], "dependentRequired" = {"mirror": ["version"]}))]
+#[schemars(extend(
+    "oneOf" = [{"required": ["path"]}, {"required": ["version"]}],
+    "dependentRequired" = {"mirror": ["version"]}
+))]
 struct K3sShape {
     /// A binary, relative to this file.
     #[schemars(default, schema_with = "text_schema")]
@@ -217,7 +220,10 @@ fn text_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 fn positive_schema(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({ "anyOf": [{ "type": "integer", "minimum": 1, "maximum": 65535 }, { "type": "string", "pattern": VARIABLE }] })
+    json_schema!({ "anyOf": [
+        { "type": "integer", "minimum": 1, "maximum": 65535 },
+        { "type": "string", "pattern": VARIABLE }
+    ] })
 }
 
 fn flag_schema(_: &mut SchemaGenerator) -> Schema {
@@ -225,14 +231,23 @@ fn flag_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 fn role_schema(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({ "anyOf": [{ "enum": ["server", "agent", "witness"] }, { "type": "string", "pattern": VARIABLE }] })
+    json_schema!({ "anyOf": [
+        { "enum": ["server", "agent", "witness"] },
+        { "type": "string", "pattern": VARIABLE }
+    ] })
 }
 
 fn checks_schema(_: &mut SchemaGenerator) -> Schema {
-    let item = json!({ "anyOf": [{ "enum": PreflightCheck::ALL }, { "type": "string", "pattern": VARIABLE }] });
+    let item = json!({ "anyOf": [
+        { "enum": PreflightCheck::ALL },
+        { "type": "string", "pattern": VARIABLE }
+    ] });
     json_schema!({ "type": "array", "items": item })
 }
 
 fn runtime_schema(_: &mut SchemaGenerator) -> Schema {
-    json_schema!({ "anyOf": [{ "enum": ["containerd", "docker"] }, { "type": "string", "pattern": VARIABLE }] })
+    json_schema!({ "anyOf": [
+        { "enum": ["containerd", "docker"] },
+        { "type": "string", "pattern": VARIABLE }
+    ] })
 }

@@ -345,7 +345,9 @@ impl YamlTable {
     pub fn report_unknown_keys(self, reader: &mut ValueReader<'_>) {
         for (key, _) in &self.entries {
             let hint = if names_a_secret(&key.name) {
-                "secrets do not stand in this file: tokenFile and vrrp.authPassFile name files that hold them".to_owned()
+                "secrets do not stand in this file: tokenFile and vrrp.authPassFile name files \
+                 that hold them"
+                    .to_owned()
             } else if let Some(near) = nearest_word(&key.name, self.known.iter().copied()) {
                 format!("did you mean '{near}'?")
             } else {

@@ -35,8 +35,16 @@ pub(super) struct YamlKey {
 pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProblem>> {
     // far more than 1000 hosts need, far less than hurts
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_nodes: 100_000, max_events: 300_000, max_depth: 32, max_documents: 64 },
-        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: 100_000, max_replay_stack_depth: 16 },
+        budget: serde_saphyr::budget! {
+            max_nodes: 100_000,
+            max_events: 300_000,
+            max_depth: 32,
+            max_documents: 64
+        },
+        alias_limits: serde_saphyr::alias_limits! {
+            max_total_replayed_events: 100_000,
+            max_replay_stack_depth: 16
+        },
         strict_booleans: true,
         reject_unsupported_tags: true,
         non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::PassThrough,
@@ -48,8 +56,10 @@ pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProble
     let mut documents = documents.into_iter().map(|d| build_node(source, d));
     match (documents.next(), documents.next()) {
         (_, Some(second)) => Err(Box::new(
-            FileProblem::new(source, second.at, "a second document begins here")
-                .hint("a file describes one cluster; take out all but one document, each begins after '---'"),
+            FileProblem::new(source, second.at, "a second document begins here").hint(
+                "a file describes one cluster; take out all but one document, each \
+                 begins after '---'",
+            ),
         )),
         (first, None) => Ok(first),
     }
