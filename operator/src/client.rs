@@ -60,11 +60,11 @@ impl ClusterClients {
         } else {
             address.to_owned()
         };
-        let what = || format!("cannot ask the API server at {host}:{port}");
+        let what = format!("cannot ask the API server at {host}:{port}");
         let mut config = self.config.clone();
-        config.cluster_url = format!("https://{host}:{port}").parse().context(what())?;
+        config.cluster_url = format!("https://{host}:{port}").parse().context(&what)?;
         config.tls_server_name = Some("kubernetes.default.svc".into());
-        Client::try_from(config).context(what())
+        Client::try_from(config).context(what)
     }
 }
 

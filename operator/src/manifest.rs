@@ -47,15 +47,14 @@ pub fn render_plans_manifest(namespace: &PlanNamespace) -> Result<String> {
 /// # Errors
 /// Only by a mistake of smartup's own.
 pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Result<String> {
-    let part = |wanted: bool| wanted.then(OptionalPart::default);
     render_documents(&VariableParts {
         version: image.version(),
         image: &image.to_string(),
         pull_policy: image.pull_policy(),
         is_chart: false,
-        admission_policy: part(options.admission_policy),
-        pod_deletion: part(options.pod_deletion || options.plans.is_some()),
-        job_hooks: part(options.job_hooks),
+        admission_policy: options.admission_policy.then(OptionalPart::default),
+        pod_deletion: (options.pod_deletion || options.plans.is_some()).then(OptionalPart::default),
+        job_hooks: options.job_hooks.then(OptionalPart::default),
         plans: options.plans.as_ref().map(PlanNamespace::as_str),
     })
 }

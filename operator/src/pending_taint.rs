@@ -18,8 +18,10 @@ pub async fn set_pending_taint(
     pending: bool,
 ) -> Result<()> {
     let doing = if pending { "taint" } else { "take a taint off" };
-    let patch = |node: &Node| taints_patch(node, pending);
-    k3s::patch_node(client, node, Some(uid), doing, patch).await?;
+    k3s::patch_node(client, node, Some(uid), doing, |node: &Node| {
+        taints_patch(node, pending)
+    })
+    .await?;
     Ok(())
 }
 

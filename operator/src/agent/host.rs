@@ -130,24 +130,8 @@ impl HostHandle {
         // the units come first: what has ended since then has written its journal
         let units = [active.next(), active.next()];
         let [update, look] = units.map(|active| task_unit_state(active.as_deref()));
-        let kept = |unit, unit_state| -> Result<HeldUnit> {
-            let (order, journal) = (
-                tolerate_unknown(self.state_dir.read_task(unit))?,
-                tolerate_unknown(self.state_dir.read_log(unit))?,
-            );
-            let (order, journal, damaged) = match (order, journal) {
-                (Some(order), Some(journal)) => (order, journal, false),
-                _ => (None, None, true),
-            };
-            Ok(HeldUnit {
-                order,
-                journal,
-                unit: unit_state,
-                sign: self.state_dir.last_progress(unit),
-                damaged,
-            })
-        };
-        let (mut update, look) = (kept(TaskUnit::Update, update)?, kept(TaskUnit::Look, look)?);
+        let mut update = self.read_held_unit(TaskUnit::Update, update)?;
+        let look = self.read_held_unit(TaskUnit::Look, look)?;
         let died = matches!(update.as_held().state(), Some((_, TaskState::Died)));
         if died && self.systemd.is_stopping().await? {
             // the host goes down, and takes all with it: the next boot tells what became of it
@@ -162,6 +146,25 @@ impl HostHandle {
                 .map(|(name, active)| ServiceState { name, active })
                 .collect(),
         ))
+    }
+
+    /// Reads the task and the log of a unit that is in this state.
+    fn read_held_unit(&self, unit: TaskUnit, unit_state: TaskUnitState) -> Result<HeldUnit> {
+        let (order, journal) = (
+            tolerate_unknown(self.state_dir.read_task(unit))?,
+            tolerate_unknown(self.state_dir.read_log(unit))?,
+        );
+        let (order, journal, damaged) = match (order, journal) {
+            (Some(order), Some(journal)) => (order, journal, false),
+            _ => (None, None, true),
+        };
+        Ok(HeldUnit {
+            order,
+            journal,
+            unit: unit_state,
+            sign: self.state_dir.last_progress(unit),
+            damaged,
+        })
     }
 
     /// Services that ran `before` and do not `now`, with how they are. One whose socket listens is as
@@ -246,12 +249,9 @@ impl HostHandle {
         services: &[ServiceState],
     ) -> Result<()> {
         let away = self.state_dir.gave_vip_away();
-        let runs = |s: &&ServiceState| {
-            s.is_running() || (away && s.name.as_str() == keepalived::paths::UNIT)
-        };
         let services = services
             .iter()
-            .filter(runs)
+            .filter(|s| s.is_running() || (away && s.name.as_str() == keepalived::paths::UNIT))
             .map(|s| s.name.clone())
             .collect();
         self.state_dir.note_services(&ServicesBefore {
@@ -307,16 +307,20 @@ fn task_unit_state(active: Option<&str>) -> TaskUnitState {
 /// Virtuozzo Storage's services that are enabled: they are in some `.wants` folder of systemd's
 /// (systemd.unit(5)).
 pub(super) fn storage_services(root: &Path) -> Vec<String> {
-    let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
-    let wants = list(&root.join("etc/systemd/system"))
+    let wants = folder_entries(&root.join("etc/systemd/system"))
         .filter(|e| e.path().extension().is_some_and(|x| x == "wants"));
     let names = wants
-        .flat_map(|e| list(&e.path()).collect::<Vec<_>>())
+        .flat_map(|e| folder_entries(&e.path()))
         .filter_map(|e| e.file_name().into_string().ok());
     let found: BTreeSet<String> = names
         .filter(|n| n.starts_with("vstorage") && n.ends_with(".service"))
         .collect();
     found.into_iter().collect()
+}
+
+/// Entries of a folder, as far as they can be read.
+fn folder_entries(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(path).into_iter().flatten().flatten()
 }
 
 #[cfg(test)]

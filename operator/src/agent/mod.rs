@@ -599,24 +599,17 @@ impl NodeAgent {
         let Some((order, stand)) = look.state().filter(|(order, _)| order.at == begun.at) else {
             return Ok(());
         };
-        let failed = |why: &str| CheckResult {
-            packages: Some(Err(why.to_owned())),
-            unreachable: Vec::new(),
-            patches: None,
-            certificates: None,
-            reboot: RebootNeed::default(),
-        };
         let looked = match stand {
             TaskState::Runs => return Ok(()),
             TaskState::Ended(TaskResult::Done(TaskOutput::Looked(looked))) => {
                 self.reboot = Some((boot.clone(), order.up, looked.reboot.clone()));
                 looked.clone()
             }
-            TaskState::Ended(TaskResult::Failed(why)) => failed(why),
+            TaskState::Ended(TaskResult::Failed(why)) => CheckResult::from_failure(why),
             TaskState::Ended(_) | TaskState::Died => {
-                failed("the look for updates ended in the middle")
+                CheckResult::from_failure("the look for updates ended in the middle")
             }
-            TaskState::NotBegun => failed(&format!(
+            TaskState::NotBegun => CheckResult::from_failure(&format!(
                 "the look for updates could not be started: journalctl -u {}",
                 TaskUnit::Look.unit_name()
             )),

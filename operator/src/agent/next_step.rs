@@ -467,7 +467,7 @@ impl<'a> TransactionView<'a> {
     /// The command that somebody has asked for: it is run once, whatever becomes of it.
     fn on_command(&self, command: &HostCommand) -> AgentStep {
         let message = format!("runs {command}");
-        let work = || TaskKind::Command {
+        let work = TaskKind::Command {
             command: command.clone(),
         };
         match self.own_task() {
@@ -487,9 +487,9 @@ impl<'a> TransactionView<'a> {
                 TaskState::NotBegun if self.case.update.unit == TaskUnitState::Failed => {
                     self.not_started()
                 }
-                TaskState::NotBegun => self.give_task(&message, work()),
+                TaskState::NotBegun => self.give_task(&message, work),
             },
-            _ => self.give_task(&message, work()),
+            _ => self.give_task(&message, work),
         }
     }
 
@@ -608,15 +608,6 @@ impl<'a> TransactionView<'a> {
 
     fn on_rebooting(&self) -> AgentStep {
         let asks = "asks for a reboot";
-        let reboot = || {
-            self.give_task(
-                asks,
-                TaskKind::Reboot {
-                    command: self.case.rules.reboot_command.clone(),
-                    rolls_back: self.transaction.rolled_back,
-                },
-            )
-        };
         let ours = self.own_task();
         // the controller goes by the boot in which it asked for another one
         let before = self
@@ -636,7 +627,7 @@ impl<'a> TransactionView<'a> {
             stand,
         )) = ours.filter(|(order, _)| order.boot == *self.case.boot)
         else {
-            return reboot();
+            return self.give_reboot_task(asks);
         };
         let (again, message) = match stand {
             TaskState::Runs => (false, asks.to_owned()),
@@ -648,10 +639,21 @@ impl<'a> TransactionView<'a> {
             _ => (true, asks.to_owned()),
         };
         if again && self.case.up.saturating_sub(*up) >= REBOOT_AGAIN {
-            reboot()
+            self.give_reboot_task(asks)
         } else {
             self.keep_running(message)
         }
+    }
+
+    /// Gives the host the task to reboot.
+    fn give_reboot_task(&self, message: &str) -> AgentStep {
+        self.give_task(
+            message,
+            TaskKind::Reboot {
+                command: self.case.rules.reboot_command.clone(),
+                rolls_back: self.transaction.rolled_back,
+            },
+        )
     }
 
     /// Decides whether a reboot may still come, and why not where the host could not be asked for

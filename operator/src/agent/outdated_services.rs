@@ -67,15 +67,12 @@ impl OutdatedServices {
     }
 
     fn of_units(names: &BTreeSet<String>) -> Self {
-        let begins = |name: &ServiceName, starts: &[&str]| {
-            starts.iter().any(|start| name.as_str().starts_with(start))
-        };
         let services = names
             .iter()
             .filter_map(|name| name.parse::<ServiceName>().ok());
         let (reboot_only, restartable) = services
-            .filter(|name| !begins(name, &IGNORED))
-            .partition(|name| begins(name, &REBOOT_ONLY));
+            .filter(|name| !starts_with_any(name, &IGNORED))
+            .partition(|name| starts_with_any(name, &REBOOT_ONLY));
         Self {
             restartable,
             reboot_only,
@@ -86,6 +83,11 @@ impl OutdatedServices {
     pub(super) fn names(&self) -> Vec<ServiceName> {
         self.restartable.union(&self.reboot_only).cloned().collect()
     }
+}
+
+/// True if a service's name begins with one of these.
+fn starts_with_any(name: &ServiceName, starts: &[&str]) -> bool {
+    starts.iter().any(|start| name.as_str().starts_with(start))
 }
 
 /// Need for a reboot where some services may be renewed by nothing else.
@@ -134,8 +136,10 @@ pub(super) async fn restart_services(
     let began = Instant::now();
     loop {
         let states = systemd.active_states(&names).await?;
-        let restarting = |state: &String| matches!(state.as_str(), "activating" | "deactivating");
-        if !states.iter().any(restarting) {
+        if !states
+            .iter()
+            .any(|state| matches!(state.as_str(), "activating" | "deactivating"))
+        {
             break;
         }
         if began.elapsed() > RESTART {
@@ -155,18 +159,25 @@ pub(super) async fn restart_services(
 
 /// Processes that run replaced files, but for those in containers, whose files are their own.
 fn outdated_processes(proc: &Path) -> Result<Vec<u32>> {
-    let root_of = |process: &str| {
-        let root = fs::metadata(proc.join(process).join("root")).ok()?;
-        Some((root.dev(), root.ino()))
-    };
-    let host = root_of("1").ok_or_else(|| Error::failed("cannot see the host's first process"))?;
+    let host = root_inode(proc, "1")
+        .ok_or_else(|| Error::failed("cannot see the host's first process"))?;
+    Ok(process_ids(proc)?
+        .filter(|process| is_outdated_process(proc, *process, host))
+        .collect())
+}
+
+/// True if a process runs replaced files, and has the root folder `host`.
+fn is_outdated_process(proc: &Path, process: u32, host: (u64, u64)) -> bool {
+    let process = process.to_string();
     // one that has ended by now has no maps
-    let is_outdated = |process: &u32| {
-        let process = process.to_string();
-        let maps = fs::read_to_string(proc.join(&process).join("maps")).unwrap_or_default();
-        maps.lines().any(is_replaced_code) && root_of(&process) == Some(host)
-    };
-    Ok(process_ids(proc)?.filter(is_outdated).collect())
+    let maps = fs::read_to_string(proc.join(&process).join("maps")).unwrap_or_default();
+    maps.lines().any(is_replaced_code) && root_inode(proc, &process) == Some(host)
+}
+
+/// Device and inode of a process's root folder.
+fn root_inode(proc: &Path, process: &str) -> Option<(u64, u64)> {
+    let root = fs::metadata(proc.join(process).join("root")).ok()?;
+    Some((root.dev(), root.ino()))
 }
 
 /// True if a line of `maps` (`proc_pid_maps(5)`) is code from a packaged file that is not there any

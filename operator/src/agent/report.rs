@@ -74,11 +74,6 @@ pub(super) fn status_due(
     now: Timestamp,
 ) -> Option<NodeUpdateStatus> {
     let pace = own_pace(&object.name_any());
-    let fresh = |status: &NodeUpdateStatus| {
-        let age = now.duration_since(status.reported_at.0);
-        // a time in the future comes from a clock that was set back
-        age < pace && age > -pace
-    };
     let before = object.status.as_ref();
     let mut status = before
         .cloned()
@@ -126,9 +121,16 @@ pub(super) fn status_due(
             reported_at: b.reported_at.clone(),
             ..status.clone()
         } == *b
-            && fresh(b)
+            && is_fresh(b, pace, now)
     });
     (!same).then_some(status)
+}
+
+/// True if a status was reported less than `pace` ago.
+fn is_fresh(status: &NodeUpdateStatus, pace: SignedDuration, now: Timestamp) -> bool {
+    let age = now.duration_since(status.reported_at.0);
+    // a time in the future comes from a clock that was set back
+    age < pace && age > -pace
 }
 
 /// The status where nothing else is known: only what is said about the transaction is new. None

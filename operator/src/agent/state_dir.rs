@@ -243,10 +243,9 @@ fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let Some(file) = read_optional(path)? else {
         return Ok(None);
     };
-    let damaged = |e| Error::invalid(format!("{} cannot be understood", path.display())).because(e);
     serde_json::from_slice(&file.content)
         .map(Some)
-        .map_err(damaged)
+        .map_err(|e| Error::invalid(format!("{} cannot be understood", path.display())).because(e))
 }
 
 fn write_file<T: Serialize>(path: &Path, value: &T) -> Result<()> {

@@ -207,6 +207,19 @@ pub(super) struct CheckResult {
     pub reboot: RebootNeed,
 }
 
+impl CheckResult {
+    /// Result of a check that failed as a whole.
+    pub(super) fn from_failure(why: &str) -> Self {
+        Self {
+            packages: Some(Err(why.to_owned())),
+            unreachable: Vec::new(),
+            patches: None,
+            certificates: None,
+            reboot: RebootNeed::default(),
+        }
+    }
+}
+
 /// An update that a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FoundUpdate<T> {

@@ -148,11 +148,15 @@ async fn keep_daemons() -> Result<()> {
 
 /// The other processes in a process's control groups.
 fn other_processes(own: u32) -> Result<Vec<u32>> {
-    let groups = |id: u32| fs::read(format!("/proc/{id}/cgroup"));
-    let ours = groups(own).context("cannot read our control group")?;
+    let ours = control_groups(own).context("cannot read our control group")?;
     Ok(process_ids(Path::new("/proc"))?
-        .filter(|id| *id != own && groups(*id).is_ok_and(|theirs| theirs == ours))
+        .filter(|id| *id != own && control_groups(*id).is_ok_and(|theirs| theirs == ours))
         .collect())
+}
+
+/// Control groups of a process, as the kernel lists them.
+fn control_groups(id: u32) -> std::io::Result<Vec<u8>> {
+    fs::read(format!("/proc/{id}/cgroup"))
 }
 
 /// A bus that cannot be asked is no sign: what was installed may just have started it anew.
@@ -385,14 +389,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     }
 
     async fn download_all(&self, wanted: &BTreeSet<PackageName>) -> Result<TaskOutput> {
-        let is_k3s = |package: &&PackageName| K3sUpdate::of_package(package).is_some();
-        let packages: BTreeSet<_> = wanted.iter().filter(|p| !is_k3s(p)).cloned().collect();
+        let packages: BTreeSet<_> = wanted
+            .iter()
+            .filter(|p| !is_k3s_update(p))
+            .cloned()
+            .collect();
         let (mut left_out, mut drain_first) = if packages.is_empty() {
             (Vec::new(), false)
         } else {
             self.download_packages(&packages).await?
         };
-        for package in wanted.iter().filter(is_k3s) {
+        for package in wanted.iter().filter(|p| is_k3s_update(p)) {
             let Some(K3sUpdate::Release(release)) = K3sUpdate::of_package(package) else {
                 continue;
             };
@@ -553,6 +560,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             reboot: self.reboot_need(rules).await,
         })
     }
+}
+
+/// True if this stands for an update of k3s, not for a package of the host.
+fn is_k3s_update(package: &PackageName) -> bool {
+    K3sUpdate::of_package(package).is_some()
 }
 
 /// Reboots the host, once nobody asks it to stay up: package managers do while they are at work.

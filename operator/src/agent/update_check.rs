@@ -66,22 +66,25 @@ pub(super) struct HostFingerprint {
 
 impl HostFingerprint {
     pub(super) fn of_host(root: &Path, rules: &HostRules) -> Self {
-        let time = |path: &Path| {
-            std::fs::metadata(root.join(path))
-                .and_then(|m| m.modified())
-                .ok()
-        };
         let own = rules.sentinel_file.as_ref().map(from_root);
         Self {
-            packages: DATABASES.iter().map(|path| time(path.as_ref())).collect(),
+            packages: DATABASES
+                .iter()
+                .map(|path| modified_at(&root.join(path)))
+                .collect(),
             sentinels: REBOOT_SENTINELS
                 .map(|path| PathBuf::from(path.trim_start_matches('/')))
                 .into_iter()
                 .chain(own)
-                .map(|path| time(&path))
+                .map(|path| modified_at(&root.join(path)))
                 .collect(),
         }
     }
+}
+
+/// Time at which a file was last changed; None where it is not there.
+fn modified_at(path: &Path) -> Option<SystemTime> {
+    std::fs::metadata(path).and_then(|m| m.modified()).ok()
 }
 
 /// A file of the host, from its root. /var/run, where kured has its own, is an absolute link to
@@ -229,11 +232,14 @@ pub(super) fn update_listing<T: Clone + Ord + std::fmt::Display>(
             }
         }
         Ok(found) => {
-            let first = |name: &T| seen.get(&name.to_string()).map_or(now, |times| times.first);
             let mut available: Vec<_> = found
                 .into_iter()
                 .map(|found| AvailableUpdate {
-                    since: Time(found.published.unwrap_or_else(|| first(&found.name))),
+                    since: Time(
+                        found
+                            .published
+                            .unwrap_or_else(|| first_listed(seen, &found.name.to_string(), now)),
+                    ),
                     name: found.name,
                     security: found.security,
                 })
@@ -256,6 +262,11 @@ pub(super) fn update_listing<T: Clone + Ord + std::fmt::Display>(
             }
         }
     }
+}
+
+/// Time at which an update was first listed; `now` for a new one.
+fn first_listed(seen: &Seen, name: &str, now: Timestamp) -> Timestamp {
+    seen.get(name).map_or(now, |times| times.first)
 }
 
 #[cfg(test)]

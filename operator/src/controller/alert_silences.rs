@@ -38,13 +38,10 @@ impl WantedSilences {
     /// None: the spec wants none.
     fn of(cluster: &ObservedCluster) -> Option<Self> {
         let spec = cluster.manager.as_ref()?.spec.as_ref().ok()?;
-        let is_silenced = |name: &str| {
-            let update = cluster.updates.get(name);
-            update
-                .and_then(|update| update.spec.transaction.as_ref())
-                .is_some_and(|transaction| is_disturbed(transaction.phase))
-        };
-        let nodes = cluster.nodes.iter().filter(|(name, _)| is_silenced(name));
+        let nodes = cluster
+            .nodes
+            .iter()
+            .filter(|(name, _)| needs_silence(cluster, name));
         Some(Self {
             settings: spec.silences.clone()?,
             authorities: spec.ca_bundle.clone(),
@@ -61,17 +58,15 @@ impl WantedSilences {
     /// to hold together.
     fn silences(&self) -> BTreeSet<SilenceKey> {
         let labels = &self.settings.node_labels;
-        let of_node = |node: &String| {
-            let key = |label| SilenceKey {
-                node: node.clone(),
-                label,
-            };
-            labels
-                .iter()
-                .map(|label| key(label.to_string()))
-                .collect::<Vec<_>>()
-        };
-        self.nodes.keys().flat_map(of_node).collect()
+        self.nodes
+            .keys()
+            .flat_map(|node| {
+                labels.iter().map(move |label| SilenceKey {
+                    node: node.clone(),
+                    label: label.to_string(),
+                })
+            })
+            .collect()
     }
 
     fn matchers(&self, key: &SilenceKey) -> Vec<Matcher> {
@@ -92,6 +87,14 @@ impl WantedSilences {
         });
         [node].into_iter().chain(cluster).collect()
     }
+}
+
+/// True if a node's update is in a phase in which its alerts are silenced.
+fn needs_silence(cluster: &ObservedCluster, name: &str) -> bool {
+    let update = cluster.updates.get(name);
+    update
+        .and_then(|update| update.spec.transaction.as_ref())
+        .is_some_and(|transaction| is_disturbed(transaction.phase))
 }
 
 /// True if alerts about a node in this phase are the update's doing. Of a broken one people have to
@@ -214,8 +217,10 @@ impl SilenceSet {
         let mut result = Ok(());
         if let Some((before, authorities)) = &self.settings {
             let api = AlertmanagerApi::new(before, authorities.as_ref())?;
-            let is_over = |key: &SilenceKey| settings != self.settings || !keys.contains(key);
-            let over = self.silences.keys().filter(|key| is_over(key));
+            let over = self
+                .silences
+                .keys()
+                .filter(|key| settings != self.settings || !keys.contains(*key));
             for key in over.cloned().collect::<Vec<_>>() {
                 if let Some(silence) = self.silences.remove(&key) {
                     // where it cannot be ended it runs out

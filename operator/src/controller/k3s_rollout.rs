@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates::api::{K3sRequest, K3sRollout};
 use updates::{K3sRelease, K3sTarget};
 
-use super::observed::ObservedCluster;
+use super::observed::{NodeView, ObservedCluster};
 
 /// Way of the nodes to another k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -72,11 +72,10 @@ pub(super) fn plan_rollout(
         let next = next_releases(&nodes, &release, channels)?;
         Ok((release, next))
     });
-    let same = |release: &Option<K3sRelease>| before.filter(|b| b.release == *release);
     Some(match found {
         Ok((release, next)) => {
             let release = Some(release);
-            let since = same(&release).map_or(Time(now), |before| before.since.clone());
+            let since = target_since(before, release.as_ref(), now);
             let request = |(node, release)| {
                 let since = since.clone();
                 (node, K3sRequest { release, since })
@@ -93,7 +92,7 @@ pub(super) fn plan_rollout(
         Err(e) => {
             // the age of a release goes on where it is only not known for a while
             let release = before.and_then(|b| b.release.clone());
-            let since = same(&release).map_or(Time(now), |before| before.since.clone());
+            let since = target_since(before, release.as_ref(), now);
             RolloutPlan {
                 next: BTreeMap::new(),
                 status: Some(K3sRollout {
@@ -106,25 +105,38 @@ pub(super) fn plan_rollout(
     })
 }
 
+/// Time since which `release` is the target: `now`, unless it was that before.
+fn target_since(before: Option<&K3sRollout>, release: Option<&K3sRelease>, now: Timestamp) -> Time {
+    before
+        .filter(|before| before.release.as_ref() == release)
+        .map_or(Time(now), |before| before.since.clone())
+}
+
 fn running_nodes(cluster: &ObservedCluster) -> Result<Vec<RunningNode>> {
-    let node = |(name, node): (&String, &std::sync::Arc<super::observed::NodeView>)| {
-        let version = node.version.parse().map_err(|_| {
-            Error::failed(format!(
-                "{name} does not run a k3s that can be compared: '{}'",
-                node.version
-            ))
-        })?;
-        Ok(RunningNode {
-            name: name.clone(),
-            role: if node.server {
-                Role::Server
-            } else {
-                Role::Agent
-            },
-            version,
-        })
-    };
-    cluster.nodes.iter().map(node).collect()
+    cluster
+        .nodes
+        .iter()
+        .map(|(name, node)| running_node(name, node))
+        .collect()
+}
+
+/// A node with its role and the k3s that it runs.
+fn running_node(name: &str, node: &NodeView) -> Result<RunningNode> {
+    let version = node.version.parse().map_err(|_| {
+        Error::failed(format!(
+            "{name} does not run a k3s that can be compared: '{}'",
+            node.version
+        ))
+    })?;
+    Ok(RunningNode {
+        name: name.to_owned(),
+        role: if node.server {
+            Role::Server
+        } else {
+            Role::Agent
+        },
+        version,
+    })
 }
 
 fn oldest_server(nodes: &[RunningNode]) -> Result<&ComparableVersion> {
@@ -198,7 +210,7 @@ mod tests {
 
     use serde_json::json;
 
-    use super::super::observed::{NodeView, SentNode};
+    use super::super::observed::SentNode;
     use super::*;
 
     fn cluster(nodes: &[(&str, &str)]) -> ObservedCluster {

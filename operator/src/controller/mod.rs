@@ -187,25 +187,25 @@ impl LeadingController {
             ObjectStore::new(),
             ObjectStore::new(),
         );
-        let config = || watcher::Config::default().timeout(WATCH);
+        let config = watcher::Config::default().timeout(WATCH);
         let api = Api::<SentNode>::all_with(watching.clone(), &ApiResource::erase::<Node>(&()));
         nodes.follow_watch(
             "nodes",
-            watcher::watcher(api, config()).default_backoff(),
+            watcher::watcher(api, config.clone()).default_backoff(),
             NodeView::of,
             &changed,
         );
         let api = Api::<NodeUpdate>::namespaced(watching.clone(), names::NAMESPACE);
         updates.follow_watch(
             "NodeUpdates",
-            watcher::watcher(api, config()).default_backoff(),
+            watcher::watcher(api, config.clone()).default_backoff(),
             node_updates(),
             &changed,
         );
         let api = Api::<Lease>::namespaced(watching.clone(), names::NAMESPACE);
         slots.follow_watch(
             "leases",
-            watcher::watcher(api, config().labels(executor::LABEL)).default_backoff(),
+            watcher::watcher(api, config.clone().labels(executor::LABEL)).default_backoff(),
             executor::slot_of,
             &changed,
         );
@@ -214,7 +214,7 @@ impl LeadingController {
             names::NAMESPACE,
             &ApiResource::erase::<UpdateManager>(&()),
         );
-        let only = config().fields(&format!("metadata.name={}", names::INSTANCE));
+        let only = config.fields(&format!("metadata.name={}", names::INSTANCE));
         managers.follow_watch(
             "the UpdateManager",
             watcher::watcher(api, only).default_backoff(),

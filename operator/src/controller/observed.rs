@@ -44,6 +44,16 @@ pub(super) struct SentStatus {
     node_info: SentNodeInfo,
 }
 
+impl SentStatus {
+    /// The node's first internal address.
+    fn internal_address(&self) -> Option<String> {
+        self.addresses
+            .iter()
+            .find(|a| a.type_ == "InternalIP")
+            .map(|a| a.address.clone())
+    }
+}
+
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct SentNodeInfo {
@@ -100,13 +110,6 @@ impl NodeView {
         let (labels, annotations) = (node.labels(), node.annotations());
         let status = node.status.as_ref();
         let etcd = labels.contains_key(ETCD);
-        let internal = || {
-            status?
-                .addresses
-                .iter()
-                .find(|a| a.type_ == "InternalIP")
-                .map(|a| a.address.clone())
-        };
         Self {
             uid: node.uid().unwrap_or_default(),
             ready: status.is_some_and(|s| {
@@ -117,7 +120,7 @@ impl NodeView {
             server: Role::of_node(labels) == Role::Server,
             etcd,
             runs_api: Role::runs_api(labels),
-            address: internal(),
+            address: status.and_then(SentStatus::internal_address),
             cordon: NodeCordon::of(node.spec.unschedulable, annotations.get(k3s::CORDON)),
             awaits_drain: node
                 .spec
@@ -187,8 +190,7 @@ pub(super) struct ManagerView {
 
 impl ManagerView {
     pub(super) fn of(object: &DynamicObject) -> Self {
-        let part = |name: &str| object.data.get(name).filter(|part| !part.is_null());
-        let spec = part("spec").map_or_else(
+        let spec = object_field(object, "spec").map_or_else(
             || Ok(UpdateManagerSpec::default()),
             UpdateManagerSpec::deserialize,
         );
@@ -200,14 +202,19 @@ impl ManagerView {
             // the status of thousands of nodes is not copied for it
             oldest_ban: oldest_ban(&json!({
                 "metadata": { "annotations": object.metadata.annotations },
-                "spec": part("spec"),
+                "spec": object_field(object, "spec"),
             })),
             // one that is not understood is written anew
-            status: part("status")
+            status: object_field(object, "status")
                 .and_then(|status| UpdateManagerStatus::deserialize(status).ok())
                 .unwrap_or_default(),
         }
     }
+}
+
+/// A top-level field of an object, unless it is missing or null.
+fn object_field<'o>(object: &'o DynamicObject, name: &str) -> Option<&'o serde_json::Value> {
+    object.data.get(name).filter(|part| !part.is_null())
 }
 
 /// All that is known, by name.

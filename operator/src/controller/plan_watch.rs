@@ -45,26 +45,26 @@ impl PlanWatch {
         changed: &Arc<Notify>,
         seconds: u32,
     ) -> Self {
-        let config = || watcher::Config::default().timeout(seconds);
+        let config = watcher::Config::default().timeout(seconds);
         let (plans, secrets, foreign_controllers) =
             (ObjectStore::new(), ObjectStore::new(), ObjectStore::new());
         let kind = ApiResource::erase::<UpgradePlan>(&());
         let api = Api::<DynamicObject>::namespaced_with(client.clone(), namespace.as_str(), &kind);
         plans.follow_watch(
             "Plans",
-            watcher::watcher(api, config()).default_backoff(),
+            watcher::watcher(api, config.clone()).default_backoff(),
             |plan: &DynamicObject| ObservedPlan::from_object(json!(plan)),
             changed,
         );
         let api = Api::<Secret>::namespaced(client.clone(), namespace.as_str());
         secrets.follow_watch(
             "the Secrets of Plans",
-            watcher::watcher(api, config()).default_backoff(),
+            watcher::watcher(api, config.clone()).default_backoff(),
             secret_digest,
             changed,
         );
         let api = Api::<Deployment>::namespaced(client.clone(), namespace.as_str());
-        let only = config().fields(&format!("metadata.name={FOREIGN_CONTROLLER}"));
+        let only = config.fields(&format!("metadata.name={FOREIGN_CONTROLLER}"));
         foreign_controllers.follow_watch(
             "system-upgrade-controller",
             watcher::watcher(api, only).default_backoff(),

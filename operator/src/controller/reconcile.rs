@@ -89,22 +89,13 @@ pub(super) fn plan_writes(
     rollout: Option<&RolloutPlan>,
     now: Timestamp,
 ) -> PendingWrites {
-    // one of a node of this name that is gone goes with it; until then there is none of the new
-    // node
-    let update_of = |name: &str, node: &NodeView| {
-        let update = cluster.updates.get(name)?;
-        let owners = update.metadata.owner_references.as_ref();
-        owners
-            .is_none_or(|all| all.iter().all(|o| o.uid == node.uid))
-            .then_some(update.as_ref())
-    };
     let nodes: Vec<_> = cluster
         .nodes
         .iter()
         .map(|(name, node)| node_status::StatusInput {
             name,
             labels: &node.labels,
-            update: update_of(name, node),
+            update: own_update(cluster, name, node),
         })
         .collect();
     let manager = cluster.manager.as_deref();
@@ -176,23 +167,47 @@ pub(super) fn plan_writes(
     plan
 }
 
+/// The `NodeUpdate` of a node. One of a namesake that is gone goes with that; until then the new
+/// node has none.
+fn own_update<'c>(
+    cluster: &'c ObservedCluster,
+    name: &str,
+    node: &NodeView,
+) -> Option<&'c NodeUpdate> {
+    let update = cluster.updates.get(name)?;
+    let owners = update.metadata.owner_references.as_ref();
+    owners
+        .is_none_or(|all| all.iter().all(|o| o.uid == node.uid))
+        .then_some(update.as_ref())
+}
+
 /// Status of each Plan that has another one now.
 fn changed_plans(cluster: &ObservedCluster, now: Timestamp) -> Vec<PlanStatusWrite> {
-    let status = |(plan, release): &ReleasedPlan| {
-        let nodes = cluster.nodes.iter().map(|(name, node)| {
-            let update = cluster.updates.get(name).map(|update| &update.spec);
-            (name.as_str(), &node.labels, update)
-        });
-        let progress = release
-            .clone()
-            .map(|release| (PlanProgress::of_nodes(plan, &release, nodes), release));
-        let status = plan_status(plan, progress.as_ref().map(|(p, r)| (r, p)), now);
-        (status != plan.status).then(|| PlanStatusWrite {
-            plan: Arc::clone(plan),
-            status,
-        })
-    };
-    cluster.plans.values().filter_map(status).collect()
+    cluster
+        .plans
+        .values()
+        .filter_map(|plan| changed_plan(cluster, plan, now))
+        .collect()
+}
+
+/// Status of a Plan, if it has another one now.
+fn changed_plan(
+    cluster: &ObservedCluster,
+    (plan, release): &ReleasedPlan,
+    now: Timestamp,
+) -> Option<PlanStatusWrite> {
+    let nodes = cluster.nodes.iter().map(|(name, node)| {
+        let update = cluster.updates.get(name).map(|update| &update.spec);
+        (name.as_str(), &node.labels, update)
+    });
+    let progress = release
+        .clone()
+        .map(|release| (PlanProgress::of_nodes(plan, &release, nodes), release));
+    let status = plan_status(plan, progress.as_ref().map(|(p, r)| (r, p)), now);
+    (status != plan.status).then(|| PlanStatusWrite {
+        plan: Arc::clone(plan),
+        status,
+    })
 }
 
 /// The status that says how the nodes stand; of more of them than one object has room for, it names
@@ -214,11 +229,10 @@ fn manager_status(
         now,
     );
     let halted = halt_reason(manager, decided);
-    let goes_on = || ("GoesOn", "updates start as they become due".to_owned());
     conditions.push(make_condition(
         before,
         (NOT_HALTED, halted.is_none()),
-        halted.unwrap_or_else(goes_on),
+        halted.unwrap_or_else(|| ("GoesOn", "updates start as they become due".to_owned())),
         generation,
         now,
     ));
@@ -266,13 +280,7 @@ fn halt_reason(
         ));
     }
     let failed = decided.map(|d| d.failed.as_slice()).unwrap_or_default();
-    let one = |f: &FailedStage| {
-        format!(
-            "{} of {} nodes of the stage {} failed, {} are enough",
-            f.failed, f.nodes, f.stage, f.limit
-        )
-    };
-    let all: Vec<_> = failed.iter().map(one).collect();
+    let all: Vec<_> = failed.iter().map(describe_failed_stage).collect();
     (!all.is_empty()).then(|| {
         (
             "StageFailed",
@@ -282,6 +290,14 @@ fn halt_reason(
             ),
         )
     })
+}
+
+/// The failures of a stage, in words.
+fn describe_failed_stage(stage: &FailedStage) -> String {
+    format!(
+        "{} of {} nodes of the stage {} failed, {} are enough",
+        stage.failed, stage.nodes, stage.stage, stage.limit
+    )
 }
 
 /// Reason why disruption budgets may be broken; None: they are not.
@@ -316,11 +332,6 @@ fn new_node_update(name: &str, node: &NodeView, spec: &NodeUpdateSpec) -> NodeUp
 
 /// Events for what changed from one status to the next.
 fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<EventRecord> {
-    let held = |node: &NodeStatus| {
-        (node.rpm_packages.status == State::Suspended)
-            .then(|| node.rpm_packages.reason.clone())
-            .flatten()
-    };
     let was: BTreeMap<&str, &NodeStatus> =
         before.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
     let mut news = Vec::new();
@@ -328,11 +339,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
         let Some(was) = was.get(node.id.as_str()) else {
             continue;
         };
-        // of a whole cluster that is suspended, the UpdateManager says so
-        let own = |reason: Option<Reason>| {
-            reason.filter(|r| !matches!(r, Reason::ClusterSuspended | Reason::InvalidSpec))
-        };
-        match (own(held(was)), own(held(node))) {
+        match (own_suspension(was), own_suspension(node)) {
             (before, after) if before == after => {}
             (_, Some(why)) => news.push(EventRecord {
                 node: Some(node.id.clone()),
@@ -348,9 +355,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
             }),
             (None, None) => {}
         }
-        let unreachable =
-            |node: &NodeStatus| node.rpm_packages.reason == Some(Reason::RepositoryUnreachable);
-        if unreachable(node) && !unreachable(was) {
+        if has_unreachable_repository(node) && !has_unreachable_repository(was) {
             news.push(EventRecord {
                 node: Some(node.id.clone()),
                 reason: Reason::RepositoryUnreachable.to_string(),
@@ -374,6 +379,19 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
         }
     }
     news
+}
+
+/// Reason why this node is suspended; of a whole cluster, the `UpdateManager` says so.
+fn own_suspension(node: &NodeStatus) -> Option<Reason> {
+    (node.rpm_packages.status == State::Suspended)
+        .then(|| node.rpm_packages.reason.clone())
+        .flatten()
+        .filter(|r| !matches!(r, Reason::ClusterSuspended | Reason::InvalidSpec))
+}
+
+/// True if a repository of the node cannot be asked.
+fn has_unreachable_repository(node: &NodeStatus) -> bool {
+    node.rpm_packages.reason == Some(Reason::RepositoryUnreachable)
 }
 
 #[cfg(test)]

@@ -31,9 +31,10 @@ impl StandingPublisher {
         standing: &GroupStatus,
         now: Timestamp,
     ) {
-        let is_known =
-            |(known, at): &(GroupStatus, Instant)| known == standing && at.elapsed() < AGAIN;
-        if self.written.as_ref().is_some_and(is_known) {
+        if let Some((known, at)) = &self.written
+            && known == standing
+            && at.elapsed() < AGAIN
+        {
             return;
         }
         let told = ClusterStanding {

@@ -42,20 +42,22 @@ impl OperatorImage {
     /// # Errors
     /// When it cannot be read or written, or the program was changed since it was looked at.
     pub fn write_archive(&self, to: impl Write) -> io::Result<String> {
-        let changed = || {
-            io::Error::other(format!(
-                "{} was changed meanwhile",
-                self.program.path.display()
-            ))
-        };
         if engine::hash(&self.program.path)? != self.program.sha256 {
-            return Err(changed());
+            return Err(self.changed_error());
         }
         let layer = self.hash_layer()?;
         let (config, manifest) = self.describe_layer(&layer);
         self.write_layers(to, &layer, &config, &manifest)?
             .then(|| ImageBlob::of(&manifest).digest())
-            .ok_or_else(changed)
+            .ok_or_else(|| self.changed_error())
+    }
+
+    /// Error for a program that is not the one any more that was looked at.
+    fn changed_error(&self) -> io::Error {
+        io::Error::other(format!(
+            "{} was changed meanwhile",
+            self.program.path.display()
+        ))
     }
 
     /// True if a container runtime tells this very image by `digest`. containerd does by that of
@@ -124,13 +126,6 @@ impl OperatorImage {
                 io::empty(),
             )?;
         }
-        let mut file = |path: &str, size: u64, content: &mut dyn Read| {
-            tar.append_data(
-                &mut tar_header(EntryType::Regular, 0o644, size),
-                path,
-                content,
-            )
-        };
         for (path, content) in [
             (
                 "oci-layout",
@@ -143,14 +138,28 @@ impl OperatorImage {
             (&config_blob.path(), config),
             (&manifest_blob.path(), manifest),
         ] {
-            file(path, ImageBlob::of(content).size, &mut &*content)?;
+            append_file(&mut tar, path, ImageBlob::of(content).size, &mut &*content)?;
         }
         let mut summed = HashingReader::new(self::open_layer(&self.program)?);
-        file(&layer.path(), layer.size, &mut summed)?;
+        append_file(&mut tar, &layer.path(), layer.size, &mut summed)?;
         let same = summed.blob() == *layer;
         tar.into_inner()?.flush()?;
         Ok(same)
     }
+}
+
+/// Appends a file that all may read to an archive.
+fn append_file(
+    tar: &mut Builder<impl Write>,
+    path: &str,
+    size: u64,
+    content: &mut dyn Read,
+) -> io::Result<()> {
+    tar.append_data(
+        &mut tar_header(EntryType::Regular, 0o644, size),
+        path,
+        content,
+    )
 }
 
 /// Digest of the image in an archive that smartup wrote, as its index says it; None in any other file.

@@ -46,10 +46,10 @@ impl StaticProgram {
     }
 
     fn of(path: &Path, sha256: String) -> Result<Self> {
-        let what = || format!("cannot read {}", path.display());
-        let mut file = File::open(path).context(what())?;
-        let size = file.metadata().context(what())?.len();
-        let arch = match read_link_kind(&mut file).context(what())? {
+        let what = format!("cannot read {}", path.display());
+        let mut file = File::open(path).context(&what)?;
+        let size = file.metadata().context(&what)?.len();
+        let arch = match read_link_kind(&mut file).context(&what)? {
             LinkKind::Statically(arch) => arch,
             LinkKind::Dynamically => {
                 return Err(Error::refused(format!(

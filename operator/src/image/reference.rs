@@ -61,12 +61,10 @@ impl FromStr for ImageReference {
     /// A reference in a registry, by the characters that image references have; which registry it
     /// is, the kubelet finds out.
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
-        let good = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
-        let ends = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
         if text.len() > 400
-            || !text.chars().all(good)
-            || !ends(text.chars().next())
-            || !ends(text.chars().last())
+            || !text.chars().all(is_reference_char)
+            || !text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            || !text.ends_with(|c: char| c.is_ascii_alphanumeric())
         {
             let why =
                 "must be a reference as in registry.example.com/smartup/operator:0.1.0".into();
@@ -81,6 +79,11 @@ impl FromStr for ImageReference {
             ours: text.starts_with(&format!("{NAME}:")),
         })
     }
+}
+
+/// True if an image reference may have this character.
+fn is_reference_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "._-/:@".contains(c)
 }
 
 #[cfg(test)]

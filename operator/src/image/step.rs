@@ -136,12 +136,15 @@ impl ImageStep {
     }
 
     fn write_archive(&self, file: &Path) -> Result<()> {
-        let content = |to: &mut fs::File| {
-            let mut buffered = BufWriter::with_capacity(1 << 18, to);
-            self.image.write_archive(&mut buffered)?;
-            buffered.flush()
-        };
-        replace_file(file, 0o600, content).context(format!("cannot write {}", file.display()))
+        replace_file(file, 0o600, |to| self.write_buffered(to))
+            .context(format!("cannot write {}", file.display()))
+    }
+
+    /// Writes the image into an open file.
+    fn write_buffered(&self, to: &mut fs::File) -> io::Result<()> {
+        let mut buffered = BufWriter::with_capacity(1 << 18, to);
+        self.image.write_archive(&mut buffered)?;
+        buffered.flush()
     }
 }
 

@@ -113,31 +113,35 @@ pub(super) async fn take_slot(
 
 /// Frees a slot, unless its node is being updated after all.
 pub(super) async fn release_slot(client: &Client, number: u32) -> Result<WriteResult> {
-    let updates = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
-    let is_free = async |slot: &UpdateSlot| {
-        let update = updates.get_opt(&slot.node).await?;
-        if !update.is_some_and(|u| is_of(&u, &slot.uid) && u.spec.transaction.is_some()) {
-            return Ok(true);
-        }
-        // or has two of them
-        let all = slot_leases::taken_slots(client).await?;
-        Ok(all.iter().any(|other| {
-            other.number != slot.number && (&other.node, &other.uid) == (&slot.node, &slot.uid)
-        }))
-    };
-    let freed = slot_leases::free_slot(client, number, is_free)
-        .await
-        .map_err(|e| {
-            write_error(
-                format!("cannot free the lease {}{number}", names::LOCK_PREFIX),
-                &e,
-            )
-        })?;
+    let freed = slot_leases::free_slot(client, number, async |slot: &UpdateSlot| {
+        is_spare_slot(client, slot).await
+    })
+    .await
+    .map_err(|e| {
+        write_error(
+            format!("cannot free the lease {}{number}", names::LOCK_PREFIX),
+            &e,
+        )
+    })?;
     Ok(if freed {
         WriteResult::Yes
     } else {
         WriteResult::Stale
     })
+}
+
+/// True if the node of a slot is not being updated, or has another slot.
+async fn is_spare_slot(client: &Client, slot: &UpdateSlot) -> kube::Result<bool> {
+    let updates = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
+    let update = updates.get_opt(&slot.node).await?;
+    if !update.is_some_and(|u| is_of(&u, &slot.uid) && u.spec.transaction.is_some()) {
+        return Ok(true);
+    }
+    // or has two of them
+    let all = slot_leases::taken_slots(client).await?;
+    Ok(all.iter().any(|other| {
+        other.number != slot.number && (&other.node, &other.uid) == (&slot.node, &slot.uid)
+    }))
 }
 
 /// Puts labels and annotations on the node of that UID, or takes them off. Answers why they were

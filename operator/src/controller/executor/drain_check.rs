@@ -39,17 +39,24 @@ pub(super) async fn needed_controllers(client: &Client, node: &str) -> kube::Res
     let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
         .list(&ours)
         .await?;
-    let is_here = |pod: &Pod| pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node);
-    if pods.iter().any(|pod| !is_here(pod) && is_ready(pod)) {
+    if pods
+        .iter()
+        .any(|pod| !is_on_node(pod, node) && is_ready(pod))
+    {
         return Ok(Vec::new());
     }
-    let here = pods.iter().filter(|pod| is_here(pod));
+    let here = pods.iter().filter(|pod| is_on_node(pod, node));
     Ok(here
         .map(|pod| PodName {
             namespace: names::NAMESPACE.into(),
             name: pod.name_any(),
         })
         .collect())
+}
+
+/// True if a pod is on this node.
+fn is_on_node(pod: &Pod, node: &str) -> bool {
+    pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
 }
 
 fn is_ready(pod: &Pod) -> bool {

@@ -36,28 +36,38 @@ pub(in super::super) async fn etcd_state<'n>(
             return EtcdState::Unknown;
         }
     };
-    let ask = async |(name, node): (&str, &NodeView)| {
-        let ready = match &node.address {
-            // its etcd is in one process with its kubelet, whose word is all that there is
-            _ if !node.runs_api && node.ready => Ok(()),
-            _ if !node.runs_api => Err("it is a witness, and its node is not ready".into()),
-            Some(address) => is_ready(clients, address, port).await,
-            None => Err("it has no address".into()),
-        };
-        if let Err(why) = &ready {
-            tracing::info!(node = name, "its etcd may not be healthy: {why}");
-        }
-        EtcdVoter {
-            node: name.to_owned(),
-            healthy: ready.is_ok(),
-        }
-    };
-    let mut voters: Vec<_> = futures::stream::iter(servers.into_iter().map(ask))
+    let probes = servers
+        .into_iter()
+        .map(|(name, node)| probe_voter(clients, name, node, port));
+    let mut voters: Vec<_> = futures::stream::iter(probes)
         .buffer_unordered(ASKED)
         .collect()
         .await;
     voters.sort_by(|a, b| a.node.cmp(&b.node));
     EtcdState::Voters(voters)
+}
+
+/// A server's member of etcd, healthy if its API server says that it is ready.
+async fn probe_voter(
+    clients: &ClusterClients,
+    name: &str,
+    node: &NodeView,
+    port: u16,
+) -> EtcdVoter {
+    let ready = match &node.address {
+        // its etcd is in one process with its kubelet, whose word is all that there is
+        _ if !node.runs_api && node.ready => Ok(()),
+        _ if !node.runs_api => Err("it is a witness, and its node is not ready".into()),
+        Some(address) => is_ready(clients, address, port).await,
+        None => Err("it has no address".into()),
+    };
+    if let Err(why) = &ready {
+        tracing::info!(node = name, "its etcd may not be healthy: {why}");
+    }
+    EtcdVoter {
+        node: name.to_owned(),
+        healthy: ready.is_ok(),
+    }
 }
 
 /// Port where API servers listen on their own addresses.

@@ -48,17 +48,22 @@ impl MarkChanges {
 
     /// Brings back what `marksDuring` had taken the place of.
     pub(super) fn restore(overwritten: &[OverwrittenMark]) -> Self {
-        let of_kind = |kind| {
-            let marks = overwritten.iter().filter(move |mark| mark.kind == kind);
-            marks
-                .map(|mark| (mark.name.to_string(), mark.value.clone()))
-                .collect()
-        };
         Self {
-            labels: of_kind(MarkKind::Label),
-            annotations: of_kind(MarkKind::Annotation),
+            labels: former_values(overwritten, MarkKind::Label),
+            annotations: former_values(overwritten, MarkKind::Annotation),
         }
     }
+}
+
+/// Values that the overwritten marks of one kind had, by name.
+fn former_values(
+    overwritten: &[OverwrittenMark],
+    kind: MarkKind,
+) -> BTreeMap<String, Option<String>> {
+    let marks = overwritten.iter().filter(|mark| mark.kind == kind);
+    marks
+        .map(|mark| (mark.name.to_string(), mark.value.clone()))
+        .collect()
 }
 
 /// Finds out what marks would take the place of on a node.
@@ -80,18 +85,22 @@ pub(super) async fn find_overwritten(
 }
 
 fn overwritten_marks(node: &ObjectMeta, marks: &NodeMarks) -> Vec<OverwrittenMark> {
-    let value = |of: &Option<BTreeMap<String, String>>, name: &str| of.as_ref()?.get(name).cloned();
     let labels = marks.labels.keys().map(|name| OverwrittenMark {
         kind: MarkKind::Label,
         name: name.clone(),
-        value: value(&node.labels, name.as_str()),
+        value: mark_value(node.labels.as_ref(), name.as_str()),
     });
     let annotations = marks.annotations.keys().map(|name| OverwrittenMark {
         kind: MarkKind::Annotation,
         name: name.clone(),
-        value: value(&node.annotations, name.as_str()),
+        value: mark_value(node.annotations.as_ref(), name.as_str()),
     });
     labels.chain(annotations).collect()
+}
+
+/// Value of a label, or an annotation, among those of a node.
+fn mark_value(marks: Option<&BTreeMap<String, String>>, name: &str) -> Option<String> {
+    marks?.get(name).cloned()
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ use updates::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, FailedStage, JobObservation,
     NextStep, PlanAction, PlanInput, UpdatePlan, plan_updates,
 };
-use updates::upgrade_plan::{DuePlan, PlanRun, due_plan, node_label};
+use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
 use updates::{NodeRequest, TransactionId, UpdateItem, names, node_status};
 
 pub(super) use self::etcd::etcd_state;
@@ -120,7 +120,7 @@ impl NodeDecisions {
             awaiting_drain,
         } = decision;
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
-            let phase = transaction_of(cluster, name).map(|t| t.phase);
+            let phase = phase_of(cluster, name);
             let pending = awaiting_drain.contains(name.as_str());
             let wanted = MaintenanceConditions::of(phase, node.cordon, pending);
             (wanted != node.maintenance && knows_conditions(&node.version))
@@ -229,22 +229,33 @@ fn node_update_of<'c>(
 
 /// Plan that is due on each node, where one is.
 fn due_plans(cluster: &ObservedCluster, now: Timestamp) -> BTreeMap<&str, DuePlan> {
-    let released = || {
-        let plans = cluster.plans.values();
-        plans.filter_map(|(plan, release)| Some((plan.as_ref(), release.as_ref().ok()?)))
-    };
-    if released().next().is_none() {
+    if released_plans(cluster).next().is_none() {
         return BTreeMap::new();
     }
-    let due = |(name, node): (&'_ String, &Arc<NodeView>)| {
-        let update = cluster.updates.get(name);
-        let backoffs = update.map_or(&[][..], |u| &u.spec.plan_backoffs);
-        due_plan(released(), &node.labels, backoffs, now)
-    };
     let nodes = cluster.nodes.iter();
     nodes
-        .filter_map(|node| Some((node.0.as_str(), due(node)?)))
+        .filter_map(|(name, node)| Some((name.as_str(), due_plan_of(cluster, name, node, now)?)))
         .collect()
+}
+
+/// Plan that is due on this node, if one is.
+fn due_plan_of(
+    cluster: &ObservedCluster,
+    name: &str,
+    node: &NodeView,
+    now: Timestamp,
+) -> Option<DuePlan> {
+    let update = cluster.updates.get(name);
+    let backoffs = update.map_or(&[][..], |u| &u.spec.plan_backoffs);
+    due_plan(released_plans(cluster), &node.labels, backoffs, now)
+}
+
+/// The Plans whose release is known, each with it.
+fn released_plans(
+    cluster: &ObservedCluster,
+) -> impl Iterator<Item = (&ObservedPlan, &PlanRelease)> {
+    let plans = cluster.plans.values();
+    plans.filter_map(|(plan, release)| Some((plan.as_ref(), release.as_ref().ok()?)))
 }
 
 fn input_nodes<'c>(
@@ -340,31 +351,17 @@ impl Executor {
             (&EtcdState::Elsewhere, None, &AlertState::Quiet),
             now,
         );
-        let phase = |name: &str| transaction_of(cluster, name).map(|t| t.phase);
-        let starts = |next: &NextStep| matches!(next, NextStep::Act(PlanAction::Start { .. }));
-        // what is under way is not stopped by alerts: they are asked for where it has done nothing
-        // yet, and at its end
-        let heeds = |name: &str| {
-            matches!(
-                phase(name),
-                Some(Phase::Checking | Phase::Downloading | Phase::Verifying | Phase::Broken)
-            )
-        };
         let heeded = without
             .nodes
             .iter()
-            .any(|(name, next)| starts(next) || heeds(name));
+            .any(|(name, next)| starts_update(next) || heeds_alerts(cluster, name));
         let rules = spec
             .and_then(|s| s.blocking_alerts.as_ref())
             .filter(|_| heeded);
-        let moves = |name: &str, next: &NextStep| {
-            starts(next) || phase(name).is_some_and(|phase| phase != Phase::Releasing)
-        };
-        let is_server = |name: &str| cluster.nodes.get(name).is_some_and(|n| n.server);
         let servers = without
             .nodes
             .iter()
-            .any(|(name, next)| is_server(name) && moves(name, next));
+            .any(|(name, next)| is_updating_server(cluster, name, next));
         if rules.is_none() && !servers {
             return without;
         }
@@ -566,21 +563,11 @@ impl Executor {
         now: Timestamp,
         acted: &mut ExecutionResult,
     ) -> BTreeSet<&'d str> {
-        let wanted = |(name, next): (&'d String, &NextStep)| {
-            let (NextStep::Act(action), Some(node)) = (next, cluster.nodes.get(name)) else {
-                return None;
-            };
-            node_update_of(cluster, name, &node.uid)?;
-            Some((
-                UpdateSlot {
-                    number: wanted_slot(action)?,
-                    node: name.clone(),
-                    uid: node.uid.clone(),
-                },
-                name.as_str(),
-            ))
-        };
-        let mut wanted: Vec<_> = decided.nodes.iter().filter_map(wanted).collect();
+        let mut wanted: Vec<_> = decided
+            .nodes
+            .iter()
+            .filter_map(|(name, next)| Some((slot_to_take(cluster, name, next)?, name.as_str())))
+            .collect();
         wanted.sort_unstable();
         let mut taken = BTreeSet::new();
         let client = &self.clients.asking;
@@ -639,6 +626,45 @@ impl Executor {
             );
         }
     }
+}
+
+/// Phase of a node's update; None without one.
+fn phase_of(cluster: &ObservedCluster, name: &str) -> Option<Phase> {
+    transaction_of(cluster, name).map(|t| t.phase)
+}
+
+/// True if this step starts an update.
+fn starts_update(next: &NextStep) -> bool {
+    matches!(next, NextStep::Act(PlanAction::Start { .. }))
+}
+
+/// True if alerts count for a node's update. One under way is not stopped by them: they are asked
+/// for where it has done nothing yet, and at its end.
+fn heeds_alerts(cluster: &ObservedCluster, name: &str) -> bool {
+    matches!(
+        phase_of(cluster, name),
+        Some(Phase::Checking | Phase::Downloading | Phase::Verifying | Phase::Broken)
+    )
+}
+
+/// True if this node is a server whose update starts, or is under way and not being released.
+fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) -> bool {
+    cluster.nodes.get(name).is_some_and(|n| n.server)
+        && (starts_update(next)
+            || phase_of(cluster, name).is_some_and(|phase| phase != Phase::Releasing))
+}
+
+/// Slot that a node's next step has to take, if any.
+fn slot_to_take(cluster: &ObservedCluster, name: &str, next: &NextStep) -> Option<UpdateSlot> {
+    let (NextStep::Act(action), Some(node)) = (next, cluster.nodes.get(name)) else {
+        return None;
+    };
+    node_update_of(cluster, name, &node.uid)?;
+    Some(UpdateSlot {
+        number: wanted_slot(action)?,
+        node: name.to_owned(),
+        uid: node.uid.clone(),
+    })
 }
 
 /// A step of a node.
@@ -926,9 +952,12 @@ impl NodeTransition<'_> {
     /// Changes of the node's marks that say that its Plan or request is over.
     fn order_marks(&self, transaction: &UpdateTransaction) -> MarkChanges {
         let mut marks = MarkChanges::default();
-        if transaction.failure.is_none() {
-            let release = |run: &PlanRun| (node_label(&run.name), Some(run.hash.clone()));
-            marks.labels.extend(transaction.plan.as_ref().map(release));
+        if transaction.failure.is_none()
+            && let Some(run) = &transaction.plan
+        {
+            marks
+                .labels
+                .insert(node_label(&run.name), Some(run.hash.clone()));
         }
         if transaction.request.is_some() && self.request == transaction.request.as_ref() {
             let done = (names::REQUEST_ANNOTATION.to_owned(), None);

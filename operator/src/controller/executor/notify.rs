@@ -67,13 +67,20 @@ fn build_requests(
         Some(template) => template.render_text(told.values(&told.what.to_string())),
         None => told.message(),
     };
-    let request = |service: ServiceRequest| NotifyRequest {
+    Ok(services
+        .into_iter()
+        .map(|service| service_request(service, &message))
+        .collect())
+}
+
+/// Request that brings a message to a service.
+fn service_request(service: ServiceRequest, message: &str) -> NotifyRequest {
+    NotifyRequest {
         content_type: service.content_type().to_owned(),
-        body: service.body(&message),
+        body: service.body(message),
         url: service.url,
         headers: service.headers,
-    };
-    Ok(services.into_iter().map(request).collect())
+    }
 }
 
 impl NotifiedUpdate {
@@ -156,13 +163,7 @@ async fn send_request(
         .body(request.body)
         .send()
         .await;
-    let unreachable = |e: reqwest::Error| {
-        DeliveryFailure::Transient(format!(
-            "the webhook cannot be reached: {}",
-            deepest_cause(&e.without_url())
-        ))
-    };
-    let mut answer = sent.map_err(unreachable)?;
+    let mut answer = sent.map_err(unreachable_failure)?;
     match answer.status() {
         status if status.is_success() => {}
         status if status.is_server_error() || status.as_u16() == 429 => {
@@ -188,6 +189,14 @@ async fn send_request(
             "the service refuses it: {why}"
         )))
     })
+}
+
+/// Failure of a request that got no answer, without its URL, which is a secret.
+fn unreachable_failure(e: reqwest::Error) -> DeliveryFailure {
+    DeliveryFailure::Transient(format!(
+        "the webhook cannot be reached: {}",
+        deepest_cause(&e.without_url())
+    ))
 }
 
 /// Reason why a service refuses what it answers with 200, as Slack's API does: `"ok": false`.

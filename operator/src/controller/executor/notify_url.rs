@@ -97,12 +97,11 @@ struct ServiceUrl<'u> {
 
 impl<'u> ServiceUrl<'u> {
     fn of(url: &'u Url) -> Self {
-        let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let host = url.host_str().unwrap_or_default();
         Self {
             url,
-            user: decoded(url.username()),
-            password: url.password().map(decoded),
+            user: percent_decoded(url.username()),
+            password: url.password().map(percent_decoded),
             host: url
                 .port()
                 .map_or_else(|| host.to_owned(), |port| format!("{host}:{port}")),
@@ -228,26 +227,28 @@ impl<'u> ServiceUrl<'u> {
     /// `slack://[bot@]a/b/c` and `slack://hook:a-b-c@webhook` for a webhook, `slack://xoxb:…@channel`
     /// for a bot's token.
     fn slack(&self) -> Option<ServiceRequest> {
-        let hook = |parts: &[&str], user: Option<&str>| {
-            let [a, b, c] = parts else { return None };
-            let url = format!("https://hooks.slack.com/services/{a}/{b}/{c}");
-            Self::text_request(&url, json!({ "username": user }))
-        };
         if let [b, c] = self.path[..] {
-            return hook(&[&self.host, b, c], Some(&self.user));
+            return Self::slack_webhook(&[&self.host, b, c], Some(&self.user));
         }
         let token = match &self.password {
             Some(rest) => format!("{}-{rest}", self.user),
             None => self.user.clone(),
         };
         if let Some(parts) = token.strip_prefix("hook-") {
-            return hook(&parts.split('-').collect::<Vec<_>>(), None);
+            return Self::slack_webhook(&parts.split('-').collect::<Vec<_>>(), None);
         }
         let url = "https://slack.com/api/chat.postMessage";
         let fields = json!({ "channel": self.host, "username": self.parameter("botname") });
         let mut request = Self::text_request(url, fields).filter(|_| token.starts_with("xox"))?;
         request.headers = vec![(AUTHORIZATION, secret_header(&format!("Bearer {token}"))?)];
         Some(request)
+    }
+
+    /// Request to a webhook of Slack's, by the three parts of its token.
+    fn slack_webhook(parts: &[&str], user: Option<&str>) -> Option<ServiceRequest> {
+        let [a, b, c] = parts else { return None };
+        let url = format!("https://hooks.slack.com/services/{a}/{b}/{c}");
+        Self::text_request(&url, json!({ "username": user }))
     }
 
     /// `teams://group@tenant/id/owner?host=organization.webhook.office.com`
@@ -267,21 +268,24 @@ impl<'u> ServiceUrl<'u> {
             .or_else(|| self.parameter("channels"))?;
         let silent = self.parameter("notification").is_some() && !self.is_on("notification");
         let url = format!("https://api.telegram.org/bot{bot}:{secret}/sendMessage");
-        let request = |chat: &str| {
-            // a topic of a group stands behind its number
-            let (chat, topic) = match chat.split_once(':') {
-                Some((chat, topic)) => (chat, topic.parse::<i64>().ok()),
-                None => (chat, None),
-            };
-            let silent = silent.then_some(true);
-            let fields = json!({ "chat_id": chat, "message_thread_id": topic, "disable_notification": silent });
-            Self::text_request(&url, fields)
-        };
         let chats = chats.split(',').filter(|chat| !chat.is_empty());
         chats
-            .map(request)
+            .map(|chat| Self::telegram_chat(&url, chat, silent))
             .collect::<Option<Vec<_>>>()
             .filter(|all| !all.is_empty())
+    }
+
+    /// Request for one chat of Telegram's.
+    fn telegram_chat(url: &str, chat: &str, silent: bool) -> Option<ServiceRequest> {
+        // a topic of a group stands behind its number
+        let (chat, topic) = match chat.split_once(':') {
+            Some((chat, topic)) => (chat, topic.parse::<i64>().ok()),
+            None => (chat, None),
+        };
+        let silent = silent.then_some(true);
+        let fields =
+            json!({ "chat_id": chat, "message_thread_id": topic, "disable_notification": silent });
+        Self::text_request(url, fields)
     }
 
     /// `generic://host/path`, `generic+https://host/path`: any webhook. Without `template=json` it
@@ -326,6 +330,11 @@ impl<'u> ServiceUrl<'u> {
         };
         Ok(ServiceRequest { url, headers, body })
     }
+}
+
+/// A part of a URL without its percent-encoding.
+fn percent_decoded(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// A header that no log shows.

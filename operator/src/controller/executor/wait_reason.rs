@@ -16,16 +16,20 @@ pub(in super::super) fn explain_wait(
         (None, NextStep::Wait(wait)) => wait.reason.clone(),
         (None, NextStep::UpToDate) => return,
     };
-    let is_pending = |items: &ItemsStatus| items.status == State::Pending;
     let only_reboot = !is_pending(&status.rpm_packages) && !is_pending(&status.ready_kernel);
     if only_reboot && status.rpm_packages.status == State::UpToDate && says_due(&reason) {
         status.rpm_packages.status = State::Pending;
     }
     for items in [&mut status.rpm_packages, &mut status.ready_kernel] {
-        if items.status == State::Pending {
+        if is_pending(items) {
             items.reason = Some(reason.clone());
         }
     }
+}
+
+/// True if packages, or patches, wait to be installed.
+fn is_pending(items: &ItemsStatus) -> bool {
+    items.status == State::Pending
 }
 
 /// True if a node that waits for this has something that is due.
