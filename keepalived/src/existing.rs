@@ -50,24 +50,22 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
         }
     }
     let vips = virtual_addresses(&words);
-    let of = |keyword: &str| found.iter().filter(|(k, _)| *k == keyword).count();
     let sample_servers = found
         .iter()
         .filter(|(k, _)| *k == "virtual_server")
         .all(|(_, name)| name.first().is_some_and(|a| SAMPLE_SERVERS.contains(a)));
-    let only = |keywords: &[&str]| found.iter().all(|(k, _)| keywords.contains(k));
     if !vips.is_empty()
         && vips.iter().all(|v| SAMPLE_VIPS.contains(v))
         && sample_servers
-        && only(&["vrrp_instance", "virtual_server"])
+        && found
+            .iter()
+            .all(|(k, _)| matches!(*k, "vrrp_instance" | "virtual_server"))
     {
         return ExistingConfig::Sample;
     }
-    let is_vip = |a: &&str| a.split('/').next().and_then(|a| a.parse::<IpAddr>().ok()) == Some(vip);
-    if let [(_, name)] = found.as_slice()
-        && of("vrrp_instance") == 1
+    if let [("vrrp_instance", name)] = found.as_slice()
         && vips.len() == 1
-        && vips.iter().all(is_vip)
+        && vips.iter().all(|word| parse_address(word) == Some(vip))
     {
         return ExistingConfig::SameVip(name.join(" "));
     }
@@ -82,6 +80,11 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
     )
 }
 
+/// The address in a word such as `10.0.0.10/24`.
+fn parse_address(word: &str) -> Option<IpAddr> {
+    word.split('/').next()?.parse().ok()
+}
+
 /// VRRP settings of a configuration made by hand; None when smartup cannot say the same: version 2
 /// without a password, a value out of range, IPv6 with a password.
 ///
@@ -89,24 +92,23 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
 /// password the first 8 characters count.
 pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
     let words = split_words(text);
-    let after = |keys: &[&str]| {
-        words
-            .iter()
-            .position(|w| keys.contains(w))
-            .and_then(|n| words.get(n + 1))
-            .copied()
-    };
-    let router_id = RouterId::try_from(after(&["virtual_router_id"])?.parse::<u8>().ok()?).ok()?;
-    let advert =
-        AdvertInterval::try_from(parse_centiseconds(after(&["advert_int"]).unwrap_or("1"))?)
-            .ok()?;
-    let version = match after(&["version"])
-        .or_else(|| after(&["vrrp_version"]))
+    let router_id = RouterId::try_from(
+        word_after(&words, "virtual_router_id")?
+            .parse::<u8>()
+            .ok()?,
+    )
+    .ok()?;
+    let advert = AdvertInterval::try_from(parse_centiseconds(
+        word_after(&words, "advert_int").unwrap_or("1"),
+    )?)
+    .ok()?;
+    let version = match word_after(&words, "version")
+        .or_else(|| word_after(&words, "vrrp_version"))
         .unwrap_or("2")
     {
         "3" => VrrpVersion::V3,
-        "2" if after(&["auth_type"]) == Some("PASS") => {
-            let pass: String = after(&["auth_pass"])?.chars().take(8).collect();
+        "2" if word_after(&words, "auth_type") == Some("PASS") => {
+            let pass: String = word_after(&words, "auth_pass")?.chars().take(8).collect();
             VrrpVersion::V2(AuthPass::parse(&pass).ok()?)
         }
         _ => return None,
@@ -127,6 +129,15 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
         advert,
         unicast,
     })
+}
+
+/// The word after the first `key`.
+fn word_after<'t>(words: &[&'t str], key: &str) -> Option<&'t str> {
+    words
+        .iter()
+        .position(|w| *w == key)
+        .and_then(|n| words.get(n + 1))
+        .copied()
 }
 
 /// `1`, `0.1` or `0.25` seconds, in hundredths.

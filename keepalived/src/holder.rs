@@ -120,12 +120,16 @@ fn pick_neighbour(json: &str, vip: IpAddr, mac: MacAddress) -> Result<Option<IpA
     }
     let entries: Vec<NeighbourEntry> =
         serde_json::from_str(json).context("cannot read what `ip -j neigh` says")?;
-    let link_local = |a: &IpAddr| matches!(a, IpAddr::V6(a) if a.is_unicast_link_local());
     let of_mac = entries
         .into_iter()
         .filter(|e| e.lladdr.as_deref() == Some(mac.to_string().as_str()))
         .filter_map(|e| e.dst);
-    Ok(of_mac.filter(|a| *a != vip && !link_local(a)).min())
+    Ok(of_mac.filter(|a| *a != vip && !is_link_local(*a)).min())
+}
+
+/// True if this is a link-local IPv6 address.
+fn is_link_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(a) if a.is_unicast_link_local())
 }
 
 #[cfg(test)]

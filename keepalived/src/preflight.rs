@@ -101,13 +101,15 @@ fn has_refusal(found: &[PreflightFinding]) -> bool {
 }
 
 async fn takes_part(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
-    let by_hand = || {
-        by_hand(host, settings.vip.addr()).map(|v| v.is_some_and(|v| v.agrees_with(&settings.vrrp)))
-    };
     Ok(
-        (host.journal.has_written(Path::new(paths::CONFIG)) || by_hand()?)
+        (host.journal.has_written(Path::new(paths::CONFIG)) || agrees_by_hand(host, settings)?)
             && host.systemd.unit_state(paths::UNIT).await?.active == "active",
     )
+}
+
+/// True if a configuration that was made by hand has the same VRRP settings.
+fn agrees_by_hand(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
+    by_hand(host, settings.vip.addr()).map(|v| v.is_some_and(|v| v.agrees_with(&settings.vrrp)))
 }
 
 async fn observe_wire(

@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use super::ip::ipv4_at;
 use super::{AddressClaim, ClaimKind, MacAddress};
 
 /// Ethernet's number for ARP.
@@ -36,13 +37,7 @@ pub(super) fn read_claim(packet: &[u8], wanted: Ipv4Addr) -> Option<AddressClaim
     }
     let operation = u16::from_be_bytes([packet[6], packet[7]]);
     let mac = MacAddress(*packet[8..].first_chunk()?);
-    let address = |at: usize| {
-        packet
-            .get(at..at + 4)
-            .and_then(|b| b.first_chunk::<4>())
-            .map(|b| Ipv4Addr::from(*b))
-    };
-    let (sender, target) = (address(14)?, address(24)?);
+    let (sender, target) = (ipv4_at(packet, 14)?, ipv4_at(packet, 24)?);
     let how = if sender == wanted {
         ClaimKind::Answers
     } else if operation == REQUEST && sender.is_unspecified() && target == wanted {

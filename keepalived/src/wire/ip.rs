@@ -34,15 +34,9 @@ fn on_link_v4(packet: &[u8], protocol: u8) -> Option<OnLink<'_>> {
     if header_length < 20 || header[8] != 255 || header[9] != protocol || fragment != 0 {
         return None;
     }
-    let address = |at: usize| {
-        header
-            .get(at..at + 4)
-            .and_then(|b| b.first_chunk::<4>())
-            .map(|b| Ipv4Addr::from(*b))
-    };
     Some(OnLink {
-        source: address(12)?.into(),
-        destination: address(16)?.into(),
+        source: ipv4_at(header, 12)?.into(),
+        destination: ipv4_at(header, 16)?.into(),
         payload: packet.get(header_length..total)?,
     })
 }
@@ -53,17 +47,21 @@ fn on_link_v6(packet: &[u8], protocol: u8) -> Option<OnLink<'_>> {
     if header[6] != protocol || header[7] != 255 {
         return None;
     }
-    let address = |at: usize| {
-        header
-            .get(at..at + 16)
-            .and_then(|b| b.first_chunk::<16>())
-            .map(|b| Ipv6Addr::from(*b))
-    };
     Some(OnLink {
-        source: address(8)?.into(),
-        destination: address(24)?.into(),
+        source: ipv6_at(header, 8)?.into(),
+        destination: ipv6_at(header, 24)?.into(),
         payload: packet.get(40..40 + length)?,
     })
+}
+
+/// The IPv4 address at this offset.
+pub(super) fn ipv4_at(bytes: &[u8], at: usize) -> Option<Ipv4Addr> {
+    Some(Ipv4Addr::from(*bytes.get(at..)?.first_chunk::<4>()?))
+}
+
+/// The IPv6 address at this offset.
+fn ipv6_at(bytes: &[u8], at: usize) -> Option<Ipv6Addr> {
+    Some(Ipv6Addr::from(*bytes.get(at..)?.first_chunk::<16>()?))
 }
 
 /// An IPv6 packet with hop limit 255.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::checksum::{internet_checksum, pseudo_header};
-use super::ip::on_link;
+use super::ip::{OnLink, on_link};
 
 /// IP's number for VRRP.
 pub(super) const PROTOCOL: u8 = 112;
@@ -68,14 +68,6 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
     if kind != ADVERTISEMENT || header[1] == 0 {
         return None;
     }
-    let plain = || internet_checksum(&[ip.payload]) == 0;
-    let with_pseudo_header = || {
-        let length = u16::try_from(ip.payload.len()).unwrap_or(u16::MAX);
-        internet_checksum(&[
-            &pseudo_header(ip.source, ip.destination, PROTOCOL, length),
-            ip.payload,
-        ]) == 0
-    };
     let width = if ip.source.is_ipv4() { 4 } else { 16 };
     let addresses = ip
         .payload
@@ -84,7 +76,7 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
         .filter_map(read_address)
         .collect();
     let (interval, password) = match version {
-        2 if ip.source.is_ipv4() && plain() => {
+        2 if ip.source.is_ipv4() && has_plain_checksum(&ip) => {
             let password = ip
                 .payload
                 .get(8 + count * width..)
@@ -97,7 +89,9 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
             )
         }
         // over IPv4 some leave the pseudo header out: RFC 5798, 5.2.8 can be read either way
-        3 if with_pseudo_header() || (ip.source.is_ipv4() && plain()) => {
+        3 if has_pseudo_header_checksum(&ip)
+            || (ip.source.is_ipv4() && has_plain_checksum(&ip)) =>
+        {
             (u16::from_be_bytes([header[4] & 15, header[5]]), None)
         }
         _ => return None,
@@ -111,6 +105,20 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
         addresses,
         password,
     })
+}
+
+/// True if an advert's checksum is right for the advert alone.
+fn has_plain_checksum(ip: &OnLink<'_>) -> bool {
+    internet_checksum(&[ip.payload]) == 0
+}
+
+/// True if an advert's checksum is right with IP's pseudo header.
+fn has_pseudo_header_checksum(ip: &OnLink<'_>) -> bool {
+    let length = u16::try_from(ip.payload.len()).unwrap_or(u16::MAX);
+    internet_checksum(&[
+        &pseudo_header(ip.source, ip.destination, PROTOCOL, length),
+        ip.payload,
+    ]) == 0
 }
 
 fn read_address(bytes: &[u8]) -> Option<IpAddr> {
