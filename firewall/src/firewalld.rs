@@ -130,6 +130,13 @@ struct ZoneState {
     permanent: ZoneSettings,
 }
 
+impl ZoneState {
+    /// Coverage of a rule: by the runtime configuration, and by the permanent one.
+    fn rule_coverage(&self, rule: &FirewallRule, services: &Services) -> [bool; 2] {
+        [&self.runtime, &self.permanent].map(|s| s.lets_in(rule, services))
+    }
+}
+
 impl<'a> Firewalld<'a> {
     pub async fn connect(host: &'a Host) -> Result<Self> {
         let bus = host.systemd.bus();
@@ -194,19 +201,9 @@ impl<'a> Firewalld<'a> {
             self.runtime.get_active_zones(),
         )
         .await?;
-        let claims = |of: &HashMap<String, Vec<String>>| {
-            let sources = of
-                .get("sources")
-                .into_iter()
-                .flatten()
-                .filter_map(|s| parse_network(s));
-            sources
-                .into_iter()
-                .any(|s| subnets.iter().any(|n| networks_overlap(&s, n)))
-        };
         let mut zones: BTreeSet<String> = active
             .iter()
-            .filter(|(_, of)| claims(of))
+            .filter(|(_, of)| claims_subnet(of, subnets))
             .map(|(zone, _)| zone.clone())
             .collect();
         zones.insert(self.zone_of(interface).await?);
@@ -251,42 +248,31 @@ impl<'a> Firewalld<'a> {
         rules: &[FirewallRule],
         zones: &BTreeSet<String>,
     ) -> Result<Vec<RuleState>> {
-        let is_source = |rule: &FirewallRule| matches!(rule, FirewallRule::Source { .. });
         let mut read: BTreeMap<&str, ZoneState> = BTreeMap::new();
         for zone in zones
             .iter()
             .map(String::as_str)
-            .chain(rules.iter().any(is_source).then_some(TRUSTED))
+            .chain(rules.iter().any(FirewallRule::is_source).then_some(TRUSTED))
         {
             if !read.contains_key(zone) {
                 read.insert(zone, self.read_zone(zone).await?);
             }
         }
-        let needed = |rule, zone: &str| {
-            if is_source(rule) {
-                zone == TRUSTED
-            } else {
-                zones.contains(zone)
-            }
-        };
         let each = || {
             let each = rules
                 .iter()
                 .flat_map(|rule| read.iter().map(move |(zone, of)| (rule, *zone, of)));
-            each.filter(|(rule, zone, _)| needed(*rule, zone))
-        };
-        let covers = |services: &Services, rule: &FirewallRule, of: &ZoneState| {
-            [&of.runtime, &of.permanent].map(|s| s.lets_in(rule, services))
+            each.filter(|(rule, zone, _)| belongs_in_zone(rule, zone, zones))
         };
         // mostly the rules are there themselves, and no service needs to be asked for
         let none = Services::new();
-        let services = if each().all(|(rule, _, of)| covers(&none, rule, of) == [true; 2]) {
+        let services = if each().all(|(rule, _, of)| of.rule_coverage(rule, &none) == [true; 2]) {
             none
         } else {
             self.read_services(&read).await?
         };
         let state = |(rule, zone, of): (&FirewallRule, &str, &ZoneState)| {
-            let [runtime, permanent] = covers(&services, rule, of).map(Some);
+            let [runtime, permanent] = of.rule_coverage(rule, &services).map(Some);
             RuleState {
                 zone: Some(zone.to_owned()),
                 rule: rule.clone(),
@@ -417,6 +403,24 @@ impl<'a> Firewalld<'a> {
             },
         }
     }
+}
+
+/// True if a rule belongs in `zone`: a network in the trusted one, any other in each of `zones`.
+fn belongs_in_zone(rule: &FirewallRule, zone: &str, zones: &BTreeSet<String>) -> bool {
+    if rule.is_source() {
+        zone == TRUSTED
+    } else {
+        zones.contains(zone)
+    }
+}
+
+/// True if one of the sources of an active zone overlaps one of these subnets.
+fn claims_subnet(zone: &HashMap<String, Vec<String>>, subnets: &[IpNet]) -> bool {
+    zone.get("sources")
+        .into_iter()
+        .flatten()
+        .filter_map(|s| parse_network(s))
+        .any(|s| subnets.iter().any(|n| networks_overlap(&s, n)))
 }
 
 /// firewalld's own error code, with which its messages begin:

@@ -76,13 +76,12 @@ impl NodeFilter {
 
     fn rules(&self) -> NodeFilterRules<'static> {
         let (nodes4, nodes6) = self.nodes.iter().partition(|a| a.is_ipv4());
-        let sources = |networks: &[IpNet]| networks.iter().map(source_network).collect();
         NodeFilterRules {
             table: Self::TABLE,
             nodes4,
             nodes6,
-            pods: sources(&self.pods),
-            servers: sources(&self.servers),
+            pods: self.pods.iter().map(source_network).collect(),
+            servers: self.servers.iter().map(source_network).collect(),
         }
     }
 }

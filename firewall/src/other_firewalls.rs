@@ -111,19 +111,14 @@ pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
     let mut tables: BTreeMap<String, BTreeMap<String, NftChain>> = BTreeMap::new();
     let mut entrances: Vec<(String, String)> = Vec::new();
     for object in all["nftables"].as_array().into_iter().flatten() {
-        let table = |o: &Value| {
-            Some((
-                format!("{} {}", o["family"].as_str()?, o["table"].as_str()?),
-                o["table"].as_str()?.to_owned(),
-            ))
-        };
-        let text = |o: &Value, key: &str| o[key].as_str().unwrap_or_default().to_owned();
         let (o, chain) = match (&object["chain"], &object["rule"]) {
-            (c @ Value::Object(_), _) => (c, text(c, "name")),
-            (_, r @ Value::Object(_)) => (r, text(r, "chain")),
+            (c @ Value::Object(_), _) => (c, string_field(c, "name")),
+            (_, r @ Value::Object(_)) => (r, string_field(r, "chain")),
             _ => continue,
         };
-        let Some((id, name)) = table(o) else { continue };
+        let Some((id, name)) = table_of(o) else {
+            continue;
+        };
         if OTHERS_TABLES.iter().any(|t| name.starts_with(t)) {
             continue;
         }
@@ -143,6 +138,23 @@ pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
         .filter(|(table, chain)| may_refuse(&tables[table], chain))
         .map(|(table, _)| table)
         .collect()
+}
+
+/// Table of a chain or rule: with its family (`inet filter`), and its name alone.
+fn table_of(object: &Value) -> Option<(String, String)> {
+    Some((
+        format!(
+            "{} {}",
+            object["family"].as_str()?,
+            object["table"].as_str()?
+        ),
+        object["table"].as_str()?.to_owned(),
+    ))
+}
+
+/// A string in an object of nft's; empty where there is none.
+fn string_field(object: &Value, key: &str) -> String {
+    object[key].as_str().unwrap_or_default().to_owned()
 }
 
 /// Finds verdicts wherever they stand in a rule: by themselves, in maps, as targets of iptables.

@@ -38,27 +38,23 @@ impl FirewallRules {
     /// The rules, each once: the reference's table (7.4.1, step 2), the kubelet's port, and the
     /// trusted networks.
     pub fn required_rules(&self) -> Vec<FirewallRule> {
-        let port = |first, last, protocol| FirewallRule::Port {
-            ports: PortRange { first, last },
-            protocol,
-        };
         let api = self.port.get();
         let mut rules = match self.role {
             Role::Server => vec![
                 FirewallRule::Vrrp,
-                port(api, api, PortProtocol::Tcp),
-                port(ETCD.0, ETCD.1, PortProtocol::Tcp),
-                port(KUBELET, KUBELET, PortProtocol::Tcp),
-                port(VXLAN, VXLAN, PortProtocol::Udp),
+                port_rule(api, api, PortProtocol::Tcp),
+                port_rule(ETCD.0, ETCD.1, PortProtocol::Tcp),
+                port_rule(KUBELET, KUBELET, PortProtocol::Tcp),
+                port_rule(VXLAN, VXLAN, PortProtocol::Udp),
             ],
             Role::Agent => vec![
-                port(KUBELET, KUBELET, PortProtocol::Tcp),
-                port(VXLAN, VXLAN, PortProtocol::Udp),
+                port_rule(KUBELET, KUBELET, PortProtocol::Tcp),
+                port_rule(VXLAN, VXLAN, PortProtocol::Udp),
             ],
         };
         rules.extend(self.services.iter().map(|service| match service {
-            NodeService::Wireguard => port(WIREGUARD.0, WIREGUARD.1, PortProtocol::Udp),
-            NodeService::EmbeddedRegistry => port(REGISTRY, REGISTRY, PortProtocol::Tcp),
+            NodeService::Wireguard => port_rule(WIREGUARD.0, WIREGUARD.1, PortProtocol::Udp),
+            NodeService::EmbeddedRegistry => port_rule(REGISTRY, REGISTRY, PortProtocol::Tcp),
         }));
         rules.extend(
             self.trusted
@@ -75,6 +71,14 @@ impl FirewallRules {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(", ")
+    }
+}
+
+/// Rule that lets in the ports from `first` to `last`.
+fn port_rule(first: u16, last: u16, protocol: PortProtocol) -> FirewallRule {
+    FirewallRule::Port {
+        ports: PortRange { first, last },
+        protocol,
     }
 }
 
@@ -101,6 +105,11 @@ pub enum FirewallRule {
 impl FirewallRule {
     /// VRRP in firewalld's language for rich rules, as firewalld itself writes it.
     pub(crate) const VRRP: &'static str = "rule protocol value=\"vrrp\" accept";
+
+    /// True if it lets in everything from a network.
+    pub(crate) fn is_source(&self) -> bool {
+        matches!(self, Self::Source { .. })
+    }
 }
 
 impl fmt::Display for FirewallRule {

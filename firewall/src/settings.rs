@@ -49,15 +49,13 @@ impl ZoneSettings {
             }
             _ if self.target.as_deref() == Some("ACCEPT") => true,
             FirewallRule::Vrrp => {
-                let vrrp =
-                    |p: &Option<Vec<String>>| p.iter().flatten().any(|p| p == "vrrp" || p == "112");
-                vrrp(&self.protocols)
+                has_vrrp(self.protocols.as_deref())
                     || self
                         .rules_str
                         .iter()
                         .flatten()
                         .any(|r| r == FirewallRule::VRRP)
-                    || services().any(|s| vrrp(&s.protocols))
+                    || services().any(|s| has_vrrp(s.protocols.as_deref()))
             }
             FirewallRule::Port { ports, protocol } => {
                 let own = self
@@ -75,6 +73,14 @@ impl ZoneSettings {
             }
         }
     }
+}
+
+/// True if VRRP is among these protocols, by name or by number.
+fn has_vrrp(protocols: Option<&[String]>) -> bool {
+    protocols
+        .into_iter()
+        .flatten()
+        .any(|p| p == "vrrp" || p == "112")
 }
 
 /// A zone's source that is a network or an address; MAC addresses and sets of addresses are none.
