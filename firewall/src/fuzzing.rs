@@ -1,4 +1,4 @@
-//! What firewalls and sshd print, for the fuzz targets.
+//! Parsers of what firewalls and sshd print, for the fuzz targets.
 
 use crate::other_firewalls::{iptables_filters, nft_filters, ufw_enabled};
 use crate::settings::parse_network;

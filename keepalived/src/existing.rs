@@ -1,4 +1,4 @@
-//! What an existing keepalived configuration is, before smartup's is put in its place.
+//! Examination of an existing keepalived configuration, before smartup's is put in its place.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! What is made of what was seen on the wire. Pure.
+//! Verdicts on what was seen on the wire. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

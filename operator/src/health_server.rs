@@ -1,4 +1,4 @@
-//! What a pod shows over HTTP: `/healthz` and `/readyz` to the kubelet, `/metrics` to Prometheus.
+//! A pod's HTTP server: `/healthz` and `/readyz` to the kubelet, `/metrics` to Prometheus.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! What is to be applied to the cluster.
+//! The manifest that is to be applied to the cluster.
 
 use engine::{Context as _, Error, Result};
 use templates::operator::OptionalPart;
@@ -24,7 +24,7 @@ pub struct ManifestOptions {
     pub plans: Option<PlanNamespace>,
 }
 
-/// What Plans need beside the operator, as YAML documents in their order. It stays when the operator
+/// The objects that Plans need beside the operator, as YAML documents in their order. It stays when the operator
 /// goes: people keep their Plans there.
 ///
 /// # Errors
@@ -96,7 +96,7 @@ const PULL_POLICY_BY_VALUE: &str =
 const IF_ADMISSION_POLICIES: &str = "{{- if .Capabilities.APIVersions.Has \
     \"admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy\" }}";
 
-/// What the manifest's documents differ in.
+/// The parts in which the manifest's documents differ.
 struct VariableParts<'a> {
     version: &'a str,
     image: &'a str,

@@ -1,4 +1,4 @@
-//! What is on the wire: who answers for an address, and which VRRP routers announce what.
+//! Probes of the wire: who answers for an address, and which VRRP routers announce what.
 
 mod arp;
 mod checksum;

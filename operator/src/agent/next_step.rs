@@ -1,4 +1,4 @@
-//! What the agent does next. Pure: it is decided anew each time from what is on the disk, so that
+//! The agent's next step. Pure: it is decided anew each time from what is on the disk, so that
 //! nothing depends on who was killed when.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! What the agent writes into its node's `NodeUpdate`.
+//! The status that the agent writes into its node's `NodeUpdate`.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

@@ -1,4 +1,4 @@
-//! What a server has noted of the snapshots that are kept away from it.
+//! A server's notes on the snapshots that are kept away from it.
 
 use std::fs;
 use std::path::Path;

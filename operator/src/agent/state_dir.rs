@@ -1,4 +1,4 @@
-//! What is kept on the host's disk.
+//! The agent's state on the host's disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What the agent lets the host do: orders, which are written down before they begin, and what came
+//! Tasks that the agent gives the host: orders, which are written down before they begin, and what came
 //! of them.
 //!
 //! An order is carried out by a unit of the host's own systemd, so that it outlives the agent and
@@ -69,7 +69,7 @@ pub(super) enum TaskKind {
     /// Mend what an installation that ended in the middle has left behind.
     Recover {
         interrupted: Option<packages::PackageTransaction>,
-        /// What was being done to k3s.
+        /// Update of k3s that was under way.
         #[serde(default)]
         k3s: Option<K3sUpdate>,
     },

@@ -1,4 +1,4 @@
-//! What carries an order out: the same program as the agent, but on the host itself, in a unit of
+//! The runner of tasks: the same program as the agent, but on the host itself, in a unit of
 //! its own.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ const AUDIT: Duration = Duration::from_secs(60);
 /// waits for those who want the host to stay up.
 const REBOOT: Duration = Duration::from_secs(600);
 
-/// What is done to a host's k3s.
+/// A task that concerns a host's k3s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum K3sTask {
     /// Find out whether it may change to the release, and fetch that.

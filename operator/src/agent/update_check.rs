@@ -1,4 +1,4 @@
-//! When to look for updates, and what comes of it.
+//! Checks for updates: when one is due, and what comes of it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -30,7 +30,7 @@ const AUTHOR: &str = "smartup";
 struct WantedSilences {
     settings: AlertSilences,
     authorities: Option<CaBundle>,
-    /// What alerts about a node call it, by its name: that name, and its address.
+    /// Names that alerts have for a node, by its name: that name, and its address.
     nodes: BTreeMap<String, Vec<String>>,
 }
 

@@ -16,7 +16,7 @@ const AGAIN: Duration = Duration::from_secs(6 * 3600);
 /// The same after an answer that was none.
 const RETRY: Duration = Duration::from_secs(600);
 
-/// What k3s's channels said last.
+/// The last answer of k3s's channels.
 pub(super) struct ChannelWatch {
     known: Arc<Mutex<KnownChannels>>,
     asked: Option<Instant>,
@@ -33,7 +33,7 @@ impl ChannelWatch {
         }
     }
 
-    /// What is known now; they are asked again in the background when it is time.
+    /// The channels as they are known now; they are asked again in the background when it is time.
     pub(super) fn current(&mut self, authorities: Option<&CaBundle>) -> KnownChannels {
         let known = lock(&self.known).clone();
         let age = if matches!(known, KnownChannels::Known(_)) {

@@ -1,4 +1,4 @@
-//! How other clusters stand whose updates come before those of this one, asked in the background.
+//! Standing of clusters whose updates come before those of this one, asked in the background.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,7 +23,7 @@ const STALE: SignedDuration = SignedDuration::from_hours(2);
 /// Time that one answer may take.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What earlier clusters said last.
+/// The last answers of earlier clusters.
 pub(super) struct EarlierClusters {
     client: Client,
     reports: Arc<Mutex<Vec<ClusterReport>>>,
@@ -42,7 +42,7 @@ impl EarlierClusters {
         }
     }
 
-    /// What is known now; they are asked again in the background when it is time.
+    /// The clusters' latest reports; they are asked again in the background when it is time.
     pub(super) fn current(&mut self, clusters: &[EarlierCluster]) -> Vec<ClusterReport> {
         let is_due = self.asked.is_none_or(|at| at.elapsed() >= AGAIN);
         if !clusters.is_empty() && is_due {

@@ -25,11 +25,11 @@ pub(super) struct RolloutPlan {
 /// Releases that k3s's channels name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum KnownChannels {
-    /// They are being asked for.
+    /// The channels are being asked for.
     Awaited,
     /// Nobody could tell them, and why.
     Unknown(String),
-    /// They have answered.
+    /// The channels have answered.
     Known(ReleaseChannels),
 }
 

@@ -122,7 +122,7 @@ impl PlanWatch {
 /// Answer of a channel: its newest version, or why there is none.
 type ChannelAnswer = Result<String, String>;
 
-/// What the URLs of Plans' channels said last.
+/// The last answers of the URLs of Plans' channels.
 struct ChannelAnswers {
     known: Arc<Mutex<HashMap<String, ChannelAnswer>>>,
     asked: HashMap<String, Instant>,
@@ -130,7 +130,7 @@ struct ChannelAnswers {
 }
 
 impl ChannelAnswers {
-    /// What is known now; it is asked again in the background when it is time.
+    /// A channel's latest answer; it is asked again in the background when it is time.
     fn answer(&mut self, url: &str, authorities: Option<&CaBundle>) -> Option<ChannelAnswer> {
         if self.asked.get(url).is_none_or(|at| at.elapsed() >= POLL) {
             self.asked.insert(url.to_owned(), Instant::now());

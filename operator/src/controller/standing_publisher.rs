@@ -1,4 +1,4 @@
-//! How this cluster stands, for others whose updates come after its own.
+//! Standing of this cluster, for others whose updates come after its own.
 
 use std::time::{Duration, Instant};
 

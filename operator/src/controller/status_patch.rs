@@ -11,7 +11,7 @@ pub(super) struct StatusPatch<'a> {
     status: ChangedStatus<'a>,
 }
 
-/// What is not there any more is named in `others`: a merge patch would leave it otherwise. The
+/// The status in a patch. What is not there any more is named in `others`: a merge patch would leave it otherwise. The
 /// nodes are as they are in memory: thousands of them are not copied once more.
 #[derive(Debug, Serialize)]
 struct ChangedStatus<'a> {

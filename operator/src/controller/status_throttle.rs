@@ -1,4 +1,4 @@
-//! How often the `UpdateManager`'s status is written: all nodes are one object, of which etcd keeps
+//! Throttle for writes of the `UpdateManager`'s status: all nodes are one object, of which etcd keeps
 //! every version for minutes.
 
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What crashes have taught is written down: bans into the spec, as an edit like anybody's, and
+//! The consequences of crashes are written down: bans into the spec, as an edit like anybody's, and
 //! suspects and holds into the status. Bans that have run out are taken back.
 
 use engine::{Context as _, Error, Result};

@@ -1,4 +1,4 @@
-//! What keeps a node from being updated, as its pods say.
+//! Pods that keep a node from being updated.
 
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainProgress, DrainRules, PodName};

@@ -1,4 +1,4 @@
-//! How etcd's members are, as far as a pod without rights over etcd can find out.
+//! Health of etcd's members, as far as a pod without rights over etcd can find out.
 //!
 //! Each server's own API server is asked whether it is ready. That includes a read from its etcd,
 //! which on k3s is the member on the same host, and a read needs a leader and a quorum

@@ -1,4 +1,4 @@
-//! What people are told about an update of a node.
+//! Events that tell people about an update of a node.
 
 use jiff::{SignedDuration, Timestamp};
 use updates::api::{Notice, Phase, Reason, UpdateFailure, UpdateTransaction};

@@ -1,4 +1,4 @@
-//! What `updates::planner` decides is carried out: it is given what is seen, and each step that it
+//! The executor of what `updates::planner` decides: the planner is given what is seen, and each step that it
 //! answers is done.
 //!
 //! Nothing is remembered that a restart must not lose. Looks at pods, and drains that are under

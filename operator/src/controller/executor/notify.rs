@@ -18,7 +18,7 @@ use super::notify_url::{ServiceRequest, parse_service_url};
 const SECRET: &str = "smartup-notify";
 /// The key that it is in.
 const URL: &str = "url";
-/// What errors call the address, which is a secret.
+/// Name that errors have for the address, which is a secret.
 const ADDRESS: &str = "the key url of the secret smartup-notify";
 /// Number of bytes of an answer that are looked at.
 const MOST: usize = 64 * 1024;
@@ -84,7 +84,7 @@ fn service_request(service: ServiceRequest, message: &str) -> NotifyRequest {
 }
 
 impl NotifiedUpdate {
-    /// What is said without a template.
+    /// The message without a template.
     fn message(&self) -> String {
         format!("smart updates: {}: {}", self.node, self.message)
     }

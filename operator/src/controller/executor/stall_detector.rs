@@ -1,4 +1,4 @@
-//! Since when nodes that are being updated have said nothing new.
+//! The time since which nodes that are being updated have said nothing new.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Why a node is not updated, as its standing says.
+//! The reason why a node is not updated, as its standing says.
 
 use updates::api::{ItemsStatus, NodeStatus, Phase, Reason, State, UpdateTransaction};
 use updates::planner::NextStep;

@@ -18,7 +18,7 @@ const NAMES: usize = 12;
 /// Number of characters in a cell: a node may report a text of any length.
 const CELL: usize = 1200;
 
-/// What is fixed of a table.
+/// The fixed parts of a table.
 struct TableLayout {
     id: &'static str,
     title: &'static str,
@@ -103,7 +103,7 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
     ])
 }
 
-/// What an update does, as in `3 packages, reboot`.
+/// The work of an update, as in `3 packages, reboot`.
 fn describe_work(run: &UpdateRun) -> String {
     if let Some(order) = &run.order {
         return order.clone();
@@ -164,7 +164,7 @@ fn wait_reason(status: &NodeStatus) -> Option<&Reason> {
         .find_map(|items| items.reason.as_ref())
 }
 
-/// What the agent or the controller say more of a reason.
+/// Details of a reason, from the agent or the controller.
 fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
     if matches!(reason, Reason::CheckFailed | Reason::RepositoryUnreachable) {
         let status = update.status.as_ref()?;
