@@ -434,7 +434,8 @@ fn error_code(error: &zbus::Error) -> Option<&str> {
 fn call_error(what: &str, error: &zbus::Error) -> Error {
     let hint = match error {
         zbus::Error::FDO(e) if matches!(**e, zbus::fdo::Error::UnknownMethod(_)) => {
-            "this firewalld is older than 0.9; update it, or use --no-firewall and let in by hand what is needed"
+            "this firewalld is older than 0.9; update it, or use --no-firewall and let in by hand \
+             what is needed"
         }
         _ if error_code(error) == Some("ACCESS_DENIED") => {
             "firewalld is locked down: firewall-cmd --lockdown-off"

@@ -345,8 +345,13 @@ async fn refuse_conflict(firewalld: &Firewalld<'_>, state: &RuleState) -> Result
         return Ok(());
     };
     match firewalld.zone_of_source(net).await? {
-        Some(other) if &other != zone => Err(Error::refused(format!("{net} is in firewalld's zone {other}, not {zone}"))
-            .hint(format!("if nothing else needs it there: firewall-cmd --permanent --zone={other} --remove-source={net}, the same without --permanent, and run again"))),
+        Some(other) if &other != zone => Err(Error::refused(format!(
+            "{net} is in firewalld's zone {other}, not {zone}"
+        ))
+        .hint(format!(
+            "if nothing else needs it there: firewall-cmd --permanent --zone={other} \
+                 --remove-source={net}, the same without --permanent, and run again"
+        ))),
         _ => Ok(()),
     }
 }

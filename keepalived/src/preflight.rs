@@ -202,8 +202,9 @@ pub(crate) fn check_replaceable(
                 "{} was made by hand for this VIP: vrrp_instance {name}",
                 paths::CONFIG
             );
-            let hint = "smartup's settings differ from it, and two kinds at once are a split brain: on every server stop keepalived and move \
-                        the file away, then run smartup on one after the other";
+            let hint = "smartup's settings differ from it, and two kinds at once are a split \
+                        brain: on every server stop keepalived and move the file away, then run \
+                        smartup on one after the other";
             Err(Error::refused(what).hint(hint))
         }
         ExistingConfig::Foreign(names) => {
@@ -212,7 +213,10 @@ pub(crate) fn check_replaceable(
                 paths::CONFIG,
                 names.join(", ")
             );
-            Err(Error::refused(what).hint("take another host for the server, or move that service and its configuration away first"))
+            Err(Error::refused(what).hint(
+                "take another host for the server, or move that service and its configuration \
+                 away first",
+            ))
         }
     }
 }

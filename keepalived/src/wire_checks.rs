@@ -52,13 +52,18 @@ fn already_here(vip: IpAddr) -> PreflightFinding {
         format!("{vip} is an address of this host already, and smartup did not put it there");
     PreflightFinding::fail(
         PreflightCheck::Vip,
-        &Error::refused(what).hint("take it off the interface and out of the network's configuration, or choose another VIP"),
+        &Error::refused(what).hint(
+            "take it off the interface and out of the network's configuration, or choose \
+             another VIP",
+        ),
     )
 }
 
 /// Advice for servers that would not speak to a new one.
-const INTRODUCE: &str = "all servers have to know a new one before it takes part: with cluster.yaml, run smartup apply for all hosts; by hand, run \
-                         smartup init on the first server with --unicast-peer and all addresses, then join on the others with a new ticket, and here last";
+const INTRODUCE: &str = "all servers have to know a new one before it takes part: with \
+                         cluster.yaml, run smartup apply for all hosts; by hand, run smartup init \
+                         on the first server with --unicast-peer and all addresses, then join on \
+                         the others with a new ticket, and here last";
 
 fn vip_of_the_first(
     vip: IpAddr,
@@ -70,7 +75,8 @@ fn vip_of_the_first(
     }
     if !ours.is_empty() {
         let what = format!("{vip} is announced already: {}", join_routers(ours));
-        let hint = "to make this host a server of that cluster: smartup join --role server; for a new cluster choose another VIP";
+        let hint = "to make this host a server of that cluster: smartup join --role server; for a \
+                    new cluster choose another VIP";
         return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(what).hint(hint));
     }
     if !seen.claims.is_empty() {
@@ -116,8 +122,9 @@ fn vip_of_a_joiner(
             "{vip} is held by {}, but no VRRP adverts of it are heard",
             join_macs(&answers)
         );
-        let hint = "either another host has taken the address, or the network keeps multicast (224.0.0.18, ff02::12) from this host: \
-                    then every server would take the VIP; let it through, or set all servers up with --unicast-peer";
+        let hint = "either another host has taken the address, or the network keeps multicast \
+                    (224.0.0.18, ff02::12) from this host: then every server would take the VIP; \
+                    let it through, or set all servers up with --unicast-peer";
         return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(what).hint(hint));
     }
     if !strangers.is_empty() {
@@ -156,7 +163,10 @@ fn vip_taken(vip: IpAddr, by: &[AddressClaim]) -> PreflightFinding {
     );
     PreflightFinding::fail(
         PreflightCheck::Vip,
-        &Error::refused(what).hint("choose an address that nobody has, or find that host by its hardware address and take it off there"),
+        &Error::refused(what).hint(
+            "choose an address that nobody has, or find that host by its hardware address and \
+             take it off there",
+        ),
     )
 }
 
@@ -177,7 +187,8 @@ fn router_id(settings: &KeepalivedSettings, others: &[&HeardRouter]) -> Prefligh
         "the VRRP router id {id} is used by another router: {}",
         join_routers(&same)
     );
-    let hint = "choose a VIP with another last number (the id is derived from it), or give the other router another id";
+    let hint = "choose a VIP with another last number (the id is derived from it), or give the \
+                other router another id";
     PreflightFinding::fail(PreflightCheck::RouterId, &Error::refused(what).hint(hint))
 }
 
@@ -196,7 +207,8 @@ fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> Preflight
                 && !password_is(settings, &h.advert)
         });
         let mut what = format!(
-            "this host would speak VRRP version {} with id {} each {} s, but the servers do not: {}",
+            "this host would speak VRRP version {} with id {} each {} s, but the servers do \
+             not: {}",
             vrrp.version.number(),
             vrrp.router_id,
             vrrp.advert,
@@ -205,11 +217,13 @@ fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> Preflight
         if wrong_password {
             what.push_str("; their password is another one");
         }
-        let hint = "two kinds at once and every server takes the VIP; print a new ticket on a server: smartup ticket --role server";
+        let hint = "two kinds at once and every server takes the VIP; print a new ticket on a \
+                    server: smartup ticket --role server";
         return PreflightFinding::fail(PreflightCheck::VrrpMatch, &Error::refused(what).hint(hint));
     }
     if ours.is_empty() {
-        let hint = "look whether a server holds the VIP (smartup status there), and whether the network lets multicast through";
+        let hint = "look whether a server holds the VIP (smartup status there), and whether the \
+                    network lets multicast through";
         return PreflightFinding::warn(
             PreflightCheck::VrrpMatch,
             format!(

@@ -38,7 +38,8 @@ const UNITS: [&str; 4] = [
     "lib/systemd/system",
 ];
 const DROP_IN: &str = "90-smartup.conf";
-const TEXT: &str = "# Written by smartup: smart updates install this host's updates. `smartup disable` takes this away again.
+const TEXT: &str = "# Written by smartup: smart updates install this host's updates. \
+`smartup disable` takes this away again.
 [Unit]
 ConditionPathExists=!/
 ";

@@ -107,7 +107,9 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
         }
         tokio::select! {
             () = tokio::time::sleep(LOOK.max(began.elapsed() * SELDOM)) => {}
-            () = stop.cancelled() => return Err(Error::failed(format!("told to stop while waiting: {said}"))),
+            () = stop.cancelled() => {
+                return Err(Error::failed(format!("told to stop while waiting: {said}")));
+            }
         }
     }
 }

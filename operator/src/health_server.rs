@@ -119,8 +119,8 @@ impl Heartbeat {
         Ok(())
     }
 
-    /// Serves each connection. Anybody in the cluster may open them: of too many, the oldest ends, so
-    /// that the kubelet and Prometheus, who are quick, are always answered.
+    /// Serves each connection. Anybody in the cluster may open them: of too many, the oldest ends,
+    /// so that the kubelet and Prometheus, who are quick, are always answered.
     async fn accept_connections(self: Arc<Self>, listener: TcpListener) {
         let mut last: VecDeque<AbortHandle> = VecDeque::with_capacity(MOST);
         loop {

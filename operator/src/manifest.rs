@@ -19,13 +19,13 @@ pub struct ManifestOptions {
     /// True if the controller may make Jobs in its namespace, and so pods of any kind: the spec's
     /// `drainJob` and `releaseJob` need it, and nothing else.
     pub job_hooks: bool,
-    /// Namespace of the Plans of system-upgrade-controller's API that the controller carries out; None:
-    /// it carries out none.
+    /// Namespace of the Plans of system-upgrade-controller's API that the controller carries out;
+    /// None: it carries out none.
     pub plans: Option<PlanNamespace>,
 }
 
-/// The objects that Plans need beside the operator, as YAML documents in their order. It stays when the operator
-/// goes: people keep their Plans there.
+/// The objects that Plans need beside the operator, as YAML documents in their order. It stays when
+/// the operator goes: people keep their Plans there.
 ///
 /// # Errors
 /// Only by a mistake of smartup's own.

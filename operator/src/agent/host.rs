@@ -167,8 +167,8 @@ impl HostHandle {
         })
     }
 
-    /// Services that ran `before` and do not `now`, with how they are. One whose socket listens is as
-    /// well as before: systemd starts it when somebody connects.
+    /// Services that ran `before` and do not `now`, with how they are. One whose socket listens is
+    /// as well as before: systemd starts it when somebody connects.
     ///
     /// # Errors
     /// When systemd does not answer.

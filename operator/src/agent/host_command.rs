@@ -1,5 +1,5 @@
-//! Commands that root has put on this host, and that an `UpdateManager` names. It cannot contain them:
-//! whoever may edit maintenance windows would be root on every node.
+//! Commands that root has put on this host, and that an `UpdateManager` names. It cannot contain
+//! them: whoever may edit maintenance windows would be root on every node.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -115,7 +115,10 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
                     tracing::warn!("cannot watch what is asked of this node: {e}");
                     continue;
                 }
-                None => return Err(engine::Error::failed("the watch of this node's NodeUpdate has ended")),
+                None => {
+                    let what = "the watch of this node's NodeUpdate has ended";
+                    return Err(engine::Error::failed(what));
+                }
             },
             () = tokio::time::sleep(pause) => {}
         }
@@ -154,9 +157,9 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     }
 }
 
-/// Pause after a report that the API did not take, with so many in a row before it: doubled each time, up
-/// to 80 s, and up to twice as long by chance. Thousands of agents must not come back all at once to an
-/// API that has just come back itself.
+/// Pause after a report that the API did not take, with so many in a row before it: doubled each
+/// time, up to 80 s, and up to twice as long by chance. Thousands of agents must not come back all
+/// at once to an API that has just come back itself.
 fn retry_pause(failures: u32) -> Duration {
     let pause = RETRY * 2_u32.pow(failures.min(4));
     // the standard library's own chance, with which it seeds its maps

@@ -502,7 +502,8 @@ impl<'a> TransactionView<'a> {
             let alive = self.time_ago(self.case.update.sign.map_or(SignedDuration::ZERO, |sign| {
                 self.case.up.saturating_sub(sign)
             }));
-            let why = "what the host was told to do cannot be understood any more, and so it is not known how it ended";
+            let why = "what the host was told to do cannot be understood any more, and so it is \
+                       not known how it ended";
             let outcome = if self.case.update.is_running() {
                 Outcome::Running
             } else {
@@ -737,8 +738,8 @@ impl<'a> TransactionView<'a> {
         self.run_until_well(gate, "the gate command has not ended well yet", unmended)
     }
 
-    /// Has a user's command run, again and again until it ends well; then the phase is done. `closed`: what is
-    /// said until then; `unmended`: what is said at the end.
+    /// Has a user's command run, again and again until it ends well; then the phase is done.
+    /// `closed`: what is said until then; `unmended`: what is said at the end.
     fn run_until_well(
         &self,
         command: Option<&HostCommand>,

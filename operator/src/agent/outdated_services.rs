@@ -13,8 +13,8 @@ use updates::ServiceName;
 use super::processes::process_ids;
 
 /// Beginnings of the names of services that are not restarted, since what depends on them would not
-/// survive it: the bus, networks, disks, containers, virtual machines. firewalld wipes rules of pods
-/// when it starts.
+/// survive it: the bus, networks, disks, containers, virtual machines. firewalld wipes rules of
+/// pods when it starts.
 const REBOOT_ONLY: [&str; 13] = [
     "dbus",
     "docker",

@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates::api::StoredSnapshots;
 
-/// The stored snapshots, as the host whose root is seen as `root` knows them; None without a schedule.
+/// The stored snapshots, as the host whose root is seen as `root` knows them; None without a
+/// schedule.
 pub(super) fn stored_snapshots(root: &Path) -> Option<StoredSnapshots> {
     let schedule = read_in(root, SnapshotSchedule::PATH)?;
     // by a damaged schedule none are taken: that shows as overdue
@@ -20,7 +21,8 @@ pub(super) fn stored_snapshots(root: &Path) -> Option<StoredSnapshots> {
     })
 }
 
-/// The noted time in whole seconds, as the API keeps it: else each report would differ from the last.
+/// The noted time in whole seconds, as the API keeps it: else each report would differ from the
+/// last.
 fn noted_time(root: &Path) -> Option<Timestamp> {
     let noted: Timestamp = read_in(root, SnapshotSchedule::NEWEST_PATH)?.parse().ok()?;
     Timestamp::from_second(noted.as_second()).ok()

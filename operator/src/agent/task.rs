@@ -1,5 +1,5 @@
-//! Tasks that the agent gives the host: orders, which are written down before they begin, and what came
-//! of them.
+//! Tasks that the agent gives the host: orders, which are written down before they begin, and what
+//! came of them.
 //!
 //! An order is carried out by a unit of the host's own systemd, so that it outlives the agent and
 //! its pod. The program in it writes to the journal that it begins before it changes anything, and
@@ -73,8 +73,8 @@ pub(super) enum TaskKind {
         #[serde(default)]
         k3s: Option<K3sUpdate>,
     },
-    /// Reboot the host, with this command or by systemd; into the system before the last update, if it
-    /// is to go back.
+    /// Reboot the host, with this command or by systemd; into the system before the last update, if
+    /// it is to go back.
     Reboot {
         command: Option<HostCommand>,
         #[serde(default)]

@@ -51,8 +51,8 @@ pub enum K3sTask {
     Update(K3sUpdate),
 }
 
-/// Carries out what the agent on this host has ordered, and writes down how it ended. `change_k3s` does
-/// what concerns k3s; its errors are of the kind Refused where nothing was changed.
+/// Carries out what the agent on this host has ordered, and writes down how it ended. `change_k3s`
+/// does what concerns k3s; its errors are of the kind Refused where nothing was changed.
 ///
 /// # Errors
 /// When there is no order, it was begun before, or nothing can be written down. What the order
@@ -335,8 +335,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let all = manager
             .resolve(&self.host, &names, &BannedPackages::default())
             .await?;
-        // a fix may need what is new, as each kernel of Debian's is; that is installed only with what
-        // needs it, and must not keep a fix waiting
+        // a fix may need what is new, as each kernel of Debian's is; that is installed only with
+        // what needs it, and must not keep a fix waiting
         let any_fix = upgrades
             .iter()
             .any(|upgrade| upgrade.security.is_some())

@@ -1,5 +1,5 @@
-//! The way of all nodes to another k3s: servers first, each release that is on the way on all of them
-//! before the next one. Pure.
+//! The way of all nodes to another k3s: servers first, each release that is on the way on all of
+//! them before the next one. Pure.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +54,8 @@ impl KnownChannels {
     }
 }
 
-/// Plans the way of all nodes to `target`; None: as it was, until the channels have answered. `before`:
-/// what the status says of it.
+/// Plans the way of all nodes to `target`; None: as it was, until the channels have answered.
+/// `before`: what the status says of it.
 pub(super) fn plan_rollout(
     target: &K3sTarget,
     channels: &KnownChannels,

@@ -128,7 +128,8 @@ impl ControllerMetrics {
             "Nodes by how their packages and live patches stand",
             metrics.standing.clone(),
         );
-        let reboots = "1 for each node whose host needs a reboot, 0 for each that does not; nothing where that is unknown";
+        let reboots = "1 for each node whose host needs a reboot, 0 for each that does not; \
+                       nothing where that is unknown";
         registry.register("reboot_required", reboots, metrics.reboots.clone());
         registry.register(
             "updating_nodes",
@@ -147,7 +148,8 @@ impl ControllerMetrics {
         );
         registry.register(
             "held_back_items",
-            "Packages and live patches that a node does not install for a while, since its host crashed with them",
+            "Packages and live patches that a node does not install for a while, since its host \
+             crashed with them",
             metrics.held_back.clone(),
         );
         registry.register_with_unit(
@@ -174,8 +176,8 @@ impl ControllerMetrics {
         metrics
     }
 
-    /// Shows what must not wait for long: certificates, snapshots, fixes, failures. Any pod may read
-    /// it, so it does not say which node lacks which fix.
+    /// Shows what must not wait for long: certificates, snapshots, fixes, failures. Any pod may
+    /// read it, so it does not say which node lacks which fix.
     pub(super) fn show_deadlines(&self, cluster: &ObservedCluster, now: Timestamp) {
         self.certificates.clear();
         let mut unfixed = 0;

@@ -124,7 +124,9 @@ pub async fn run_controller(
     let ended = tokio::select! {
         () = leader.reconcile_loop(&lease, &mut executor, plans) => Ok(()),
         never = status_page::serve_page(&clients, || leader.watched_cluster()) => match never {},
-        () = lease.until_lost() => Err(Error::failed("another controller leads, or may soon: the lease could not be renewed")),
+        () = lease.until_lost() => Err(Error::failed(
+            "another controller leads, or may soon: the lease could not be renewed",
+        )),
         () = stop.cancelled() => Ok(()),
     };
     heartbeat.set_stopping();

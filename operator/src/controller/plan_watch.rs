@@ -1,4 +1,5 @@
-//! Plans of system-upgrade-controller's API as the cluster has them, with the release that each brings.
+//! Plans of system-upgrade-controller's API as the cluster has them, with the release that each
+//! brings.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -86,8 +87,8 @@ impl PlanWatch {
         }
     }
 
-    /// All Plans by their names; none as long as not all is known, or where system-upgrade-controller
-    /// runs: then they are its business.
+    /// All Plans by their names; none as long as not all is known, or where
+    /// system-upgrade-controller runs: then they are its business.
     pub(super) fn current(
         &mut self,
         authorities: Option<&CaBundle>,

@@ -246,7 +246,8 @@ fn manager_status(
     if listed < all {
         standing.truncate(listed);
         let why = format!(
-            "there is room for {listed} of {all} nodes; the NodeUpdates of the others say how they stand"
+            "there is room for {listed} of {all} nodes; the NodeUpdates of the others say how \
+             they stand"
         );
         conditions.push(make_condition(
             before,
@@ -308,7 +309,8 @@ fn ignored_budgets(spec: &UpdateManagerSpec) -> Option<(&'static str, String)> {
         return Some(("DisableEviction", why.into()));
     }
     drain.force_reboot.then(|| {
-        let why = "drain.forceReboot: a node whose pods have not left in time is updated and rebooted with them";
+        let why = "drain.forceReboot: a node whose pods have not left in time is updated and \
+                   rebooted with them";
         ("ForceReboot", why.into())
     })
 }

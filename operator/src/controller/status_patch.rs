@@ -11,8 +11,9 @@ pub(super) struct StatusPatch<'a> {
     status: ChangedStatus<'a>,
 }
 
-/// The status in a patch. What is not there any more is named in `others`: a merge patch would leave it otherwise. The
-/// nodes are as they are in memory: thousands of them are not copied once more.
+/// The status in a patch. What is not there any more is named in `others`: a merge patch would
+/// leave it otherwise. The nodes are as they are in memory: thousands of them are not copied once
+/// more.
 #[derive(Debug, Serialize)]
 struct ChangedStatus<'a> {
     nodes: &'a [NodeStatus],

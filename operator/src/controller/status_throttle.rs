@@ -1,5 +1,5 @@
-//! Throttle for writes of the `UpdateManager`'s status: all nodes are one object, of which etcd keeps
-//! every version for minutes.
+//! Throttle for writes of the `UpdateManager`'s status: all nodes are one object, of which etcd
+//! keeps every version for minutes.
 
 use std::time::{Duration, Instant};
 

@@ -113,8 +113,15 @@ impl OperatorImage {
         // containerd goes by its own annotation, which has the whole reference; the OCI's has the
         // tag
         let name = self.reference.to_string();
-        described["annotations"] = json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": self.reference.tag() });
-        let index = json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [described] });
+        described["annotations"] = json!({
+            "io.containerd.image.name": name,
+            "org.opencontainers.image.ref.name": self.reference.tag(),
+        });
+        let index = json!({
+            "schemaVersion": 2,
+            "mediaType": "application/vnd.oci.image.index.v1+json",
+            "manifests": [described],
+        });
         let docker =
             json!([{ "Config": config_blob.path(), "RepoTags": [name], "Layers": [layer.path()] }]);
 
@@ -162,8 +169,8 @@ fn append_file(
     )
 }
 
-/// Digest of the image in an archive that smartup wrote, as its index says it; None in any other file.
-/// The program in it is not read.
+/// Digest of the image in an archive that smartup wrote, as its index says it; None in any other
+/// file. The program in it is not read.
 ///
 /// # Errors
 /// When the archive cannot be read.
@@ -227,7 +234,11 @@ impl ImageBlob {
 
     /// Describes the content as the OCI's image specification does.
     fn described_as(&self, kind: &str) -> Value {
-        json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": self.digest(), "size": self.size })
+        json!({
+            "mediaType": format!("application/vnd.oci.image.{kind}"),
+            "digest": self.digest(),
+            "size": self.size,
+        })
     }
 
     fn path(&self) -> String {

@@ -52,7 +52,8 @@ pub(super) async fn firing_alerts(
     }
 }
 
-/// Asks for the alerts that block. What is answered, by whom ever, is in no error: errors are shown to all who may read the status.
+/// Asks for the alerts that block. What is answered, by whom ever, is in no error: errors are shown
+/// to all who may read the status.
 async fn query_alerts(
     authorities: Option<&CaBundle>,
     rules: &BlockingAlerts,

@@ -63,7 +63,13 @@ pub(super) async fn write_spec(
         return Ok(WriteResult::Yes);
     };
     if let Some(patch) = patch.as_object_mut() {
-        patch.insert("metadata".into(), json!({ "resourceVersion": found.metadata.resource_version, "uid": found.metadata.uid }));
+        patch.insert(
+            "metadata".into(),
+            json!({
+                "resourceVersion": found.metadata.resource_version,
+                "uid": found.metadata.uid,
+            }),
+        );
     }
     let how = PatchParams::apply(names::CONTROLLER_MANAGER);
     settle_answer(
@@ -154,7 +160,9 @@ pub(super) async fn mark_node(
     if marks.is_empty() {
         return Ok(None);
     }
-    let patch = json!({ "metadata": { "uid": decided.uid, "labels": marks.labels, "annotations": marks.annotations } });
+    let patch = json!({
+        "metadata": { "uid": decided.uid, "labels": marks.labels, "annotations": marks.annotations },
+    });
     let how = PatchParams::apply(names::CONTROLLER_MANAGER);
     match Api::<Node>::all(client.clone())
         .patch_metadata(decided.node, &how, &Patch::Merge(patch))

@@ -52,7 +52,9 @@ pub(super) async fn write_bans(
                 Err(e) => return Err(cannot(e)),
             }
         }
-        let status = json!({ "status": { "suspects": attribution.suspects, "heldBack": attribution.holds } });
+        let status = json!({
+            "status": { "suspects": attribution.suspects, "heldBack": attribution.holds },
+        });
         return api
             .patch_status(INSTANCE, &how, &Patch::Merge(status))
             .await

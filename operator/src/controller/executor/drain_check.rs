@@ -29,8 +29,8 @@ pub fn drain_rules(drain: &DrainSettings) -> DrainRules {
 /// Label of the controller's own pods.
 const CONTROLLERS: &str = "app.kubernetes.io/component=controller";
 
-/// The controller's own pods on a node, where none is ready on another one: they can start on servers
-/// only, so that without them nobody would finish the update of the last server.
+/// The controller's own pods on a node, where none is ready on another one: they can start on
+/// servers only, so that without them nobody would finish the update of the last server.
 ///
 /// # Errors
 /// When the API does not answer or refuses.

@@ -45,7 +45,8 @@ pub(super) async fn run_job(
         )),
         Err(e) if k3s::is_transient(&e) => return Err(e),
         Err(kube::Error::Api(status)) if status.code == 403 => JobState::Failed(format!(
-            "the controller may not run the Job {template}: run smartup enable-updates once more ({})",
+            "the controller may not run the Job {template}: run smartup enable-updates once \
+             more ({})",
             status.message
         )),
         Err(e) => JobState::Failed(format!(
@@ -67,7 +68,8 @@ fn job_name(transaction: &TransactionId, phase: Phase) -> String {
     format!("smartup-{when}-{transaction}")
 }
 
-/// The Job of this name, made where it is not there; None: there is nothing that it could be made from.
+/// The Job of this name, made where it is not there; None: there is nothing that it could be made
+/// from.
 ///
 /// # Errors
 /// When the API does not answer or refuses.

@@ -31,8 +31,8 @@ impl MaintenanceConditions {
     /// Reason of those that smartup sets.
     pub(in super::super) const REASON: &str = "SmartupUpdate";
 
-    /// The conditions of a node whose update is in this phase. `awaits_drain`: one without an update under way
-    /// that waits for its turn.
+    /// The conditions of a node whose update is in this phase. `awaits_drain`: one without an
+    /// update under way that waits for its turn.
     pub(super) fn of(phase: Option<Phase>, cordon: NodeCordon, awaits_drain: bool) -> Self {
         let is_ours = cordon == NodeCordon::Ours;
         match phase {
@@ -77,8 +77,8 @@ impl MaintenanceConditions {
         ]
     }
 
-    /// Patch of a node's status from `before` to this: only what changes, since each has the time of its
-    /// change.
+    /// Patch of a node's status from `before` to this: only what changes, since each has the time
+    /// of its change.
     fn status_patch(self, before: Self, now: Timestamp) -> Value {
         let pairs = self.by_type().into_iter().zip(before.by_type());
         let changed = pairs.filter(|(now, before)| now != before);

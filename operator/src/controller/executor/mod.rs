@@ -1,5 +1,5 @@
-//! The executor of what `updates::planner` decides: the planner is given what is seen, and each step that it
-//! answers is done.
+//! The executor of what `updates::planner` decides: the planner is given what is seen, and each
+//! step that it answers is done.
 //!
 //! Nothing is remembered that a restart must not lose. Looks at pods, and drains that are under
 //! way, are begun anew.
@@ -894,7 +894,14 @@ impl NodeTransition<'_> {
         }
         let done =
             api_writes::write_spec(client, self.node, &self.spec_with(Some(after.clone()))).await?;
-        tracing::info!(node, transaction = %after.id, from = %before.phase, to = %after.phase, ?done, "the next phase");
+        tracing::info!(
+            node,
+            transaction = %after.id,
+            from = %before.phase,
+            to = %after.phase,
+            ?done,
+            "the next phase"
+        );
         if done == WriteResult::Stale {
             return Ok(None);
         }

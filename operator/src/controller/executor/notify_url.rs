@@ -74,7 +74,8 @@ pub(super) fn parse_service_url(address: &str) -> Result<Vec<ServiceRequest>, St
         "generic" | "generic+https" | "generic+http" => return Ok(vec![parts.generic()?]),
         _ => {
             return Err(format!(
-                "is of the service {scheme}, which smartup does not speak: it speaks {SERVICES}, and webhooks by https://"
+                "is of the service {scheme}, which smartup does not speak: it speaks {SERVICES}, \
+                 and webhooks by https://"
             ));
         }
     };
@@ -224,8 +225,8 @@ impl<'u> ServiceUrl<'u> {
         Self::text_request(&url, json!({ "username": self.user, "channel": channel }))
     }
 
-    /// `slack://[bot@]a/b/c` and `slack://hook:a-b-c@webhook` for a webhook, `slack://xoxb:…@channel`
-    /// for a bot's token.
+    /// `slack://[bot@]a/b/c` and `slack://hook:a-b-c@webhook` for a webhook,
+    /// `slack://xoxb:…@channel` for a bot's token.
     fn slack(&self) -> Option<ServiceRequest> {
         if let [b, c] = self.path[..] {
             return Self::slack_webhook(&[&self.host, b, c], Some(&self.user));

@@ -12,12 +12,12 @@ use updates::upgrade_plan::{ObservedPlan, PlanRun, PlanStage, plan_job};
 
 use super::hook_jobs::{ensure_job, job_state};
 
-/// Longest part of a Job's name before the transaction's ID, in characters: its pods have the name as a
-/// label.
+/// Longest part of a Job's name before the transaction's ID, in characters: its pods have the name
+/// as a label.
 const LONGEST: usize = 46;
 
-/// Makes the Job that this phase of a Plan waits for, unless it is there, and looks at it. `node`: its
-/// name and labels.
+/// Makes the Job that this phase of a Plan waits for, unless it is there, and looks at it. `node`:
+/// its name and labels.
 ///
 /// # Errors
 /// When the API does not answer. What it refuses is a failure of the Job.

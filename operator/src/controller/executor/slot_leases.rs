@@ -30,8 +30,8 @@ pub(super) async fn taken_slots(client: &Client) -> kube::Result<Vec<UpdateSlot>
     Ok(slots)
 }
 
-/// Names of the nodes that smart updates are updating, or are about to; none where there are no smart
-/// updates.
+/// Names of the nodes that smart updates are updating, or are about to; none where there are no
+/// smart updates.
 ///
 /// # Errors
 /// When the API does not answer or refuses.

@@ -181,7 +181,8 @@ fn vip_card(cluster: &ObservedCluster) -> CardState {
     let (severity, detail) = match holders.len() {
         0 => {
             return unknown(
-                "No server reports one. If the cluster has one, and this stays, run smartup doctor.",
+                "No server reports one. If the cluster has one, and this stays, run smartup \
+                 doctor.",
             );
         }
         1 => (Severity::Ok, "A move shows within a minute."),
