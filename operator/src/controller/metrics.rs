@@ -181,8 +181,12 @@ impl ControllerMetrics {
     pub(super) fn show_deadlines(&self, cluster: &ObservedCluster, now: Timestamp) {
         self.certificates.clear();
         let mut unfixed = 0;
+        let mut oldest_fix: Option<Timestamp> = None;
         for (node, report) in cluster.reports() {
-            unfixed += i64::from(report.missing_fixes().next().is_some());
+            if let Some(since) = report.missing_fixes().map(|fix| fix.since.0).min() {
+                unfixed += 1;
+                oldest_fix = Some(oldest_fix.map_or(since, |oldest| oldest.min(since)));
+            }
             if let Some(end) = &report.certificates_end {
                 let label = OfNode { node: node.into() };
                 self.certificates
@@ -192,7 +196,7 @@ impl ControllerMetrics {
         }
         self.unfixed_nodes.set(unfixed);
         self.oldest_fix
-            .set(cluster.oldest_missing_fix().map_or(0, Timestamp::as_second));
+            .set(oldest_fix.map_or(0, Timestamp::as_second));
         self.failed_nodes
             .set(i64::try_from(cluster.failed_nodes()).unwrap_or(i64::MAX));
         let overdue = cluster
