@@ -17,6 +17,7 @@ mod files;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod host;
+mod host_root;
 mod image_host;
 mod install;
 mod journal;
@@ -48,6 +49,7 @@ pub use files::{
     write_atomically,
 };
 pub use host::Host;
+pub use host_root::resolve_in;
 pub use image_host::ImageTool;
 pub use install::{has_content, hash, install_file, keep_copy, kept_path, same_content};
 pub use journal::{FileState, Journal, JournalEntry, UndoRecord};

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Host, Result, replace_file};
+use engine::{Context as _, Host, Result, replace_file, resolve_in};
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::pem::Pem;
 
@@ -107,18 +107,6 @@ pub fn vital_certificates_end(root: &Path) -> Option<Timestamp> {
         .min()
 }
 
-/// A host's path as it is seen below `root`. k3s's data is often a link to another disk, which the
-/// kernel would look for in this process's own root.
-fn resolve_in(root: &Path, path: &Path) -> PathBuf {
-    path.iter().skip(1).fold(root.to_owned(), |folder, name| {
-        let next = folder.join(name);
-        let target = fs::read_link(&next).unwrap_or_default();
-        target
-            .strip_prefix("/")
-            .map_or(next, |inside| root.join(inside))
-    })
-}
-
 /// This host's certificates that k3s renews, the first to end first: no authorities, and none that it
 /// has left as they were when it was restarted for them.
 #[derive(Debug)]
@@ -197,16 +185,6 @@ fn is_due(certificate: &StoredCertificate, now: Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn data_on_another_disk_is_found_from_a_pod() {
-        let root = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("/disk/rancher", root.path().join("rancher")).unwrap();
-        assert_eq!(
-            resolve_in(root.path(), Path::new("/rancher/k3s")),
-            root.path().join("disk/rancher/k3s")
-        );
-    }
 
     #[test]
     fn certificates_are_renewed_before_they_end() {
