@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use cluster::SnapshotSchedule;
+use engine::resolve_in;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates::api::StoredSnapshots;
@@ -29,5 +30,5 @@ fn noted_time(root: &Path) -> Option<Timestamp> {
 }
 
 fn read_in(root: &Path, path: &str) -> Option<String> {
-    fs::read_to_string(root.join(path.trim_start_matches('/'))).ok()
+    fs::read_to_string(resolve_in(root, Path::new(path))).ok()
 }

@@ -1,9 +1,10 @@
 //! Checks for updates: when one is due, and what comes of it.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::SystemTime;
 
+use engine::resolve_in;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use packages::REBOOT_SENTINELS;
@@ -66,17 +67,16 @@ pub(super) struct HostFingerprint {
 
 impl HostFingerprint {
     pub(super) fn of_host(root: &Path, rules: &HostRules) -> Self {
-        let own = rules.sentinel_file.as_ref().map(from_root);
+        let own = rules.sentinel_file.as_ref().map(HostPath::as_str);
         Self {
             packages: DATABASES
                 .iter()
                 .map(|path| modified_at(&root.join(path)))
                 .collect(),
             sentinels: REBOOT_SENTINELS
-                .map(|path| PathBuf::from(path.trim_start_matches('/')))
                 .into_iter()
                 .chain(own)
-                .map(|path| modified_at(&root.join(path)))
+                .map(|path| modified_at(&resolve_in(root, Path::new(path))))
                 .collect(),
         }
     }
@@ -85,16 +85,6 @@ impl HostFingerprint {
 /// Time at which a file was last changed; None where it is not there.
 fn modified_at(path: &Path) -> Option<SystemTime> {
     std::fs::metadata(path).and_then(|m| m.modified()).ok()
-}
-
-/// A file of the host, from its root. /var/run, where kured has its own, is an absolute link to
-/// /run, which would be followed to the agent's.
-fn from_root(path: &HostPath) -> PathBuf {
-    let path = Path::new(path.as_str());
-    match path.strip_prefix("/var/run") {
-        Ok(rest) => Path::new("run").join(rest),
-        Err(_) => path.strip_prefix("/").unwrap_or(path).to_owned(),
-    }
 }
 
 /// A look that was begun.
@@ -434,7 +424,7 @@ mod tests {
         for folder in ["run", "var", "srv"] {
             std::fs::create_dir(root.path().join(folder)).unwrap();
         }
-        std::os::unix::fs::symlink("/nowhere/run", root.path().join("var/run")).unwrap();
+        std::os::unix::fs::symlink("/run", root.path().join("var/run")).unwrap();
         for path in ["/var/run/reboot-please", "/run/reboot-me", "/srv/reboot"] {
             let rules = HostRules {
                 sentinel_file: Some(path.parse().unwrap()),
