@@ -350,7 +350,7 @@ async fn refuse_conflict(firewalld: &Firewalld<'_>, state: &RuleState) -> Result
         ))
         .hint(format!(
             "if nothing else needs it there: firewall-cmd --permanent --zone={other} \
-                 --remove-source={net}, the same without --permanent, and run again"
+             --remove-source={net}, the same without --permanent, and run again"
         ))),
         _ => Ok(()),
     }

@@ -24,7 +24,7 @@ pub struct ManifestOptions {
     pub plans: Option<PlanNamespace>,
 }
 
-/// The objects that Plans need beside the operator, as YAML documents in their order. It stays when
+/// Objects that Plans need beside the operator, as YAML documents in their order. They stay when
 /// the operator goes: people keep their Plans there.
 ///
 /// # Errors

@@ -49,7 +49,7 @@ impl StaticProgram {
         let what = format!("cannot read {}", path.display());
         let mut file = File::open(path).context(&what)?;
         let size = file.metadata().context(&what)?.len();
-        let arch = match read_link_kind(&mut file).context(&what)? {
+        let arch = match read_link_kind(&mut file).context(what)? {
             LinkKind::Statically(arch) => arch,
             LinkKind::Dynamically => {
                 return Err(Error::refused(format!(

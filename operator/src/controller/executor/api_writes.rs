@@ -161,7 +161,11 @@ pub(super) async fn mark_node(
         return Ok(None);
     }
     let patch = json!({
-        "metadata": { "uid": decided.uid, "labels": marks.labels, "annotations": marks.annotations },
+        "metadata": {
+            "uid": decided.uid,
+            "labels": marks.labels,
+            "annotations": marks.annotations,
+        },
     });
     let how = PatchParams::apply(names::CONTROLLER_MANAGER);
     match Api::<Node>::all(client.clone())
