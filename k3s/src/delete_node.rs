@@ -88,10 +88,10 @@ pub async fn delete_node(client: &Client, node: &str) -> Result<NodeDeletion> {
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
-    use crate::fake_api::FakeApi;
 
     fn deletion(found: bool, held_by: &[&str]) -> NodeDeletion {
         NodeDeletion {

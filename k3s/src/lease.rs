@@ -562,11 +562,11 @@ mod tests {
     use std::cell::RefCell;
 
     use engine::ErrorKind;
+    use fake_api::{FakeApi, status};
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::fake_api::{FakeApi, status};
 
     const PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/smartup";
 

@@ -19,8 +19,6 @@ mod etcd;
 mod etcd_downgrade;
 mod etcd_join;
 mod etcd_timing_probe;
-#[cfg(test)]
-mod fake_api;
 mod flags;
 #[cfg(fuzzing)]
 pub mod fuzzing;

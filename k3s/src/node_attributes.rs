@@ -185,8 +185,9 @@ fn from_file(node: &Node, earlier: &NodeAttributes, wanted: &NodeAttributes) -> 
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
+
     use super::*;
-    use crate::fake_api::FakeApi;
 
     const NODE: &str = "/api/v1/nodes/h1";
 

@@ -6,10 +6,6 @@ pub mod auto_updates;
 mod client;
 mod controller;
 mod deployment_job;
-#[cfg(test)]
-#[path = "../../k3s/src/fake_api.rs"]
-#[allow(dead_code, reason = "its own crate uses the rest of it")]
-mod fake_api;
 mod health_server;
 pub mod image;
 mod manifest;

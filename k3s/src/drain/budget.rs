@@ -111,12 +111,12 @@ async fn of_version(client: &Client, version: &str) -> kube::Result<Vec<Disrupti
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
     use super::super::pod_filter::tests::pod;
     use super::*;
-    use crate::fake_api::FakeApi;
 
     fn budget(namespace: &str, selector: &Value, allowed: i32, v1: bool) -> DisruptionBudget {
         let pdb = json!({

@@ -150,8 +150,9 @@ async fn take_off(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
+
     use super::*;
-    use crate::fake_api::FakeApi;
 
     const NODE: &str = "/api/v1/nodes/h1";
 
@@ -325,7 +326,7 @@ mod tests {
         let mut away = 3;
         api.on(move |_, _| {
             away -= 1;
-            (away >= 0).then(|| crate::fake_api::status(503, "etcd has no leader"))
+            (away >= 0).then(|| fake_api::status(503, "etcd has no leader"))
         });
         assert_eq!(
             cordon_node(&api.client(), "h1", None, "leave")

@@ -1,10 +1,10 @@
 use std::sync::{Arc, Mutex};
 
 use engine::ErrorKind;
+use fake_api::{FakeApi, status};
 use serde_json::Value;
 
 use super::*;
-use crate::fake_api::{FakeApi, status};
 
 const NODE: &str = "/api/v1/nodes/h1";
 

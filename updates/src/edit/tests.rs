@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 
+use fake_api::apply_merge_patch;
 use proptest::prelude::*;
 
 use super::*;
@@ -46,25 +47,8 @@ fn manager() -> Value {
 
 /// What the API server makes of it (RFC 7396).
 fn merged(mut manager: Value, patch: Option<&Value>) -> Value {
-    fn merge(into: &mut Value, patch: &Value) {
-        let Value::Object(patch) = patch else {
-            *into = patch.clone();
-            return;
-        };
-        if !into.is_object() {
-            *into = json!({});
-        }
-        for (key, value) in patch {
-            let into = into.as_object_mut().unwrap();
-            if value.is_null() {
-                into.remove(key);
-            } else {
-                merge(into.entry(key.clone()).or_insert(Value::Null), value);
-            }
-        }
-    }
     if let Some(patch) = patch {
-        merge(&mut manager, patch);
+        apply_merge_patch(&mut manager, patch);
     }
     manager
 }

@@ -151,6 +151,8 @@ fn newest_notes(notes: Map<String, Value>, room: usize) -> Map<String, Value> {
 
 #[cfg(test)]
 mod tests {
+    use fake_api::apply_merge_patch;
+
     use super::*;
     use crate::{NodePolicy, UpdateItem, UpdateStage};
 
@@ -168,7 +170,7 @@ mod tests {
         let patches = [(&idle, &busy), (&busy, &idle), (&busy, &busy)].map(|(from, to)| {
             let mut patched = serde_json::to_value(from).unwrap();
             let patch = spec_patch(from, to);
-            merge(
+            apply_merge_patch(
                 &mut patched,
                 patch
                     .as_ref()
@@ -185,24 +187,6 @@ mod tests {
             (&patches[1], &patches[2]),
             (&Some(json!({ "spec": { "transaction": null } })), &None)
         );
-    }
-
-    /// RFC 7396, section 2.
-    fn merge(target: &mut Value, patch: &Value) {
-        let Some(patch) = patch.as_object() else {
-            return *target = patch.clone();
-        };
-        if !target.is_object() {
-            *target = json!({});
-        }
-        let target = target.as_object_mut().unwrap();
-        for (key, value) in patch {
-            if value.is_null() {
-                target.remove(key);
-            } else {
-                merge(target.entry(key.clone()).or_insert(Value::Null), value);
-            }
-        }
     }
 
     #[test]
@@ -242,7 +226,7 @@ mod tests {
         let spec = json!({ "bannedPackages": ["kept-1-1.noarch", "by a vendor", "bash-5-1.noarch"], "bannedPatches": ["123-4-r5"] });
         assert_eq!(patch["spec"], spec);
         let mut after = manager;
-        merge(&mut after, &patch);
+        apply_merge_patch(&mut after, &patch);
         assert_eq!(
             bans_patch(&after, &attribution, Timestamp::UNIX_EPOCH).unwrap(),
             None,

@@ -185,12 +185,12 @@ pub(super) async fn mark_node(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
     use serde_json::Value;
     use updates::api::NodeMarks;
     use updates::{NodePolicy, UpdateStage};
 
     use super::*;
-    use crate::fake_api::FakeApi;
 
     const UPDATE: &str =
         "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/nodeupdates/h1";

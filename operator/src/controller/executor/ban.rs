@@ -102,8 +102,9 @@ pub(super) async fn remove_expired_bans(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
+
     use super::*;
-    use crate::fake_api::FakeApi;
 
     const MANAGER: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/updatemanagers/default";
 

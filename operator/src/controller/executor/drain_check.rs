@@ -137,10 +137,10 @@ pub(super) fn observation_after(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
-    use crate::fake_api::FakeApi;
 
     fn pod(api: &FakeApi, name: &str, app: &str, phase: &str) {
         let owners = json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "o", "uid": "o", "controller": true }]);

@@ -246,9 +246,10 @@ pub(super) async fn notify_in_background(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
+
     use super::super::http_client::tests::{install_provider, served};
     use super::*;
-    use crate::fake_api::FakeApi;
 
     fn told() -> NotifiedUpdate {
         NotifiedUpdate {

@@ -70,10 +70,10 @@ fn job_name(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
-    use crate::fake_api::FakeApi;
 
     #[tokio::test]
     async fn a_job_is_made_once_and_outlives_its_plan() {

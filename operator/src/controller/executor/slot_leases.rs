@@ -121,10 +121,10 @@ pub(super) async fn free_slot(
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
-    use crate::fake_api::FakeApi;
 
     fn slot(number: u32, node: &str) -> UpdateSlot {
         UpdateSlot {

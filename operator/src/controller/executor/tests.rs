@@ -1,12 +1,12 @@
 use std::cell::Cell;
 
+use fake_api::{FakeApi, status};
 use serde_json::{Value, json};
 use updates::names;
 use updates::planner::NodeCordon;
 
 use super::super::observed::NodeView;
 use super::*;
-use crate::fake_api::{FakeApi, status};
 
 const OURS: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases";
@@ -139,7 +139,7 @@ async fn a_ban_that_is_refused_keeps_no_other_node_from_its_end() {
         node["spec"]["unschedulable"] = json!(true);
         node["metadata"]["annotations"] = json!({ k3s::CORDON: CORDONED_FOR });
     });
-    let refuses = |asked: &crate::fake_api::Asked| {
+    let refuses = |asked: &fake_api::Asked| {
         asked.method == "PATCH" && asked.path.ends_with("/updatemanagers/default")
     };
     api.on(move |_, asked| {

@@ -1,5 +1,12 @@
 //! A small Kubernetes API for tests: objects by their paths, resource versions, and preconditions
-//! that are kept to.
+//! that are kept to. Only ever a dev-dependency.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::missing_panics_doc,
+    reason = "only tests run this, and a panic is how they fail"
+)]
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,16 +22,20 @@ type Hook = Box<dyn FnMut(&mut Objects, &Asked) -> Option<(u16, Value)> + Send>;
 
 /// A request.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
-    pub(crate) method: String,
-    pub(crate) path: String,
-    pub(crate) query: String,
-    pub(crate) body: Value,
+pub struct Asked {
+    /// HTTP method, in capitals.
+    pub method: String,
+    /// Path, without a slash at its end.
+    pub path: String,
+    /// Query string, still percent-encoded.
+    pub query: String,
+    /// JSON body; null where there is none.
+    pub body: Value,
 }
 
 /// All objects, by path.
 #[derive(Default)]
-pub(crate) struct Objects {
+pub struct Objects {
     by_path: BTreeMap<String, Value>,
     version: u64,
 }
@@ -38,14 +49,16 @@ struct Inner {
 
 /// The API; clones are the same one.
 #[derive(Clone, Default)]
-pub(crate) struct FakeApi(Arc<Mutex<Inner>>);
+pub struct FakeApi(Arc<Mutex<Inner>>);
 
 impl Objects {
-    pub(crate) fn get(&self, path: &str) -> Option<&Value> {
+    /// The object at a path.
+    pub fn get(&self, path: &str) -> Option<&Value> {
         self.by_path.get(path)
     }
 
-    pub(crate) fn put(&mut self, path: &str, mut object: Value) -> Value {
+    /// Stores an object with a new resource version, and returns it as it is stored.
+    pub fn put(&mut self, path: &str, mut object: Value) -> Value {
         self.version += 1;
         let name = path.rsplit('/').next().unwrap_or_default();
         let metadata = &mut object["metadata"];
@@ -63,7 +76,8 @@ impl Objects {
         object
     }
 
-    pub(crate) fn change(&mut self, path: &str, how: impl FnOnce(&mut Value)) {
+    /// Changes the object at a path; panics where there is none.
+    pub fn change(&mut self, path: &str, how: impl FnOnce(&mut Value)) {
         let mut object = self
             .by_path
             .get(path)
@@ -73,12 +87,13 @@ impl Objects {
         self.put(path, object);
     }
 
-    pub(crate) fn remove(&mut self, path: &str) -> Option<Value> {
+    /// Removes the object at a path.
+    pub fn remove(&mut self, path: &str) -> Option<Value> {
         self.version += 1;
         self.by_path.remove(path)
     }
 
-    /// What a watch of one object says that has seen all up to a version.
+    /// The next event for a watch of one object that has seen all up to a version.
     fn event(&self, path: &str, since: u64) -> Option<Value> {
         let version = |o: &Value| {
             o["metadata"]["resourceVersion"]
@@ -92,9 +107,8 @@ impl Objects {
                 .then(|| json!({ "type": "MODIFIED", "object": object })),
             None if self.version > since => {
                 let name = path.rsplit('/').next();
-                Some(
-                    json!({ "type": "DELETED", "object": { "metadata": { "name": name, "resourceVersion": self.version.to_string() } } }),
-                )
+                let metadata = json!({ "name": name, "resourceVersion": self.version.to_string() });
+                Some(json!({ "type": "DELETED", "object": { "metadata": metadata } }))
             }
             None => None,
         }
@@ -169,7 +183,10 @@ impl Objects {
             ("GET", Some(found)) => (200, found),
             ("GET", None) if is_collection(path) => (
                 200,
-                json!({ "metadata": { "resourceVersion": self.version.to_string() }, "items": self.list(path, query) }),
+                json!({
+                    "metadata": { "resourceVersion": self.version.to_string() },
+                    "items": self.list(path, query),
+                }),
             ),
             (_, None) => status(404, "not found"),
             (_, Some(found)) if other_version(&found) => {
@@ -182,7 +199,7 @@ impl Objects {
                 status(422, "field is immutable")
             }
             ("PATCH", Some(mut found)) => {
-                merge(&mut found, body);
+                apply_merge_patch(&mut found, body);
                 (200, self.put(path, found))
             }
             ("DELETE", Some(_)) => {
@@ -194,12 +211,12 @@ impl Objects {
     }
 }
 
-/// Whether something is wanted, and something else is there.
+/// True if something is wanted, and something else is there.
 fn another(wanted: &Value, there: &Value) -> bool {
     !wanted.is_null() && wanted != there
 }
 
-/// Whether a path is that of many objects.
+/// True if a path is that of many objects.
 fn is_collection(path: &str) -> bool {
     match path.split_once("/namespaces/") {
         Some((_, rest)) => rest.split('/').count() == 2,
@@ -212,28 +229,33 @@ impl FakeApi {
         self.0.lock().unwrap()
     }
 
-    pub(crate) fn put(&self, path: &str, object: Value) {
+    /// Stores an object with a new resource version.
+    pub fn put(&self, path: &str, object: Value) {
         self.inner().objects.put(path, object);
     }
 
-    pub(crate) fn change(&self, path: &str, how: impl FnOnce(&mut Value)) {
+    /// Changes the object at a path; panics where there is none.
+    pub fn change(&self, path: &str, how: impl FnOnce(&mut Value)) {
         self.inner().objects.change(path, how);
     }
 
-    pub(crate) fn remove(&self, path: &str) {
+    /// Removes the object at a path.
+    pub fn remove(&self, path: &str) {
         self.inner().objects.remove(path);
     }
 
-    pub(crate) fn get(&self, path: &str) -> Option<Value> {
+    /// The object at a path.
+    pub fn get(&self, path: &str) -> Option<Value> {
         self.inner().objects.get(path).cloned()
     }
 
-    pub(crate) fn paths(&self) -> Vec<String> {
+    /// Paths of all objects, sorted.
+    pub fn paths(&self) -> Vec<String> {
         self.inner().objects.by_path.keys().cloned().collect()
     }
 
     /// Requests so far, `METHOD path`, of the methods that change something.
-    pub(crate) fn changes(&self) -> Vec<String> {
+    pub fn changes(&self) -> Vec<String> {
         self.inner()
             .log
             .iter()
@@ -243,7 +265,7 @@ impl FakeApi {
     }
 
     /// All requests so far, `METHOD path`.
-    pub(crate) fn asked(&self) -> Vec<String> {
+    pub fn asked(&self) -> Vec<String> {
         self.inner()
             .log
             .iter()
@@ -252,7 +274,7 @@ impl FakeApi {
     }
 
     /// Asked before the fake's own rules, the latest first.
-    pub(crate) fn on(
+    pub fn on(
         &self,
         hook: impl FnMut(&mut Objects, &Asked) -> Option<(u16, Value)> + Send + 'static,
     ) {
@@ -260,13 +282,14 @@ impl FakeApi {
     }
 
     /// Answers such requests with an error from now on.
-    pub(crate) fn fail(&self, method: &'static str, path: &'static str, code: u16) {
+    pub fn fail(&self, method: &'static str, path: &'static str, code: u16) {
         self.on(move |_, asked| {
             (asked.method == method && asked.path == path).then(|| status(code, "so it is told to"))
         });
     }
 
-    pub(crate) fn client(&self) -> Client {
+    /// A client whose requests go to this API.
+    pub fn client(&self) -> Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let api = api.clone();
@@ -331,14 +354,21 @@ impl FakeApi {
 }
 
 /// An answer that says no.
-pub(crate) fn status(code: u16, message: &str) -> (u16, Value) {
+pub fn status(code: u16, message: &str) -> (u16, Value) {
     let reason = if code == 404 { "NotFound" } else { "" };
-    let said = json!({ "kind": "Status", "metadata": {}, "status": "Failure", "code": code, "reason": reason, "message": message });
+    let said = json!({
+        "kind": "Status",
+        "metadata": {},
+        "status": "Failure",
+        "code": code,
+        "reason": reason,
+        "message": message,
+    });
     (code, said)
 }
 
-/// RFC 7386.
-fn merge(target: &mut Value, patch: &Value) {
+/// Applies a JSON merge patch as the API server does (RFC 7396, section 2).
+pub fn apply_merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;
@@ -350,7 +380,7 @@ fn merge(target: &mut Value, patch: &Value) {
         if value.is_null() {
             target.as_object_mut().unwrap().remove(key);
         } else {
-            merge(&mut target[key.as_str()], value);
+            apply_merge_patch(&mut target[key.as_str()], value);
         }
     }
 }
