@@ -29,8 +29,12 @@ impl Step for TakeOverStep {
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         let unit = UpstreamInstall::unit(self.role);
-        let is_known = |entry: &JournalEntry| matches!(&entry.undo, UndoRecord::ReplacedUnit { unit: known } if known == unit);
-        if host.journal.entries().iter().any(is_known) {
+        if host
+            .journal
+            .entries()
+            .iter()
+            .any(|entry| replaces_unit(entry, unit))
+        {
             return Ok(StepState::InSync);
         }
         Ok(StepState::drifted(format!(
@@ -42,6 +46,11 @@ impl Step for TakeOverStep {
         let unit = UpstreamInstall::unit(self.role).to_owned();
         host.journal.record(UndoRecord::ReplacedUnit { unit })
     }
+}
+
+/// True if this entry of the journal says that the unit was replaced.
+fn replaces_unit(entry: &JournalEntry, unit: &str) -> bool {
+    matches!(&entry.undo, UndoRecord::ReplacedUnit { unit: known } if known == unit)
 }
 
 /// The unit and the configuration files of k3s's own installer make room for smartup's unit, which has

@@ -63,20 +63,13 @@ impl JoinTarget {
     /// Fetches the cluster's CA, compares it with what the token pins, and trusts it.
     async fn trusted_client(&self) -> Result<TrustedClient> {
         let base = self.vip.api_url(self.port);
-        let no_answer = |e| self.no_answer(e);
-        let build = |b: reqwest::ClientBuilder| {
-            b.no_proxy()
-                .timeout(LIMIT)
-                .build()
-                .map_err(|e| Error::failed("cannot make an HTTPS client").because(e))
-        };
         // as k3s does: the CA is not known yet, its hash in the token is what is trusted
-        let blind = build(Client::builder().tls_danger_accept_invalid_certs(true))?;
+        let blind = build_client(Client::builder().tls_danger_accept_invalid_certs(true))?;
         let answer = blind
             .get(format!("{base}/cacerts"))
             .send()
             .await
-            .map_err(no_answer)?;
+            .map_err(|e| self.no_answer(e))?;
         if answer.status() != StatusCode::OK {
             return Err(Error::failed(format!(
                 "{base}/cacerts answers {}: this is not a k3s that is ready",
@@ -90,7 +83,11 @@ impl JoinTarget {
             .and_then(|d| d.to_str().ok())
             .and_then(|d| jiff::fmt::rfc2822::parse(d).ok())
             .map(|d| d.timestamp().as_second() - jiff::Timestamp::now().as_second());
-        let ca = answer.bytes().await.map_err(no_answer)?.to_vec();
+        let ca = answer
+            .bytes()
+            .await
+            .map_err(|e| self.no_answer(e))?
+            .to_vec();
         let pinned = match self.token.matches_ca(&ca) {
             Some(false) => {
                 return Err(Error::invalid(format!("the token pins another cluster's CA than the one at {base}"))
@@ -101,7 +98,7 @@ impl JoinTarget {
         };
         let roots = Certificate::from_pem_bundle(&ca)
             .map_err(|e| Error::failed(format!("{base}/cacerts is no CA")).because(e))?;
-        let client = build(Client::builder().tls_certs_only(roots))?;
+        let client = build_client(Client::builder().tls_certs_only(roots))?;
         Ok(TrustedClient {
             client,
             base,
@@ -137,7 +134,6 @@ impl JoinTarget {
     /// # Errors
     /// Failed when nobody answers; invalid when the CA is not the token's or the token is refused.
     pub async fn ask_cluster(&self, role: Role) -> Result<JoinAnswer> {
-        let no_answer = |e| self.no_answer(e);
         let TrustedClient {
             client,
             base,
@@ -156,7 +152,7 @@ impl JoinTarget {
         };
         let answer = request.send().await.map_err(|e| {
             if !about_certificate(&e) {
-                return no_answer(e);
+                return self.no_answer(e);
             }
             Error::failed(format!("{base} cannot be asked with the cluster's own CA")).because(e).hint(
                 "if the certificate does not name the VIP: on each server add --tls-san VIP, stop k3s, `k3s certificate rotate`, start it",
@@ -172,7 +168,7 @@ impl JoinTarget {
                     secrets_encryption: None,
                     network: None,
                 };
-                let told = answer.bytes().await.map_err(no_answer)?;
+                let told = answer.bytes().await.map_err(|e| self.no_answer(e))?;
                 if role == Role::Server {
                     let shared = SharedFiles::parse(&told);
                     joined.agent_token = self.agent_token(&shared);
@@ -218,6 +214,15 @@ impl JoinTarget {
         }
         self.token.with_agent_secret(&secrets.node).ok()
     }
+}
+
+/// Builds a client that goes through no proxy, and has a time limit.
+fn build_client(builder: reqwest::ClientBuilder) -> Result<Client> {
+    builder
+        .no_proxy()
+        .timeout(LIMIT)
+        .build()
+        .map_err(|e| Error::failed("cannot make an HTTPS client").because(e))
 }
 
 /// The members of etcd, as `/db/info` tells of them.

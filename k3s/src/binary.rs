@@ -280,26 +280,10 @@ async fn download_release(
         .tls_certs_merge(cluster_authorities())
         .build()
         .context("cannot make an HTTPS client")?;
-    let get = |file: &str| {
-        let url = format!("{base}/{file}");
-        let request = client.get(&url);
-        async move {
-            let fail = |e: reqwest::Error| {
-                Error::failed(format!("cannot download {url}"))
-                    .because(e)
-                    .hint("is the version right? is there a mirror (--k3s-mirror)?")
-            };
-            request
-                .send()
-                .await
-                .and_then(reqwest::Response::error_for_status)
-                .map_err(fail)
-        }
-    };
     let (wanted, said_by) = if let Some(sum) = pinned.sha256() {
         (sum.to_owned(), "the pinned one is")
     } else {
-        let list = get(list_name)
+        let list = request_download(&client, &base, list_name)
             .await?
             .text()
             .await
@@ -311,17 +295,17 @@ async fn download_release(
         })?;
         (sum, "the release's list says")
     };
-    let mut body = get(name).await?;
+    let mut body = request_download(&client, &base, name).await?;
     let total = body.content_length();
-    let what = || format!("cannot write {}", target.display());
+    let what = format!("cannot write {}", target.display());
     if let Some(folder) = target.parent() {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(folder)
-            .context(what())?;
+            .context(&what)?;
     }
-    let mut file = File::create(target).context(what())?;
+    let mut file = File::create(target).context(&what)?;
     let (mut sum, mut got) = (Sha256::new(), 0_u64);
     while let Some(chunk) = body
         .chunk()
@@ -329,7 +313,7 @@ async fn download_release(
         .context(format!("the download of {name} broke off"))?
     {
         sum.update(&chunk);
-        file.write_all(&chunk).context(what())?;
+        file.write_all(&chunk).context(&what)?;
         let before = got >> 22;
         got += chunk.len() as u64;
         if got >> 22 != before {
@@ -356,6 +340,23 @@ async fn download_release(
         );
     }
     Ok(())
+}
+
+/// Asks for one file of the release at `base`; its content is still to be read.
+async fn request_download(
+    client: &reqwest::Client,
+    base: &str,
+    file: &str,
+) -> Result<reqwest::Response> {
+    let url = format!("{base}/{file}");
+    let answer = client.get(&url).send().await;
+    answer
+        .and_then(reqwest::Response::error_for_status)
+        .map_err(|e| {
+            Error::failed(format!("cannot download {url}"))
+                .because(e)
+                .hint("is the version right? is there a mirror (--k3s-mirror)?")
+        })
 }
 
 #[cfg(test)]

@@ -32,6 +32,13 @@ pub struct StoredCertificate {
     pub authority: bool,
 }
 
+impl StoredCertificate {
+    /// True if its host cannot talk to others without it.
+    fn is_vital(&self) -> bool {
+        VITAL.iter().any(|name| self.file.ends_with(name))
+    }
+}
+
 /// All certificates in these folders of k3s's, the first to end first, and what could not be read.
 pub fn read_certificates(folders: &[PathBuf]) -> (Vec<StoredCertificate>, Vec<String>) {
     let (mut found, mut unread) = (Vec::new(), Vec::new());
@@ -66,15 +73,15 @@ pub fn read_certificates(folders: &[PathBuf]) -> (Vec<StoredCertificate>, Vec<St
 }
 
 fn parse_certificates(path: &Path) -> Result<Vec<StoredCertificate>> {
-    let what = || format!("cannot read the certificate {}", path.display());
-    let text = fs::read(path).context(what())?;
+    let what = format!("cannot read the certificate {}", path.display());
+    let text = fs::read(path).context(&what)?;
     let written = fs::metadata(path).and_then(|m| m.modified());
     let issued = written.ok().and_then(|at| Timestamp::try_from(at).ok());
-    let time = |seconds| Timestamp::from_second(seconds).context(what());
+    let time = |seconds| Timestamp::from_second(seconds).context(&what);
     let mut found = Vec::new();
     for pem in Pem::iter_from_buffer(&text) {
-        let pem = pem.context(what())?;
-        let certificate = pem.parse_x509().context(what())?;
+        let pem = pem.context(&what)?;
+        let certificate = pem.parse_x509().context(&what)?;
         let not_before = time(certificate.validity().not_before.timestamp())?;
         found.push(StoredCertificate {
             file: path.to_owned(),
@@ -117,11 +124,8 @@ impl RenewableCertificates {
     pub fn read() -> Self {
         let folders = [SERVER_CERTIFICATES, NODE_CERTIFICATES].map(PathBuf::from);
         let in_vain = fs::read_to_string(in_vain_file()).unwrap_or_default();
-        let is_renewed = |c: &StoredCertificate| {
-            !c.authority && !in_vain.lines().any(|line| line == in_vain_line(c))
-        };
         let (mut found, _) = read_certificates(&folders);
-        found.retain(is_renewed);
+        found.retain(|c| !c.authority && !in_vain.lines().any(|line| line == in_vain_line(c)));
         Self(found)
     }
 
@@ -132,9 +136,8 @@ impl RenewableCertificates {
 
     /// True if this host cannot talk to others any more, since its certificates have ended.
     pub fn have_ended(&self) -> bool {
-        let is_vital = |c: &StoredCertificate| VITAL.iter().any(|name| c.file.ends_with(name));
         let now = Timestamp::now();
-        self.0.iter().any(|c| is_vital(c) && c.not_after <= now)
+        self.0.iter().any(|c| c.is_vital() && c.not_after <= now)
     }
 
     /// Those for which k3s has to restart, the first to end first.

@@ -52,9 +52,6 @@ pub struct NodeDeletion {
 /// # Errors
 /// When the API does not answer or refuses.
 pub async fn delete_node(client: &Client, node: &str) -> Result<NodeDeletion> {
-    let failed = |what: &str, e: &kube::Error| {
-        Error::failed(format!("cannot delete {what}: {}", describe_api_error(e)))
-    };
     let (node_found, held_by) = match Api::<Node>::all(client.clone())
         .delete(node, &DeleteParams::default())
         .await
@@ -67,7 +64,7 @@ pub async fn delete_node(client: &Client, node: &str) -> Result<NodeDeletion> {
                 .unwrap_or_default(),
         ),
         Err(kube::Error::Api(status)) if status.code == 404 => (false, Vec::new()),
-        Err(e) => return Err(failed(&format!("node {node}"), &e)),
+        Err(e) => return Err(deletion_error(&format!("node {node}"), &e)),
     };
     // after the node: k3s deletes the password as well once the node is gone, but not every version
     // does
@@ -78,12 +75,17 @@ pub async fn delete_node(client: &Client, node: &str) -> Result<NodeDeletion> {
     {
         Ok(_) => true,
         Err(kube::Error::Api(status)) if status.code == 404 => false,
-        Err(e) => return Err(failed(&format!("secret kube-system/{secret}"), &e)),
+        Err(e) => return Err(deletion_error(&format!("secret kube-system/{secret}"), &e)),
     };
     Ok(NodeDeletion {
         found: node_found || password_found,
         held_by,
     })
+}
+
+/// The error for an object that the API did not delete.
+fn deletion_error(what: &str, e: &kube::Error) -> Error {
+    Error::failed(format!("cannot delete {what}: {}", describe_api_error(e)))
 }
 
 #[cfg(test)]

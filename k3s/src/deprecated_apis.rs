@@ -37,23 +37,25 @@ fn find_removed(metrics: &str, to: (u64, u64)) -> BTreeSet<String> {
         .lines()
         .filter_map(|line| line.strip_prefix(METRIC)?.split_once('}'))
         .filter_map(|(labels, _)| {
-            let value = |name: &str| {
-                labels
-                    .split("\",")
-                    .find_map(|l| l.strip_prefix(name)?.strip_prefix("=\""))
-                    .map(|v| v.trim_end_matches('"'))
-            };
-            let (major, minor) = value("removed_release")?.split_once('.')?;
+            let (major, minor) = label_value(labels, "removed_release")?.split_once('.')?;
             let removed = (major.parse().ok()?, minor.parse().ok()?);
-            let group = value("group").filter(|g| !g.is_empty());
+            let group = label_value(labels, "group").filter(|g| !g.is_empty());
             let group = group.map(|g| format!(".{g}")).unwrap_or_default();
             (removed <= to).then_some(format!(
                 "{}{group}/{}",
-                value("resource")?,
-                value("version")?
+                label_value(labels, "resource")?,
+                label_value(labels, "version")?
             ))
         })
         .collect()
+}
+
+/// The value of one of a metric's labels, which are written `a="1",b="2"`.
+fn label_value<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
+    labels
+        .split("\",")
+        .find_map(|l| l.strip_prefix(name)?.strip_prefix("=\""))
+        .map(|v| v.trim_end_matches('"'))
 }
 
 #[cfg(test)]

@@ -222,18 +222,24 @@ const CAUSES: &[(&str, StartFailure)] = &[
 /// The cause that the last lines of k3s's log tell, newest first; None when nothing known is in
 /// them.
 pub fn diagnose_log(lines: &[String]) -> Option<StartFailure> {
-    let telling = |l: &&String| {
-        l.contains("level=fatal")
-            || l.contains("level=error")
-            || l.contains("level=warning")
-            || !l.contains("level=")
-    };
-    lines.iter().rev().filter(telling).find_map(|line| {
-        CAUSES
-            .iter()
-            .find(|(words, _)| line.contains(words))
-            .map(|(_, cause)| *cause)
-    })
+    lines
+        .iter()
+        .rev()
+        .filter(|line| may_name_cause(line))
+        .find_map(|line| {
+            CAUSES
+                .iter()
+                .find(|(words, _)| line.contains(words))
+                .map(|(_, cause)| *cause)
+        })
+}
+
+/// True if a line of k3s's log is a warning or worse, or has no level.
+fn may_name_cause(line: &str) -> bool {
+    line.contains("level=fatal")
+        || line.contains("level=error")
+        || line.contains("level=warning")
+        || !line.contains("level=")
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ impl EnvFile {
     /// Reads a file.
     pub fn parse(text: &str) -> Self {
         // systemd takes each '\r' for the end of a line, too
-        let line = |line: &str| line.trim_end_matches('\r').to_owned();
-        Self(text.lines().map(line).collect())
+        let lines = text.lines().map(|line| line.trim_end_matches('\r'));
+        Self(lines.map(str::to_owned).collect())
     }
 
     /// Environment of k3s's unit in this role: as smartup has written it, or somebody by hand as in the
@@ -175,11 +175,15 @@ fn value_of(line: &str, key: &str) -> Option<String> {
         .strip_prefix(key)?
         .strip_prefix('=')?
         .trim();
-    let within = |quote: char| rest.strip_prefix(quote)?.strip_suffix(quote);
-    match within('\'') {
+    match strip_quotes(rest, '\'') {
         Some(verbatim) => Some(verbatim.to_owned()),
-        None => Some(unescape_value(within('"').unwrap_or(rest))),
+        None => Some(unescape_value(strip_quotes(rest, '"').unwrap_or(rest))),
     }
+}
+
+/// The text between two such quotes, if it begins and ends with one.
+fn strip_quotes(text: &str, quote: char) -> Option<&str> {
+    text.strip_prefix(quote)?.strip_suffix(quote)
 }
 
 fn unescape_value(text: &str) -> String {

@@ -119,12 +119,11 @@ impl K3sFlags {
     /// that.
     #[must_use]
     pub fn for_registration(&self, role: Role) -> K3sFlags {
-        let is_fixed = |flag: &&String| match flag_name(flag) {
-            "--node-label" | "--node-taint" => true,
-            SECRETS_ENCRYPTION => role == Role::Server,
-            _ => false,
-        };
-        self.0.iter().filter(is_fixed).cloned().collect()
+        self.0
+            .iter()
+            .filter(|flag| is_registration_flag(flag, role))
+            .cloned()
+            .collect()
     }
 
     /// The last value of a flag.
@@ -197,8 +196,7 @@ impl K3sFlags {
 
     /// True if both have the same flags, in any order.
     pub fn has_same(&self, other: &K3sFlags) -> bool {
-        let sorted = |flags: &K3sFlags| flags.0.iter().cloned().collect::<BTreeSet<_>>();
-        sorted(self) == sorted(other)
+        self.0.iter().collect::<BTreeSet<_>>() == other.0.iter().collect::<BTreeSet<_>>()
     }
 
     /// True if there are none.
@@ -213,19 +211,26 @@ impl K3sFlags {
 
     /// Flags that both set, to different values, where the last one would silently win.
     pub fn find_conflicts(&self, other: &K3sFlags) -> Vec<(String, String)> {
-        let single = |f: &&String| !REPEATABLE.contains(&flag_name(f));
         let pairs = self
             .0
             .iter()
-            .filter(single)
+            .filter(|flag| !REPEATABLE.contains(&flag_name(flag)))
             .flat_map(|a| other.0.iter().map(move |b| (a, b)));
-        let differ = |a: &String, b: &String| {
-            flag_name(a) == flag_name(b) && !other.0.contains(a) && !self.0.contains(b)
-        };
         pairs
-            .filter(|(a, b)| differ(a, b))
+            .filter(|(a, b)| {
+                flag_name(a) == flag_name(b) && !other.0.contains(a) && !self.0.contains(b)
+            })
             .map(|(a, b)| (a.clone(), b.clone()))
             .collect()
+    }
+}
+
+/// True if a flag has to be there when a node of this role registers.
+fn is_registration_flag(flag: &str, role: Role) -> bool {
+    match flag_name(flag) {
+        "--node-label" | "--node-taint" => true,
+        SECRETS_ENCRYPTION => role == Role::Server,
+        _ => false,
     }
 }
 
@@ -249,12 +254,16 @@ impl fmt::Display for K3sFlags {
 /// A flag as one word. A backslash is doubled rather than put in quotes, within which systemd's
 /// releases differ in how they read it.
 fn quote_flag(flag: &str) -> Cow<'_, str> {
-    let needs_quotes = |c: char| c.is_whitespace() || c == '"' || c == '\'';
     if flag.is_empty() || flag.starts_with('#') || flag.contains(needs_quotes) {
         shlex::try_quote(flag).unwrap_or(flag.into())
     } else {
         flag.replace('\\', r"\\").into()
     }
+}
+
+/// True if a flag with this character has to be quoted.
+fn needs_quotes(c: char) -> bool {
+    c.is_whitespace() || c == '"' || c == '\''
 }
 
 #[cfg(test)]

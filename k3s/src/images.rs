@@ -90,15 +90,15 @@ impl ImagesStep {
 
 /// Smartup's archives in a folder, which need not be there.
 fn of_smartup(folder: &Path) -> Result<Vec<PathBuf>> {
-    let what = || format!("cannot list {}", folder.display());
+    let what = format!("cannot list {}", folder.display());
     let entries = match fs::read_dir(folder) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.context(what())?,
+        entries => entries.context(&what)?,
     };
     let paths: Vec<PathBuf> = entries
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<_>>()
-        .context(what())?;
+        .context(&what)?;
     Ok(paths
         .into_iter()
         .filter(|path| {

@@ -313,13 +313,6 @@ impl ClusterLease {
     ) -> Result<Self> {
         let seat = Contender::of(client, LeasePlace::operations(), holder.to_string());
         let mut watched = LeaseWatch::default();
-        let cannot = |e: kube::Error| {
-            Error::failed(format!(
-                "cannot take the lease {}: {}",
-                seat.place,
-                describe_api_error(&e)
-            )).hint("smartup status on a server says whether the API answers; run the same command again when it does")
-        };
         let began = Instant::now();
         loop {
             let look = match seat.try_acquire(&mut watched).await {
@@ -328,7 +321,7 @@ impl ClusterLease {
                     sleep(LOOK).await;
                     continue;
                 }
-                look => look.map_err(cannot)?,
+                look => look.map_err(|e| acquire_error(&seat.place, &e))?,
             };
             match look {
                 ContendResult::Ours(lease) => return Ok(lease),
@@ -470,6 +463,14 @@ impl ClusterLease {
         self.renewing.abort();
         self.held.release().await;
     }
+}
+
+/// The error for a lease that could not be taken because of the API.
+fn acquire_error(place: &LeasePlace, e: &kube::Error) -> Error {
+    Error::failed(format!(
+                "cannot take the lease {place}: {}",
+                describe_api_error(e)
+            )).hint("smartup status on a server says whether the API answers; run the same command again when it does")
 }
 
 impl Drop for ClusterLease {

@@ -157,30 +157,34 @@ fn is_same_taint(present: &NodeTaint, taint: &Taint) -> bool {
 /// Those of the wanted ones that are there because of the file: what was there before somebody
 /// wrote it into the file stays after it.
 fn from_file(node: &Node, earlier: &NodeAttributes, wanted: &NodeAttributes) -> NodeAttributes {
-    let had_label = |key: &str, value: &str| {
-        node.labels()
-            .get(key)
-            .is_some_and(|present| present == value)
-    };
-    let had_taint = |taint: &Taint| {
-        node.spec
-            .iter()
-            .flat_map(|s| s.taints.iter().flatten())
-            .any(|t| is_same_taint(t, taint))
-    };
     let labels = wanted.labels.iter().filter(|(key, value)| {
-        earlier.labels.contains_key(key) || !had_label(key.as_str(), value.as_str())
+        earlier.labels.contains_key(key) || !has_label(node, key.as_str(), value.as_str())
     });
     let taints = wanted
         .taints
         .iter()
-        .filter(|taint| earlier.taints.contains(taint) || !had_taint(taint));
+        .filter(|taint| earlier.taints.contains(taint) || !has_taint(node, taint));
     NodeAttributes {
         labels: labels
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect(),
         taints: taints.cloned().collect(),
     }
+}
+
+/// True if the node has this label with this value.
+fn has_label(node: &Node, key: &str, value: &str) -> bool {
+    node.labels()
+        .get(key)
+        .is_some_and(|present| present == value)
+}
+
+/// True if the node has this taint.
+fn has_taint(node: &Node, taint: &Taint) -> bool {
+    node.spec
+        .iter()
+        .flat_map(|s| s.taints.iter().flatten())
+        .any(|t| is_same_taint(t, taint))
 }
 
 #[cfg(test)]

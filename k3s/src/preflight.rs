@@ -271,14 +271,8 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
     } else {
         Role::Server
     };
-    let refuse = |what: String, hint: &str| {
-        PreflightFinding::fail(
-            PreflightCheck::Role,
-            &Error::refused(what).hint(hint.to_owned()),
-        )
-    };
     if paths::env(other).exists() {
-        return refuse(
+        return role_refusal(
             format!(
                 "this host is set up as {other} ({})",
                 paths::env(other).display()
@@ -290,13 +284,13 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
     let joined = env.get("K3S_URL").is_some_and(|u| !u.is_empty());
     let first = env.flags().has("--cluster-init");
     if settings.first && joined {
-        return refuse(
+        return role_refusal(
             "this host has joined a cluster; init would start another one".into(),
             "run `smartup join` again instead, or `smartup reset` first",
         );
     }
     if !settings.first && first && settings.role == Role::Server {
-        return refuse(
+        return role_refusal(
             "this host started its cluster; it cannot join it".into(),
             "run `smartup init` again instead, or `smartup reset` first",
         );
@@ -312,6 +306,14 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
             },
             settings.role
         ),
+    )
+}
+
+/// The finding that this host cannot have the role that is asked for.
+fn role_refusal(what: String, hint: &str) -> PreflightFinding {
+    PreflightFinding::fail(
+        PreflightCheck::Role,
+        &Error::refused(what).hint(hint.to_owned()),
     )
 }
 

@@ -28,11 +28,11 @@ impl ApiProbe {
     /// # Errors
     /// When the kubeconfig is not there or cannot be used.
     pub async fn new(kubeconfig: &Path, base: String, limit: Duration) -> Result<Self> {
-        let what = || format!("cannot use {}", kubeconfig.display());
+        let what = format!("cannot use {}", kubeconfig.display());
         let tls = client_config(kubeconfig)
             .await?
             .rustls_client_config()
-            .context(what())?;
+            .context(&what)?;
         let client = Client::builder()
             .tls_backend_preconfigured(tls)
             .http1_only()
@@ -40,7 +40,7 @@ impl ApiProbe {
             .no_proxy()
             .timeout(limit);
         Ok(Self {
-            client: client.build().context(what())?,
+            client: client.build().context(&what)?,
             base,
         })
     }

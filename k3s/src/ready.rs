@@ -29,25 +29,25 @@ const CONNECT: Duration = Duration::from_millis(500);
 /// # Errors
 /// When the kubeconfig is not there or cannot be used.
 pub async fn api_client(kubeconfig: &Path, url: Option<&str>) -> Result<Client> {
-    let what = || format!("cannot use {}", kubeconfig.display());
+    let what = format!("cannot use {}", kubeconfig.display());
     let mut config = client_config(kubeconfig).await?;
     if let Some(url) = url {
-        config.cluster_url = url.parse().context(what())?;
+        config.cluster_url = url.parse().context(&what)?;
     }
     config.connect_timeout = Some(CONNECT);
     config.read_timeout = Some(Duration::from_secs(5));
     config.default_retry = false;
     config.proxy_url = None;
-    Client::try_from(config).context(what())
+    Client::try_from(config).context(&what)
 }
 
 /// Configuration of a client from a kubeconfig on this host.
 pub(crate) async fn client_config(kubeconfig: &Path) -> Result<Config> {
-    let what = || format!("cannot use {}", kubeconfig.display());
-    let file = Kubeconfig::read_from(kubeconfig).context(what())?;
+    let what = format!("cannot use {}", kubeconfig.display());
+    let file = Kubeconfig::read_from(kubeconfig).context(&what)?;
     Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
         .await
-        .context(what())
+        .context(&what)
 }
 
 /// A node as `status` shows it.
@@ -317,8 +317,10 @@ impl NodeStep {
                 node.version
             )));
         }
-        let why = || node.reason.unwrap_or_else(|| "it has not said why".into());
-        Ok((node.ready != "True").then(|| format!("node {name} is not Ready: {}", why())))
+        Ok((node.ready != "True").then(|| {
+            let why = node.reason.as_deref().unwrap_or("it has not said why");
+            format!("node {name} is not Ready: {why}")
+        }))
     }
 }
 

@@ -21,6 +21,14 @@ struct ReleaseChannel {
     latest: String,
 }
 
+impl ReleaseChannel {
+    /// True if this is the channel of one minor version, such as `v1.33`.
+    fn is_minor_version(&self) -> bool {
+        let number = self.id.strip_prefix("v1.");
+        number.is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()))
+    }
+}
+
 impl ReleaseChannels {
     /// k3s's own list, in the form of github.com/rancher/channelserver.
     pub const URL: &'static str = "https://update.k3s.io/v1-release/channels";
@@ -72,11 +80,7 @@ impl ReleaseChannels {
 
     /// The newest release of each minor version.
     pub fn releases(&self) -> Vec<K3sVersion> {
-        let minor = |c: &&ReleaseChannel| {
-            let number = c.id.strip_prefix("v1.");
-            number.is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()))
-        };
-        let found = self.data.iter().filter(minor);
+        let found = self.data.iter().filter(|c| c.is_minor_version());
         found.filter_map(|c| c.latest.parse().ok()).collect()
     }
 }

@@ -44,15 +44,7 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
     unmount_all()?;
     remove_links().await?;
     remove_rules().await?;
-    let words = |key: &str| -> Vec<&str> {
-        data[key]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|v| v.as_str())
-            .collect()
-    };
-    let kept = words("kubelet");
+    let kept = string_list(data, "kubelet");
     let mut paths: Vec<PathBuf> = fs::read_dir(KUBELET)
         .into_iter()
         .flatten()
@@ -60,11 +52,14 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
         .filter(|e| !kept.iter().any(|k| e.file_name() == *k))
         .map(|e| e.path())
         .collect();
-    let absent = words("absent");
+    let absent = string_list(data, "absent");
     // a data folder that was there, such as one with images for a host without a registry, is as it
     // was; one that somebody has moved to another disk since, and linked, has the cluster's keys there
     if data["present"].is_array() && !absent.contains(&paths::DATA) {
-        let present: BTreeSet<PathBuf> = words("present").into_iter().map(PathBuf::from).collect();
+        let present: BTreeSet<PathBuf> = string_list(data, "present")
+            .into_iter()
+            .map(PathBuf::from)
+            .collect();
         paths.extend(added_since(Path::new(paths::DATA), &present)?);
     } else if Path::new(paths::DATA).is_symlink() {
         paths.extend(FOLDERS.map(|folder| Path::new(paths::DATA).join(folder)));
@@ -81,6 +76,16 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
     } else {
         UndoneChange::reverted("k3s's pods, mounts, interfaces, rules and data removed")
     })
+}
+
+/// The strings of the list under a key; empty where there is no such list.
+fn string_list<'a>(data: &'a serde_json::Value, key: &str) -> Vec<&'a str> {
+    data[key]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|v| v.as_str())
+        .collect()
 }
 
 /// Somebody's list of imported images, which k3s keeps up to date, is empty again: the images are
@@ -190,38 +195,48 @@ struct ProcessInfo {
     command: String,
 }
 
+impl ProcessInfo {
+    /// True if this is a shim of k3s's containerd.
+    fn is_pod_shim(&self) -> bool {
+        self.command.contains("containerd-shim") && self.command.contains("/run/k3s/")
+    }
+}
+
 fn list_processes() -> Vec<ProcessInfo> {
-    let of = |dir: &Path| -> Option<ProcessInfo> {
-        let stat = fs::read_to_string(dir.join("stat")).ok()?;
-        // the name in parentheses may hold anything, also parentheses
-        let parent = stat
-            .rsplit_once(')')?
-            .1
-            .split_whitespace()
-            .nth(1)?
-            .parse()
-            .ok()?;
-        let command =
-            String::from_utf8_lossy(&fs::read(dir.join("cmdline")).ok()?).replace('\0', " ");
-        Some(ProcessInfo {
-            pid: dir.file_name()?.to_str()?.parse().ok()?,
-            parent,
-            command,
-        })
-    };
     fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .flatten()
-        .filter_map(|d| of(&d.path()))
+        .filter_map(|d| read_process(&d.path()))
         .collect()
+}
+
+/// Reads a process from its folder in `/proc`; None if it is gone, or the folder is no process.
+fn read_process(dir: &Path) -> Option<ProcessInfo> {
+    let stat = fs::read_to_string(dir.join("stat")).ok()?;
+    // the name in parentheses may hold anything, also parentheses
+    let parent = stat
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(1)?
+        .parse()
+        .ok()?;
+    let command = String::from_utf8_lossy(&fs::read(dir.join("cmdline")).ok()?).replace('\0', " ");
+    Some(ProcessInfo {
+        pid: dir.file_name()?.to_str()?.parse().ok()?,
+        parent,
+        command,
+    })
 }
 
 /// The shims of k3s's own containerd (told by its socket) and their descendants.
 fn pod_processes(all: &[ProcessInfo]) -> Vec<i32> {
-    let shim =
-        |p: &&ProcessInfo| p.command.contains("containerd-shim") && p.command.contains("/run/k3s/");
-    let mut found: Vec<i32> = all.iter().filter(shim).map(|p| p.pid).collect();
+    let mut found: Vec<i32> = all
+        .iter()
+        .filter(|p| p.is_pod_shim())
+        .map(|p| p.pid)
+        .collect();
     let mut n = 0;
     while n < found.len() {
         let parent = found[n];
@@ -240,13 +255,7 @@ fn unmount_all() -> Result<()> {
         .collect();
     // the table has them by their real paths, whatever links lead there
     let folders = MOUNTS.map(|folder| fs::canonicalize(folder).unwrap_or_else(|_| folder.into()));
-    let below = |mount: &str| {
-        let mount = Path::new(mount);
-        folders
-            .iter()
-            .any(|folder| mount != folder && mount.starts_with(folder))
-    };
-    mounts.retain(|mount| below(mount) || mount.starts_with(NAMESPACES));
+    mounts.retain(|mount| is_below(mount, &folders) || mount.starts_with(NAMESPACES));
     // the innermost first; what is a mount of the host's own (a disk at /var/lib/rancher/k3s) stays
     for mount in mounts.iter().rev() {
         match unmount(mount.as_str(), UnmountFlags::DETACH) {
@@ -258,6 +267,14 @@ fn unmount_all() -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// True if a mount lies inside one of these folders, and is not that folder itself.
+fn is_below(mount: &str, folders: &[PathBuf]) -> bool {
+    let mount = Path::new(mount);
+    folders
+        .iter()
+        .any(|folder| mount != folder && mount.starts_with(folder))
 }
 
 /// mountinfo writes white space and backslashes in octal (proc(5)).

@@ -332,25 +332,19 @@ async fn wait_until_encrypting(host: &Host, client: &Client) -> Result<()> {
         },
         ..Secret::default()
     };
-    let cannot = |e: &kube::Error| {
-        Error::failed(format!(
-            "cannot find out whether Secrets are encrypted: {}",
-            describe_api_error(e)
-        ))
-    };
     host.wait_for("Secrets", "kube-apiserver to use its key", async || {
         let created = api.create(&PostParams::default(), &secret).await;
         let plain = StoredSecrets::read().await;
         match api.delete(&probe.name, &DeleteParams::default()).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {}
-            gone => drop(gone.map_err(|e| cannot(&e))?),
+            gone => drop(gone.map_err(|e| probe_error(&e))?),
         }
         match created {
             // left behind by a run that was cut off, and gone now
             Err(kube::Error::Api(status)) if status.code == 409 => {
                 return Ok(ProbeResult::still_missing("an answer"));
             }
-            created => drop(created.map_err(|e| cannot(&e))?),
+            created => drop(created.map_err(|e| probe_error(&e))?),
         }
         if !plain?.plain.contains(&probe) {
             return Ok(ProbeResult::Done(()));
@@ -359,6 +353,14 @@ async fn wait_until_encrypting(host: &Host, client: &Client) -> Result<()> {
         Ok(ProbeResult::still_missing("it writes in the clear"))
     })
     .await
+}
+
+/// The error for a Secret that could not be written or deleted to try the encryption.
+fn probe_error(e: &kube::Error) -> Error {
+    Error::failed(format!(
+        "cannot find out whether Secrets are encrypted: {}",
+        describe_api_error(e)
+    ))
 }
 
 /// Has the Secrets that are in the clear written once more, as soon as this server's kube-apiserver

@@ -234,23 +234,25 @@ impl K3sSettings {
     }
 
     fn network_cidrs(&self, flags: &K3sFlags) -> Vec<IpNet> {
-        let networks = |(name, default)| {
-            let given: Vec<IpNet> = flags
-                .values(name)
-                .flat_map(|v| v.split(','))
-                .filter_map(|c| c.parse().ok())
-                .collect();
-            if given.is_empty() {
-                vec![default]
-            } else {
-                given
-            }
-        };
         ["--cluster-cidr", "--service-cidr"]
             .into_iter()
             .zip(default_cidrs(self.node_ip.is_ipv6()))
-            .flat_map(networks)
+            .flat_map(|(name, default)| flag_cidrs(flags, name, default))
             .collect()
+    }
+}
+
+/// The networks that a flag names, or the default where it names none.
+fn flag_cidrs(flags: &K3sFlags, name: &str, default: IpNet) -> Vec<IpNet> {
+    let given: Vec<IpNet> = flags
+        .values(name)
+        .flat_map(|v| v.split(','))
+        .filter_map(|c| c.parse().ok())
+        .collect();
+    if given.is_empty() {
+        vec![default]
+    } else {
+        given
     }
 }
 

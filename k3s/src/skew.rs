@@ -74,8 +74,9 @@ impl ComparableVersion {
         let (core, stage) = parse_stage(core)?;
         let (revision, revision_stage) = parse_stage(revision)?;
         // with room for the sums that are made of them: a node may say that it runs anything
-        let number = |n: &str| n.parse::<u32>().ok().map(u64::from);
-        let mut numbers = core.split('.').map(number);
+        let mut numbers = core
+            .split('.')
+            .map(|n| n.parse::<u32>().ok().map(u64::from));
         let (major, minor, patch) = (numbers.next()??, numbers.next()??, numbers.next()??);
         let version = Self {
             major,

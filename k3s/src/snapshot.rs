@@ -22,12 +22,16 @@ impl FromStr for SnapshotName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let fine = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         match text.chars().next() {
-            Some(first) if first.is_ascii_alphanumeric() && text.chars().all(fine) && text.len() <= 64 => Ok(Self(text.to_owned())),
+            Some(first) if first.is_ascii_alphanumeric() && text.chars().all(is_name_char) && text.len() <= 64 => Ok(Self(text.to_owned())),
             _ => Err("may have letters, digits, '.', '_' and '-', begins with a letter or digit, and has 64 characters at most".into()),
         }
     }
+}
+
+/// True if a snapshot's name may have this character.
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "._-".contains(c)
 }
 
 impl TryFrom<String> for SnapshotName {
@@ -63,14 +67,14 @@ impl EtcdSnapshot {
     /// # Errors
     /// When it cannot be looked at.
     pub fn at_path(path: &Path) -> Result<Option<Self>> {
-        let what = || format!("cannot look at {}", path.display());
+        let what = format!("cannot look at {}", path.display());
         let meta = match fs::metadata(path) {
             Ok(meta) if meta.is_file() => meta,
             Ok(_) => return Ok(None),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(e).context(what()),
+            Err(e) => return Err(e).context(&what),
         };
-        let created = Timestamp::try_from(meta.modified().context(what())?).context(what())?;
+        let created = Timestamp::try_from(meta.modified().context(&what)?).context(&what)?;
         let name = path
             .file_name()
             .unwrap_or_default()

@@ -50,11 +50,11 @@ impl SnapshotFile {
     /// Invalid when it is none, or damaged.
     pub fn read(path: &Path) -> Result<Self> {
         let shown = path.display();
-        let what = || format!("cannot read {shown}");
-        let mut file = File::open(path).context(what())?;
-        let size = file.metadata().context(what())?.len();
+        let what = format!("cannot read {shown}");
+        let mut file = File::open(path).context(&what)?;
+        let size = file.metadata().context(&what)?.len();
         let mut head = [0; AT + MAGIC.len()];
-        let n = file.read(&mut head).context(what())?;
+        let n = file.read(&mut head).context(&what)?;
         if head.starts_with(b"PK\x03\x04") {
             return Err(Error::invalid(format!("{shown} is compressed"))
                 .hint("unpack it first: unzip; then give the path of what was in it"));
@@ -78,7 +78,7 @@ impl SnapshotFile {
         let mut chunk = vec![0; 1 << 20];
         while left > 0 {
             let most = usize::try_from(left).map_or(chunk.len(), |left| left.min(chunk.len()));
-            let n = file.read(&mut chunk[..most]).context(what())?;
+            let n = file.read(&mut chunk[..most]).context(&what)?;
             if n == 0 {
                 return Err(Error::failed(format!(
                     "{shown} became shorter while it was read"
@@ -89,7 +89,7 @@ impl SnapshotFile {
             left -= u64::try_from(n).unwrap_or(left);
         }
         let mut said = Vec::new();
-        file.read_to_end(&mut said).context(what())?;
+        file.read_to_end(&mut said).context(&what)?;
         if said != hash.finalize().as_slice() {
             return Err(
                 Error::invalid(format!("{shown} is damaged: its checksum is wrong"))
@@ -109,14 +109,14 @@ impl SnapshotFile {
     /// # Errors
     /// When the file cannot be read.
     pub fn agents_secret(&self, path: &Path, token: &JoinToken) -> Result<Option<JoinToken>> {
-        let what = || format!("cannot read {}", path.display());
-        let mut file = File::open(path).context(what())?;
+        let what = format!("cannot read {}", path.display());
+        let mut file = File::open(path).context(&what)?;
         let mut newest = None;
         for at in &self.keys_at {
             let mut entry = Vec::new();
-            file.seek(SeekFrom::Start(*at)).context(what())?;
+            file.seek(SeekFrom::Start(*at)).context(&what)?;
             let mut rest = file.by_ref().take(SHARED_FILES);
-            rest.read_to_end(&mut entry).context(what())?;
+            rest.read_to_end(&mut entry).context(&what)?;
             let entry = entry.get(KEY.len() + DIGITS..).and_then(StoredValue::parse);
             let Some(StoredValue { revision, value }) = entry else {
                 continue;
@@ -137,18 +137,20 @@ impl SnapshotFile {
     /// Compares a token with the one that encrypts the cluster's keys in it; None when it has no
     /// such keys, so that nobody can tell.
     pub fn accepts_token(&self, token: &JoinToken) -> Option<bool> {
-        let short = |text: &str| {
-            encode_hex(&Sha256::digest(text.as_bytes()))
-                .chars()
-                .take(DIGITS)
-                .collect::<String>()
-        };
         // older releases hashed the long form
         let fits = [token.password(), token.expose()]
             .into_iter()
-            .any(|t| self.tokens.contains(&short(t)));
+            .any(|t| self.tokens.contains(&short_hash(t)));
         (!self.tokens.is_empty()).then_some(fits)
     }
+}
+
+/// The first digits of a token's SHA-256, by which k3s names its key in etcd.
+fn short_hash(text: &str) -> String {
+    encode_hex(&Sha256::digest(text.as_bytes()))
+        .chars()
+        .take(DIGITS)
+        .collect::<String>()
 }
 
 /// Limit of the size of the cluster's keys and passwords in etcd, in bytes: some ten times theirs.

@@ -57,16 +57,16 @@ pub async fn rotate_token(
 /// file is "newer than datastore" (k3s's pkg/cluster/bootstrap.go). With the time that the file had, k3s
 /// takes back what etcd has if it is started before it has saved this.
 fn write_agents_password(file: &Path, agents: &JoinToken) -> Result<()> {
-    let what = || format!("cannot change {}", file.display());
-    let before = fs::read_to_string(file).context(what())?;
+    let what = format!("cannot change {}", file.display());
+    let before = fs::read_to_string(file).context(&what)?;
     let modified = fs::metadata(file).and_then(|m| m.modified());
-    let modified = modified.context(what())?;
+    let modified = modified.context(&what)?;
     let text = with_agents_password(&before, agents.password());
     replace_file(file, 0o600, |file| {
         file.write_all(text.as_bytes())?;
         file.set_modified(modified)
     })
-    .context(what())
+    .context(&what)
 }
 
 /// The step that writes tokens into the unit's environment: the one with which this host is let in,
@@ -82,19 +82,20 @@ fn with_tokens(now: &str, token: &JoinToken, agent_token: Option<&JoinToken>) ->
     let mut env = EnvFile::parse(now);
     // the server that started the cluster joins nobody, and has the bare secret
     let joins = env.get("K3S_URL").is_some_and(|url| !url.is_empty());
-    let secret_of = |token: &JoinToken| {
-        let secret = if joins {
-            token.expose()
-        } else {
-            token.password()
-        };
-        secret.to_owned()
-    };
-    env.set("K3S_TOKEN", &secret_of(token));
+    env.set("K3S_TOKEN", token_text(token, joins));
     if let Some(agents) = agent_token {
-        env.set(AGENT_TOKEN, &secret_of(agents));
+        env.set(AGENT_TOKEN, token_text(agents, joins));
     }
     env.text()
+}
+
+/// A token as the environment has it: whole on a host that joins, else the bare secret.
+fn token_text(token: &JoinToken, joins: bool) -> &str {
+    if joins {
+        token.expose()
+    } else {
+        token.password()
+    }
 }
 
 #[cfg(test)]

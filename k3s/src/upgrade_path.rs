@@ -26,12 +26,8 @@ pub fn plan_upgrade_path(
     target: &ComparableVersion,
     offered: &[ComparableVersion],
 ) -> Result<Vec<UpgradeLeg>> {
-    let oldest = |role| {
-        let of_role = nodes.iter().filter(move |n| n.role == role);
-        of_role.map(|n| &n.version).min()
-    };
-    let mut agent = oldest(Role::Agent).cloned();
-    let mut server = oldest(Role::Server)
+    let mut agent = oldest_version(nodes, Role::Agent).cloned();
+    let mut server = oldest_version(nodes, Role::Server)
         .ok_or_else(|| Error::failed("the cluster names no server"))?
         .clone();
     let mut path: Vec<UpgradeLeg> = Vec::new();
@@ -69,6 +65,12 @@ pub fn plan_upgrade_path(
         }),
     }
     Ok(path)
+}
+
+/// The oldest version that a node of this role runs.
+fn oldest_version(nodes: &[RunningNode], role: Role) -> Option<&ComparableVersion> {
+    let of_role = nodes.iter().filter(|n| n.role == role);
+    of_role.map(|n| &n.version).min()
 }
 
 /// The release after `now` on the way to `target`.

@@ -51,19 +51,16 @@ impl UpstreamInstall {
             if paths::env(role).exists() || !unit.exists() {
                 continue;
             }
-            let read = |path: &Path| {
-                fs::read_to_string(path).context(format!("cannot read {}", path.display()))
-            };
-            let mut text = read(&unit)?;
+            let mut text = read_text(&unit)?;
             if text.contains(OURS) {
                 continue;
             }
             for drop_in in drop_ins(&unit, &UNIT_DROP_INS) {
                 text.push('\n');
-                text.push_str(&read(&drop_in)?);
+                text.push_str(&read_text(&drop_in)?);
             }
             let configs = config_files(Path::new(paths::UPSTREAM_CONFIG));
-            let configs = configs.iter().map(|path| read(path));
+            let configs = configs.iter().map(|path| read_text(path));
             let env = environment_files(&text, Self::unit(role));
             let env = env.iter().filter_map(|path| fs::read_to_string(path).ok());
             let env = env.collect::<Vec<_>>().concat();
@@ -128,6 +125,11 @@ impl UpstreamInstall {
     }
 }
 
+/// Reads a file that has to be there.
+fn read_text(path: &Path) -> Result<String> {
+    fs::read_to_string(path).context(format!("cannot read {}", path.display()))
+}
+
 /// Files by which somebody has configured k3s, in their order: `config` itself, and its drop-ins, which
 /// k3s reads without it, too. It does so whoever starts it.
 pub fn config_files(config: &Path) -> Vec<PathBuf> {
@@ -142,13 +144,18 @@ pub fn config_files(config: &Path) -> Vec<PathBuf> {
 fn drop_ins(file: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let folder = fs::read_dir(format!("{}.d", file.display()));
     let entries = folder.into_iter().flatten().flatten();
-    let is_read = |path: &PathBuf| {
-        let extension = path.extension();
-        extension.is_some_and(|e| extensions.iter().any(|read| e == *read))
-    };
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_read).collect();
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| entry.path())
+        .filter(|path| has_extension(path, extensions))
+        .collect();
     files.sort();
     files
+}
+
+/// True if a file has one of these extensions.
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    let extension = path.extension();
+    extension.is_some_and(|e| extensions.iter().any(|wanted| e == *wanted))
 }
 
 fn cannot_go_on(why: &cluster::InvalidInput) -> Error {
@@ -164,14 +171,16 @@ fn read_secret(path: &str) -> Result<String> {
 
 /// Drop-ins of a unit by which it starts with another command line or environment.
 pub fn starting_drop_ins(unit: &str) -> Vec<PathBuf> {
-    let starts = |path: &PathBuf| {
-        let text = fs::read_to_string(path).unwrap_or_default();
-        let mut lines = text.lines().map(str::trim);
-        lines.any(|line| line.starts_with("ExecStart=") || line.starts_with("EnvironmentFile="))
-    };
     let mut files = drop_ins(&Path::new(UNITS).join(unit), &UNIT_DROP_INS);
-    files.retain(starts);
+    files.retain(|path| changes_start(path));
     files
+}
+
+/// True if a drop-in sets its unit's command line or an environment file.
+fn changes_start(path: &Path) -> bool {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let mut lines = text.lines().map(str::trim);
+    lines.any(|line| line.starts_with("ExecStart=") || line.starts_with("EnvironmentFile="))
 }
 
 /// Values of a setting that a unit may have several times; an empty one takes back those before it.
@@ -234,10 +243,6 @@ fn config_flags(text: &str) -> Result<K3sFlags> {
     let what = format!("{} is not understood", paths::UPSTREAM_CONFIG);
     let values: Option<serde_json::Map<String, Value>> =
         serde_saphyr::from_str(text).context(what)?;
-    let word = |value: &Value| match value {
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
     let flags = values.into_iter().flatten().flat_map(|(key, value)| {
         let name = key.trim_end_matches('+').to_owned();
         let values = match value {
@@ -246,7 +251,8 @@ fn config_flags(text: &str) -> Result<K3sFlags> {
         };
         values.into_iter().map(move |value| match value {
             Value::Bool(true) | Value::Null => format!("--{name}"),
-            value => format!("--{name}={}", word(&value)),
+            Value::String(text) => format!("--{name}={text}"),
+            other => format!("--{name}={other}"),
         })
     });
     Ok(flags.collect())

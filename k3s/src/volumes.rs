@@ -1,7 +1,7 @@
 //! Volumes that exist on one node only.
 
 use engine::{Error, Result};
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume};
 use kube::Client;
 use kube::api::{Api, ListParams};
 
@@ -31,30 +31,24 @@ pub async fn volumes_on(client: &Client, node: &str) -> Result<Vec<String>> {
 }
 
 fn is_only_on(volume: &PersistentVolume, node: &str) -> bool {
-    let terms = || {
-        Some(
-            &volume
-                .spec
-                .as_ref()?
-                .node_affinity
-                .as_ref()?
-                .required
-                .as_ref()?
-                .node_selector_terms,
-        )
-    };
-    let names_only = |values: &Vec<String>| values.len() == 1 && values[0] == node;
-    terms().is_some_and(|terms| {
+    required_nodes(volume).is_some_and(|selector| {
+        let terms = &selector.node_selector_terms;
         !terms.is_empty()
             && terms.iter().all(|term| {
                 let rules = term.match_expressions.iter().flatten();
                 rules.into_iter().any(|rule| {
                     rule.key == "kubernetes.io/hostname"
                         && rule.operator == "In"
-                        && rule.values.as_ref().is_some_and(names_only)
+                        && matches!(rule.values.as_deref(), Some([only]) if only == node)
                 })
             })
     })
+}
+
+/// The selector of the nodes on which a volume can be used, if it has one.
+fn required_nodes(volume: &PersistentVolume) -> Option<&NodeSelector> {
+    let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
+    affinity.required.as_ref()
 }
 
 fn volume_name(volume: &PersistentVolume) -> String {

@@ -422,17 +422,10 @@ impl DrainSession {
             stay: plan.stay,
             ..DrainProgress::default()
         };
-        let not_yet = |pod: &&Pod| {
-            let refusal = pod
-                .metadata
-                .uid
-                .as_ref()
-                .and_then(|uid| self.refused.get(uid));
-            refusal
-                .and_then(|r| r.again)
-                .is_some_and(|again| Instant::now() < again)
-        };
-        let (mut refused, now): (Vec<_>, Vec<_>) = plan.evict.into_iter().partition(not_yet);
+        let (mut refused, now): (Vec<_>, Vec<_>) = plan
+            .evict
+            .into_iter()
+            .partition(|pod| self.awaits_retry(pod));
         let answers = evict_pods(&self.client, now, &self.rules, EvictionMode::Real).await;
         let before = refused.len();
         for (pod, answer) in answers {
@@ -484,6 +477,18 @@ impl DrainSession {
             .awaited
             .extend(plan.ending.into_iter().map(pod_filter::termination_reason));
         Ok(standing)
+    }
+
+    /// True if a pod's eviction was refused, and it is too early to ask again.
+    fn awaits_retry(&self, pod: &Pod) -> bool {
+        let refusal = pod
+            .metadata
+            .uid
+            .as_ref()
+            .and_then(|uid| self.refused.get(uid));
+        refusal
+            .and_then(|r| r.again)
+            .is_some_and(|again| Instant::now() < again)
     }
 }
 

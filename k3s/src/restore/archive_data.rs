@@ -57,12 +57,11 @@ impl Step for ArchiveDataStep {
     async fn apply(&self, _host: &Host) -> Result<()> {
         let mark = Self::load_marker()?;
         let folder = Self::archive_folder(mark.at);
-        let what = || format!("cannot make {}", folder.display());
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&folder)
-            .context(what())?;
+            .context(format!("cannot make {}", folder.display()))?;
         let server = Path::new(paths::DATA).join("server");
         let identity = IDENTITY
             .iter()

@@ -124,21 +124,23 @@ impl Step for ClusterResetStep {
 /// etcd's old data that k3s has moved away since then (in seconds since 1970), the oldest first:
 /// `etcd-old-TIME` beside the new.
 pub fn old_data(since: i64) -> Vec<PathBuf> {
-    let time = |path: &Path| {
-        path.file_name()?
-            .to_str()?
-            .strip_prefix("etcd-old-")?
-            .parse::<i64>()
-            .ok()
-    };
     let folder = Path::new(paths::ETCD).with_file_name("");
     let mut found: Vec<(i64, PathBuf)> = fs::read_dir(folder)
         .into_iter()
         .flatten()
         .flatten()
-        .filter_map(|e| Some((time(&e.path())?, e.path())))
+        .filter_map(|e| Some((old_data_time(&e.path())?, e.path())))
         .filter(|(time, _)| *time >= since)
         .collect();
     found.sort();
     found.into_iter().map(|(_, path)| path).collect()
+}
+
+/// The time in the name of a folder `etcd-old-TIME`; None for any other name.
+fn old_data_time(path: &Path) -> Option<i64> {
+    path.file_name()?
+        .to_str()?
+        .strip_prefix("etcd-old-")?
+        .parse::<i64>()
+        .ok()
 }

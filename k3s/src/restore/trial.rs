@@ -109,14 +109,16 @@ fn trial_arguments(
 fn fatal_words(stdout: &str, stderr: &str) -> String {
     let lines = || stdout.lines().chain(stderr.lines());
     let fatal = lines().rfind(|line| line.contains("level=fatal"));
-    let last = || lines().rfind(|line| !line.trim().is_empty());
-    fatal.or_else(last).unwrap_or("it does not say why").into()
+    fatal
+        .or_else(|| lines().rfind(|line| !line.trim().is_empty()))
+        .unwrap_or("it does not say why")
+        .into()
 }
 
 fn refuse_without_room(snapshot: &Path) -> Result<()> {
-    let what = || format!("cannot tell how much room {} has", Host::STATE);
-    let size = fs::metadata(snapshot).context(what())?.len();
-    let disk = rustix::fs::statvfs(Host::STATE).context(what())?;
+    let what = format!("cannot tell how much room {} has", Host::STATE);
+    let size = fs::metadata(snapshot).context(&what)?.len();
+    let disk = rustix::fs::statvfs(Host::STATE).context(&what)?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     // etcd of the cluster goes on writing meanwhile
     let needed = size.saturating_mul(3).saturating_add(2 * LOG);
