@@ -160,6 +160,56 @@ impl HostProgress {
     fn is_released(&self) -> bool {
         self.stage == HostStage::All
     }
+
+    /// True if the host is to be changed, and has not come to an end.
+    fn is_pending(&self) -> bool {
+        self.listed.selected && self.end.is_none()
+    }
+
+    /// True if the host is a server that is to be changed, and has not come to an end.
+    fn is_pending_server(&self) -> bool {
+        self.is_pending() && self.is_server()
+    }
+
+    /// True if the host is an agent that is to be changed.
+    fn is_selected_agent(&self) -> bool {
+        self.listed.selected && !self.is_server()
+    }
+
+    /// True if the host failed because it cannot be what the file says.
+    fn is_invalid(&self) -> bool {
+        matches!(&self.end, Some(HostEnd::Failed { error, .. }) if error.kind == ErrorKind::Invalid)
+    }
+
+    /// True if the host said that it has the VIP.
+    fn holds_vip(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.holds_vip)
+    }
+
+    /// True if the host said that this is its name.
+    fn has_host_name(&self, name: &str) -> bool {
+        self.state.as_ref().is_some_and(|state| state.name == name)
+    }
+
+    /// True if this server's VRRP is known to reach that address.
+    fn speaks_vrrp_to(&self, address: IpAddr) -> bool {
+        let Some(state) = &self.state else {
+            return false;
+        };
+        let vrrp = state.member.as_ref().and_then(|m| m.vrrp.as_ref());
+        // a new one learns of all others from the file
+        vrrp.is_none_or(|vrrp| vrrp.is_heard_by(address))
+    }
+
+    /// True if this run tells the server of all VRRP peers in the file.
+    fn will_learn_peers(&self) -> bool {
+        self.listed.selected && !self.has_failed()
+    }
+
+    /// True if this run cannot give the server another timing of etcd's.
+    fn keeps_etcd_timing(&self) -> bool {
+        self.state.is_none() || (self.cluster_ca().is_some() && !self.is_pending())
+    }
 }
 
 /// Mode of the orchestrator: what is done with the hosts.
@@ -424,14 +474,22 @@ impl Orchestrator {
         {
             return None;
         }
-        let listed = |n: &&ClusterNode| {
-            self.progress.iter().any(|s| {
-                s.listed.name == n.name
-                    || s.listed.name == n.address
-                    || s.state.as_ref().is_some_and(|state| state.name == n.name)
-            })
-        };
-        Some(nodes.into_iter().flatten().filter(|n| !listed(n)).collect())
+        Some(
+            nodes
+                .into_iter()
+                .flatten()
+                .filter(|n| !self.is_listed(n))
+                .collect(),
+        )
+    }
+
+    /// True if a node of the cluster is one of the listed hosts.
+    fn is_listed(&self, node: &ClusterNode) -> bool {
+        self.progress.iter().any(|s| {
+            s.listed.name == node.name
+                || s.listed.name == node.address
+                || s.has_host_name(&node.name)
+        })
     }
 
     /// The user agreed: the changes begin.
@@ -450,16 +508,16 @@ impl Orchestrator {
         if let Some(error) = self.prune_refusal() {
             return self.give_up_hosts((0..self.progress.len()).collect(), &error.what);
         }
-        let holds = |s: &HostProgress| s.state.as_ref().is_some_and(|s| s.holds_vip);
-        let open = |s: &HostProgress| s.listed.selected && s.end.is_none() && s.is_server();
         let numbers = 0..self.progress.len();
         let mut members: Vec<HostId> = numbers
             .clone()
-            .filter(|n| open(&self.progress[*n]) && self.progress[*n].cluster_ca().is_some())
+            .filter(|n| {
+                self.progress[*n].is_pending_server() && self.progress[*n].cluster_ca().is_some()
+            })
             .collect();
-        members.sort_by_key(|n| holds(&self.progress[*n]));
+        members.sort_by_key(|n| self.progress[*n].holds_vip());
         let new = numbers.clone().filter(|n| {
-            open(&self.progress[*n])
+            self.progress[*n].is_pending_server()
                 && self.progress[*n].cluster_ca().is_none()
                 && Some(*n) != self.first_server
         });
@@ -475,8 +533,7 @@ impl Orchestrator {
         // all that needs nobody else's work to be done before
         for n in 0..self.progress.len() {
             let host_progress = &self.progress[n];
-            if host_progress.listed.selected
-                && host_progress.end.is_none()
+            if host_progress.is_pending()
                 && (Some(n) == self.first_server || host_progress.wants_ticket())
             {
                 orders.push(self.start_host(n));
@@ -515,9 +572,8 @@ impl Orchestrator {
 
     /// A host that cannot be what the file says, so that the file has to be corrected.
     fn invalid_host(&self) -> Option<&str> {
-        let is_invalid = |s: &&HostProgress| matches!(&s.end, Some(HostEnd::Failed { error, .. }) if error.kind == ErrorKind::Invalid);
         self.selected_hosts()
-            .find(is_invalid)
+            .find(|s| s.is_invalid())
             .map(|s| s.listed.name.as_str())
     }
 
@@ -533,10 +589,9 @@ impl Orchestrator {
     /// Refuses one of two hosts that say that this is their name: the one for which less speaks, so
     /// that none can have another refused by taking its name.
     fn refuse_name_twice(&mut self, host: HostId, name: &str) {
-        let has_name = |s: &HostProgress| s.state.as_ref().is_some_and(|state| state.name == name);
         let other = (0..self.progress.len())
             .filter(|n| *n != host && !name.is_empty())
-            .find(|n| has_name(&self.progress[*n]) && !self.progress[*n].has_failed());
+            .find(|n| self.progress[*n].has_host_name(name) && !self.progress[*n].has_failed());
         let Some(other) = other else { return };
         // the file's own name for it, then its role there, then its place
         let claim = |n: HostId| {
@@ -590,27 +645,33 @@ impl Orchestrator {
     /// Refuses new servers that some server would not speak to, now or when it comes back: both
     /// would have the VIP.
     fn reject_unknown_vrrp_peers(&mut self) -> Vec<HostOrder> {
-        let deaf = |n: usize| Some((n, self.not_speaking_to(n)?.to_owned()));
-        let refused: Vec<(HostId, String)> = (0..self.progress.len()).filter_map(deaf).collect();
-        let refuse = |(host, other): (HostId, String)| {
-            let host_progress = &mut self.progress[host];
-            let error = Error::refused(format!(
-                "{other} speaks VRRP to its peers alone, and {} would be none of them: both would have the VIP",
-                host_progress.listed.name
-            ));
-            let hint = format!(
-                "run without --only, so that {other} knows it first; if {other} is gone for ever, `smartup remove` it"
-            );
-            host_progress.end = Some(HostEnd::Failed {
-                error: error.hint(hint),
-                unknown: false,
-            });
-            HostOrder {
-                host,
-                say: ToNode::Stop,
-            }
-        };
-        refused.into_iter().map(refuse).collect()
+        let refused: Vec<(HostId, String)> = (0..self.progress.len())
+            .filter_map(|n| Some((n, self.not_speaking_to(n)?.to_owned())))
+            .collect();
+        refused
+            .into_iter()
+            .map(|(host, other)| self.reject_vrrp_peer(host, &other))
+            .collect()
+    }
+
+    /// Fails and stops a new server that `other` would not speak VRRP to.
+    fn reject_vrrp_peer(&mut self, host: HostId, other: &str) -> HostOrder {
+        let host_progress = &mut self.progress[host];
+        let error = Error::refused(format!(
+            "{other} speaks VRRP to its peers alone, and {} would be none of them: both would have the VIP",
+            host_progress.listed.name
+        ));
+        let hint = format!(
+            "run without --only, so that {other} knows it first; if {other} is gone for ever, `smartup remove` it"
+        );
+        host_progress.end = Some(HostEnd::Failed {
+            error: error.hint(hint),
+            unknown: false,
+        });
+        HostOrder {
+            host,
+            say: ToNode::Stop,
+        }
     }
 
     /// A server that does not speak to this new one, and will not be told to.
@@ -629,20 +690,10 @@ impl Orchestrator {
         if !self.vrrp.as_ref()?.is_unicast() {
             return None;
         }
-        let knows = |s: &&HostProgress| match &s.state {
-            None => false,
-            // a new one learns of all others from the file
-            Some(state) => state
-                .member
-                .as_ref()
-                .and_then(|m| m.vrrp.as_ref())
-                .is_none_or(|vrrp| vrrp.is_heard_by(address)),
-        };
-        let will_know = |s: &&HostProgress| s.listed.selected && !s.has_failed();
         self.progress
             .iter()
             .filter(|s| s.listed.runs_api())
-            .find(|s| !knows(s) && !will_know(s))
+            .find(|s| !s.speaks_vrrp_to(address) && !s.will_learn_peers())
             .map(|s| s.listed.name.as_str())
     }
 
@@ -663,11 +714,7 @@ impl Orchestrator {
             }
             if let Err(error) = self.decide_placement() {
                 let mut error = Some(error);
-                for host_progress in self
-                    .progress
-                    .iter_mut()
-                    .filter(|s| s.listed.selected && s.end.is_none())
-                {
+                for host_progress in self.progress.iter_mut().filter(|s| s.is_pending()) {
                     host_progress.end = Some(match error.take() {
                         Some(error) => HostEnd::Failed {
                             error,
@@ -712,17 +759,14 @@ impl Orchestrator {
     /// goes for all of them then. All members have to have the same, so k3s's own stays unless all
     /// of them are to be changed.
     fn request_timing(&mut self) -> Vec<HostOrder> {
-        let member = |s: &HostProgress| s.cluster_ca().is_some();
         let servers: Vec<&HostProgress> = self.progress.iter().filter(|s| s.is_server()).collect();
         self.etcd = servers
             .iter()
             .filter_map(|s| s.state.as_ref()?.member.as_ref()?.etcd)
             .max();
-        let open = |s: &HostProgress| s.listed.selected && s.end.is_none();
-        let stays = |s: &&HostProgress| s.state.is_none() || (member(s) && !open(s));
         if self.etcd.is_some()
             || self.mode == OrchestrationMode::RollOut
-            || servers.iter().any(stays)
+            || servers.iter().any(|s| s.keeps_etcd_timing())
         {
             return Vec::new();
         }
@@ -736,7 +780,7 @@ impl Orchestrator {
             .progress
             .iter_mut()
             .enumerate()
-            .filter(|(_, s)| s.is_server() && open(s))
+            .filter(|(_, s)| s.is_pending_server())
         {
             host_progress.timing_answer = TimingAnswer::Asked;
             let others = addresses
@@ -790,26 +834,13 @@ impl Orchestrator {
     }
 
     fn decide_placement(&mut self) -> Result<(), Error> {
-        let servers = || {
-            self.progress
-                .iter()
-                .enumerate()
-                .filter(|(_, s)| s.is_server())
-        };
-        let members: Vec<(HostId, &HostProgress)> = servers()
+        let members: Vec<(HostId, &HostProgress)> = self
+            .listed_servers()
             .filter(|(_, s)| s.cluster_ca().is_some())
             .collect();
         let clusters: BTreeSet<&str> = members.iter().filter_map(|(_, s)| s.cluster_ca()).collect();
         if clusters.len() > 1 {
-            let names = |ca: &str| {
-                let of: Vec<&str> = members
-                    .iter()
-                    .filter(|(_, s)| s.cluster_ca() == Some(ca))
-                    .map(|(_, s)| s.listed.name.as_str())
-                    .collect();
-                of.join(" and ")
-            };
-            let groups: Vec<String> = clusters.iter().map(|ca| names(ca)).collect();
+            let groups: Vec<String> = clusters.iter().map(|ca| self.member_names(ca)).collect();
             return Err(Error::refused(format!("the servers belong to different clusters: {}", groups.join(" | ")))
                 .hint("take the hosts of the other cluster out of the file, or `smartup reset` them if nobody needs their data"));
         }
@@ -843,7 +874,8 @@ impl Orchestrator {
         }
         // no server belongs to a cluster: one of them starts it, and it must be certain that there
         // is none
-        let unseen: Vec<&str> = servers()
+        let unseen: Vec<&str> = self
+            .listed_servers()
             .filter(|(_, s)| s.state.is_none())
             .map(|(_, s)| s.listed.name.as_str())
             .collect();
@@ -854,7 +886,8 @@ impl Orchestrator {
             ))
             .hint("make every server of the file reachable, or take those out that are gone for ever"));
         }
-        let begun: Vec<HostId> = servers()
+        let begun: Vec<HostId> = self
+            .listed_servers()
             .filter(|(_, s)| {
                 s.state
                     .as_ref()
@@ -864,7 +897,10 @@ impl Orchestrator {
             .map(|(n, _)| n)
             .collect();
         let first_server = match begun.as_slice() {
-            [] => servers().find(|(_, s)| s.listed.runs_api()).map(|(n, _)| n),
+            [] => self
+                .listed_servers()
+                .find(|(_, s)| s.listed.runs_api())
+                .map(|(n, _)| n),
             [one] => Some(*one),
             [a, b, ..] => {
                 let (a, b) = (
@@ -889,6 +925,24 @@ impl Orchestrator {
         }
         self.first_server = Some(first_server);
         Ok(())
+    }
+
+    /// All servers of the file, selected or not.
+    fn listed_servers(&self) -> impl Iterator<Item = (HostId, &HostProgress)> {
+        self.progress
+            .iter()
+            .enumerate()
+            .filter(|(_, s)| s.is_server())
+    }
+
+    /// The names of the servers that belong to the cluster with this CA, in words.
+    fn member_names(&self, ca: &str) -> String {
+        let names: Vec<&str> = self
+            .listed_servers()
+            .filter(|(_, s)| s.cluster_ca() == Some(ca))
+            .map(|(_, s)| s.listed.name.as_str())
+            .collect();
+        names.join(" and ")
     }
 
     /// Asks one member after the other until one has tickets.
@@ -985,10 +1039,9 @@ impl Orchestrator {
 
     /// The agents, when the servers' stage is done.
     fn start_agents(&mut self) -> Vec<HostOrder> {
-        let is_agent = |s: &HostProgress| s.listed.selected && !s.is_server();
         let waiting: Vec<HostId> = (0..self.progress.len())
             .filter(|n| {
-                is_agent(&self.progress[*n])
+                self.progress[*n].is_selected_agent()
                     && self.progress[*n].end.is_none()
                     && !self.progress[*n].is_released()
             })
@@ -1001,17 +1054,9 @@ impl Orchestrator {
             let why = format!("{failed} failed, and agents come after the servers");
             return self.give_up_hosts(waiting, &why);
         }
-        // the founder votes from the first moment, but others can join it only when its API answers
-        let through = |n: HostId, s: &HostProgress| {
-            s.end.is_some()
-                || s.joined
-                || (s.voted && Some(n) != self.first_server && s.cluster_ca().is_none())
-        };
         if self
-            .progress
-            .iter()
-            .enumerate()
-            .any(|(n, s)| s.listed.selected && s.is_server() && !through(n, s))
+            .listed_servers()
+            .any(|(n, s)| s.listed.selected && !self.is_through(n))
         {
             return Vec::new();
         }
@@ -1031,15 +1076,15 @@ impl Orchestrator {
         }
         let active = self
             .selected_hosts()
-            .filter(|s| is_agent(s) && s.is_released() && s.end.is_none())
+            .filter(|s| s.is_selected_agent() && s.is_released() && s.end.is_none())
             .count();
         // what one agent cannot bear shall not be done to many
         let tried = self
             .selected_hosts()
-            .any(|s| is_agent(s) && matches!(s.end, Some(HostEnd::Changed)));
+            .any(|s| s.is_selected_agent() && matches!(s.end, Some(HostEnd::Changed)));
         let drains = self
             .selected_hosts()
-            .any(|s| is_agent(s) && s.survey.as_ref().is_some_and(|s| s.drains));
+            .any(|s| s.is_selected_agent() && s.survey.as_ref().is_some_and(|s| s.drains));
         let parallel = match self.mode {
             OrchestrationMode::RollOut if !tried => 1,
             OrchestrationMode::RollOut if drains => self.parallel_drains,
@@ -1054,6 +1099,15 @@ impl Orchestrator {
             }
         }
         orders
+    }
+
+    /// True if the agents need not wait for this server any longer.
+    fn is_through(&self, host: HostId) -> bool {
+        let server = &self.progress[host];
+        // the founder votes from the first moment, but others can join it only when its API answers
+        server.end.is_some()
+            || server.joined
+            || (server.voted && Some(host) != self.first_server && server.cluster_ca().is_none())
     }
 
     /// Gives up on hosts that are still waiting.

@@ -224,8 +224,9 @@ fn local_user() -> String {
 
 /// What of a name means nothing to a shell.
 fn shell_word(name: &str) -> String {
-    let plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    name.chars().filter(plain).collect()
+    name.chars()
+        .filter(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
+        .collect()
 }
 
 /// The longest line that is taken from a host, in bytes: far more than any diff, far less than

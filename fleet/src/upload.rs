@@ -67,12 +67,12 @@ impl LocalFile {
     /// # Errors
     /// When it cannot be read.
     pub fn read(path: &Path, kind: FileKind) -> Result<Self> {
-        let what = || format!("cannot read {}", path.display());
-        let size = fs::metadata(path).context(what())?.len();
+        let what = format!("cannot read {}", path.display());
+        let size = fs::metadata(path).context(&what)?.len();
         Ok(Self {
             kind,
             path: path.to_owned(),
-            sha256: engine::hash(path).context(what())?,
+            sha256: engine::hash(path).context(&what)?,
             size,
         })
     }
@@ -106,8 +106,7 @@ impl ProgramSet {
 
     fn find_beside(exe: &Path, given: &[(String, PathBuf)]) -> Result<Self> {
         let own = std::env::consts::ARCH.to_owned();
-        let read = |path: &Path| LocalFile::read(path, FileKind::Smartup);
-        let mut by_arch = BTreeMap::from([(own.clone(), read(exe)?)]);
+        let mut by_arch = BTreeMap::from([(own.clone(), read_program(exe)?)]);
         let mut distrusted = BTreeMap::new();
         for arch in ["x86_64", "aarch64"] {
             let beside = exe.with_file_name(format!("smartup-{arch}"));
@@ -118,11 +117,11 @@ impl ProgramSet {
                 .context(format!("cannot tell whose {} is", beside.display()))?;
             match place {
                 Some(place) => drop(distrusted.insert(arch.to_owned(), place)),
-                None => drop(by_arch.insert(arch.to_owned(), read(&beside)?)),
+                None => drop(by_arch.insert(arch.to_owned(), read_program(&beside)?)),
             }
         }
         for (arch, path) in given {
-            by_arch.insert(arch.clone(), read(path)?);
+            by_arch.insert(arch.clone(), read_program(path)?);
         }
         Ok(Self {
             own,
@@ -161,6 +160,11 @@ impl ProgramSet {
             "put that binary beside this one as smartup-{arch}, or give it: --binary {arch}=PATH"
         )))
     }
+}
+
+/// Reads size and checksum of a smartup program that is to be sent.
+fn read_program(path: &Path) -> Result<LocalFile> {
+    LocalFile::read(path, FileKind::Smartup)
 }
 
 /// The place, if there is one, where somebody else than root and the owner of `exe` could have written
@@ -216,7 +220,7 @@ pub async fn upload_file(
     file: &LocalFile,
     progress: impl Fn(u64),
 ) -> Result<()> {
-    let what = || format!("cannot send {}", file.path.display());
+    let what = format!("cannot send {}", file.path.display());
     let target = file.remote_path();
     let older = if file.kind.is_alone() {
         format!(
@@ -240,22 +244,18 @@ pub async fn upload_file(
     let copied = copy_file(file, &mut process, progress).await;
     let exit = process.wait().await;
     match exit {
-        CommandExit::Code(0) => copied.context(what()),
+        CommandExit::Code(0) => copied.context(&what),
         CommandExit::Code(DAMAGED) => {
             Err(Error::failed(format!("{} arrived damaged", file.path.display())).hint("run again"))
         }
-        CommandExit::Lost => Err(
-            Error::failed(format!("{}: the connection was lost", what()))
-                .hint("run again: it is sent anew, from its beginning"),
-        ),
-        CommandExit::Code(_) | CommandExit::Signal(_) => Err(Error::failed(format!(
-            "{}: {}",
-            what(),
-            printable(process.stderr().trim())
-        ))
-        .hint(format!(
-            "is there room on the host, and may {FOLDER} be written?"
-        ))),
+        CommandExit::Lost => Err(Error::failed(format!("{what}: the connection was lost"))
+            .hint("run again: it is sent anew, from its beginning")),
+        CommandExit::Code(_) | CommandExit::Signal(_) => {
+            let error = Error::failed(format!("{what}: {}", printable(process.stderr().trim())));
+            Err(error.hint(format!(
+                "is there room on the host, and may {FOLDER} be written?"
+            )))
+        }
     }
 }
 

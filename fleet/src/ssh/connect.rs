@@ -85,23 +85,23 @@ impl SshConnection {
     /// # Errors
     /// Failed when the host does not start it, or is gone.
     pub async fn exec(&self, command: &str) -> Result<RemoteProcess> {
-        let failed = || format!("{} does not start a command", self.name);
+        let failed = format!("{} does not start a command", self.name);
         let mut channel = self
             .session
             .handle
             .channel_open_session()
             .await
-            .context(failed())?;
-        channel.exec(true, command).await.context(failed())?;
+            .context(&failed)?;
+        channel.exec(true, command).await.context(&failed)?;
         loop {
             match channel.wait().await {
                 Some(ChannelMsg::Success) => return Ok(RemoteProcess::new(channel)),
                 Some(ChannelMsg::Failure) => {
-                    return Err(Error::failed(failed())
+                    return Err(Error::failed(failed)
                         .hint("a ForceCommand or a restricted shell may forbid it"));
                 }
                 Some(_) => {}
-                None => return Err(Error::failed(format!("{}: the connection ended", failed()))),
+                None => return Err(Error::failed(format!("{failed}: the connection ended"))),
             }
         }
     }
@@ -143,10 +143,9 @@ impl fmt::Debug for SshConnection {
 
 /// The hosts on the way. Blocks while a command of the configuration runs.
 fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>> {
-    let env = |name: &str| env::var(name).ok();
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let (name, home) = find_account(&passwd, rustix::process::getuid().as_raw()).unzip();
-    let home = env("HOME")
+    let home = env_variable("HOME")
         .filter(|h| !h.is_empty())
         .map(PathBuf::from)
         .or(home);
@@ -154,7 +153,7 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
         Error::failed("cannot find ~/.ssh: your home directory is not known").hint("set HOME")
     })?;
     let user = name
-        .or_else(|| env("USER"))
+        .or_else(|| env_variable("USER"))
         .ok_or_else(|| Error::failed("cannot tell your local user name").hint("set USER"))?;
 
     let of_user = |pattern: &str| included_files(&home.join(".ssh"), &home, pattern);
@@ -189,7 +188,7 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
         name: &user,
         uid,
         host_name: &machine,
-        env: &env,
+        env: &env_variable,
     };
     find_route(
         target,
@@ -200,6 +199,11 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
             settings: &settings,
         },
     )
+}
+
+/// The value of a variable of this process's environment.
+fn env_variable(name: &str) -> Option<String> {
+    env::var(name).ok()
 }
 
 /// Name and home of a user, as /etc/passwd says. Not with the C library, for the reason that names

@@ -5,6 +5,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use russh::keys::PublicKey;
+use russh::keys::ssh_key::public::KeyData;
 
 use super::SshTarget;
 use super::config::{ConfigRequest, ConfigSource, read_settings};
@@ -22,13 +23,9 @@ pub fn read_config(text: &str) {
         host_name: "desk",
         env: &env,
     };
-    let source = |text: &str| ConfigSource {
-        path: "config".into(),
-        text: text.to_owned(),
-    };
-    let include = |_: &str| vec![source("Host *\nPort 2222\nMatch final\nUser v")];
+    let include = |_: &str| vec![config_source("Host *\nPort 2222\nMatch final\nUser v")];
     let settings =
-        |request: &ConfigRequest<'_>| read_settings(&[(source(text), &include)], request);
+        |request: &ConfigRequest<'_>| read_settings(&[(config_source(text), &include)], request);
     let target = SshTarget {
         name: "h1".into(),
         ..SshTarget::default()
@@ -52,25 +49,35 @@ pub fn read_config(text: &str) {
     }
 }
 
+/// A configuration file with this text.
+fn config_source(text: &str) -> ConfigSource {
+    ConfigSource {
+        path: "config".into(),
+        text: text.to_owned(),
+    }
+}
+
 /// Judges a key by a file of known hosts, and by the same file with a line that makes it known.
 pub fn read_known_hosts(text: &str) {
     let key = [&b"\0\0\0\x0bssh-ed25519\0\0\0\x20"[..], &[7; 32]].concat();
     let key = PublicKey::from_openssh(&format!("ssh-ed25519 {}", BASE64_STANDARD.encode(key)));
     let key = key.expect("a key").key_data().clone();
-    let judge = |text: &str, name: &KnownName| {
-        let mut known = KnownHosts::default();
-        known.add_file(Path::new("known_hosts"), text);
-        assert!(known.warnings.iter().all(|w| !w.contains('\n')));
-        known.keys_of(name).judge_key(&key, None, 1 << 31)
-    };
     for (port, salt) in [(22, None), (2222, Some([1; 20]))] {
         let name = KnownName::of_host("h1.example", port);
-        let before = judge(text, &name);
+        let before = key_verdict(text, &name, &key);
         let line = name.to_line(&key, salt).expect("a line");
-        let after = judge(&format!("{text}\n{line}\n"), &name);
+        let after = key_verdict(&format!("{text}\n{line}\n"), &name, &key);
         match before {
             KeyVerdict::Revoked(_) => assert_eq!(after, before),
             _ => assert_eq!(after, KeyVerdict::Trusted),
         }
     }
+}
+
+/// The verdict of a `known_hosts` with this text on a host's key.
+fn key_verdict(text: &str, name: &KnownName, key: &KeyData) -> KeyVerdict {
+    let mut known = KnownHosts::default();
+    known.add_file(Path::new("known_hosts"), text);
+    assert!(known.warnings.iter().all(|w| !w.contains('\n')));
+    known.keys_of(name).judge_key(key, None, 1 << 31)
 }

@@ -281,11 +281,15 @@ fn revoked_lines(file: &Path, list: &[u8]) -> Result<String> {
         .hint("write the keys into a plain file, one a line, as in id_ed25519.pub"));
     }
     let text = String::from_utf8_lossy(list);
-    let revoke = |line: &str| match line.trim() {
+    Ok(text.lines().map(revoked_line).collect())
+}
+
+/// The line of `known_hosts` that revokes the key on this line; a blank one where there is none.
+fn revoked_line(line: &str) -> String {
+    match line.trim() {
         blank if blank.is_empty() || blank.starts_with('#') => "\n".to_owned(),
         key => format!("@revoked * {key}\n"),
-    };
-    Ok(text.lines().map(revoke).collect())
+    }
 }
 
 /// Adds a line in one write, so that what others add at the same time stays, and is never torn.

@@ -232,17 +232,22 @@ impl KnownHosts {
 
     /// Keys that are known of one host.
     pub(super) fn keys_of<'a>(&'a self, name: &'a KnownName) -> KnownKeys<'a> {
-        let lines = |name: &str| {
-            self.lines
-                .iter()
-                .filter(|l| l.names.include(name))
-                .collect()
-        };
         KnownKeys {
             name,
-            lines: lines(&name.to_string()),
-            without_port: name.without_port().map(lines).unwrap_or_default(),
+            lines: self.lines_naming(&name.to_string()),
+            without_port: name
+                .without_port()
+                .map(|bare| self.lines_naming(bare))
+                .unwrap_or_default(),
         }
+    }
+
+    /// The lines whose patterns include this name.
+    fn lines_naming(&self, name: &str) -> Vec<&KnownLine> {
+        self.lines
+            .iter()
+            .filter(|l| l.names.include(name))
+            .collect()
     }
 }
 
@@ -307,14 +312,8 @@ impl KnownKeys<'_> {
                 .find(|l| l.marker == LineMarker::Authority)
                 .map(|l| format!("a certificate authority is known for it ({}), but it shows a bare key, without a certificate", l.place)),
         };
-        let plain = |lines: &[&KnownLine]| {
-            lines
-                .iter()
-                .filter(|l| l.marker == LineMarker::None)
-                .map(|l| (l.key == *key, l.place.clone()))
-                .collect::<Vec<_>>()
-        };
-        let (known, elsewhere) = (plain(&self.lines), plain(&self.without_port));
+        let known = compare_plain_keys(&self.lines, key);
+        let elsewhere = compare_plain_keys(&self.without_port, key);
         if known.iter().any(|(same, _)| *same)
             || (known.is_empty() && elsewhere.iter().any(|(same, _)| *same))
         {
@@ -382,6 +381,15 @@ impl KnownKeys<'_> {
             .validate_at(now, [&fingerprint])
             .or_else(|_| bad("the signature does not fit".to_owned()))
     }
+}
+
+/// Compares a key with each line that has no marker: true if it is the same, and the place.
+fn compare_plain_keys(lines: &[&KnownLine], key: &KeyData) -> Vec<(bool, LinePlace)> {
+    lines
+        .iter()
+        .filter(|l| l.marker == LineMarker::None)
+        .map(|l| (l.key == *key, l.place.clone()))
+        .collect()
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ fn user_shell() -> OsString {
 /// # Errors
 /// Failed when it cannot be run, or does not end within 30 s.
 pub(super) fn command_succeeds(command: &str) -> Result<bool> {
-    let failed = || format!("Match exec \"{command}\" in ssh_config");
+    let what = format!("Match exec \"{command}\" in ssh_config");
     let status = async {
         let mut run = Command::new(user_shell());
         run.arg("-c")
@@ -50,16 +50,10 @@ pub(super) fn command_succeeds(command: &str) -> Result<bool> {
         timeout(TEST, run.status()).await
     };
     let status = Handle::current().block_on(status).map_err(|_| {
-        Error::failed(format!(
-            "{} does not end within {} s",
-            failed(),
-            TEST.as_secs()
-        ))
-        .hint("ssh would wait for it as well: what does it wait for?")
+        Error::failed(format!("{what} does not end within {} s", TEST.as_secs()))
+            .hint("ssh would wait for it as well: what does it wait for?")
     })?;
-    Ok(status
-        .context(format!("{} cannot be run", failed()))?
-        .success())
+    Ok(status.context(format!("{what} cannot be run"))?.success())
 }
 
 /// A running `ProxyCommand`, which carries a connection. Dropping it ends it.

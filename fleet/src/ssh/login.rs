@@ -196,12 +196,8 @@ impl TriedLogins {
 /// Orders keys as OpenSSH does: what the agent has of the named files, the agent's other keys, then
 /// the files themselves.
 fn in_order(agent: Vec<LoginKey>, files: Vec<LoginKey>, only: bool) -> Vec<LoginKey> {
-    let is_named = |c: &LoginKey| {
-        files
-            .iter()
-            .any(|f| f.public.key_data() == c.public.key_data())
-    };
-    let (named, others): (Vec<_>, Vec<_>) = agent.into_iter().partition(is_named);
+    let (named, others): (Vec<_>, Vec<_>) =
+        agent.into_iter().partition(|key| contains_key(&files, key));
     let mut all = named;
     if !only {
         all.extend(others);
@@ -217,6 +213,12 @@ fn in_order(agent: Vec<LoginKey>, files: Vec<LoginKey>, only: bool) -> Vec<Login
         f.file.is_some() && (f.certificate.is_some() || !held.contains(f.public.key_data()))
     }));
     all
+}
+
+/// True if one of `keys` has the same public half as `key`.
+fn contains_key(keys: &[LoginKey], key: &LoginKey) -> bool {
+    keys.iter()
+        .any(|k| k.public.key_data() == key.public.key_data())
 }
 
 async fn agent_keys(
@@ -388,6 +390,13 @@ struct KeySigner<'a> {
 
 struct SignError(Error);
 
+impl SignError {
+    /// The error of a key that does not sign, with its cause.
+    fn caused_by(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self(Error::failed("it does not sign").because(cause))
+    }
+}
+
 impl From<russh::SendError> for SignError {
     fn from(_: russh::SendError) -> Self {
         Self(Error::failed("the connection ended"))
@@ -403,9 +412,6 @@ impl Signer for KeySigner<'_> {
         hash: Option<HashAlg>,
         mut data: Vec<u8>,
     ) -> Result<Vec<u8>, SignError> {
-        let failed = |e: Box<dyn std::error::Error + Send + Sync>| {
-            SignError(Error::failed("it does not sign").because(e))
-        };
         let Some(file) = self.file else {
             let agent = self
                 .agent
@@ -416,7 +422,7 @@ impl Signer for KeySigner<'_> {
             let signature = timeout(AGENT_SIGNS, agent.sign_request(key, hash, data)).await;
             return signature
                 .map_err(|_| SignError(Error::failed("the agent does not answer")))?
-                .map_err(|e| failed(e.into()));
+                .map_err(SignError::caused_by);
         };
         let key = match &file.secret {
             PrivateHalf::Open(key) => key.clone(),
@@ -434,10 +440,10 @@ impl Signer for KeySigner<'_> {
         };
         // The signature goes behind what is signed, as a string (RFC 4252, 7).
         let blob = signature
-            .map_err(|e| failed(e.into()))?
+            .map_err(SignError::caused_by)?
             .encode_vec()
-            .map_err(|e| failed(e.into()))?;
-        blob.encode(&mut data).map_err(|e| failed(e.into()))?;
+            .map_err(SignError::caused_by)?;
+        blob.encode(&mut data).map_err(SignError::caused_by)?;
         Ok(data)
     }
 }

@@ -80,22 +80,23 @@ fn criterion_holds(
     connection: &MatchedConnection<'_>,
     applied: bool,
 ) -> Result<Option<bool>> {
-    let lowercase_list = |host: &str| {
-        pattern::list_matches(
-            value.to_ascii_lowercase().split(','),
-            &host.to_ascii_lowercase(),
-        )
-    };
-    let list = |text: &str| pattern::list_matches(value.split(','), text);
     Ok(Some(match name {
-        "host" => lowercase_list(connection.host),
-        "originalhost" => lowercase_list(connection.original_host),
-        "user" => list(connection.user),
-        "localuser" => list(connection.local_user),
-        "tagged" => list(connection.tag),
+        "host" => host_matches(value, connection.host),
+        "originalhost" => host_matches(value, connection.original_host),
+        "user" => pattern::list_matches(value.split(','), connection.user),
+        "localuser" => pattern::list_matches(value.split(','), connection.local_user),
+        "tagged" => pattern::list_matches(value.split(','), connection.tag),
         "exec" => applied && (connection.succeeds)(value)?,
         _ => return Ok(None),
     }))
+}
+
+/// True if a host's name matches a list of patterns with commas, in upper or lower case.
+fn host_matches(patterns: &str, host: &str) -> bool {
+    pattern::list_matches(
+        patterns.to_ascii_lowercase().split(','),
+        &host.to_ascii_lowercase(),
+    )
 }
 
 #[cfg(test)]

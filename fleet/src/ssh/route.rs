@@ -130,15 +130,8 @@ fn build_hop(target: &SshTarget, said: SshSettings, ctx: &RouteContext<'_>) -> R
     } = *ctx;
     let host = said.resolved_host(&target.name);
     let tokens = said.tokens(&target.name, &host, local);
-    let paths = |values: &[String]| {
-        values
-            .iter()
-            .filter(|v| *v != "none")
-            .map(|v| tokens.expand_path(v))
-            .collect::<Result<Vec<_>>>()
-    };
 
-    let configured = paths(&said.identity_files)?;
+    let configured = tokens.expand_paths(&said.identity_files)?;
     let (files, named) = if !target.identity_files.is_empty() {
         (target.identity_files.clone(), true)
     } else if !said.identity_files.is_empty() {
@@ -168,8 +161,8 @@ fn build_hop(target: &SshTarget, said: SshSettings, ctx: &RouteContext<'_>) -> R
     };
     let (of_user, of_all) = if known_hosts.is_empty() {
         let configured = |files: &Option<Vec<String>>, default: [&str; 2]| match files {
-            Some(files) => paths(files),
-            None => paths(&default.map(str::to_owned)),
+            Some(files) => tokens.expand_paths(files),
+            None => tokens.expand_paths(&default.map(str::to_owned)),
         };
         (
             configured(

@@ -60,6 +60,15 @@ impl SshTokens<'_> {
         Ok(expand_home(&text, self.local.home))
     }
 
+    /// Expands each path of a list, and leaves out `none`.
+    pub(super) fn expand_paths(&self, values: &[String]) -> Result<Vec<PathBuf>> {
+        values
+            .iter()
+            .filter(|v| *v != "none")
+            .map(|v| self.expand_path(v))
+            .collect()
+    }
+
     /// A text with its tokens replaced; what a shell would replace is left to it.
     ///
     /// # Errors
