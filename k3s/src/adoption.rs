@@ -69,7 +69,7 @@ impl RetireStep {
         (unit != paths::unit(self.role)).then_some(unit)
     }
 
-    /// What k3s would go on reading beside smartup's settings: its configuration files, and drop-ins that
+    /// Files that k3s would go on reading beside smartup's settings: its configuration files, and drop-ins that
     /// start it otherwise, where smartup's unit has the name of the installer's.
     fn files(&self) -> Vec<PathBuf> {
         let mut files = config_files(Path::new(paths::UPSTREAM_CONFIG));

@@ -36,7 +36,7 @@ pub struct JoinAnswer {
     /// The cluster's network, as an agent gets to know it; None for a server, whose own flags say
     /// it.
     pub network: Option<ClusterNetwork>,
-    /// Whether the servers encrypt Secrets in etcd; None for an agent, and where they do not tell.
+    /// True if the servers encrypt Secrets in etcd; None for an agent, and where they do not tell.
     pub secrets_encryption: Option<bool>,
 }
 
@@ -253,7 +253,7 @@ fn parse_learner(told: &[u8]) -> Option<String> {
     }
 }
 
-/// Whether the servers run with `--secrets-encryption`, as k3s itself compares it when a server
+/// True if the servers run with `--secrets-encryption`, as k3s itself compares it when a server
 /// joins: in what it tells nodes, whom the agents' secret proves.
 async fn secrets_encryption(client: &Client, base: &str, agents: &JoinToken) -> Option<bool> {
     #[derive(Deserialize)]

@@ -1,4 +1,4 @@
-//! What an error of the API means: in words, and whether asking again may help. Pure.
+//! Meaning of an error of the API: in words, and whether asking again may help. Pure.
 
 /// `/readyz` answers with a list of its checks, `[+]` or `[-]` before each: only the failed ones
 /// are worth a line.

@@ -238,7 +238,7 @@ pub(crate) fn checksum_of(list: &str, name: &str) -> Option<String> {
     })
 }
 
-/// Whom the cluster trusts that this host is in: its servers may have releases for the others
+/// Certificate authorities that this host's cluster trusts: its servers may have releases for the others
 /// (`/static/`), and could do anything here anyway.
 fn cluster_authorities() -> Vec<reqwest::Certificate> {
     let found = [paths::SERVER_CA, paths::AGENT_CA].map(fs::read);

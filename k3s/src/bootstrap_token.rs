@@ -41,7 +41,7 @@ pub async fn create_bootstrap_token() -> Result<Option<JoinToken>> {
     .hint("smartup status says whether the API is there"))
 }
 
-/// What k3s's command line says of a command that it does not have.
+/// True if this is what k3s's command line says of a command that it does not have.
 fn knows_no_tokens(said: &str) -> bool {
     said.contains("No help topic for 'token'")
 }

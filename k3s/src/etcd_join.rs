@@ -1,4 +1,4 @@
-//! How a server joins etcd: after those that join just now, and until it has a vote.
+//! A server's way into etcd: after those that join just now, and until it has a vote.
 
 use std::path::Path;
 

@@ -160,7 +160,7 @@ impl K3sFlags {
         }
     }
 
-    /// Whether k3s encrypts Secrets in etcd; None where that is not said, which is no.
+    /// True if k3s encrypts Secrets in etcd; None where that is not said, which is no.
     pub fn secrets_encryption(&self) -> Option<bool> {
         let flag = self
             .0

@@ -1,4 +1,4 @@
-//! What k3s, etcd and administrators write, for the fuzz targets.
+//! Readers of what k3s, etcd and administrators write, for the fuzz targets.
 
 use cluster::Role;
 use prost::Message as _;

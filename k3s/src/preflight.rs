@@ -73,7 +73,7 @@ pub struct ClusterPreflight {
     pub agent_token: Option<JoinToken>,
     /// The cluster's network, as [`JoinAnswer`] has it.
     pub network: Option<ClusterNetwork>,
-    /// Whether Secrets are encrypted in etcd, as [`JoinAnswer`] has it.
+    /// True if Secrets are encrypted in etcd, as [`JoinAnswer`] has it.
     pub secrets_encryption: Option<bool>,
 }
 

@@ -1,4 +1,4 @@
-//! What etcd bears. Pure arithmetic over live state.
+//! The quorum of etcd, and the losses that it bears. Pure arithmetic over live state.
 
 use std::fmt;
 

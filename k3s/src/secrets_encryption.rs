@@ -31,7 +31,7 @@ use crate::settings::paths;
 use crate::skew::ComparableVersion;
 use crate::{EnvFile, EtcdClient, api_client, describe_api_error, source_version};
 
-/// What kube-apiserver encrypts with, and k3s's note of it: its stage, and the hash of the former.
+/// The configuration that kube-apiserver encrypts with, and k3s's note of it: its stage, and the hash of the former.
 /// All servers have the same. k3s takes them from etcd when it starts, once they are there.
 const CONFIG: &str = "cred/encryption-config.json";
 const STATE: &str = "cred/encryption-state.json";
@@ -50,18 +50,18 @@ const ENABLE_LIMIT: Duration = Duration::from_secs(600);
 /// The first release whose kube-apiserver looks at its keys while it runs.
 const OLDEST: &str = "v1.28.0";
 
-/// What a server does with the Secrets that it writes to etcd.
+/// A server's treatment of the Secrets that it writes to etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SecretsEncryption {
-    /// They are in the clear, and it has no key.
+    /// Secrets are in the clear, and the server has no key.
     Off,
-    /// They are in the clear, and somebody has begun to change that with `k3s secrets-encrypt
+    /// Secrets are in the clear, and somebody has begun to change that with `k3s secrets-encrypt
     /// enable`.
     BegunByHand,
-    /// They are in the clear, and it has a key.
+    /// Secrets are in the clear, and the server has a key.
     Prepared,
-    /// They are encrypted.
+    /// Secrets are encrypted.
     On,
 }
 
@@ -75,7 +75,7 @@ fn read_config() -> Result<Option<String>> {
 }
 
 impl SecretsEncryption {
-    /// As this server's disk has it.
+    /// The state as this server's disk has it.
     ///
     /// # Errors
     /// When it cannot be read or understood.

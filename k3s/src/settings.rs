@@ -19,7 +19,7 @@ pub mod paths {
     pub const DATA: &str = "/var/lib/rancher/k3s";
     /// The folder whose archives of images k3s imports when it starts.
     pub const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
-    /// Which image archives k3s has imported already; only where somebody made this file.
+    /// List of the image archives that k3s has imported already; only where somebody made this file.
     pub const IMPORTED: &str = "/var/lib/rancher/k3s/agent/images/.cache.json";
     /// Passwords of the servers and of the agents.
     pub const PASSWD: &str = "/var/lib/rancher/k3s/server/cred/passwd";
@@ -106,7 +106,7 @@ pub struct K3sSettings {
     pub runtime: ContainerRuntime,
     /// etcd's timing, on a server; None = as it is, or k3s's own.
     pub etcd: Option<EtcdTiming>,
-    /// Whether Secrets are encrypted in etcd, on a server that starts a cluster or joins one; None
+    /// True if Secrets are encrypted in etcd, on a server that starts a cluster or joins one; None
     /// = as it is. All servers have it alike, and one that runs must not change it by itself: the
     /// others could not read what it writes.
     pub secrets_encryption: Option<bool>,

@@ -1,4 +1,4 @@
-//! What k3s's servers share: the cluster's keys and passwords, as a server hands them out, and as they lie
+//! Files that k3s's servers share: the cluster's keys and passwords, as a server hands them out, and as they lie
 //! in etcd, encrypted with the cluster's token.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Which versions go together, and how they may change. Pure.
+//! Version skew: which versions go together, and how they may change. Pure.
 //!
 //! Kubernetes' version skew policy (kubernetes.io/releases/version-skew-policy): the API servers
 //! are within one minor version of each other; a kubelet is never newer than they are, and at most
@@ -228,7 +228,7 @@ struct EtcdRule {
     oldest: [u64; 3],
     /// Release of k3s that brings it.
     by_way_of: &'static str,
-    /// What happens otherwise.
+    /// Consequence of breaking the rule.
     reason: &'static str,
 }
 

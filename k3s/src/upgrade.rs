@@ -35,7 +35,7 @@ use crate::skew::{
 use crate::steps::StartStep;
 use crate::{K3sFlags, unit};
 
-/// Which version shall run here, and what must be known of this host for it.
+/// The version that shall run here, and what must be known of this host for it.
 #[derive(Debug, Clone)]
 pub struct K3sUpgrade {
     /// Server or agent.

@@ -18,7 +18,7 @@ const PORT: &str = "6443";
 const UNITS: &str = "/etc/systemd/system";
 /// Extension of what somebody has added to a unit, as by `systemctl edit` (systemd.unit(5)).
 const UNIT_DROP_INS: [&str; 1] = ["conf"];
-/// What smartup's own units, and the reference's, read their environment from.
+/// Folder that smartup's own units, and the reference's, read their environment from.
 const OURS: &str = "/etc/k3s/";
 
 /// k3s that its own installer, or a tool that does the same, has set up on this host.
@@ -28,7 +28,7 @@ pub struct UpstreamInstall {
     pub role: Role,
     /// The API's port, on a server.
     pub port: TcpPort,
-    /// Its settings, as smartup's unit reads them.
+    /// The installation's settings, as smartup's unit reads them.
     pub env: EnvFile,
 }
 

@@ -1,4 +1,4 @@
-//! Which `PodDisruptionBudget` keeps a pod. Pure but for [`list`].
+//! The `PodDisruptionBudget` that keeps a pod. Pure but for [`list_budgets`].
 
 use std::fmt;
 

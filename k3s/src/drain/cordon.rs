@@ -1,4 +1,4 @@
-//! Whose a node's cordon is, and how it is put on and taken off. An annotation tells smartup's own
+//! A node's cordon: whose it is, and how it is put on and taken off. An annotation tells smartup's own
 //! from others'.
 
 use engine::{Error, Result};

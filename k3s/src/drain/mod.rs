@@ -36,7 +36,7 @@ pub struct DrainOptions {
     /// Time after which it is given up. Pods may take their whole grace period (30 s unless they
     /// say otherwise).
     pub timeout: Duration,
-    /// Which pods go.
+    /// Rules for which pods go.
     pub rules: DrainRules,
     /// Reason for the drain; the annotation [`CORDON`] has it.
     pub why: String,
@@ -237,7 +237,7 @@ fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
     .hint("move or delete them, then run again"))
 }
 
-/// Which budgets keep a pod, in words; None = none does.
+/// The budgets that keep a pod, in words; None = none does.
 fn blocking_names(pod: &Pod, budgets: &[DisruptionBudget]) -> Option<String> {
     let (name, keepers) = (PodName::of_pod(pod), budget::blocking_budgets(pod, budgets));
     match &keepers.iter().map(ToString::to_string).collect::<Vec<_>>()[..] {
@@ -492,7 +492,7 @@ impl DrainSession {
     }
 }
 
-/// Whether an eviction is meant.
+/// Mode of an eviction: real, or a dry run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EvictionMode {
     Real,

@@ -1,4 +1,4 @@
-//! Which pods go. Pure.
+//! The choice of the pods that go. Pure.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -56,7 +56,7 @@ pub enum SkipReason {
     Needed,
 }
 
-/// Which pods go, and how, with the names and meanings of kubectl drain.
+/// Rules for which pods go, and how, with the names and meanings of kubectl drain.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are kubectl's")]
 pub struct DrainRules {

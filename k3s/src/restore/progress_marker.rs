@@ -1,4 +1,4 @@
-//! How far a restore has come on this host, kept on its disk.
+//! Progress of a restore on this host, kept on its disk.
 
 use std::path::{Path, PathBuf};
 

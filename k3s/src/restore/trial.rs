@@ -105,7 +105,7 @@ fn trial_arguments(
     arguments
 }
 
-/// What k3s ended with, or the last that was said.
+/// The fatal line that k3s ended with, or the last that was said.
 fn fatal_words(stdout: &str, stderr: &str) -> String {
     let lines = || stdout.lines().chain(stderr.lines());
     let fatal = lines().rfind(|line| line.contains("level=fatal"));
