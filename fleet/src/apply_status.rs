@@ -1,4 +1,4 @@
-//! How far a change of the cluster's file has come, as `apply --watch` has it noted in the cluster.
+//! Progress of a change of the cluster's file, as `apply --watch` has it noted in the cluster.
 
 use std::fmt;
 

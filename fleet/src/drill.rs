@@ -1,4 +1,4 @@
-//! What both sides of a failover drill say to each other, carried by the lines of
+//! Messages between both sides of a failover drill, carried by the lines of
 //! [`crate::protocol`].
 //!
 //! All hosts take part at the same time, each in a conversation of its own that lasts as long as
@@ -95,7 +95,7 @@ pub enum DrillOrder {
     Survey,
     /// Take the cluster's lease, for a fault of this kind.
     Take {
-        /// Which.
+        /// Kind of the fault.
         fault: DrillFault,
     },
     /// Make sure that the lease is still ours.
@@ -104,12 +104,12 @@ pub enum DrillOrder {
     Give,
     /// Ask the API through the VIP, again and again, or stop asking.
     Ask {
-        /// Which of both.
+        /// True to begin, false to stop.
         on: bool,
     },
     /// Arm what undoes the fault, and let it happen.
     Disturb {
-        /// Which.
+        /// Kind of the fault.
         fault: DrillFault,
     },
     /// Undo the fault.
@@ -136,7 +136,7 @@ pub enum DrillReply {
     },
     /// A question to the API has come to its end.
     Asked {
-        /// Which.
+        /// The question that has ended.
         question: ApiQuestion,
         /// Time at which it was asked.
         asked: i64,

@@ -1,4 +1,4 @@
-//! Whose turn it is. Pure: what the hosts say goes in, what they are told comes out.
+//! The order in which hosts have their turns. Pure: what the hosts say goes in, what they are told comes out.
 //!
 //! The stages: servers that are members already, restarted one at a time, the VIP's holder last;
 //! the server that starts a new cluster; the other new servers, each as soon as the one before has
@@ -48,7 +48,7 @@ impl ListedHost {
 /// Order to a host.
 #[derive(Debug, Clone)]
 pub struct HostOrder {
-    /// Whom.
+    /// Host that gets the order.
     pub host: HostId,
     /// Message that is sent.
     pub say: ToNode,
@@ -98,7 +98,7 @@ struct HostProgress {
     end: Option<HostEnd>,
 }
 
-/// Which timing of etcd's a server bears.
+/// A server's answer about the timing of etcd's that it bears.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TimingAnswer {
     NotAsked,
@@ -403,7 +403,7 @@ impl Orchestrator {
         self.prunes
     }
 
-    /// Why nobody may be removed, and so nothing begins. While a host does not answer, it is not
+    /// The reason why nobody may be removed, and so nothing begins. While a host does not answer, it is not
     /// known whose nodes are not listed; then nobody is removed in the end.
     pub fn prune_refusal(&self) -> Option<Error> {
         if !self.prunes || self.progress.iter().any(|s| s.state.is_none()) {

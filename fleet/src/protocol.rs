@@ -1,4 +1,4 @@
-//! What the control side and `smartup node` say to each other: one JSON object a line, in both
+//! Messages between the control side and `smartup node`: one JSON object a line, in both
 //! directions.
 //!
 //! The control side opens with a [`NodeJob`]. For [`NodeJob::Setup`] and [`NodeJob::Upgrade`] this
@@ -62,7 +62,7 @@ use crate::token::TokenJob;
 pub enum ToNode {
     /// The job; always the first line.
     Job(NodeJob),
-    /// Which timing of etcd's does this server bear?
+    /// Measure which timing of etcd's this server bears.
     Measure {
         /// The other servers' addresses.
         servers: Vec<IpAddr>,
@@ -85,7 +85,7 @@ pub enum ToNode {
     Clock,
     /// Try whether these let it in, all at once.
     Knock {
-        /// Which.
+        /// Ports to try.
         at: Vec<PortProbe>,
     },
     /// Of a drill.
@@ -127,7 +127,7 @@ pub enum NodeJob {
         called: Vec<String>,
         /// Options of the removal.
         how: LeaveOptions,
-        /// What of it is done now.
+        /// Part of the removal that is done now.
         part: RemovalPart,
     },
     /// A server says what would come of the removal of other nodes, one after the other. Answers a
@@ -206,7 +206,7 @@ pub struct EnableUpdatesJob {
     pub goes_on: bool,
 }
 
-/// Which version of k3s shall run on a member of a cluster. The conversation is that of
+/// The version of k3s that shall run on a member of a cluster. The conversation is that of
 /// [`NodeJob::Setup`], without tickets; k3s is sent to a host only when it is its turn
 /// ([`FromNode::Wants`]), so that one whose turn does not come is left as it was.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -233,20 +233,20 @@ pub struct UpgradeJob {
 pub enum RemovalPart {
     /// All of it: nobody can reach the host.
     All,
-    /// Its pods go elsewhere. Then its k3s is to end, which would bring the node back.
+    /// The node's pods go elsewhere. Then its k3s is to end, which would bring the node back.
     Drain,
     /// The rest: its member of etcd, and the node.
     Node,
 }
 
-/// Who a host is, as it says itself.
+/// Identity of a host, as it says itself.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostIdentity {
     /// Name that its node has, or would have.
     pub name: String,
     /// All its addresses.
     pub addresses: Vec<IpAddr>,
-    /// Its place in a cluster; None = smartup has not set it up, or that was undone.
+    /// The host's place in a cluster; None = smartup has not set it up, or that was undone.
     pub member: Option<MemberIdentity>,
     /// True if a k3s runs there, whoever has set it up.
     pub runs_k3s: bool,
@@ -261,12 +261,12 @@ pub struct MemberIdentity {
     pub vip: IpAddr,
 }
 
-/// What would come of the removal of a node.
+/// Forecast of the removal of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RemovalForecast {
-    /// What would happen, in words.
+    /// Effect of the removal, in words.
     pub what: String,
-    /// Why it would be refused; None = it would not.
+    /// Reason why it would be refused; None = it would not.
     pub refusal: Option<WireFailure>,
 }
 
@@ -545,7 +545,7 @@ pub enum FromNode {
 pub struct ClusterDescription {
     /// The API's port.
     pub port: TcpPort,
-    /// Its nodes, servers first.
+    /// The cluster's nodes, servers first.
     pub nodes: Vec<ClusterNode>,
 }
 

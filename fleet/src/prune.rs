@@ -1,4 +1,4 @@
-//! How many nodes may be removed since the cluster's file does not list them. Pure.
+//! Limit of the nodes that are removed since the cluster's file does not list them. Pure.
 
 use cluster::Role;
 use engine::{Error, Result};

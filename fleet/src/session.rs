@@ -222,7 +222,7 @@ fn local_user() -> String {
     )
 }
 
-/// What of a name means nothing to a shell.
+/// The characters of a name that mean nothing to a shell.
 fn shell_word(name: &str) -> String {
     name.chars()
         .filter(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))

@@ -22,7 +22,7 @@ pub enum TokenJob {
     Adopt {
         /// Ticket for the host's role.
         ticket: WireSecret,
-        /// As with [`TokenJob::Begin`].
+        /// Recipients of the old secret, as with [`TokenJob::Begin`].
         recipients: Vec<String>,
     },
     /// Restart k3s with them.

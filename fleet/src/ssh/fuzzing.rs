@@ -1,4 +1,4 @@
-//! What others write about SSH, for the fuzz targets.
+//! Readers of what others write about SSH, for the fuzz targets.
 
 use std::path::Path;
 

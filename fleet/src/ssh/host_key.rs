@@ -1,4 +1,4 @@
-//! Whether the host at the other end is the one that is meant.
+//! The check that the host at the other end is the one that is meant.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! What `known_hosts` files say about a host's key (sshd(8), `SSH_KNOWN_HOSTS` FILE FORMAT): text
+//! Lookup of a host's key in `known_hosts` files (sshd(8), `SSH_KNOWN_HOSTS` FILE FORMAT): text
 //! in, verdict out.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! How long a host may take to let us in, while the time in which a human types does not count.
+//! Time limit for a host to let us in; the time in which a human types does not count.
 
 use std::time::Duration;
 

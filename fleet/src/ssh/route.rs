@@ -1,4 +1,4 @@
-//! Where a host is and how to get there: what the caller says, then `~/.ssh/config`, then the
+//! A host's address and the route to it: what the caller says, then `~/.ssh/config`, then the
 //! defaults.
 
 use std::path::PathBuf;
