@@ -15,7 +15,8 @@ use crate::settings::paths;
 use crate::steps::may_stop_here;
 use crate::upstream_install::{config_files, starting_drop_ins};
 
-/// Writes down that the installer's unit ran here, before anything of it changes: undone, it runs again.
+/// Writes down that the installer's unit ran here, before anything of it changes: undone, it runs
+/// again.
 pub struct TakeOverStep {
     /// Server or agent.
     pub role: Role,
@@ -53,8 +54,8 @@ fn replaces_unit(entry: &JournalEntry, unit: &str) -> bool {
     matches!(&entry.undo, UndoRecord::ReplacedUnit { unit: known } if known == unit)
 }
 
-/// The unit and the configuration files of k3s's own installer make room for smartup's unit, which has
-/// their settings. Pods run on.
+/// The unit and the configuration files of k3s's own installer make room for smartup's unit, which
+/// has their settings. Pods run on.
 pub struct RetireStep {
     /// Server or agent.
     pub role: Role,
@@ -69,8 +70,8 @@ impl RetireStep {
         (unit != paths::unit(self.role)).then_some(unit)
     }
 
-    /// Files that k3s would go on reading beside smartup's settings: its configuration files, and drop-ins that
-    /// start it otherwise, where smartup's unit has the name of the installer's.
+    /// Files that k3s would go on reading beside smartup's settings: its configuration files, and
+    /// drop-ins that start it otherwise, where smartup's unit has the name of the installer's.
     fn files(&self) -> Vec<PathBuf> {
         let mut files = config_files(Path::new(paths::UPSTREAM_CONFIG));
         if self.unit().is_none() {

@@ -55,9 +55,12 @@ struct TrustedClient {
 impl JoinTarget {
     fn no_answer(&self, e: reqwest::Error) -> Error {
         let base = self.vip.api_url(self.port);
-        Error::failed(format!("no server answers at {base}")).because(e).hint(
-            "is the first server up (smartup status there), is the VIP right, and may this host reach that port through the firewall?",
-        )
+        Error::failed(format!("no server answers at {base}"))
+            .because(e)
+            .hint(
+                "is the first server up (smartup status there), is the VIP right, and may this \
+                 host reach that port through the firewall?",
+            )
     }
 
     /// Fetches the cluster's CA, compares it with what the token pins, and trusts it.
@@ -90,8 +93,13 @@ impl JoinTarget {
             .to_vec();
         let pinned = match self.token.matches_ca(&ca) {
             Some(false) => {
-                return Err(Error::invalid(format!("the token pins another cluster's CA than the one at {base}"))
-                    .hint("take a new ticket from a server of the cluster behind this VIP: smartup ticket"));
+                return Err(Error::invalid(format!(
+                    "the token pins another cluster's CA than the one at {base}"
+                ))
+                .hint(
+                    "take a new ticket from a server of the cluster behind this VIP: smartup \
+                     ticket",
+                ));
             }
             Some(true) => true,
             None => false,
@@ -154,9 +162,12 @@ impl JoinTarget {
             if !about_certificate(&e) {
                 return self.no_answer(e);
             }
-            Error::failed(format!("{base} cannot be asked with the cluster's own CA")).because(e).hint(
-                "if the certificate does not name the VIP: on each server add --tls-san VIP, stop k3s, `k3s certificate rotate`, start it",
-            )
+            Error::failed(format!("{base} cannot be asked with the cluster's own CA"))
+                .because(e)
+                .hint(
+                    "if the certificate does not name the VIP: on each server add --tls-san VIP, \
+                     stop k3s, `k3s certificate rotate`, start it",
+                )
         })?;
         match answer.status() {
             StatusCode::OK => {
@@ -176,9 +187,13 @@ impl JoinTarget {
                     joined.secrets_encryption = secrets_encryption(&client, &base, agents).await;
                     if shared.lack_secrets_key(joined.secrets_encryption) {
                         return Err(Error::refused(
-                            "the cluster begins to encrypt its Secrets just now, and this host would not get the key",
+                            "the cluster begins to encrypt its Secrets just now, and this host \
+                             would not get the key",
                         )
-                        .hint("run again when that is done; if it was cut off: smartup apply, without new servers"));
+                        .hint(
+                            "run again when that is done; if it was cut off: smartup apply, \
+                             without new servers",
+                        ));
                     }
                 } else {
                     joined.network = ClusterNetwork::from_config(&told);

@@ -117,8 +117,8 @@ pub async fn source_program(source: &K3sSource) -> Option<PathBuf> {
     }
 }
 
-/// True if the release is at k3s's place: by what the program there says, and by its content. That is
-/// the pinned one, or else, where smartup has installed a k3s here, one that it has.
+/// True if the release is at k3s's place: by what the program there says, and by its content. That
+/// is the pinned one, or else, where smartup has installed a k3s here, one that it has.
 async fn is_installed(host: &Host, version: &K3sVersion) -> bool {
     let binary = Path::new(paths::BINARY);
     if !says_version(binary, version).await {
@@ -238,8 +238,8 @@ pub(crate) fn checksum_of(list: &str, name: &str) -> Option<String> {
     })
 }
 
-/// Certificate authorities that this host's cluster trusts: its servers may have releases for the others
-/// (`/static/`), and could do anything here anyway.
+/// Certificate authorities that this host's cluster trusts: its servers may have releases for the
+/// others (`/static/`), and could do anything here anyway.
 fn cluster_authorities() -> Vec<reqwest::Certificate> {
     let found = [paths::SERVER_CA, paths::AGENT_CA].map(fs::read);
     let bundles = found.iter().flatten();
@@ -247,8 +247,8 @@ fn cluster_authorities() -> Vec<reqwest::Certificate> {
     certificates.flatten().collect()
 }
 
-/// Downloads a release to `target`, where only root may read, and compares its checksum: with the one
-/// that is pinned, or with the list that lies beside it.
+/// Downloads a release to `target`, where only root may read, and compares its checksum: with the
+/// one that is pinned, or with the list that lies beside it.
 async fn download_release(
     host: &Host,
     pinned: &K3sVersion,
@@ -259,10 +259,12 @@ async fn download_release(
     let mirror = mirror.unwrap_or(OWN_RELEASES);
     if pinned.sha256().is_none() && mirror.starts_with("http://") {
         return Err(Error::refused(format!(
-            "k3s {version} would come from {mirror} without encryption, and nothing says which program it has to be"
+            "k3s {version} would come from {mirror} without encryption, and nothing says which \
+             program it has to be"
         ))
         .hint(format!(
-            "pin it: {version}@sha256:… with the SHA-256 of the binary, from k3s's own release; or use https"
+            "pin it: {version}@sha256:… with the SHA-256 of the binary, from k3s's own release; or \
+             use https"
         )));
     }
     let (name, list_name) = release_files(std::env::consts::ARCH).ok_or_else(|| {
@@ -326,8 +328,11 @@ async fn download_release(
     }
     let sum = engine::encode_hex(&sum.finalize());
     if sum != wanted {
-        return Err(Error::failed(format!("the download of k3s {version} is not what it should be: its SHA-256 is {sum}, {said_by} {wanted}"))
-            .hint("run again; if it stays so, do not trust the mirror"));
+        return Err(Error::failed(format!(
+            "the download of k3s {version} is not what it should be: its SHA-256 is {sum}, \
+             {said_by} {wanted}"
+        ))
+        .hint("run again; if it stays so, do not trust the mirror"));
     }
     let mut magic = [0_u8; 4];
     File::open(target)

@@ -12,8 +12,8 @@ const LIFETIME: &str = "24h";
 /// k3s asks the API, which may be on its way from one server to another.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Has this server's k3s make a bootstrap token, in the long form. None where k3s is too old to know
-/// them (before 1.24.11, 1.25.7 and 1.26.2).
+/// Has this server's k3s make a bootstrap token, in the long form. None where k3s is too old to
+/// know them (before 1.24.11, 1.25.7 and 1.26.2).
 ///
 /// # Errors
 /// When the API does not take it.

@@ -1,4 +1,5 @@
-//! k3s's certificates on a host: until when they are good, and whether k3s has to restart for new ones.
+//! k3s's certificates on a host: until when they are good, and whether k3s has to restart for new
+//! ones.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,8 +14,8 @@ pub const SERVER_CERTIFICATES: &str = "/var/lib/rancher/k3s/server/tls";
 /// Folder of every node's own certificates.
 pub const NODE_CERTIFICATES: &str = "/var/lib/rancher/k3s/agent";
 
-/// k3s renews certificates when it starts, those with less than 120 days left (90 before May 2025), of
-/// 365. Nothing but a start does it (k3s issue 10865).
+/// k3s renews certificates when it starts, those with less than 120 days left (90 before May 2025),
+/// of 365. Nothing but a start does it (k3s issue 10865).
 const RENEWED: SignedDuration = SignedDuration::from_hours(80 * 24);
 
 /// A certificate on disk, and when it is good.
@@ -94,8 +95,9 @@ fn parse_certificates(path: &Path) -> Result<Vec<StoredCertificate>> {
     Ok(found)
 }
 
-/// Certificates without which a host cannot talk to others: the API server's, etcd's to its peers, and the
-/// kubelet's. All are as old as these, but for what earlier releases of k3s have left behind.
+/// Certificates without which a host cannot talk to others: the API server's, etcd's to its peers,
+/// and the kubelet's. All are as old as these, but for what earlier releases of k3s have left
+/// behind.
 const VITAL: [&str; 3] = [
     "server/tls/serving-kube-apiserver.crt",
     "server/tls/etcd/peer-server-client.crt",
@@ -147,8 +149,8 @@ impl RenewableCertificates {
     }
 }
 
-/// Remembers what k3s has not renewed when it was restarted for it, so that it is not restarted for that
-/// again.
+/// Remembers what k3s has not renewed when it was restarted for it, so that it is not restarted for
+/// that again.
 ///
 /// # Errors
 /// When the file cannot be written.
@@ -177,8 +179,8 @@ fn in_vain_line(certificate: &StoredCertificate) -> String {
     format!("{} {}", certificate.not_after, certificate.file.display())
 }
 
-/// True if a certificate has to be renewed now: where others than k3s's 365 days are set, in the last
-/// quarter of its time.
+/// True if a certificate has to be renewed now: where others than k3s's 365 days are set, in the
+/// last quarter of its time.
 fn is_due(certificate: &StoredCertificate, now: Timestamp) -> bool {
     let left = certificate.not_after.duration_since(now);
     let time = certificate.not_after.duration_since(certificate.issued);

@@ -49,8 +49,12 @@ fn takes_v1(version: &ComparableVersion, flags: &K3sFlags) -> Result<()> {
     if version.minor() < REFUSED_FROM || flags.values("--kubelet-arg").any(|arg| arg == ALLOWED) {
         return Ok(());
     }
-    Err(Error::refused(format!("the kubelet of k3s {version} does not start on this host, which has control groups of v1")).hint(format!(
-        "boot it with systemd.unified_cgroup_hierarchy=1, which Kubernetes will need some day; or, until then, --kubelet-arg={ALLOWED} as a flag of k3s"
+    Err(Error::refused(format!(
+        "the kubelet of k3s {version} does not start on this host, which has control groups of v1"
+    ))
+    .hint(format!(
+        "boot it with systemd.unified_cgroup_hierarchy=1, which Kubernetes will need some day; or, \
+         until then, --kubelet-arg={ALLOWED} as a flag of k3s"
     )))
 }
 

@@ -91,7 +91,8 @@ const CAUSES: &[(&str, StartFailure)] = &[
         "Node password rejected",
         fatal_cause(
             "a node of this host's name is registered with another password",
-            "if this host replaces it, remove the old node first: kubectl delete node NAME; otherwise give this host a name of its own",
+            "if this host replaces it, remove the old node first: kubectl delete node NAME; \
+             otherwise give this host a name of its own",
         ),
     ),
     (
@@ -104,8 +105,10 @@ const CAUSES: &[(&str, StartFailure)] = &[
     (
         "is valid for",
         fatal_cause(
-            "the server's certificate does not name the address it was asked at (the VIP is missing in it)",
-            "on each server, in turn: add --tls-san VIP, stop k3s, k3s certificate rotate, start it",
+            "the server's certificate does not name the address it was asked at (the VIP is \
+             missing in it)",
+            "on each server, in turn: add --tls-san VIP, stop k3s, k3s certificate rotate, start \
+             it",
         ),
     ),
     (
@@ -119,7 +122,8 @@ const CAUSES: &[(&str, StartFailure)] = &[
         "certificate signed by unknown authority",
         fatal_cause(
             "the data folder on this host belongs to another cluster",
-            "smartup reset, or move /var/lib/rancher/k3s away if it is not smartup's; then join again",
+            "smartup reset, or move /var/lib/rancher/k3s away if it is not smartup's; then join \
+             again",
         ),
     ),
     (
@@ -177,7 +181,8 @@ const CAUSES: &[(&str, StartFailure)] = &[
         "not run on a host using cgroup v1",
         fatal_cause(
             "its kubelet does not start with control groups of v1",
-            "boot the host with systemd.unified_cgroup_hierarchy=1, or set --kubelet-arg=fail-cgroupv1=false",
+            "boot the host with systemd.unified_cgroup_hierarchy=1, or set \
+             --kubelet-arg=fail-cgroupv1=false",
         ),
     ),
     (

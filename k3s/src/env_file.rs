@@ -24,8 +24,8 @@ impl EnvFile {
         Self(lines.map(str::to_owned).collect())
     }
 
-    /// Environment of k3s's unit in this role: as smartup has written it, or somebody by hand as in the
-    /// reference, or else as k3s's own installer has left it; nothing where k3s is not set up.
+    /// Environment of k3s's unit in this role: as smartup has written it, or somebody by hand as in
+    /// the reference, or else as k3s's own installer has left it; nothing where k3s is not set up.
     pub fn of_unit(role: Role) -> Self {
         if let Ok(text) = std::fs::read_to_string(paths::env(role)) {
             return Self::parse(&text);

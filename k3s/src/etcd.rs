@@ -214,7 +214,8 @@ pub enum EtcdError {
     /// etcd's server/etcdserver/server.go), so that a change of the membership could cost the
     /// quorum.
     #[error(
-        "etcd at {url} refuses while its cluster is not healthy: too few members have been connected for 5 s"
+        "etcd at {url} refuses while its cluster is not healthy: too few members have been \
+         connected for 5 s"
     )]
     Unhealthy {
         /// The client URL.
@@ -277,7 +278,8 @@ impl From<EtcdError> for engine::Error {
         let hint = match &e {
             EtcdError::NoCertificate { .. } => Some("ask on a server that has joined the cluster"),
             EtcdError::Unhealthy { .. } => Some(
-                "try again in some seconds; if it stays so, bring back the members that do not answer (smartup status)",
+                "try again in some seconds; if it stays so, bring back the members that do not \
+                 answer (smartup status)",
             ),
             EtcdError::Unreachable { .. } => {
                 Some("see whether k3s-server runs there, and whether 2379/tcp is let in")

@@ -13,8 +13,8 @@ use engine::{Context as _, Error, Host, Result, Step, StepState, kept_path};
 
 use crate::etcd::{EtcdClient, EtcdError, MemberState};
 
-/// Time for it: the leader looks at the members' versions every 4 s, and each member then changes its
-/// own data.
+/// Time for it: the leader looks at the members' versions every 4 s, and each member then changes
+/// its own data.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Major and minor version of an etcd: 3 and 6.
@@ -31,8 +31,8 @@ fn previous_version() -> PathBuf {
     kept_path("etcd-before-upgrade")
 }
 
-/// Writes down which etcd runs here, before another k3s brings another one. Where none answers it is
-/// being repaired, and what was written before stays.
+/// Writes down which etcd runs here, before another k3s brings another one. Where none answers it
+/// is being repaired, and what was written before stays.
 pub(crate) async fn keep_etcd_version() -> Result<()> {
     let path = previous_version();
     if path.exists() {
@@ -101,7 +101,10 @@ pub(crate) async fn lower_cluster_version(host: &Host) -> Result<()> {
             "etcd's data did not go back to {target} within {} s: {last}",
             LIMIT.as_secs()
         ))
-        .hint("all servers have the newer etcd, and an older one does not start beside them; mend the new k3s and run the upgrade again, or have this server leave and join")
+        .hint(
+            "all servers have the newer etcd, and an older one does not start beside them; mend \
+             the new k3s and run the upgrade again, or have this server leave and join",
+        )
     })
 }
 

@@ -450,8 +450,14 @@ impl ClusterLease {
                     ));
                 }
                 Err(NotRenewed::Lost(to)) => {
-                    return Err(Error::refused(format!("the lease {} was lost: {to}", self.held.place))
-                        .hint("another operation may be under way; look at smartup status, and run the same command again to go on"));
+                    return Err(Error::refused(format!(
+                        "the lease {} was lost: {to}",
+                        self.held.place
+                    ))
+                    .hint(
+                        "another operation may be under way; look at smartup status, and run the \
+                         same command again to go on",
+                    ));
                 }
             }
         }
@@ -468,9 +474,13 @@ impl ClusterLease {
 /// The error for a lease that could not be taken because of the API.
 fn acquire_error(place: &LeasePlace, e: &kube::Error) -> Error {
     Error::failed(format!(
-                "cannot take the lease {place}: {}",
-                describe_api_error(e)
-            )).hint("smartup status on a server says whether the API answers; run the same command again when it does")
+        "cannot take the lease {place}: {}",
+        describe_api_error(e)
+    ))
+    .hint(
+        "smartup status on a server says whether the API answers; run the same command again when \
+         it does",
+    )
 }
 
 impl Drop for ClusterLease {

@@ -21,8 +21,8 @@ const FLANNEL: [&str; 2] = [
     "flannel.alpha.coreos.com/public-ipv6",
 ];
 
-/// Addresses of all nodes, anew each time that a node changes, until the API does not answer: by then the
-/// kubeconfig may have another certificate, or be another cluster's.
+/// Addresses of all nodes, anew each time that a node changes, until the API does not answer: by
+/// then the kubeconfig may have another certificate, or be another cluster's.
 ///
 /// # Errors
 /// When the kubeconfig is not there or cannot be used.

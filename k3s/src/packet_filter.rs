@@ -17,8 +17,8 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// Times that it is tried: somebody else may change the same rules meanwhile.
 const TRIES: usize = 3;
 
-/// Takes k3s's chains, and all rules that lead there, out of the packet filter. All others stay, also
-/// those that somebody adds meanwhile.
+/// Takes k3s's chains, and all rules that lead there, out of the packet filter. All others stay,
+/// also those that somebody adds meanwhile.
 ///
 /// # Errors
 /// When they cannot be taken out.

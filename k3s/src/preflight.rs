@@ -144,11 +144,15 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
         }) => {
             let mut findings = vec![check_leftovers(host, Some(&ca)), clock_offset(clock_ahead)];
             findings.push(if pinned {
-                PreflightFinding::ok(PreflightCheck::Cluster, format!("the cluster at {} takes the token", settings.join_url()))
+                PreflightFinding::ok(
+                    PreflightCheck::Cluster,
+                    format!("the cluster at {} takes the token", settings.join_url()),
+                )
             } else {
                 PreflightFinding::warn(
                     PreflightCheck::Cluster,
-                    "the token does not pin the cluster's CA, so this host trusts whoever answers at the VIP",
+                    "the token does not pin the cluster's CA, so this host trusts whoever answers \
+                     at the VIP",
                     "use a ticket, or the long token from `smartup ticket` (K10…)",
                 )
             });
@@ -229,7 +233,8 @@ fn check_adoption() -> PreflightFinding {
 
 /// A k3s that smartup did not set up, or another Kubernetes.
 async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
-    let hint = "to take a cluster of k3s's own installer over: smartup adopt; to build another one here, uninstall that first (k3s-uninstall.sh)";
+    let hint = "to take a cluster of k3s's own installer over: smartup adopt; to build another one \
+        here, uninstall that first (k3s-uninstall.sh)";
     if let Some(config) = foreign_config(Path::new(paths::UPSTREAM_CONFIG)) {
         return PreflightFinding::fail(
             PreflightCheck::ForeignK3s,
@@ -320,11 +325,20 @@ fn role_refusal(what: String, hint: &str) -> PreflightFinding {
 fn vendor_flags(vendor: &unit::VendorUnit, settings: &K3sSettings) -> PreflightFinding {
     let conflicts = settings.flags().find_conflicts(&vendor.flags);
     match conflicts.first() {
-        None => PreflightFinding::ok(PreflightCheck::VendorUnit, format!("{} is used as it is", vendor.path.display())),
+        None => PreflightFinding::ok(
+            PreflightCheck::VendorUnit,
+            format!("{} is used as it is", vendor.path.display()),
+        ),
         Some((ours, theirs)) => PreflightFinding::fail(
             PreflightCheck::VendorUnit,
-            &Error::invalid(format!("{} has {theirs}, which does not go with {ours}", vendor.path.display()))
-                .hint("ask for what the unit has (for example --port), or override the unit with one of your own"),
+            &Error::invalid(format!(
+                "{} has {theirs}, which does not go with {ours}",
+                vendor.path.display()
+            ))
+            .hint(
+                "ask for what the unit has (for example --port), or override the unit with one of \
+                 your own",
+            ),
         ),
     }
 }
@@ -344,7 +358,8 @@ fn check_leftovers(host: &Host, ca: Option<&[u8]>) -> PreflightFinding {
         });
         if !same {
             let what = format!("{} holds the data of another cluster", paths::DATA);
-            let hint = "if nobody needs it any more: smartup reset, or move that folder away; then run again";
+            let hint = "if nobody needs it any more: smartup reset, or move that folder away; then \
+                run again";
             return PreflightFinding::fail(
                 PreflightCheck::DataFolder,
                 &Error::refused(what).hint(hint),
@@ -466,7 +481,8 @@ pub fn check_fsync(dir: &Path) -> PreflightFinding {
                         "the disk is slow: 1 fsync of 100 takes {} ms",
                         p99.as_millis()
                     ),
-                    "etcd wants 10 ms at most: use an SSD, keep other writers off it; leaders get lost on slow disks",
+                    "etcd wants 10 ms at most: use an SSD, keep other writers off it; leaders get \
+                     lost on slow disks",
                 )
             } else {
                 PreflightFinding::ok(

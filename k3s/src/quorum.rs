@@ -49,9 +49,12 @@ impl Quorum {
         if !healthy || !self.is_there() || self.voters < 3 || self.healthy > self.needed() {
             return Ok(());
         }
-        Err(Error::refused(format!("{self}: stopping {name} would lose quorum")).hint(
-            "bring the server back that is not healthy (smartup status names it), or take it out of the cluster if it is gone for ever: smartup remove HOST",
-        ))
+        Err(
+            Error::refused(format!("{self}: stopping {name} would lose quorum")).hint(
+                "bring the server back that is not healthy (smartup status names it), or take it \
+                 out of the cluster if it is gone for ever: smartup remove HOST",
+            ),
+        )
     }
 
     /// Checks that the rest would go on if a healthy voter were lost: asked before one is disturbed
@@ -63,8 +66,13 @@ impl Quorum {
         if self.healthy > self.needed() {
             return Ok(());
         }
-        Err(Error::refused(format!("{self}: without {without} there would be no quorum"))
-            .hint("three servers bear the loss of one, if all are healthy (smartup status names those that are not)"))
+        Err(Error::refused(format!(
+            "{self}: without {without} there would be no quorum"
+        ))
+        .hint(
+            "three servers bear the loss of one, if all are healthy (smartup status names those \
+             that are not)",
+        ))
     }
 
     /// The others, when one voter is taken out. `healthy`: whether that one is.
@@ -87,8 +95,14 @@ impl Quorum {
     /// then etcd takes no change.
     pub fn may_remove(self, name: &str, healthy: bool) -> Result<()> {
         if !self.is_there() {
-            return Err(Error::failed(format!("{self}: without a quorum etcd cannot take {name} out"))
-                .hint("bring other servers back first; if they are gone for ever, restore a snapshot, which loses what was written since: smartup snapshot restore -f FILE NAME, with --without HOST for each lost server"));
+            return Err(Error::failed(format!(
+                "{self}: without a quorum etcd cannot take {name} out"
+            ))
+            .hint(
+                "bring other servers back first; if they are gone for ever, restore a snapshot, \
+                 which loses what was written since: smartup snapshot restore -f FILE NAME, with \
+                 --without HOST for each lost server",
+            ));
         }
         let rest = self.without(healthy);
         if rest.voters == 0 {
@@ -100,8 +114,12 @@ impl Quorum {
         if rest.is_there() {
             return Ok(());
         }
-        Err(Error::refused(format!("{self}: removing {name} would leave {rest}"))
-            .hint("bring the server back that is not healthy (smartup status names it), or remove that one first if it is gone for ever"))
+        Err(
+            Error::refused(format!("{self}: removing {name} would leave {rest}")).hint(
+                "bring the server back that is not healthy (smartup status names it), or remove \
+                 that one first if it is gone for ever",
+            ),
+        )
     }
 }
 

@@ -67,7 +67,10 @@ impl ReleaseChannels {
         let text = ask.await.map_err(|e| {
             Error::failed(format!("cannot ask {url} for k3s's releases"))
                 .because(e)
-                .hint("name the release, or give a folder with a k3s of each minor version on the way")
+                .hint(
+                    "name the release, or give a folder with a k3s of each minor version on the \
+                     way",
+                )
         })?;
         serde_json::from_str(&text).context(format!("{url} does not name k3s's releases"))
     }

@@ -54,7 +54,8 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
         .collect();
     let absent = string_list(data, "absent");
     // a data folder that was there, such as one with images for a host without a registry, is as it
-    // was; one that somebody has moved to another disk since, and linked, has the cluster's keys there
+    // was; one that somebody has moved to another disk since, and linked, has the cluster's keys
+    // there
     if data["present"].is_array() && !absent.contains(&paths::DATA) {
         let present: BTreeSet<PathBuf> = string_list(data, "present")
             .into_iter()

@@ -22,8 +22,9 @@ pub fn restart_plan(role: Role, node_ip: IpAddr, url: &str) -> StepPlan {
     plan
 }
 
-/// The steps that restart k3s on a host whose cluster's API is away, and wait until it works. etcd is not
-/// asked: its quorum comes only when other servers have restarted as well. `url`: the API through the VIP.
+/// The steps that restart k3s on a host whose cluster's API is away, and wait until it works. etcd
+/// is not asked: its quorum comes only when other servers have restarted as well. `url`: the API
+/// through the VIP.
 pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
     let mut plan = StepPlan::default();
     plan.push(UnitStep {

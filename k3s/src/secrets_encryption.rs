@@ -31,8 +31,9 @@ use crate::settings::paths;
 use crate::skew::ComparableVersion;
 use crate::{EnvFile, EtcdClient, api_client, describe_api_error, source_version};
 
-/// The configuration that kube-apiserver encrypts with, and k3s's note of it: its stage, and the hash of the former.
-/// All servers have the same. k3s takes them from etcd when it starts, once they are there.
+/// The configuration that kube-apiserver encrypts with, and k3s's note of it: its stage, and the
+/// hash of the former. All servers have the same. k3s takes them from etcd when it starts, once
+/// they are there.
 const CONFIG: &str = "cred/encryption-config.json";
 const STATE: &str = "cred/encryption-state.json";
 /// Both, in a server's folder of k3s's data.
@@ -93,8 +94,12 @@ impl SecretsEncryption {
             providers: Vec<Map<String, Value>>,
         }
         // serde's own message may quote the key
-        let config: Config = serde_json::from_str(config)
-            .map_err(|_| Error::failed(format!("{} is damaged", server_path(CONFIG).display())).hint("do not delete it: it has the keys to all Secrets; each other server has the same file, and each snapshot its content"))?;
+        let config: Config = serde_json::from_str(config).map_err(|_| {
+            Error::failed(format!("{} is damaged", server_path(CONFIG).display())).hint(
+                "do not delete it: it has the keys to all Secrets; each other server has the same \
+                 file, and each snapshot its content",
+            )
+        })?;
         let providers = config.resources.iter().flat_map(|r| &r.providers);
         let has_key: Vec<bool> = providers.map(|p| !p.contains_key("identity")).collect();
         // the first one writes, all of them read
@@ -127,7 +132,10 @@ fn config_text(provider: &str, key: &str, writes: bool) -> String {
         [identity, keys]
     };
     format!(
-        r#"{{"kind":"EncryptionConfiguration","apiVersion":"apiserver.config.k8s.io/v1","resources":[{{"resources":["secrets"],"providers":[{}]}}]}}"#,
+        concat!(
+            r#"{{"kind":"EncryptionConfiguration","apiVersion":"apiserver.config.k8s.io/v1","#,
+            r#""resources":[{{"resources":["secrets"],"providers":[{}]}}]}}"#
+        ),
         providers.join(",")
     )
 }
@@ -157,7 +165,10 @@ pub async fn check_secrets_encryption() -> Result<SecretsEncryption> {
         SecretsEncryption::BegunByHand => Err(Error::refused(
             "somebody has begun to encrypt Secrets by hand (k3s secrets-encrypt enable)",
         )
-        .hint("go on by hand: --secrets-encryption on all servers, restart them one by one, `k3s secrets-encrypt rotate-keys` on one, restart all once more")),
+        .hint(
+            "go on by hand: --secrets-encryption on all servers, restart them one by one, `k3s \
+             secrets-encrypt rotate-keys` on one, restart all once more",
+        )),
         state => Ok(state),
     }
 }
@@ -317,8 +328,9 @@ impl StoredSecrets {
     }
 }
 
-/// Waits until this server's own kube-apiserver encrypts what it writes: each looks at its keys once a
-/// minute, whatever k3s says before. It is tried with a Secret that is empty, and goes again.
+/// Waits until this server's own kube-apiserver encrypts what it writes: each looks at its keys
+/// once a minute, whatever k3s says before. It is tried with a Secret that is empty, and goes
+/// again.
 async fn wait_until_encrypting(host: &Host, client: &Client) -> Result<()> {
     let probe = SecretName {
         namespace: "kube-system".into(),

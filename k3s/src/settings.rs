@@ -19,7 +19,8 @@ pub mod paths {
     pub const DATA: &str = "/var/lib/rancher/k3s";
     /// The folder whose archives of images k3s imports when it starts.
     pub const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
-    /// List of the image archives that k3s has imported already; only where somebody made this file.
+    /// List of the image archives that k3s has imported already; only where somebody made this
+    /// file.
     pub const IMPORTED: &str = "/var/lib/rancher/k3s/agent/images/.cache.json";
     /// Passwords of the servers and of the agents.
     pub const PASSWD: &str = "/var/lib/rancher/k3s/server/cred/passwd";
@@ -259,9 +260,9 @@ fn flag_cidrs(flags: &K3sFlags, name: &str, default: IpNet) -> Vec<IpNet> {
 /// Flags of a server that runs etcd alone (k3s, "Managing Server Roles"), and that no pods come to
 /// but those that go everywhere.
 ///
-/// Its cloud controller cannot be disabled, since all servers have to have that alike. It would lead
-/// at times, and k3s ends when a leader does not reach the API: the witness would be lost with the
-/// server whose API it happened to ask. So it neither leads nor controls anything.
+/// Its cloud controller cannot be disabled, since all servers have to have that alike. It would
+/// lead at times, and k3s ends when a leader does not reach the API: the witness would be lost with
+/// the server whose API it happened to ask. So it neither leads nor controls anything.
 const WITNESS: [&str; 6] = [
     "--disable-apiserver",
     "--disable-controller-manager",

@@ -1,5 +1,5 @@
-//! Files that k3s's servers share: the cluster's keys and passwords, as a server hands them out, and as they lie
-//! in etcd, encrypted with the cluster's token.
+//! Files that k3s's servers share: the cluster's keys and passwords, as a server hands them out,
+//! and as they lie in etcd, encrypted with the cluster's token.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -57,8 +57,8 @@ impl SharedFiles {
         encrypts == Some(true) && !self.0.is_empty() && !known
     }
 
-    /// Decrypts what k3s has in etcd (its pkg/cluster/encrypt.go): a salt, a colon, and in base64 a nonce and
-    /// the files. None where it was encrypted with another token.
+    /// Decrypts what k3s has in etcd (its pkg/cluster/encrypt.go): a salt, a colon, and in base64 a
+    /// nonce and the files. None where it was encrypted with another token.
     pub(crate) fn decrypt(sealed: &[u8], token: &JoinToken) -> Option<Self> {
         let (salt, sealed) = std::str::from_utf8(sealed).ok()?.split_once(':')?;
         let mut key = [0; 32];

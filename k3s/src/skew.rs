@@ -150,8 +150,13 @@ impl TryFrom<&NodeInfo> for RunningNode {
 /// The rules of every node.
 fn check_forward(name: &str, now: &ComparableVersion, to: &ComparableVersion) -> Result<()> {
     if to < now {
-        return Err(Error::refused(format!("{name} runs k3s {now}, and {to} is older: k3s does not go back"))
-            .hint("give a version that is not older; a whole cluster goes back with a snapshot of etcd of that time"));
+        return Err(Error::refused(format!(
+            "{name} runs k3s {now}, and {to} is older: k3s does not go back"
+        ))
+        .hint(
+            "give a version that is not older; a whole cluster goes back with a snapshot of etcd \
+             of that time",
+        ));
     }
     if to.major != now.major {
         return Err(Error::refused(format!(
@@ -175,20 +180,29 @@ pub fn may_change_server(name: &str, to: &ComparableVersion, nodes: &[RunningNod
         match node.role {
             Role::Server if to.minor > is.minor + 1 => {
                 let next = format!("v{}.{}", is.major, is.minor + 1);
-                return Err(Error::refused(format!("{n} runs k3s {is}, and {to} leaves out a minor version: servers go one at a time"))
-                    .hint(format!("upgrade all servers to a {next} first")));
+                return Err(Error::refused(format!(
+                    "{n} runs k3s {is}, and {to} leaves out a minor version: servers go one at a \
+                     time"
+                ))
+                .hint(format!("upgrade all servers to a {next} first")));
             }
             Role::Server if is.minor > to.minor + 1 => {
                 return Err(Error::refused(format!(
-                    "{n} runs k3s {is}: with {to} on {name}, servers would be more than one minor version apart"
-                )).hint("give a version that is at most one minor version behind that server's"));
+                    "{n} runs k3s {is}: with {to} on {name}, servers would be more than one minor \
+                     version apart"
+                ))
+                .hint("give a version that is at most one minor version behind that server's"));
             }
             Role::Agent if !may_keep_agent(to, is) => {
                 return Err(Error::refused(format!(
-                    "{n} runs k3s {is}: a server with {to} bears no agent that is more than {} minor versions older",
+                    "{n} runs k3s {is}: a server with {to} bears no agent that is more than {} \
+                     minor versions older",
                     oldest_kubelet(is)
                 ))
-                .hint(format!("upgrade {n} to the servers' version first: on it, smartup upgrade --k3s VERSION")));
+                .hint(format!(
+                    "upgrade {n} to the servers' version first: on it, smartup upgrade --k3s \
+                     VERSION"
+                )));
             }
             Role::Server | Role::Agent => {}
         }
@@ -267,13 +281,20 @@ pub fn may_change_etcd(to: &ComparableVersion, members: &[MemberState]) -> Resul
     for member in members {
         let name = &member.name;
         let Some(version) = member.answer.as_ref().map(|answer| &answer.version) else {
-            return Err(Error::failed(format!("{name} does not say which etcd it runs: {}", member.health()))
-                .hint(format!("k3s {to} asks for a certain etcd on all servers: mend that member, or remove it, first")));
+            return Err(Error::failed(format!(
+                "{name} does not say which etcd it runs: {}",
+                member.health()
+            ))
+            .hint(format!(
+                "k3s {to} asks for a certain etcd on all servers: mend that member, or remove it, \
+                 first"
+            )));
         };
         if parse_etcd_version(version).is_none_or(|is| is < rule.oldest) {
             let [major, minor, patch] = rule.oldest;
             return Err(Error::refused(format!(
-                "{name} runs etcd {version}, and k3s {to} wants {major}.{minor}.{patch} on all servers before: {}",
+                "{name} runs etcd {version}, and k3s {to} wants {major}.{minor}.{patch} on all \
+                 servers before: {}",
                 rule.reason
             ))
             .hint(format!("upgrade all servers to {} first", rule.by_way_of)));

@@ -23,8 +23,18 @@ impl FromStr for SnapshotName {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.chars().next() {
-            Some(first) if first.is_ascii_alphanumeric() && text.chars().all(is_name_char) && text.len() <= 64 => Ok(Self(text.to_owned())),
-            _ => Err("may have letters, digits, '.', '_' and '-', begins with a letter or digit, and has 64 characters at most".into()),
+            Some(first)
+                if first.is_ascii_alphanumeric()
+                    && text.chars().all(is_name_char)
+                    && text.len() <= 64 =>
+            {
+                Ok(Self(text.to_owned()))
+            }
+            _ => Err(
+                "may have letters, digits, '.', '_' and '-', begins with a letter or digit, and \
+                 has 64 characters at most"
+                    .into(),
+            ),
         }
     }
 }
@@ -177,7 +187,11 @@ pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSna
         Error::failed(format!(
             "k3s says that it took a snapshot, but there is no new one in {}",
             snapshot_folder().display()
-        )).hint("journalctl -u k3s-server may say where it went; smartup follows --etcd-snapshot-dir only as a flag of k3s, not in its config.yaml")
+        ))
+        .hint(
+            "journalctl -u k3s-server may say where it went; smartup follows --etcd-snapshot-dir \
+             only as a flag of k3s, not in its config.yaml",
+        )
     })
 }
 

@@ -103,8 +103,8 @@ impl SnapshotFile {
         })
     }
 
-    /// The agents' secret that the cluster had, from a snapshot at `path` that was read to this. None in those of
-    /// k3s before 1.20.8, and where the token is another one.
+    /// The agents' secret that the cluster had, from a snapshot at `path` that was read to this.
+    /// None in those of k3s before 1.20.8, and where the token is another one.
     ///
     /// # Errors
     /// When the file cannot be read.

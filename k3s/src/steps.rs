@@ -157,8 +157,8 @@ pub const AGENT_TOKEN: &str = "K3S_AGENT_TOKEN";
 const NETWORK_MANAGER: &str = "NetworkManager.service";
 
 /// The unit's environment, in the reference's form (7.4.1), mode 0600. Other lines, and flags that
-/// neither smartup nor a cluster's file has set, stay as they are. `installed`: what a new file begins
-/// with.
+/// neither smartup nor a cluster's file has set, stay as they are. `installed`: what a new file
+/// begins with.
 fn env_step(
     settings: &K3sSettings,
     vendor: Option<&VendorUnit>,

@@ -19,8 +19,9 @@ use crate::steps::AGENT_TOKEN;
 /// k3s encrypts the cluster's keys anew, and writes them to etcd.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Has the k3s of this server, at its own address, give the cluster other secrets: the servers' and the
-/// agents'. Nothing where it has the servers' already. From then on no server starts with the old one.
+/// Has the k3s of this server, at its own address, give the cluster other secrets: the servers' and
+/// the agents'. Nothing where it has the servers' already. From then on no server starts with the
+/// old one.
 ///
 /// # Errors
 /// When k3s does not answer, refuses, or is too old for it.
@@ -52,10 +53,10 @@ pub async fn rotate_token(
     })
 }
 
-/// Writes the agents' secret into k3s's file of passwords, from where k3s saves it in etcd together with the
-/// servers'. One that it only got to know by a flag is not saved, and at the start after the next k3s ends: the
-/// file is "newer than datastore" (k3s's pkg/cluster/bootstrap.go). With the time that the file had, k3s
-/// takes back what etcd has if it is started before it has saved this.
+/// Writes the agents' secret into k3s's file of passwords, from where k3s saves it in etcd together
+/// with the servers'. One that it only got to know by a flag is not saved, and at the start after
+/// the next k3s ends: the file is "newer than datastore" (k3s's pkg/cluster/bootstrap.go). With the
+/// time that the file had, k3s takes back what etcd has if it is started before it has saved this.
 fn write_agents_password(file: &Path, agents: &JoinToken) -> Result<()> {
     let what = format!("cannot change {}", file.display());
     let before = fs::read_to_string(file).context(&what)?;

@@ -87,8 +87,8 @@ impl K3sUpgrade {
         Ok(self.binary_step().check(host).await? != StepState::InSync)
     }
 
-    /// True if the k3s that comes is of another minor version than the one that is here; false where
-    /// that one does not run.
+    /// True if the k3s that comes is of another minor version than the one that is here; false
+    /// where that one does not run.
     pub async fn changes_minor(&self) -> bool {
         let now = version_of(Path::new(paths::BINARY)).await;
         let now: Option<ComparableVersion> = now.and_then(|v| v.parse().ok());
@@ -194,7 +194,11 @@ impl K3sUpgrade {
             Some(version) => Err(Error::refused(format!(
                 "the new k3s says here that it is {version}, not {}",
                 self.version
-            )).hint("nothing was replaced; check the file given with --k3s, or what the mirror serves for that release")),
+            ))
+            .hint(
+                "nothing was replaced; check the file given with --k3s, or what the mirror serves \
+                 for that release",
+            )),
             None => Err(
                 Error::failed("the new k3s cannot be run on this host").hint(
                     "is it executable, and made for this host's processor? nothing was replaced",
@@ -243,7 +247,11 @@ impl K3sUpgrade {
                         self.version,
                         shorten_list(&used, 5, ", ")
                     ),
-                    Some("whoever uses it needs a newer version, or will fail: kubernetes.io/docs/reference/using-api/deprecation-guide".into()),
+                    Some(
+                        "whoever uses it needs a newer version, or will fail: \
+                         kubernetes.io/docs/reference/using-api/deprecation-guide"
+                            .into(),
+                    ),
                 );
             }
             Err(e) => host.reporter.warn(
@@ -450,13 +458,19 @@ pub async fn another_version(role: Role, source: &K3sSource) -> Option<Preflight
     let now = version_of(Path::new(paths::BINARY))
         .await
         .filter(|now| *now != wanted)?;
-    let error = Error::refused(format!("k3s is {now} here, and {wanted} is asked for: another version comes with an upgrade alone"))
-        .hint(format!("smartup upgrade --k3s {wanted}, or -f FILE for all hosts, minds which versions go together; or ask for {now}"));
+    let error = Error::refused(format!(
+        "k3s is {now} here, and {wanted} is asked for: another version comes with an upgrade \
+         alone"
+    ))
+    .hint(format!(
+        "smartup upgrade --k3s {wanted}, or -f FILE for all hosts, minds which versions go \
+         together; or ask for {now}"
+    ));
     Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))
 }
 
-/// Refuses a k3s that does not go with that of the cluster that a host is about to join, as its ticket
-/// has it. None = it goes, or cannot be told.
+/// Refuses a k3s that does not go with that of the cluster that a host is about to join, as its
+/// ticket has it. None = it goes, or cannot be told.
 pub async fn check_joiner_version(
     role: Role,
     source: &K3sSource,

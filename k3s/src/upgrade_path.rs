@@ -11,13 +11,13 @@ use crate::skew::{ComparableVersion, RunningNode, may_keep_agent, needed_before}
 pub struct UpgradeLeg {
     /// Release that the servers run afterwards.
     pub version: ComparableVersion,
-    /// True if the agents change as well. Otherwise they bear newer servers, and their pods need not
-    /// move so often.
+    /// True if the agents change as well. Otherwise they bear newer servers, and their pods need
+    /// not move so often.
     pub agents: bool,
 }
 
-/// Plans the way from what the nodes run to `target`, over `offered` releases; the newest one of each
-/// minor version is taken. Run again after any part of it, it gives the rest.
+/// Plans the way from what the nodes run to `target`, over `offered` releases; the newest one of
+/// each minor version is taken. Run again after any part of it, it gives the rest.
 ///
 /// # Errors
 /// Refused when a release is missing on the way.

@@ -104,8 +104,12 @@ impl UpstreamInstall {
             }
         }
         if env.get("K3S_DATASTORE_ENDPOINT").is_some() {
-            return Err(Error::refused("this cluster keeps its data outside of k3s")
-                .hint("smartup's clusters have an etcd of their own: smartup cannot take this one over"));
+            return Err(
+                Error::refused("this cluster keeps its data outside of k3s").hint(
+                    "smartup's clusters have an etcd of their own: smartup cannot take this one \
+                     over",
+                ),
+            );
         }
         env.unset("K3S_CLUSTER_INIT");
         env.set_flags(&K3sFlags::from_iter(kept));
@@ -130,8 +134,8 @@ fn read_text(path: &Path) -> Result<String> {
     fs::read_to_string(path).context(format!("cannot read {}", path.display()))
 }
 
-/// Files by which somebody has configured k3s, in their order: `config` itself, and its drop-ins, which
-/// k3s reads without it, too. It does so whoever starts it.
+/// Files by which somebody has configured k3s, in their order: `config` itself, and its drop-ins,
+/// which k3s reads without it, too. It does so whoever starts it.
 pub fn config_files(config: &Path) -> Vec<PathBuf> {
     let mut files = drop_ins(config, &["yaml", "yml"]);
     if config.exists() {
@@ -140,7 +144,8 @@ pub fn config_files(config: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Files with one of these extensions in the folder of a file's drop-ins, by name: so are they read.
+/// Files with one of these extensions in the folder of a file's drop-ins, by name: so are they
+/// read.
 fn drop_ins(file: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let folder = fs::read_dir(format!("{}.d", file.display()));
     let entries = folder.into_iter().flatten().flatten();
@@ -161,7 +166,11 @@ fn has_extension(path: &Path, extensions: &[&str]) -> bool {
 fn cannot_go_on(why: &cluster::InvalidInput) -> Error {
     Error::refused(format!(
         "k3s has a setting here that smartup cannot go on with: {why}"
-    )).hint("look for it on this host in k3s's unit (systemctl cat k3s, or k3s-agent) and in /etc/rancher/k3s/config.yaml and config.yaml.d")
+    ))
+    .hint(
+        "look for it on this host in k3s's unit (systemctl cat k3s, or k3s-agent) and in \
+         /etc/rancher/k3s/config.yaml and config.yaml.d",
+    )
 }
 
 fn read_secret(path: &str) -> Result<String> {
@@ -237,8 +246,8 @@ fn command_flags(unit: &str, role: Role) -> K3sFlags {
     K3sFlags::parse(&shlex::try_join(flags).unwrap_or_default())
 }
 
-/// The flags that a configuration file stands for: each key is one, a list is one several times, and
-/// `key+` adds to what came before (k3s, "Configuration File").
+/// The flags that a configuration file stands for: each key is one, a list is one several times,
+/// and `key+` adds to what came before (k3s, "Configuration File").
 fn config_flags(text: &str) -> Result<K3sFlags> {
     let what = format!("{} is not understood", paths::UPSTREAM_CONFIG);
     let values: Option<serde_json::Map<String, Value>> =

@@ -65,7 +65,8 @@ impl fmt::Display for DisruptionBudget {
         } = self;
         write!(
             f,
-            "PodDisruptionBudget {namespace}/{name} ({healthy} healthy, {needed} needed, {allowed} may go)"
+            "PodDisruptionBudget {namespace}/{name} ({healthy} healthy, {needed} needed, {allowed} \
+             may go)"
         )
     }
 }

@@ -1,5 +1,5 @@
-//! A node's cordon: whose it is, and how it is put on and taken off. An annotation tells smartup's own
-//! from others'.
+//! A node's cordon: whose it is, and how it is put on and taken off. An annotation tells smartup's
+//! own from others'.
 
 use engine::{Error, Result};
 use k8s_openapi::api::core::v1::Node;
@@ -52,8 +52,12 @@ pub async fn cordon_node(
     why: &str,
 ) -> Result<CordonOwner> {
     let found = patch_node(client, node, uid, "cordon or uncordon", |found| {
-        (CordonOwner::of_node(found) == CordonOwner::None)
-            .then(|| json!({ "metadata": { "annotations": { CORDON: why } }, "spec": { "unschedulable": true } }))
+        (CordonOwner::of_node(found) == CordonOwner::None).then(|| {
+            json!({
+                "metadata": { "annotations": { CORDON: why } },
+                "spec": { "unschedulable": true },
+            })
+        })
     })
     .await?;
     found
@@ -103,8 +107,8 @@ pub async fn lift_cordon(client: &Client, node: &str) -> Result<bool> {
     found.map(|_| was.get()).ok_or_else(|| unknown_node(node))
 }
 
-/// Leaves smartup's cordon of a node to its administrator: from now on it is as one of theirs, which no
-/// run of smartup takes off.
+/// Leaves smartup's cordon of a node to its administrator: from now on it is as one of theirs,
+/// which no run of smartup takes off.
 ///
 /// # Errors
 /// When the API does not answer for some seconds, or refuses.

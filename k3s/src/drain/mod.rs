@@ -110,8 +110,10 @@ pub async fn drain_node(
     let deadline = Instant::now() + options.timeout;
     let outcome = tokio::select! {
         biased;
-        () = options.stop.cancelled() => Err(Error::failed(format!("stopped while {node} was drained"))
-            .hint("run the same command again to go on; pods that were evicted run elsewhere")),
+        () = options.stop.cancelled() => Err(
+            Error::failed(format!("stopped while {node} was drained"))
+                .hint("run the same command again to go on; pods that were evicted run elsewhere")
+        ),
         outcome = async {
             let cordon = cordon::cordon_node(client, node, None, &options.why).await?;
             work.run_until(deadline, options.timeout, report).await.map(|stay| (cordon, stay))
@@ -314,7 +316,10 @@ impl DrainProgress {
             self.describe()
         );
         if self.kept.is_empty() {
-            return Error::failed(what).hint("kubectl describe pod says what keeps a pod; a node whose kubelet is dead ends none");
+            return Error::failed(what).hint(
+                "kubectl describe pod says what keeps a pod; a node whose kubelet is dead ends \
+                 none",
+            );
         }
         Error::refused(what)
             .hint("give the workload more replicas, or relax its budget, and run again")

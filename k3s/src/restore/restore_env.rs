@@ -6,10 +6,11 @@ use engine::FileStep;
 use crate::steps::AGENT_TOKEN;
 use crate::{EnvFile, K3sFlags};
 
-/// A server's place in the restored cluster: it starts it, or joins it. With the token, and the agents',
-/// where they are others than before: a k3s that knows another secret of the agents' than the snapshot starts
-/// once, and then never again. k3s refuses to restore a server that has an address to join. Secrets are
-/// encrypted there or not, as they are in the snapshot; None = as before.
+/// A server's place in the restored cluster: it starts it, or joins it. With the token, and the
+/// agents', where they are others than before: a k3s that knows another secret of the agents' than
+/// the snapshot starts once, and then never again. k3s refuses to restore a server that has an
+/// address to join. Secrets are encrypted there or not, as they are in the snapshot; None = as
+/// before.
 pub fn restore_env_step(
     first: bool,
     token: Option<JoinToken>,

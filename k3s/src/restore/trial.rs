@@ -17,13 +17,13 @@ const UNIT: &str = "smartup-snapshot-trial.service";
 /// Room that etcd's log takes beside the database, in bytes: two files of 64 MB (its wal.go).
 const LOG: u64 = 128 << 20;
 
-/// Restores a snapshot with its token as a disaster would have it done, by k3s itself, in a folder and a
-/// network of its own, and removes that again. So it proves that etcd can read the data, and that the
-/// token opens the cluster's keys in it. Takes some seconds.
+/// Restores a snapshot with its token as a disaster would have it done, by k3s itself, in a folder
+/// and a network of its own, and removes that again. So it proves that etcd can read the data, and
+/// that the token opens the cluster's keys in it. Takes some seconds.
 ///
 /// # Errors
-/// Invalid when the file is no whole snapshot; refused when the disk has no room for it; failed, in k3s's
-/// own words, when it cannot be restored.
+/// Invalid when the file is no whole snapshot; refused when the disk has no room for it; failed, in
+/// k3s's own words, when it cannot be restored.
 pub async fn try_snapshot(snapshot: &Path, token: &JoinToken) -> Result<()> {
     let file = SnapshotFile::read(snapshot)?;
     let folder = Path::new(Host::STATE).join("snapshot-trial");
@@ -61,7 +61,10 @@ async fn restore_into(
         snapshot.display(),
         fatal_words(&out.stdout, &out.stderr)
     ))
-    .hint("this was only a trial: the cluster and the snapshots in the stores are untouched; check this server's disk (dmesg), then try again: smartup snapshot backup"))
+    .hint(
+        "this was only a trial: the cluster and the snapshots in the stores are untouched; check \
+         this server's disk (dmesg), then try again: smartup snapshot backup",
+    ))
 }
 
 /// Arguments for `systemd-run`. k3s wants a default route.
