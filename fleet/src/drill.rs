@@ -8,10 +8,12 @@
 //! ```text
 //!   control                         node
 //!   Job              →
-//!                    ←              Here        what the host is; from now on Held whenever the VIP comes or goes
+//!                    ←              Here        what the host is; from now on Held whenever the
+//!                                               VIP comes or goes
 //!   any Order        →
 //!                    ←              its answer, and Asked for each question while it asks
-//!   (the end)        →              what was done to the host is undone, what it holds is given back
+//!   (the end)        →              what was done to the host is undone, what it holds is given
+//!                                   back
 //!                    ←              Done
 //! ```
 

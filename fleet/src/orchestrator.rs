@@ -1,4 +1,5 @@
-//! The order in which hosts have their turns. Pure: what the hosts say goes in, what they are told comes out.
+//! The order in which hosts have their turns. Pure: what the hosts say goes in, what they are told
+//! comes out.
 //!
 //! The stages: servers that are members already, restarted one at a time, the VIP's holder last;
 //! the server that starts a new cluster; the other new servers, each as soon as the one before has
@@ -403,8 +404,8 @@ impl Orchestrator {
         self.prunes
     }
 
-    /// The reason why nobody may be removed, and so nothing begins. While a host does not answer, it is not
-    /// known whose nodes are not listed; then nobody is removed in the end.
+    /// The reason why nobody may be removed, and so nothing begins. While a host does not answer,
+    /// it is not known whose nodes are not listed; then nobody is removed in the end.
     pub fn prune_refusal(&self) -> Option<Error> {
         if !self.prunes || self.progress.iter().any(|s| s.state.is_none()) {
             return None;
@@ -605,8 +606,13 @@ impl Orchestrator {
             (host, other)
         };
         let [right, refused] = [right, wrong].map(|n| &self.progress[n].listed.name);
-        let error = Error::refused(format!("{right} and {refused} both have the host name {name}"))
-            .hint("give each a name of its own (hostnamectl set-hostname NAME), or take one out of the file if they are the same host");
+        let error = Error::refused(format!(
+            "{right} and {refused} both have the host name {name}"
+        ))
+        .hint(
+            "give each a name of its own (hostnamectl set-hostname NAME), or take one out of the \
+             file if they are the same host",
+        );
         self.progress[wrong].end = Some(HostEnd::Failed {
             error,
             unknown: false,
@@ -658,11 +664,13 @@ impl Orchestrator {
     fn reject_vrrp_peer(&mut self, host: HostId, other: &str) -> HostOrder {
         let host_progress = &mut self.progress[host];
         let error = Error::refused(format!(
-            "{other} speaks VRRP to its peers alone, and {} would be none of them: both would have the VIP",
+            "{other} speaks VRRP to its peers alone, and {} would be none of them: both would have \
+             the VIP",
             host_progress.listed.name
         ));
         let hint = format!(
-            "run without --only, so that {other} knows it first; if {other} is gone for ever, `smartup remove` it"
+            "run without --only, so that {other} knows it first; if {other} is gone for ever, \
+             `smartup remove` it"
         );
         host_progress.end = Some(HostEnd::Failed {
             error: error.hint(hint),
@@ -841,8 +849,14 @@ impl Orchestrator {
         let clusters: BTreeSet<&str> = members.iter().filter_map(|(_, s)| s.cluster_ca()).collect();
         if clusters.len() > 1 {
             let groups: Vec<String> = clusters.iter().map(|ca| self.member_names(ca)).collect();
-            return Err(Error::refused(format!("the servers belong to different clusters: {}", groups.join(" | ")))
-                .hint("take the hosts of the other cluster out of the file, or `smartup reset` them if nobody needs their data"));
+            return Err(Error::refused(format!(
+                "the servers belong to different clusters: {}",
+                groups.join(" | ")
+            ))
+            .hint(
+                "take the hosts of the other cluster out of the file, or `smartup reset` them if \
+                 nobody needs their data",
+            ));
         }
         let mut spoken: Vec<(&str, &VrrpWire)> = Vec::new();
         for (_, host_progress) in &members {
@@ -858,8 +872,13 @@ impl Orchestrator {
             .first()
             .and_then(|(a, first)| Some((a, spoken.iter().find(|(_, v)| !v.agrees_with(first))?)));
         if let Some((a, (b, _))) = differs {
-            return Err(Error::refused(format!("{a} and {b} do not say the same over VRRP: two kinds at once are a split brain"))
-                .hint("compare /etc/keepalived/keepalived.conf there (virtual_router_id, advert_int, version, password)"));
+            return Err(Error::refused(format!(
+                "{a} and {b} do not say the same over VRRP: two kinds at once are a split brain"
+            ))
+            .hint(
+                "compare /etc/keepalived/keepalived.conf there (virtual_router_id, advert_int, \
+                 version, password)",
+            ));
         }
         let vrrp = spoken.first().map(|(_, v)| (*v).clone());
         if !members.is_empty() {
@@ -881,10 +900,13 @@ impl Orchestrator {
             .collect();
         if !unseen.is_empty() {
             return Err(Error::refused(format!(
-                "a new cluster would be started, but {} cannot be asked whether there is one already",
+                "a new cluster would be started, but {} cannot be asked whether there is one \
+                 already",
                 unseen.join(" and ")
             ))
-            .hint("make every server of the file reachable, or take those out that are gone for ever"));
+            .hint(
+                "make every server of the file reachable, or take those out that are gone for ever",
+            ));
         }
         let begun: Vec<HostId> = self
             .listed_servers()

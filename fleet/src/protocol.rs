@@ -7,16 +7,22 @@
 //! ```text
 //!   control                         node
 //!   Job              →
-//!                    ←              Wants       the k3s that it is to run, if it has another one; then it is sent
+//!                    ←              Wants       the k3s that it is to run, if it has another one;
+//!                                               then it is sent
 //!                    ←              State       what the host is now
-//!   Measure          →              Measured    to servers, unless etcd's timing is decided already
-//!   Begin            →                          who starts the cluster is known once every server has said what it is
-//!                    ←  events …    Surveyed    all checks passed; what would change. A plan ends here
+//!   Measure          →              Measured    to servers, unless etcd's timing is decided
+//!                                               already
+//!   Begin            →                          who starts the cluster is known once every server
+//!                                               has said what it is
+//!                    ←  events …    Surveyed    all checks passed; what would change. A plan ends
+//!                                               here
 //!   Go               →              Wants       each archive of images that it has not
 //!                       events …                packages, files, firewall
-//!   Ticket           →  events …                to those who join: the cluster and the wire are checked, and k3s is started
+//!   Ticket           →  events …                to those who join: the cluster and the wire are
+//!                                               checked, and k3s is started
 //!                    ←              Voted       a server is a full member of etcd
-//!                    ←              Joined      a server's API answers: with the tickets for the others
+//!                    ←              Joined      a server's API answers: with the tickets for the
+//!                                               others
 //!                    ←              Done, or at any point Failed
 //! ```
 //!
@@ -25,10 +31,12 @@
 //! ```text
 //!   control                         node
 //!   Job              →
-//!                    ←              Examined    what the checks of the host found, and what it is to others
+//!                    ←              Examined    what the checks of the host found, and what it is
+//!                                               to others
 //!   Clock            →              Clock       several times: what its clock says
 //!   Knock            →              Knocked     which ports of others let it in
-//!                    ←              Done        at the end of the orders: until then its own doors stay open
+//!                    ←              Done        at the end of the orders: until then its own doors
+//!                                               stay open
 //! ```
 //!
 //! For [`NodeJob::Drill`], see [`crate::drill`].

@@ -33,9 +33,13 @@ pub(crate) fn check_share(nodes: &[ClusterNode], unlisted: &[&ClusterNode]) -> R
     for (what, gone, all, too_many) in sums {
         if gone > 0 && too_many {
             return Err(Error::refused(format!(
-                "{gone} of the cluster's {all} {what} are not in the file: was it cut off? Half of them, or all agents, are never removed at once"
+                "{gone} of the cluster's {all} {what} are not in the file: was it cut off? Half of \
+                 them, or all agents, are never removed at once"
             ))
-            .hint("list them again; or, if they are to go, remove them one by one: smartup remove -f FILE NODE"));
+            .hint(
+                "list them again; or, if they are to go, remove them one by one: smartup remove -f \
+                 FILE NODE",
+            ));
         }
     }
     Ok(())

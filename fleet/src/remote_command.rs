@@ -11,8 +11,8 @@ use crate::upload::as_root_quoted;
 /// Most that is taken of a command's output, in bytes.
 const MOST: u64 = 4 << 20;
 
-/// Runs a command line as root, by the host's shell, to its end; answers how it ended, and all that it
-/// printed, without what would move a terminal's cursor.
+/// Runs a command line as root, by the host's shell, to its end; answers how it ended, and all that
+/// it printed, without what would move a terminal's cursor.
 ///
 /// # Errors
 /// When the host cannot be reached, or the command not be started.

@@ -338,8 +338,13 @@ async fn pump_orders(mut stdin: RemoteStdin, mut orders: UnboundedReceiver<ToNod
 fn not_started(connection: &SshConnection, exit: &CommandExit, line: &str, stderr: &str) -> Error {
     let (user, stderr) = (connection.user(), printable(stderr.trim()));
     if stderr.contains("sudo") {
-        return Error::failed(format!("{user} may not use sudo without a password there: {stderr}"))
-            .hint(format!("let {user} do so (`{user} ALL=(ALL) NOPASSWD: ALL` in sudoers), or log in as root (ssh: {{user: root}})"));
+        return Error::failed(format!(
+            "{user} may not use sudo without a password there: {stderr}"
+        ))
+        .hint(format!(
+            "let {user} do so (`{user} ALL=(ALL) NOPASSWD: ALL` in sudoers), or log in as root \
+             (ssh: {{user: root}})"
+        ));
     }
     if *exit == CommandExit::Lost {
         return Error::failed("the connection was lost before smartup ran there").hint("run again");
@@ -350,7 +355,8 @@ fn not_started(connection: &SshConnection, exit: &CommandExit, line: &str, stder
         stderr
     };
     Error::failed(format!("smartup cannot be run there: {said}")).hint(format!(
-        "{} must allow programs to be run (not mounted noexec), and the login must not print anything",
+        "{} must allow programs to be run (not mounted noexec), and the login must not print \
+         anything",
         engine::Host::PROGRAMS
     ))
 }

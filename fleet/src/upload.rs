@@ -149,7 +149,8 @@ impl ProgramSet {
                 place.display()
             ))
             .hint(format!(
-                "give it the owner of smartup itself, and chmod go-w; or say which one you mean: --binary {arch}=PATH"
+                "give it the owner of smartup itself, and chmod go-w; or say which one you mean: \
+                 --binary {arch}=PATH"
             )));
         }
         Err(Error::invalid(format!(
@@ -167,8 +168,8 @@ fn read_program(path: &Path) -> Result<LocalFile> {
     LocalFile::read(path, FileKind::Smartup)
 }
 
-/// The place, if there is one, where somebody else than root and the owner of `exe` could have written
-/// `program`.
+/// The place, if there is one, where somebody else than root and the owner of `exe` could have
+/// written `program`.
 fn place_of_others(program: &Path, exe: &Path) -> std::io::Result<Option<PathBuf>> {
     let owner = fs::metadata(exe)?.uid();
     let real = fs::canonicalize(program)?;
@@ -237,7 +238,8 @@ pub async fn upload_file(
         "set -e; umask 077; mkdir -p {FOLDER}; \
          find {FOLDER} -name \".part.*\" -mmin +1 -exec rm -f {{}} +; \
          t=$(mktemp {FOLDER}/.part.XXXXXX); trap \"rm -f $t\" EXIT; cat > $t; \
-         s=$(sha256sum < $t); test \"${{s%% *}}\" = {} || exit {DAMAGED}; chmod 755 $t; sync $t; mv $t {target}{older}",
+         s=$(sha256sum < $t); test \"${{s%% *}}\" = {} || exit {DAMAGED}; \
+         chmod 755 $t; sync $t; mv $t {target}{older}",
         file.sha256
     );
     let mut process = connection.exec(&as_root(connection, &script)).await?;

@@ -264,7 +264,8 @@ impl ConfigReader<'_> {
             "proxyusefdpass" if parse_yes_no(&value, at)? => {
                 return Err(config_error(
                     at,
-                    "smartup does not take its connection from a ProxyCommand (ProxyUseFdpass), but speaks through it",
+                    "smartup does not take its connection from a ProxyCommand (ProxyUseFdpass), \
+                     but speaks through it",
                 ));
             }
             "tag" => set_first(&mut s.tag, value),

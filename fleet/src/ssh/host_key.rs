@@ -97,8 +97,15 @@ impl HostKeyVerifier {
             return match known.revoked_at(key) {
                 Some(place) => Err(shown.revoked_error(&place.to_string())),
                 None if key.fingerprint(HashAlg::Sha256).to_string() == pin.as_str() => Ok(()),
-                None => Err(Error::refused(format!("{name} shows the {}, but {pin} is pinned for it", shown.describe_key()))
-                    .hint("if that is the fingerprint of the host's key of another type, pin the one shown once you have compared it there; if the host was installed anew, pin its new key; otherwise somebody else answers in its place")),
+                None => Err(Error::refused(format!(
+                    "{name} shows the {}, but {pin} is pinned for it",
+                    shown.describe_key()
+                ))
+                .hint(
+                    "if that is the fingerprint of the host's key of another type, pin the one \
+                     shown once you have compared it there; if the host was installed anew, pin \
+                     its new key; otherwise somebody else answers in its place",
+                )),
             };
         }
         match shown.judge_key(&known, certificate)? {
@@ -128,8 +135,12 @@ impl HostKeyVerifier {
                     .map(ToString::to_string)
                     .collect::<Vec<_>>()
                     .join(", ");
-                Err(Error::refused(format!("{name} shows the {key}, but known_hosts has another key for it: {places}")).hint(format!(
-                    "if the host was installed anew, remove what is old (ssh-keygen -R '{known_as}'); otherwise somebody else answers in its place"
+                Err(Error::refused(format!(
+                    "{name} shows the {key}, but known_hosts has another key for it: {places}"
+                ))
+                .hint(format!(
+                    "if the host was installed anew, remove what is old (ssh-keygen -R \
+                     '{known_as}'); otherwise somebody else answers in its place"
                 )))
             }
             KeyVerdict::Unknown {
@@ -150,10 +161,13 @@ impl HostKeyVerifier {
                 } else {
                     ""
                 };
-                Err(Error::refused(format!("the {key} of {name} is not known{why}")).hint(format!(
-                    "compare it with what `ssh-keygen -lf /etc/ssh/ssh_host_{}_key.pub` says on {name}; then add this line to {file}{or}:\n{line}",
-                    shown.key_file()
-                )))
+                Err(
+                    Error::refused(format!("the {key} of {name} is not known{why}")).hint(format!(
+                        "compare it with what `ssh-keygen -lf /etc/ssh/ssh_host_{}_key.pub` says \
+                         on {name}; then add this line to {file}{or}:\n{line}",
+                        shown.key_file()
+                    )),
+                )
             }
         }
     }
@@ -179,7 +193,11 @@ impl HostKeyVerifier {
         let file = new_keys.as_ref().ok_or_else(|| {
             Error::failed(format!(
                 "there is no known_hosts file to write the key of {name} to"
-            )).hint("name a file as UserKnownHostsFile in ~/.ssh/config, or pin the key with `hostKey` in cluster.yaml")
+            ))
+            .hint(
+                "name a file as UserKnownHostsFile in ~/.ssh/config, or pin the key with `hostKey` \
+                 in cluster.yaml",
+            )
         })?;
         let salt = if *hash_names {
             Some(random_salt()?)
@@ -239,8 +257,15 @@ impl ShownKey<'_> {
     }
 
     fn revoked_error(&self, place: &str) -> Error {
-        Error::refused(format!("the {} of {}, or the authority behind it, is marked as revoked: {place}", self.describe_key(), self.name))
-            .hint("somebody may have the private key: find out why it was revoked, and give the host a new one")
+        Error::refused(format!(
+            "the {} of {}, or the authority behind it, is marked as revoked: {place}",
+            self.describe_key(),
+            self.name
+        ))
+        .hint(
+            "somebody may have the private key: find out why it was revoked, and give the host a \
+             new one",
+        )
     }
 }
 
@@ -270,8 +295,8 @@ fn read_known_hosts(hop: &RouteHop) -> Result<KnownHosts> {
     Ok(known)
 }
 
-/// A list of revoked keys (`RevokedHostKeys` of `ssh_config(5)`) as lines of `known_hosts` that revoke each
-/// for all hosts.
+/// A list of revoked keys (`RevokedHostKeys` of `ssh_config(5)`) as lines of `known_hosts` that
+/// revoke each for all hosts.
 fn revoked_lines(file: &Path, list: &[u8]) -> Result<String> {
     if list.starts_with(b"SSHKRL") {
         return Err(Error::refused(format!(

@@ -310,7 +310,13 @@ impl KnownKeys<'_> {
             None => self
                 .matching_lines()
                 .find(|l| l.marker == LineMarker::Authority)
-                .map(|l| format!("a certificate authority is known for it ({}), but it shows a bare key, without a certificate", l.place)),
+                .map(|l| {
+                    format!(
+                        "a certificate authority is known for it ({}), but it shows a bare key, \
+                         without a certificate",
+                        l.place
+                    )
+                }),
         };
         let known = compare_plain_keys(&self.lines, key);
         let elsewhere = compare_plain_keys(&self.without_port, key);

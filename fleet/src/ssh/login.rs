@@ -128,7 +128,10 @@ pub(super) async fn log_in<H: client::Handler>(
                     hop.user,
                     method_names(&remaining_methods)
                 ))
-                .hint("smartup logs in with keys only: let this user in with a key alone (AuthenticationMethods in sshd_config)"));
+                .hint(
+                    "smartup logs in with keys only: let this user in with a key alone \
+                     (AuthenticationMethods in sshd_config)",
+                ));
             }
             Ok(AuthResult::Failure {
                 remaining_methods, ..
@@ -183,10 +186,14 @@ impl TriedLogins {
         why.extend(self.failed);
         let hint = self.hint.unwrap_or_else(|| {
             if closed && self.refused.len() > 1 {
-                "a host hangs up after a few wrong keys: name the right one (IdentityFile and `IdentitiesOnly yes` in ~/.ssh/config)"
+                "a host hangs up after a few wrong keys: name the right one (IdentityFile and \
+                 `IdentitiesOnly yes` in ~/.ssh/config)"
                     .to_owned()
             } else {
-                format!("does `ssh {user}@{name}` work? The public key belongs into {user}'s ~/.ssh/authorized_keys on {name}")
+                format!(
+                    "does `ssh {user}@{name}` work? The public key belongs into {user}'s \
+                     ~/.ssh/authorized_keys on {name}"
+                )
             }
         });
         Error::failed(format!("{name} does not let {user} in: {}", why.join("; "))).hint(hint)

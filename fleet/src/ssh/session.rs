@@ -136,16 +136,28 @@ async fn handshake<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    client::connect_stream(config, stream, verifier).await.map_err(|e| match e {
-        HandshakeFailure::Refused(e) => e,
-        HandshakeFailure::Ssh(e) => {
-            let hint = match e {
-                russh::Error::NoCommonAlgo { .. } => "the host's sshd is too old, or configured too narrowly",
-                _ => "is that an sshd? Its log says why it hung up (too many connections at once: MaxStartups)",
-            };
-            at_hop(hop, Error::failed("the connection ended before it was secure").hint(hint).because(e))
-        }
-    })
+    client::connect_stream(config, stream, verifier)
+        .await
+        .map_err(|e| match e {
+            HandshakeFailure::Refused(e) => e,
+            HandshakeFailure::Ssh(e) => {
+                let hint = match e {
+                    russh::Error::NoCommonAlgo { .. } => {
+                        "the host's sshd is too old, or configured too narrowly"
+                    }
+                    _ => {
+                        "is that an sshd? Its log says why it hung up (too many connections at \
+                         once: MaxStartups)"
+                    }
+                };
+                at_hop(
+                    hop,
+                    Error::failed("the connection ended before it was secure")
+                        .hint(hint)
+                        .because(e),
+                )
+            }
+        })
 }
 
 fn at_hop(hop: &RouteHop, e: Error) -> Error {
