@@ -5,7 +5,7 @@ use engine::{Error, EventReporter, Result};
 use fleet::protocol::{HostIdentity, LeaveOptions, NodeJob, RemovalPart};
 
 use crate::cluster_nodes::identify_host;
-use crate::remote::{RemoteHosts, parse_answer};
+use crate::remote::{RemoteHosts, UNREACHABLE_HINT, parse_answer};
 
 /// A host that is to go.
 pub struct DepartingHost {
@@ -123,7 +123,7 @@ async fn remove_by_a_server(
         "no other server of the file can be reached:\n  {}",
         silent.join("\n  ")
     ))
-    .hint("are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host"))
+    .hint(UNREACHABLE_HINT))
 }
 
 #[cfg(test)]

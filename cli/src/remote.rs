@@ -25,6 +25,10 @@ use tokio::sync::mpsc::unbounded_channel;
 use crate::input::{into_invalid, invalid_file, load_cluster, read_secret};
 use crate::output;
 
+/// Hint for when no server of the file answers.
+pub const UNREACHABLE_HINT: &str =
+    "are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host";
+
 /// Options for how other hosts are reached.
 #[derive(Debug, Default, Args)]
 pub struct ConnectArgs {
@@ -456,7 +460,8 @@ impl RemoteHosts {
         Err(Error::failed(format!(
             "no server of the file can be reached:\n  {}",
             silent.join("\n  ")
-        )).hint("are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host"))
+        ))
+        .hint(UNREACHABLE_HINT))
     }
 
     async fn run_and_report(

@@ -9,7 +9,7 @@ use k3s::Quorum;
 use k3s::restore::RestoreStage;
 use lifecycle::snapshot::{FoundSnapshot, RestoreState};
 
-use crate::remote::at_host;
+use crate::remote::{UNREACHABLE_HINT, at_host};
 
 /// A host of the file, and what it said.
 #[derive(Debug)]
@@ -180,7 +180,7 @@ impl RestoreTarget {
         let old = answering().find(|(_, seen)| seen.role == Some(Role::Server));
         let (server, _) = old
             .or_else(|| answering().next())
-            .ok_or_else(|| Error::failed("no server of the file answers").hint("are they up, and does ssh reach them from here? smartup doctor -f FILE tries each host"))?;
+            .ok_or_else(|| Error::failed("no server of the file answers").hint(UNREACHABLE_HINT))?;
         let is_new = old.is_none();
         Ok(Self { server, is_new })
     }
