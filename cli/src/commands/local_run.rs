@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::args::HostArgs;
 use crate::exit;
-use crate::output::{self, OutputFormat, ProgressDisplay};
+use crate::output::ProgressDisplay;
 use crate::signals::stop_on_signal;
 use lifecycle::disruption::Disruption;
 use lifecycle::setup::{self, HostSetup, SetupRequest};
@@ -48,13 +48,8 @@ pub async fn run_setup(wanted: SetupRequest, args: &HostArgs, verbose: u8) -> Re
         changed: summary.changed,
         unchanged: summary.unchanged,
     };
-    match args.output.output {
-        Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) => {
-            output::print_data(&report, format, |_| String::new())?;
-        }
-        _ if args.output.events.is_some() => {}
-        _ => anstream::println!("{}", in_words(&report, setup.membership.first)),
-    }
+    args.output
+        .print_report(&report, |report| in_words(report, setup.membership.first))?;
     Ok(exit::success_code(args.exit_code, summary.changed > 0))
 }
 

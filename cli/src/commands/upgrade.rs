@@ -120,19 +120,15 @@ impl UpgradeCommand {
         }
         let (node, RunSummary { changed, unchanged }) = done?;
         let report = json!({ "node": node, "k3s": version.as_str(), "dry_run": self.dry_run, "changed": changed, "unchanged": unchanged });
-        match self.output.output {
-            Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) => {
-                output::print_data(&report, format, |_| String::new())?;
+        self.output.print_report(&report, |_| {
+            if changed == 0 {
+                format!("{node} runs k3s {version} already: nothing had to be changed.")
+            } else if self.dry_run {
+                format!("{node} would be upgraded to k3s {version}. Nothing was changed.")
+            } else {
+                format!("{node} runs k3s {version}.")
             }
-            _ if self.output.events.is_some() => {}
-            _ if changed == 0 => {
-                anstream::println!("{node} runs k3s {version} already: nothing had to be changed.");
-            }
-            _ if self.dry_run => anstream::println!(
-                "{node} would be upgraded to k3s {version}. Nothing was changed."
-            ),
-            _ => anstream::println!("{node} runs k3s {version}."),
-        }
+        })?;
         Ok(exit::success_code(self.exit_code, changed > 0))
     }
 

@@ -60,6 +60,21 @@ impl OutputArgs {
         }
         super::print_data(&done?, self.output.unwrap_or(OutputFormat::Table), in_words)
     }
+
+    /// Prints the report of a run on this host, unless events were asked for, which have told it.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn print_report<T: Serialize>(
+        &self,
+        report: &T,
+        in_words: impl FnOnce(&T) -> String,
+    ) -> Result<()> {
+        if self.events.is_some() {
+            return Ok(());
+        }
+        super::print_data(report, self.output.unwrap_or(OutputFormat::Table), in_words)
+    }
 }
 
 /// Format of data.
