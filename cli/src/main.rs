@@ -27,18 +27,18 @@ mod upstream_cluster;
 use std::ffi::OsStr;
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use engine::{Error, Result};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tracing_subscriber::EnvFilter;
 
-use crate::commands::{Cli, LogFormat};
+use crate::commands::{LogFormat, parse_command_line};
 
 fn main() -> ExitCode {
     // its memory may have a cluster's secrets: no core dump, and no other process of this user
     // reads it
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
-    let cli = Cli::parse();
+    let words: Vec<_> = std::env::args_os().collect();
+    let cli = parse_command_line(&words).unwrap_or_else(|e| e.exit());
     if let Err(e) = log_to_stderr(cli.verbose, cli.log_format) {
         return exit::report_error(&e);
     }

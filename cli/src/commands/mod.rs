@@ -38,11 +38,14 @@ mod token;
 mod ui;
 mod updates;
 mod upgrade;
+mod usage_tip;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use engine::Result;
+
+pub use usage_tip::parse_command_line;
 
 /// Makes a highly available k3s cluster out of Linux hosts, behind a floating address.
 #[derive(Debug, Parser)]
