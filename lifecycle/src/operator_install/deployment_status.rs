@@ -255,11 +255,11 @@ fn pod_place(pod: &Pod) -> String {
     }
 }
 
-/// Time that is left, in the unit that says enough.
+/// Time until the wait is given up, in the unit that says enough.
 pub fn time_left(time: Duration) -> String {
     match time.as_secs() {
-        s if s >= 120 => format!("{} min left", s / 60),
-        _ => "less than 2 min left".into(),
+        s if s >= 120 => format!("gives up in {} min", s / 60),
+        _ => "gives up in less than 2 min".into(),
     }
 }
 
@@ -506,7 +506,10 @@ mod tests {
 
     #[test]
     fn time_left_in_minutes() {
-        assert_eq!(time_left(Duration::from_secs(3599)), "59 min left");
-        assert_eq!(time_left(Duration::from_secs(119)), "less than 2 min left");
+        assert_eq!(time_left(Duration::from_secs(3599)), "gives up in 59 min");
+        assert_eq!(
+            time_left(Duration::from_secs(119)),
+            "gives up in less than 2 min"
+        );
     }
 }
