@@ -9,10 +9,10 @@ use crate::InvalidInput;
 use crate::nearest_word;
 
 /// A check that is made before anything is changed on a host, as `--ignore` and `ignore:` name it;
-/// `docs/usage/checks.md` says what is looked at.
+/// [`Self::description`] says what is looked at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the documentation describes each")]
+#[expect(missing_docs, reason = "`description` describes each")]
 pub enum PreflightCheck {
     Root,
     Systemd,
@@ -107,6 +107,103 @@ impl PreflightCheck {
             Self::VrrpMatch => "vrrp-match",
         }
     }
+
+    /// Description for `docs/reference/checks.md`, in Markdown: what is looked at, and what happens
+    /// when it is not so.
+    pub fn description(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Root => ("runs as root", "fails"),
+            Self::Systemd => ("systemd runs this host", "fails"),
+            Self::Hostname => (
+                "a name that Kubernetes takes for a node, not `localhost`",
+                "fails",
+            ),
+            Self::DefaultRoute => (
+                "there is one, even if it leads nowhere: k3s needs it",
+                "fails",
+            ),
+            Self::Memory => (
+                "512 MiB; 2 GiB for a server",
+                "fails under 480 MiB, warns under 1.9 GiB",
+            ),
+            Self::Disk => (
+                "free space in `/var/lib`",
+                "fails under 1 GiB, warns under 5 GiB",
+            ),
+            Self::Clock => (
+                "chrony, ntpd, ptp4l or systemd-timesyncd keeps the time",
+                "warns",
+            ),
+            Self::Selinux => ("where it enforces: k3s's policy is installed", "warns"),
+            Self::ForeignK3s => (
+                "no other Kubernetes, and no k3s that somebody else configured",
+                "refused",
+            ),
+            Self::K3sVersion => (
+                "the k3s that is asked for is the version that runs here, on a host that is in a \
+                 cluster: another one comes with [upgrade](../usage/upgrade.md); on a joiner it \
+                 goes with the servers'",
+                "refused",
+            ),
+            Self::ControlGroups => (
+                "they are of v2, or k3s is older than 1.35, or told \
+                 `--kubelet-arg=fail-cgroupv1=false`",
+                "refused",
+            ),
+            Self::Role => (
+                "this host is not something else already (agent, joined, first server)",
+                "refused",
+            ),
+            Self::VendorUnit => ("a packaged unit's flags go with what is asked", "fails"),
+            Self::Docker => ("with `--runtime docker`: docker is installed", "fails"),
+            Self::Ports => (
+                "the API's port, 2379, 2380, 10250 are free, or k3s's own",
+                "refused, with the program that listens",
+            ),
+            Self::Fsync => (
+                "99 of 100 syncs of the disk take 10 ms at most (servers)",
+                "warns",
+            ),
+            Self::DataFolder => ("`/var/lib/rancher/k3s` is not another cluster's", "refused"),
+            Self::Restore => ("no restore from a snapshot is under way here", "refused"),
+            Self::Token => ("the token is the one this server's cluster has", "refused"),
+            Self::Cluster => (
+                "joiners: the cluster answers, its CA is the pinned one, it takes the token",
+                "fails",
+            ),
+            Self::ClockOffset => (
+                "joiners: the server's clock and this one agree within 5 s",
+                "warns",
+            ),
+            Self::Firewall => (
+                "no firewall of somebody else's, or `--no-firewall`",
+                "refused",
+            ),
+            Self::Keepalived => (
+                "version 2.0 or later; on a host whose system is an image (rpm-ostree, bootc, \
+                 transactional-update): it is in it",
+                "fails",
+            ),
+            Self::KeepalivedConfig => (
+                "`/etc/keepalived/keepalived.conf` is not somebody else's; one made by hand for \
+                 this VIP is taken over",
+                "refused",
+            ),
+            Self::Vip => (
+                "nobody but this cluster answers for the VIP",
+                "refused, with who does",
+            ),
+            Self::RouterId => (
+                "nobody else uses the VRRP id on this network",
+                "refused, with what was heard",
+            ),
+            Self::VrrpMatch => (
+                "joiners: the servers' adverts have the ticket's version and interval; servers: \
+                 they go on to speak by multicast, or to named peers",
+                "refused",
+            ),
+        }
+    }
 }
 
 impl fmt::Display for PreflightCheck {
@@ -135,16 +232,6 @@ impl FromStr for PreflightCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_check_is_documented_and_no_other() {
-        let page = include_str!("../../docs/usage/checks.md");
-        let documented: Vec<&str> = page
-            .lines()
-            .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
-            .collect();
-        assert_eq!(documented, PreflightCheck::ALL.map(PreflightCheck::name));
-    }
 
     #[test]
     fn names_that_are_read() {

@@ -49,7 +49,7 @@ pub struct DoctorCommand {
     )]
     output: OutputFormat,
     /// Make only these checks (several with commas)
-    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = PossibleValuesParser::new(CHECKS), hide_possible_values = true)]
+    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = PossibleValuesParser::new(CHECKS.iter().map(|check| check.name)), hide_possible_values = true)]
     only: Vec<String>,
     /// Examine all hosts of this file over SSH, and what lies between them, rather than this host
     #[arg(short, long, value_name = "FILE")]

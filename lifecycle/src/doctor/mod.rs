@@ -25,7 +25,7 @@ use keepalived::{KeepalivedSettings, preflight as keepalived_preflight};
 
 use crate::snapshot;
 pub use examined_host::ExaminedHost;
-pub use finding::{CHECKS, DoctorFinding, DoctorVerdict};
+pub use finding::{CHECKS, CheckScope, DoctorCheck, DoctorFinding, DoctorVerdict};
 
 /// A question to this host that several checks are answered by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -446,7 +446,7 @@ mod tests {
             .copied()
             .chain(["ssh", "same-cluster", "clocks", "reach"])
             .collect();
-        let mut listed = CHECKS.to_vec();
+        let mut listed: Vec<&str> = CHECKS.iter().map(|check| check.name).collect();
         all.sort_unstable();
         listed.sort_unstable();
         assert_eq!(all, listed);
@@ -454,9 +454,8 @@ mod tests {
 
     #[test]
     fn every_check_is_documented() {
-        let page = include_str!("../../../docs/usage/doctor.md");
         for check in CHECKS {
-            assert!(page.contains(&format!("| `{check}` |")), "{check}");
+            assert!(!check.fine_when.is_empty(), "{}", check.name);
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The pages of `docs/reference`, made from the command line and from the schemas.
+//! The pages of `docs/reference`, made from the command line, the schemas and the checks.
 
 use std::fs;
 
 use clap::{Arg, Command};
+use cluster::PreflightCheck;
+use lifecycle::doctor::{CHECKS, CheckScope};
 use serde_json::{Value, json};
 
 use super::{command_line, in_repository};
@@ -14,6 +16,8 @@ fn the_reference_is_what_the_code_says() {
         ("commands", commands_page()),
         ("cluster-yaml", cluster_page()),
         ("api", api_page()),
+        ("checks", preflight_page()),
+        ("doctor", doctor_page()),
     ] {
         let path = in_repository(&format!("docs/reference/{name}.md"));
         let page = format!(
@@ -138,6 +142,47 @@ fn api_page() -> Vec<String> {
     for crd in updates::api::crds() {
         let schema = json!(crd.spec.versions[0].schema);
         describe_object(&crd.spec.names.kind, &schema["openAPIV3Schema"], &mut lines);
+    }
+    lines
+}
+
+fn preflight_page() -> Vec<String> {
+    let mut lines = vec![
+        "# Checks before a change\n".into(),
+        "When they are made, and how one is ignored: [checks](../usage/checks.md).\n".into(),
+        "| name | what is looked at | when it is not so |\n|---|---|---|".into(),
+    ];
+    for check in PreflightCheck::ALL {
+        let (subject, otherwise) = check.description();
+        lines.push(format!(
+            "| `{check}` | {} | {} |",
+            markdown_line(subject),
+            markdown_line(otherwise)
+        ));
+    }
+    lines
+}
+
+fn doctor_page() -> Vec<String> {
+    let mut lines = vec![
+        "# Checks of doctor\n".into(),
+        "How they are made, and what the verdicts mean: [doctor](../usage/doctor.md).\n".into(),
+    ];
+    let mut checks = CHECKS.to_vec();
+    checks.sort_by_key(|check| check.scope);
+    for section in checks.chunk_by(|a, b| a.scope == b.scope) {
+        let title = match section[0].scope {
+            CheckScope::Host => "The host",
+            CheckScope::Membership => "Its part in the cluster",
+            CheckScope::Cluster => "The cluster",
+            CheckScope::BetweenHosts => "Between hosts",
+        };
+        lines.push(format!("## {title}\n\n| check | fine when |\n|---|---|"));
+        for check in section {
+            let fine_when = markdown_line(check.fine_when);
+            lines.push(format!("| `{}` | {fine_when} |", check.name));
+        }
+        lines.push(String::new());
     }
     lines
 }
