@@ -129,10 +129,6 @@ impl<'a> RenewalPlan<'a> {
 
     /// Text for the user: what is about to be done.
     pub fn describe(&self) -> String {
-        let names = |hosts: &[(&HostSpec, CertificateSurvey)]| {
-            let names: Vec<&str> = hosts.iter().map(|(_, s)| s.node.as_str()).collect();
-            names.join(", ")
-        };
         let all = [&self.ended, &self.servers, &self.agents];
         let hosts = all.into_iter().flatten();
         let mut lines: Vec<String> = hosts.map(|(_, survey)| describe_survey(survey)).collect();
@@ -146,7 +142,10 @@ impl<'a> RenewalPlan<'a> {
         ];
         for (hosts, order) in orders {
             if !hosts.is_empty() {
-                lines.push(format!("k3s is restarted on {}, {order}.", names(hosts)));
+                lines.push(format!(
+                    "k3s is restarted on {}, {order}.",
+                    node_names(hosts)
+                ));
             }
         }
         lines.push("Pods run on.\n".into());
@@ -170,13 +169,20 @@ impl<'a> RenewalPlan<'a> {
             done.extend(renew_at_once(remote, &self.agents, false).await);
         } else {
             let left = servers.chain(&self.agents);
-            let as_before = |(spec, survey): &(&HostSpec, CertificateSurvey)| {
-                HostRenewal::from_survey(spec.host.as_str(), survey, false)
-            };
-            done.extend(left.map(as_before));
+            done.extend(
+                left.map(|(spec, survey)| {
+                    HostRenewal::from_survey(spec.host.as_str(), survey, false)
+                }),
+            );
         }
         done
     }
+}
+
+/// Names of the hosts' nodes, with commas.
+fn node_names(hosts: &[(&HostSpec, CertificateSurvey)]) -> String {
+    let names: Vec<&str> = hosts.iter().map(|(_, s)| s.node.as_str()).collect();
+    names.join(", ")
 }
 
 async fn renew_at_once(

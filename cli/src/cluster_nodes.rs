@@ -83,11 +83,8 @@ pub async fn wait_until_ready(remote: &RemoteHosts, names: &[String]) -> Result<
     let begun = Instant::now();
     loop {
         let nodes = list_nodes(remote).await;
-        let is_ready = |name: &&String| match &nodes {
-            Ok(nodes) => nodes.iter().any(|n| n.name == **name && n.ready == "True"),
-            Err(_) => false,
-        };
-        let Some(unready) = names.iter().find(|name| !is_ready(name)) else {
+        let seen = nodes.as_deref().unwrap_or_default();
+        let Some(unready) = names.iter().find(|name| !is_node_ready(seen, name)) else {
             return Ok(());
         };
         if begun.elapsed() > READY {
@@ -97,4 +94,9 @@ pub async fn wait_until_ready(remote: &RemoteHosts, names: &[String]) -> Result<
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// True if a node of this name is among them, and Ready.
+fn is_node_ready(nodes: &[SeenNode], name: &str) -> bool {
+    nodes.iter().any(|n| n.name == name && n.ready == "True")
 }

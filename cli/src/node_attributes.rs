@@ -91,8 +91,9 @@ pub async fn set_from_file(
 }
 
 fn attribute_targets(cluster: &ClusterSpec, orchestrator: &Orchestrator) -> Vec<AttributeTarget> {
-    let target =
-        |(host, listed, end): (HostId, &fleet::orchestrator::ListedHost, Option<&HostEnd>)| {
+    orchestrator
+        .host_ends()
+        .filter_map(|(host, listed, end)| {
             let spec = cluster
                 .hosts
                 .iter()
@@ -106,8 +107,8 @@ fn attribute_targets(cluster: &ClusterSpec, orchestrator: &Orchestrator) -> Vec<
                 attributes: spec.attributes.clone(),
                 is_old: node.is_some(),
             })
-        };
-    orchestrator.host_ends().filter_map(target).collect()
+        })
+        .collect()
 }
 
 /// Compares with the cluster what would change. Nodes that are still to come are not asked about.

@@ -81,9 +81,10 @@ pub async fn remove_unlisted(
     if nodes.is_empty() {
         return Ok(());
     }
-    let is_well =
-        |(_, _, end): (HostId, &ListedHost, Option<&HostEnd>)| end.is_some_and(HostEnd::is_good);
-    let obstacle = if !orchestrator.host_ends().all(is_well) {
+    let obstacle = if !orchestrator
+        .host_ends()
+        .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
+    {
         Some("not all hosts of the file are well")
     } else if agreed == Some(false) && !orchestrator.has_started() {
         let question = format!(
@@ -171,13 +172,9 @@ async fn forecast_removals(
     nodes: &[ClusterNode],
 ) {
     let begun = Instant::now();
-    let is_new_server = |(host, listed, _): &(HostId, &ListedHost, Option<&HostEnd>)| {
-        let name = orchestrator.host_state(*host).map(|state| &state.name);
-        listed.role == Role::Server && name.is_none_or(|n| orchestrator.cluster_node(n).is_none())
-    };
     let job = NodeJob::ForecastRemoval {
         nodes: nodes.iter().map(|n| n.name.clone()).collect(),
-        joining: orchestrator.host_ends().filter(is_new_server).count(),
+        joining: count_new_servers(orchestrator),
     };
     let quiet = EventReporter::default();
     let answer = remote.run_job_on_a_server(|_| job.clone(), &quiet);
@@ -208,6 +205,18 @@ async fn forecast_removals(
             Err(error) => add_node(orchestrator, hosts, node, failed_removal(node, error)),
         }
     }
+}
+
+/// Number of the file's servers that are no nodes of the cluster yet.
+fn count_new_servers(orchestrator: &Orchestrator) -> usize {
+    orchestrator
+        .host_ends()
+        .filter(|(host, listed, _)| {
+            let name = orchestrator.host_state(*host).map(|state| &state.name);
+            listed.role == Role::Server
+                && name.is_none_or(|n| orchestrator.cluster_node(n).is_none())
+        })
+        .count()
 }
 
 /// Removes a node, and shows what happens meanwhile. Once begun it is not given up: half of it would be

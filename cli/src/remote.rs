@@ -236,16 +236,17 @@ impl RemoteHosts {
     /// When a host that is named is not in the file.
     pub fn selected_hosts(&self, only: &[String]) -> Result<Vec<&HostSpec>> {
         let hosts = &self.cluster.hosts;
-        let is_named = |h: &&HostSpec, name: &String| h.host.as_str() == name.as_str();
-        if let Some(unknown) = only.iter().find(|o| !hosts.iter().any(|h| is_named(&h, o))) {
+        if let Some(unknown) = only.iter().find(|o| !hosts.iter().any(|h| is_named(h, o))) {
             let names: Vec<&str> = hosts.iter().map(|h| h.host.as_str()).collect();
             return Err(Error::invalid(format!(
                 "--only {unknown}: there is no such host in the file"
             ))
             .hint(format!("its hosts are called {}", names.join(", "))));
         }
-        let selected = |h: &&HostSpec| only.is_empty() || only.iter().any(|o| is_named(h, o));
-        Ok(hosts.iter().filter(selected).collect())
+        Ok(hosts
+            .iter()
+            .filter(|h| only.is_empty() || only.iter().any(|o| is_named(h, o)))
+            .collect())
     }
 
     /// The conversations that set up the hosts: those named in `only`, or all. Servers always take
@@ -303,15 +304,20 @@ impl RemoteHosts {
 
     /// The archives of images for a host.
     pub fn image_archives(&self, host: &HostSpec) -> Vec<ImageArchiveWire> {
-        let archive = |image: &cluster::ImageArchive| {
-            let file = self.files.get(&resolve_path(&self.folder, image.path()))?;
-            Some(ImageArchiveWire {
-                path: file.remote_path().into(),
-                sha256: file.sha256.clone(),
-                suffix: image.suffix().to_owned(),
-            })
-        };
-        host.images.iter().filter_map(archive).collect()
+        host.images
+            .iter()
+            .filter_map(|image| self.sent_archive(image))
+            .collect()
+    }
+
+    /// An archive of images as a host finds it after the upload.
+    fn sent_archive(&self, image: &cluster::ImageArchive) -> Option<ImageArchiveWire> {
+        let file = self.files.get(&resolve_path(&self.folder, image.path()))?;
+        Some(ImageArchiveWire {
+            path: file.remote_path().into(),
+            sha256: file.sha256.clone(),
+            suffix: image.suffix().to_owned(),
+        })
     }
 
     fn setup_job(&self, host: &HostSpec, plan: bool) -> SetupJob {
@@ -517,6 +523,11 @@ impl RemoteHosts {
         });
         futures::future::join_all(answers).await
     }
+}
+
+/// True if the file calls the host so.
+fn is_named(host: &HostSpec, name: &str) -> bool {
+    host.host.as_str() == name
 }
 
 /// Parses the answer of a host.

@@ -81,13 +81,10 @@ impl RestorePlan {
                 .hint(format!("bring it back, or, if it is off and stays off until it has been set up anew: --without {host}")));
         }
         let first = first_server(all, snapshot)?;
-        let said = |n: &usize| all.get(*n).and_then(|o| o.seen.as_ref().ok());
-        let is = |n: &usize, role: Option<Role>| said(n).is_some_and(|s| s.role == role);
-        let hosts = || 0..all.len();
-        let others: Vec<usize> = hosts()
-            .filter(|n| *n != first && is(n, Some(Role::Server)))
+        let others: Vec<usize> = hosts_with_role(all, Some(Role::Server))
+            .filter(|n| *n != first)
             .collect();
-        let goes_on = said(&first).is_some_and(|s| match (&s.mark, &s.found) {
+        let goes_on = reported_state(all, first).is_some_and(|s| match (&s.mark, &s.found) {
             (Some(mark), Some(found)) => {
                 mark.stage
                     == RestoreStage::Restored {
@@ -96,15 +93,20 @@ impl RestorePlan {
             }
             _ => false,
         });
-        // those of an earlier run have the restored cluster's data already, or are stopped
-        let in_it = |n: &usize| goes_on && said(n).is_some_and(|s| s.mark.is_some());
         Ok(Self {
             first,
-            stop: others.iter().copied().filter(|n| !in_it(n)).collect(),
+            // those of an earlier run have the restored cluster's data already, or are stopped
+            stop: others
+                .iter()
+                .copied()
+                .filter(|n| !(goes_on && reported_state(all, *n).is_some_and(|s| s.mark.is_some())))
+                .collect(),
             rejoin: others,
-            agents: hosts().filter(|n| is(n, Some(Role::Agent))).collect(),
-            bare: hosts().filter(|n| is(n, None)).collect(),
-            absent: hosts().filter(|n| said(n).is_none()).collect(),
+            agents: hosts_with_role(all, Some(Role::Agent)).collect(),
+            bare: hosts_with_role(all, None).collect(),
+            absent: (0..all.len())
+                .filter(|n| reported_state(all, *n).is_none())
+                .collect(),
             goes_on,
             healthy: all
                 .iter()
@@ -155,6 +157,16 @@ impl RestorePlan {
     }
 }
 
+/// State of the host at this place, if it has answered.
+pub fn reported_state(all: &[RestoreCandidate], host: usize) -> Option<&RestoreState> {
+    all.get(host)?.seen.as_ref().ok()
+}
+
+/// Places of the hosts that say they are set up in this role; None = not at all.
+fn hosts_with_role(all: &[RestoreCandidate], role: Option<Role>) -> impl Iterator<Item = usize> {
+    (0..all.len()).filter(move |n| reported_state(all, *n).is_some_and(|s| s.role == role))
+}
+
 /// Server that a snapshot from elsewhere is sent to.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RestoreTarget {
@@ -170,40 +182,36 @@ impl RestoreTarget {
     /// # Errors
     /// When no server of the file answers.
     pub fn choose(all: &[RestoreCandidate]) -> Result<Self> {
-        let answering = || {
-            let servers = all
-                .iter()
-                .enumerate()
-                .filter(|(_, o)| o.role == Role::Server && !o.witness);
-            servers.filter_map(|(n, o)| Some((n, o.seen.as_ref().ok()?)))
-        };
-        let old = answering().find(|(_, seen)| seen.role == Some(Role::Server));
+        let old = answering_servers(all).find(|(_, seen)| seen.role == Some(Role::Server));
         let (server, _) = old
-            .or_else(|| answering().next())
+            .or_else(|| answering_servers(all).next())
             .ok_or_else(|| Error::failed("no server of the file answers").hint(UNREACHABLE_HINT))?;
         let is_new = old.is_none();
         Ok(Self { server, is_new })
     }
 }
 
+/// Servers of the file that have answered, by their places; no witnesses.
+fn answering_servers(all: &[RestoreCandidate]) -> impl Iterator<Item = (usize, &RestoreState)> {
+    let servers = all
+        .iter()
+        .enumerate()
+        .filter(|(_, o)| o.role == Role::Server && !o.witness);
+    servers.filter_map(|(n, o)| Some((n, o.seen.as_ref().ok()?)))
+}
+
 /// The server that an earlier run began with, or else the first one that has the snapshot.
 fn first_server(all: &[RestoreCandidate], snapshot: &str) -> Result<usize> {
-    let servers = || {
-        all.iter()
-            .enumerate()
-            .filter(|(_, o)| !o.witness)
-            .filter_map(|(n, o)| Some((n, o, o.seen.as_ref().ok()?)))
-    };
-    let having = || servers().filter_map(|(n, o, s)| Some((n, o, s, s.found.as_ref()?)));
-    let begun = |s: &RestoreState, f: &FoundSnapshot| match s.mark.as_ref().map(|m| &m.stage) {
-        Some(RestoreStage::Begun { snapshot } | RestoreStage::Restored { snapshot }) => {
-            *snapshot == f.snapshot.path
-        }
-        _ => false,
-    };
-    let chosen = having()
-        .find(|(_, _, s, f)| begun(s, f))
-        .or_else(|| having().next());
+    let mut having = all
+        .iter()
+        .enumerate()
+        .filter(|(_, o)| !o.witness)
+        .filter_map(|(n, o)| Some((n, o, o.seen.as_ref().ok()?)))
+        .filter_map(|(n, o, s)| Some((n, o, s, s.found.as_ref()?)));
+    let chosen = having
+        .clone()
+        .find(|(_, _, s, f)| has_begun_with(s, f))
+        .or_else(|| having.next());
     let Some((n, of, _, found)) = chosen else {
         return Err(
             Error::invalid(format!("no server has a snapshot {snapshot}"))
@@ -214,6 +222,16 @@ fn first_server(all: &[RestoreCandidate], snapshot: &str) -> Result<usize> {
         .check_usable()
         .map(|()| n)
         .map_err(|e| at_host(&of.host, e))
+}
+
+/// True if an earlier run has begun to restore this snapshot on the host.
+fn has_begun_with(state: &RestoreState, found: &FoundSnapshot) -> bool {
+    match state.mark.as_ref().map(|m| &m.stage) {
+        Some(RestoreStage::Begun { snapshot } | RestoreStage::Restored { snapshot }) => {
+            *snapshot == found.snapshot.path
+        }
+        _ => false,
+    }
 }
 
 /// Describes what a restore loses.

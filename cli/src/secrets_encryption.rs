@@ -92,11 +92,10 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
         KeySource::Given(key) => Some(key),
         KeySource::New => Some(WireSecret(k3s::generate_secrets_key()?)),
     };
-    let again = |e: Error| e.hint(AGAIN);
     let prepare = EncryptionJob::Prepare { key: key.clone() };
     ask_all::<()>(remote, &servers, &prepare)
         .await
-        .map_err(again)?;
+        .map_err(|e| e.hint(AGAIN))?;
     restart_servers(remote, &servers).await?;
     // asked once more: one that has joined meanwhile may not know the key
     let servers = survey_servers(remote, OTHERWISE).await?;
@@ -118,12 +117,12 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
         for server in servers.iter().filter(|server| server.spec.runs_api()) {
             ask::<()>(remote, server.spec, encryption(job.clone()))
                 .await
-                .map_err(again)?;
+                .map_err(|e| e.hint(AGAIN))?;
         }
     }
     ask_all::<()>(remote, &servers, &EncryptionJob::Finish)
         .await
-        .map_err(again)?;
+        .map_err(|e| e.hint(AGAIN))?;
     Ok(())
 }
 
@@ -158,18 +157,22 @@ enum KeySource {
 }
 
 fn choose_key(surveys: &[EncryptionSurvey]) -> KeySource {
-    let saved = |survey: &EncryptionSurvey| match survey.state {
-        SecretsEncryption::On => true,
-        SecretsEncryption::Prepared => survey.key.is_none(),
-        SecretsEncryption::Off | SecretsEncryption::BegunByHand => false,
-    };
-    if surveys.iter().any(saved) {
+    if surveys.iter().any(has_key_in_etcd) {
         return KeySource::Etcd;
     }
     surveys
         .iter()
         .find_map(|survey| survey.key.clone())
         .map_or(KeySource::New, KeySource::Given)
+}
+
+/// True if the server's key is the one that is saved in etcd.
+fn has_key_in_etcd(survey: &EncryptionSurvey) -> bool {
+    match survey.state {
+        SecretsEncryption::On => true,
+        SecretsEncryption::Prepared => survey.key.is_none(),
+        SecretsEncryption::Off | SecretsEncryption::BegunByHand => false,
+    }
 }
 
 #[cfg(test)]

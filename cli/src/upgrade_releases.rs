@@ -218,11 +218,11 @@ fn is_channel(text: &str) -> bool {
 
 /// The releases in a folder: what can be run there and says that it is k3s.
 async fn binaries_in(folder: &Path) -> Result<BTreeMap<ComparableVersion, String>> {
-    let what = || format!("cannot read {}", folder.display());
-    let folder = std::path::absolute(folder).context(what())?;
+    let what = format!("cannot read {}", folder.display());
+    let folder = std::path::absolute(folder).context(&what)?;
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(&folder).context(what())? {
-        let path = entry.context(what())?.path();
+    for entry in std::fs::read_dir(&folder).context(&what)? {
+        let path = entry.context(&what)?.path();
         let version = if path.is_file() {
             k3s::version_of(&path).await
         } else {

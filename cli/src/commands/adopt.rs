@@ -74,7 +74,7 @@ impl AdoptCommand {
 
 /// Writes a file that must not be there.
 fn write_new(path: &Path, text: &str) -> Result<()> {
-    let what = || format!("cannot write {}", path.display());
-    let mut file = std::fs::File::create_new(path).context(what())?;
-    std::io::Write::write_all(&mut file, text.as_bytes()).context(what())
+    let what = format!("cannot write {}", path.display());
+    let mut file = std::fs::File::create_new(path).context(&what)?;
+    std::io::Write::write_all(&mut file, text.as_bytes()).context(&what)
 }

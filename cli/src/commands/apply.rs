@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use cluster::Role;
 use engine::{Error, ErrorKind, Result};
 use fleet::apply::HostWork;
-use fleet::orchestrator::{HostEnd, ListedHost, Orchestrator};
+use fleet::orchestrator::{HostEnd, HostId, ListedHost, Orchestrator};
 use serde::Serialize;
 
 use super::apply_watch::apply_changes;
@@ -392,35 +392,45 @@ fn as_data<'a>(
     orchestrator: &'a Orchestrator,
     hosts: &'a MultiHostProgress,
 ) -> Vec<AppliedHost<'a>> {
-    let report = |(host, listed, end): (usize, &'a ListedHost, Option<&'a HostEnd>)| {
-        let (error, hint) = match end {
-            Some(HostEnd::Failed { error, .. }) => (Some(error.chain()), error.hint.as_deref()),
-            Some(HostEnd::NotStarted(why)) => (Some(why.clone()), None),
-            _ => (None, None),
-        };
-        let changes = match end {
-            Some(HostEnd::WouldChange) => hosts
-                .changes()
-                .get(&host)
-                .map(Vec::as_slice)
-                .unwrap_or_default(),
-            _ => &[],
-        };
-        let changes = changes
-            .iter()
-            .map(|(step, changes)| StepReport { step, changes })
-            .collect();
-        AppliedHost {
-            host: &listed.name,
-            role: listed.role,
-            outcome: end.map_or("unknown", end_word),
-            error,
-            hint,
-            done: removal_steps(end),
-            changes,
-        }
+    orchestrator
+        .host_ends()
+        .map(|(host, listed, end)| applied_host(hosts, host, listed, end))
+        .collect()
+}
+
+/// Result of one host, as `-o` prints it.
+fn applied_host<'a>(
+    hosts: &'a MultiHostProgress,
+    host: HostId,
+    listed: &'a ListedHost,
+    end: Option<&'a HostEnd>,
+) -> AppliedHost<'a> {
+    let (error, hint) = match end {
+        Some(HostEnd::Failed { error, .. }) => (Some(error.chain()), error.hint.as_deref()),
+        Some(HostEnd::NotStarted(why)) => (Some(why.clone()), None),
+        _ => (None, None),
     };
-    orchestrator.host_ends().map(report).collect()
+    let changes = match end {
+        Some(HostEnd::WouldChange) => hosts
+            .changes()
+            .get(&host)
+            .map(Vec::as_slice)
+            .unwrap_or_default(),
+        _ => &[],
+    };
+    let changes = changes
+        .iter()
+        .map(|(step, changes)| StepReport { step, changes })
+        .collect();
+    AppliedHost {
+        host: &listed.name,
+        role: listed.role,
+        outcome: end.map_or("unknown", end_word),
+        error,
+        hint,
+        done: removal_steps(end),
+        changes,
+    }
 }
 
 /// What was done to take a host out of the cluster.
@@ -536,22 +546,24 @@ pub fn end_in_words(end: Option<&HostEnd>) -> &'static str {
 
 /// How many hosts there are, and how many of them ended how.
 pub fn count_ends(orchestrator: &Orchestrator) -> String {
-    let of = |text: &str| {
-        orchestrator
-            .host_ends()
-            .filter(|(_, _, end)| end_in_words(*end) == text)
-            .count()
-    };
     let parts: Vec<String> = OUTCOMES
         .iter()
-        .filter(|(_, text)| of(text) > 0)
-        .map(|(_, text)| format!("{} {text}", of(text)))
+        .filter(|(_, text)| count_outcome(orchestrator, text) > 0)
+        .map(|(_, text)| format!("{} {text}", count_outcome(orchestrator, text)))
         .collect();
     format!(
         "{} hosts: {}.",
         orchestrator.host_ends().count(),
         parts.join(", ")
     )
+}
+
+/// Number of the hosts whose end is told in these words.
+fn count_outcome(orchestrator: &Orchestrator, text: &str) -> usize {
+    orchestrator
+        .host_ends()
+        .filter(|(_, _, end)| end_in_words(*end) == text)
+        .count()
 }
 
 #[cfg(test)]

@@ -123,18 +123,14 @@ impl ApplyWatch<'_> {
     /// # Errors
     /// The first failure, as text; all were printed.
     async fn run_apply(&mut self, revision: &FileRevision) -> Result<(), String> {
-        let report = |e: Error| {
-            exit::report_error(&e);
-            e.chain()
-        };
-        let remote = self.command.load_remote().map_err(report)?;
+        let remote = self.command.load_remote().map_err(|e| report_failure(&e))?;
         self.source.watch_also(remote.file_paths());
         let remote = Rc::new(remote);
         self.remote = Some(remote.clone());
         self.status = Some(apply_status(revision, ApplyState::Applying, None));
         self.write_status().await;
         let applied = self.command.apply_once(&remote, self.verbose).await;
-        let (_, failure) = applied.map_err(report)?;
+        let (_, failure) = applied.map_err(|e| report_failure(&e))?;
         failure.map_or(Ok(()), Err)
     }
 
@@ -144,9 +140,8 @@ impl ApplyWatch<'_> {
         let (Some(remote), Some(status)) = (&self.remote, &self.status) else {
             return;
         };
-        let job = |_| NodeJob::NoteApply(status.clone());
         let reporter = EventReporter::default();
-        let written = remote.run_job_on_a_server(job, &reporter);
+        let written = remote.run_job_on_a_server(|_| NodeJob::NoteApply(status.clone()), &reporter);
         match tokio::time::timeout(STATUS_LIMIT, written).await {
             Ok(Ok(_)) => self.status = None,
             Ok(Err(e)) => tracing::info!("the status is written later: {}", e.chain()),
@@ -162,6 +157,12 @@ impl ApplyWatch<'_> {
         let pause = pauses.fold(FETCH_INTERVAL, Duration::min);
         self.source.wait(pause).await;
     }
+}
+
+/// Prints a failure, and answers its text for the status.
+fn report_failure(error: &Error) -> String {
+    exit::report_error(error);
+    error.chain()
 }
 
 fn apply_status(revision: &FileRevision, state: ApplyState, error: Option<String>) -> ApplyStatus {

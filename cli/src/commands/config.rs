@@ -55,26 +55,28 @@ impl ConfigCommand {
 }
 
 fn cluster_summary(name: &str, cluster: &ClusterSpec) -> String {
-    let hosts = |role: Role| {
-        let names: Vec<_> = cluster
-            .hosts
-            .iter()
-            .filter(|h| h.role == role)
-            .map(|h| h.host.as_str())
-            .collect();
-        if names.is_empty() {
-            return "none".to_owned();
-        }
-        let shown = cluster::shorten_list(&names, 8, ", ");
-        format!("{} ({shown})", names.len())
-    };
     format!(
         "{name} is valid\n  VIP      {}, port {}\n  servers  {}\n  agents   {}",
         cluster.vip,
         cluster.port.unwrap_or(TcpPort::API),
-        hosts(Role::Server),
-        hosts(Role::Agent)
+        describe_hosts(cluster, Role::Server),
+        describe_hosts(cluster, Role::Agent)
     )
+}
+
+/// Number of the hosts of a role, and the first of their names.
+fn describe_hosts(cluster: &ClusterSpec, role: Role) -> String {
+    let names: Vec<_> = cluster
+        .hosts
+        .iter()
+        .filter(|h| h.role == role)
+        .map(|h| h.host.as_str())
+        .collect();
+    if names.is_empty() {
+        return "none".to_owned();
+    }
+    let shown = cluster::shorten_list(&names, 8, ", ");
+    format!("{} ({shown})", names.len())
 }
 
 #[cfg(test)]

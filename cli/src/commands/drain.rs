@@ -61,8 +61,10 @@ impl DrainCommand {
             why: CORDONED_FOR.into(),
             stop: stop_on_signal()?,
         };
-        let report = |what: &str| anstream::eprintln!("{what}");
-        let done = k3s::drain_node(&client, &self.node, &options, report).await?;
+        let done = k3s::drain_node(&client, &self.node, &options, |what: &str| {
+            anstream::eprintln!("{what}");
+        })
+        .await?;
         k3s::release_cordon(&client, &self.node).await?;
         anstream::println!(
             "{} takes no pods any more; {} went elsewhere. smartup uncordon {} ends that.",

@@ -143,35 +143,9 @@ async fn over_ssh(
 
 /// Puts the operator's image on every host.
 async fn put_images(remote: &RemoteHosts, reporter: &EventReporter) -> Result<()> {
-    let put = async |host: &HostSpec| -> Result<()> {
-        let (step, began) = (format!("operator image on {}", host.host), Instant::now());
-        let new: bool = parse_answer(
-            remote
-                .run_job(
-                    host,
-                    NodeJob::Image {
-                        runtime: host.runtime,
-                    },
-                    &EventReporter::default(),
-                )
-                .await,
-        )?;
-        let outcome = if new {
-            StepOutcome::Changed
-        } else {
-            StepOutcome::Unchanged
-        };
-        let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        reporter.report(RunEvent::StepDone {
-            step,
-            outcome,
-            changes: Vec::new(),
-            ms,
-        });
-        Ok(())
-    };
     let hosts = &remote.cluster.hosts;
-    let all = futures::future::join_all(hosts.iter().map(put)).await;
+    let all =
+        futures::future::join_all(hosts.iter().map(|host| put_image(remote, host, reporter))).await;
     let failed: Vec<_> = hosts
         .iter()
         .zip(all)
@@ -185,6 +159,35 @@ async fn put_images(remote: &RemoteHosts, reporter: &EventReporter) -> Result<()
         failed.join("\n  ")
     ))
     .hint("run the same command again when that is mended"))
+}
+
+/// Puts the operator's image on one host, and reports that as a step.
+async fn put_image(remote: &RemoteHosts, host: &HostSpec, reporter: &EventReporter) -> Result<()> {
+    let (step, began) = (format!("operator image on {}", host.host), Instant::now());
+    let new: bool = parse_answer(
+        remote
+            .run_job(
+                host,
+                NodeJob::Image {
+                    runtime: host.runtime,
+                },
+                &EventReporter::default(),
+            )
+            .await,
+    )?;
+    let outcome = if new {
+        StepOutcome::Changed
+    } else {
+        StepOutcome::Unchanged
+    };
+    let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    reporter.report(RunEvent::StepDone {
+        step,
+        outcome,
+        changes: Vec::new(),
+        ms,
+    });
+    Ok(())
 }
 
 fn in_words(done: &EnableResult) -> String {

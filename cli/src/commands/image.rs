@@ -34,17 +34,17 @@ impl ImageCommand {
     pub fn run(self) -> Result<ExitCode> {
         let ImageAction::Save { file } = self.command;
         let image = operator_image()?;
-        let what = || format!("cannot write the image to {}", file.display());
+        let what = format!("cannot write the image to {}", file.display());
         let digest = if file == Path::new("-") {
             image
                 .write_archive(std::io::stdout().lock())
-                .context(what())?
+                .context(&what)?
         } else {
-            let mut to = std::io::BufWriter::new(std::fs::File::create(&file).context(what())?);
+            let mut to = std::io::BufWriter::new(std::fs::File::create(&file).context(&what)?);
             image
                 .write_archive(&mut to)
                 .and_then(|digest| to.flush().map(|()| digest))
-                .context(what())?
+                .context(&what)?
         };
         anstream::eprintln!("{} ({digest})", image.reference());
         Ok(ExitCode::SUCCESS)

@@ -139,14 +139,12 @@ fn target_path(
     home: Option<OsString>,
 ) -> Result<PathBuf> {
     let not_empty = |p: &PathBuf| !p.as_os_str().is_empty();
-    let listed = || std::env::split_paths(&kubeconfig?).find(not_empty);
-    let at_home = || {
-        home.map(PathBuf::from)
-            .filter(not_empty)
-            .map(|h| h.join(".kube/config"))
-    };
-    path.or_else(listed)
-        .or_else(at_home)
+    path.or_else(|| std::env::split_paths(&kubeconfig?).find(not_empty))
+        .or_else(|| {
+            home.map(PathBuf::from)
+                .filter(not_empty)
+                .map(|h| h.join(".kube/config"))
+        })
         .filter(not_empty)
         .ok_or_else(|| {
             Error::invalid("it is not known where your kubeconfig is: $HOME is not set")
@@ -155,8 +153,9 @@ fn target_path(
 }
 
 fn is_k3ss_own(path: &Path) -> bool {
-    let real = |p: &Path| std::fs::canonicalize(p).ok();
-    real(path).is_some_and(|p| Some(p) == real(Path::new(k3s::paths::KUBECONFIG)))
+    std::fs::canonicalize(path).is_ok_and(|path| {
+        std::fs::canonicalize(k3s::paths::KUBECONFIG).is_ok_and(|own| own == path)
+    })
 }
 
 fn in_words(stored: &StoreResult, path: &Path, name: &EntryName) -> String {

@@ -111,11 +111,11 @@ fn image_or_own(named: Option<ImageReference>) -> Result<ImageReference> {
 /// Writes the operator's chart into a folder that is not there yet.
 fn write_chart(folder: &Path, image: &ImageReference) -> Result<()> {
     let files = operator::render_chart(image)?;
-    let what = || format!("cannot write the chart to {}", folder.display());
-    std::fs::create_dir(folder).context(what())?;
-    std::fs::create_dir(folder.join("templates")).context(what())?;
+    let what = format!("cannot write the chart to {}", folder.display());
+    std::fs::create_dir(folder).context(&what)?;
+    std::fs::create_dir(folder.join("templates")).context(&what)?;
     for (path, text) in files {
-        std::fs::write(folder.join(path), text).context(what())?;
+        std::fs::write(folder.join(path), text).context(&what)?;
     }
     Ok(())
 }

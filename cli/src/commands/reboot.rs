@@ -44,12 +44,12 @@ impl RebootCommand {
         if !self.yes {
             output::require_consent(&format!("This reboots {}.\n", self.nodes.join(", ")))?;
         }
-        let request = |at| NodeRequest {
+        carry_out(&self.reach, &self.nodes, self.output, |at| NodeRequest {
             at,
             command: None,
             drain: true,
             reboot: true,
-        };
-        carry_out(&self.reach, &self.nodes, self.output, request).await
+        })
+        .await
     }
 }

@@ -149,9 +149,13 @@ impl ReplaceCommand {
     /// Text of the file with the new host in the old one's place.
     fn edited_file(&self) -> Result<String> {
         let text = read_file(&self.file)?;
-        let env = |name: &str| std::env::var(name).ok();
-        let edited = ClusterSpec::replace_host(&text, env, self.old.as_str(), &self.new)
-            .map_err(|problems| invalid_file(&self.file.display().to_string(), &problems))?;
+        let edited = ClusterSpec::replace_host(
+            &text,
+            |name: &str| std::env::var(name).ok(),
+            self.old.as_str(),
+            &self.new,
+        )
+        .map_err(|problems| invalid_file(&self.file.display().to_string(), &problems))?;
         edited.ok_or_else(|| {
             Error::failed(format!(
                 "{} does not list {} any more",
@@ -165,9 +169,9 @@ impl ReplaceCommand {
     /// Writes the file anew, whole or not at all; it keeps its mode, and its owner where that
     /// is allowed.
     fn write_file(&self, text: &str) -> Result<()> {
-        let what = || format!("cannot write {}", self.file.display());
-        let path = std::fs::canonicalize(&self.file).context(what())?;
-        let meta = std::fs::metadata(&path).context(what())?;
+        let what = format!("cannot write {}", self.file.display());
+        let path = std::fs::canonicalize(&self.file).context(&what)?;
+        let meta = std::fs::metadata(&path).context(&what)?;
         engine::replace_file(&path, meta.mode() & 0o7777, |file| {
             use std::io::Write as _;
             let new = file.metadata()?;
@@ -177,7 +181,7 @@ impl ReplaceCommand {
             }
             file.write_all(text.as_bytes())
         })
-        .context(what())
+        .context(&what)
     }
 }
 
@@ -185,12 +189,6 @@ impl HostReplacement {
     /// The two hosts, of which the file lists one; the other one gets its entry.
     fn new(cluster: &ClusterSpec, old: &SshHost, new: &SshHost) -> Result<Self> {
         let listed = |host: &SshHost| cluster.hosts.iter().find(|h| h.host == *host);
-        let with_entry_of = |host: &SshHost, spec: &HostSpec| HostSpec {
-            host: host.clone(),
-            node_ip: None,
-            host_key: None,
-            ..spec.clone()
-        };
         match (listed(old), listed(new)) {
             _ if old == new => Err(Error::invalid(format!("{old} cannot replace itself"))
                 .hint("smartup remove, then smartup apply, brings a host in anew")),
@@ -250,6 +248,16 @@ impl HostReplacement {
     }
 }
 
+/// Another host's entry for this one, without the address and key that are the other's own.
+fn with_entry_of(host: &SshHost, spec: &HostSpec) -> HostSpec {
+    HostSpec {
+        host: host.clone(),
+        node_ip: None,
+        host_key: None,
+        ..spec.clone()
+    }
+}
+
 /// True if the old host has to know the new one before that joins: where VRRP is unicast, a server that
 /// does not would take the VIP as well.
 ///
@@ -301,8 +309,8 @@ async fn find_node(remote: &RemoteHosts, old: &HostSpec) -> Result<Option<SeenNo
     };
     let address = old.addr().map(|a| a.to_string());
     let of_name = nodes.iter().find(|n| n.name == old.host.as_str());
-    let of_address = || nodes.iter().find(|n| Some(&n.address) == address.as_ref());
-    match (of_name.or_else(of_address), silence) {
+    let node = of_name.or_else(|| nodes.iter().find(|n| Some(&n.address) == address.as_ref()));
+    match (node, silence) {
         (None, Some(e)) => Err(Error::failed(format!(
             "no node is called {}, and it cannot be asked which one it is: {}",
             old.host,

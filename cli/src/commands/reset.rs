@@ -108,15 +108,11 @@ impl ResetCommand {
             lock_progress(shown).handle_news(id, &HostNews::Ended(&end));
             ResetReport::new(host, &end, undone)
         };
-        let of_role = |role| {
-            hosts
-                .iter()
-                .enumerate()
-                .filter(move |(_, h)| h.role == role)
-        };
-        let mut reports =
-            futures::future::join_all(of_role(Role::Agent).map(|(id, host)| reset(id, host))).await;
-        for (id, host) in of_role(Role::Server).rev() {
+        let mut reports = futures::future::join_all(
+            hosts_of_role(hosts, Role::Agent).map(|(id, host)| reset(id, host)),
+        )
+        .await;
+        for (id, host) in hosts_of_role(hosts, Role::Server).rev() {
             reports.push(reset(id, host).await);
         }
         lock_progress(&shown).finish();
@@ -163,6 +159,17 @@ impl ResetCommand {
         let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
         undo_changes(host, self.packages, &lock).await
     }
+}
+
+/// Hosts of one role, by their places in the file.
+fn hosts_of_role(
+    hosts: &[HostSpec],
+    role: Role,
+) -> impl DoubleEndedIterator<Item = (HostId, &HostSpec)> {
+    hosts
+        .iter()
+        .enumerate()
+        .filter(move |(_, h)| h.role == role)
 }
 
 fn lock_progress(hosts: &Mutex<MultiHostProgress>) -> MutexGuard<'_, MultiHostProgress> {
@@ -223,23 +230,29 @@ fn confirm_reset(host: &Host) -> Result<()> {
 
 /// Describes what was undone, for people.
 pub fn in_words(all: &[UndoneChange]) -> String {
-    let of = |how| all.iter().filter(move |u| u.how == how);
-    let mut text: Vec<String> = of(UndoneHow::Undone).map(|u| u.what.clone()).collect();
-    let kept: Vec<_> = of(UndoneHow::Kept)
+    let mut text: Vec<String> = filter_changes(all, UndoneHow::Undone)
+        .map(|u| u.what.clone())
+        .collect();
+    let kept: Vec<_> = filter_changes(all, UndoneHow::Kept)
         .map(|u| format!("  {}", u.what))
         .collect();
     if !kept.is_empty() {
         text.push("kept:".into());
         text.extend(kept);
     }
-    let n = of(UndoneHow::Undone).count();
+    let n = filter_changes(all, UndoneHow::Undone).count();
     text.push(format!(
         "{n} changes undone; this host is as smartup found it{}.",
-        if of(UndoneHow::Kept).count() > 0 {
+        if filter_changes(all, UndoneHow::Kept).count() > 0 {
             ", but for what is named above"
         } else {
             ""
         }
     ));
     text.join("\n")
+}
+
+/// The changes that were undone, or those that were kept.
+fn filter_changes(all: &[UndoneChange], how: UndoneHow) -> impl Iterator<Item = &UndoneChange> {
+    all.iter().filter(move |u| u.how == how)
 }

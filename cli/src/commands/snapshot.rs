@@ -29,7 +29,9 @@ use super::apply::set_up_hosts;
 use super::args::{ReachArgs, parse_duration};
 use crate::output::{self, OutputArgs, ProgressDisplay};
 use crate::remote::{RemoteHosts, at_host, parse_answer};
-use crate::restore_plan::{RestoreCandidate, RestorePlan, RestoreTarget, describe_loss};
+use crate::restore_plan::{
+    RestoreCandidate, RestorePlan, RestoreTarget, describe_loss, reported_state,
+};
 use crate::signals::stop_on_signal;
 use crate::stored_snapshots::{FetchedSnapshot, list_stores};
 use lifecycle::age;
@@ -178,34 +180,38 @@ struct SnapshotRow {
     listed: ListedSnapshot,
 }
 
+impl SnapshotRow {
+    /// Cells of the snapshot's row in the table.
+    fn table_cells(&self) -> Vec<String> {
+        let ListedSnapshot { snapshot, token } = &self.listed;
+        let token = match token {
+            TokenKeeping::Plain => "kept",
+            TokenKeeping::Encrypted => "kept, encrypted",
+            TokenKeeping::None => "-",
+        };
+        let created = snapshot
+            .created
+            .strftime("%Y-%m-%d %H:%M:%S UTC")
+            .to_string();
+        let mut cells = vec![
+            snapshot.name.clone(),
+            format!("{} KiB", snapshot.size.div_ceil(1024)),
+            created,
+            token.into(),
+        ];
+        cells.extend(self.host.clone());
+        cells
+    }
+}
+
 fn print_snapshots(rows: Vec<SnapshotRow>, output: &OutputArgs) -> Result<()> {
     output.print(Ok(rows), |rows| {
         if rows.is_empty() {
             return "There are no snapshots.".into();
         }
-        let cells = |r: &SnapshotRow| {
-            let ListedSnapshot { snapshot, token } = &r.listed;
-            let token = match token {
-                TokenKeeping::Plain => "kept",
-                TokenKeeping::Encrypted => "kept, encrypted",
-                TokenKeeping::None => "-",
-            };
-            let created = snapshot
-                .created
-                .strftime("%Y-%m-%d %H:%M:%S UTC")
-                .to_string();
-            let mut cells = vec![
-                snapshot.name.clone(),
-                format!("{} KiB", snapshot.size.div_ceil(1024)),
-                created,
-                token.into(),
-            ];
-            cells.extend(r.host.clone());
-            cells
-        };
         let mut head = vec!["name", "size", "created", "token"];
         head.extend(rows.iter().any(|r| r.host.is_some()).then_some("host"));
-        format_table(&head, rows.iter().map(cells).collect())
+        format_table(&head, rows.iter().map(SnapshotRow::table_cells).collect())
     })
 }
 
@@ -645,10 +651,9 @@ impl RestoreCommand {
         };
         if let Some(token) = &token {
             // only where the snapshot is: the token is the whole cluster
-            let has_it = |seen: &RestoreCandidate| {
-                seen.role == Role::Server && seen.seen.as_ref().is_ok_and(|s| s.found.is_some())
-            };
-            let with: Vec<usize> = (0..all.len()).filter(|n| has_it(&all[*n])).collect();
+            let with: Vec<usize> = (0..all.len())
+                .filter(|n| is_server_with_snapshot(&all[*n]))
+                .collect();
             let specs: Vec<&HostSpec> = with.iter().map(|n| hosts[*n]).collect();
             let answers = self
                 .examine_hosts(remote, &specs, snapshot, Some(token))
@@ -658,8 +663,7 @@ impl RestoreCommand {
             }
         }
         let course = RestorePlan::of(&all, snapshot, &self.without)?;
-        let seen = |n: usize| all.get(n).and_then(|o| o.seen.as_ref().ok());
-        let Some(found) = seen(course.first).and_then(|s| s.found.as_ref()) else {
+        let Some(found) = reported_state(&all, course.first).and_then(|s| s.found.as_ref()) else {
             return Ok(Vec::new());
         };
         if self.dry_run {
@@ -729,7 +733,7 @@ impl RestoreCommand {
         let forget = course
             .bare
             .iter()
-            .filter_map(|n| seen(*n))
+            .filter_map(|n| reported_state(&all, *n))
             .map(|s| s.node.clone())
             .collect();
         done.extend(
@@ -767,18 +771,22 @@ impl RestoreCommand {
             token,
         });
         let answers = remote.run_job_on_all(hosts.iter().copied(), &job).await;
-        let of = |(host, answer): (String, Result<Value>), spec: &&HostSpec| RestoreCandidate {
-            host,
-            role: spec.role,
-            witness: spec.witness,
-            seen: parse_answer::<RestoreState>(answer).map_err(|e| e.chain()),
-        };
         answers
             .into_iter()
             .zip(hosts)
-            .map(|(answer, spec)| of(answer, spec))
+            .map(|((host, answer), spec)| RestoreCandidate {
+                host,
+                role: spec.role,
+                witness: spec.witness,
+                seen: parse_answer::<RestoreState>(answer).map_err(|e| e.chain()),
+            })
             .collect()
     }
+}
+
+/// True if the host is a server that has found the snapshot.
+fn is_server_with_snapshot(host: &RestoreCandidate) -> bool {
+    host.role == Role::Server && host.seen.as_ref().is_ok_and(|s| s.found.is_some())
 }
 
 /// The hosts at work.

@@ -8,7 +8,7 @@ use clap::Args;
 use cluster::{K3sMirror, Role};
 use engine::{Error, EventReporter, Host, Result, RunSummary};
 use fleet::apply::HostWork;
-use fleet::orchestrator::{HostEnd, ListedHost, Orchestrator};
+use fleet::orchestrator::{HostEnd, HostId, Orchestrator};
 use fleet::protocol::{self, NodeJob};
 use k3s::{RunningNode, UpgradeLeg};
 use lifecycle::Membership;
@@ -251,8 +251,13 @@ impl UpgradeCommand {
         )
         .await?;
         let in_words = self.speaks();
-        let good = |(_, _, end): (_, _, Option<&HostEnd>)| end.is_some_and(HostEnd::is_good);
-        if !turn.last && !in_words && !self.dry_run && orchestrator.host_ends().all(good) {
+        if !turn.last
+            && !in_words
+            && !self.dry_run
+            && orchestrator
+                .host_ends()
+                .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
+        {
             // as data there is one report: the last part's, or that of the one that failed
             return Ok(ExitCode::SUCCESS);
         }
@@ -314,11 +319,16 @@ async fn nodes_from_here() -> Option<Vec<RunningNode>> {
 
 /// The way in words.
 fn describe_path(path: &[UpgradeLeg]) -> String {
-    let leg = |leg: &UpgradeLeg| {
-        let servers = if leg.agents { "" } else { " (servers)" };
-        format!("{}{servers}", leg.version)
-    };
-    path.iter().map(leg).collect::<Vec<_>>().join(", then ")
+    path.iter()
+        .map(describe_leg)
+        .collect::<Vec<_>>()
+        .join(", then ")
+}
+
+/// Release of one part of the way, with a note if it is for servers only.
+fn describe_leg(leg: &UpgradeLeg) -> String {
+    let servers = if leg.agents { "" } else { " (servers)" };
+    format!("{}{servers}", leg.version)
 }
 
 /// Time limit, the same as apply's.
@@ -326,22 +336,28 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The hosts that would be changed, in their turn.
 fn in_order(orchestrator: &Orchestrator) -> String {
-    let holds = |host| orchestrator.host_state(host).is_some_and(|s| s.holds_vip);
     let mut turns: Vec<_> = orchestrator
         .host_ends()
         .filter(|(_, _, e)| matches!(e, Some(HostEnd::WouldChange)))
         .collect();
-    turns.sort_by_key(|(host, listed, _)| (listed.role == Role::Agent, holds(*host)));
-    let name = |(host, listed, _): &(usize, &ListedHost, Option<&HostEnd>)| {
-        let note = if holds(*host) {
+    turns.sort_by_key(|(host, listed, _)| {
+        (listed.role == Role::Agent, holds_vip(orchestrator, *host))
+    });
+    let names = turns.iter().map(|(host, listed, _)| {
+        let note = if holds_vip(orchestrator, *host) {
             " (gives the VIP away first)"
         } else {
             ""
         };
         format!("{}{note}", listed.name)
-    };
-    match turns.iter().map(name).collect::<Vec<_>>().join(", ") {
+    });
+    match names.collect::<Vec<_>>().join(", ") {
         none if none.is_empty() => "No host's turn would come.".into(),
         turns => format!("In this order: {turns}."),
     }
+}
+
+/// True if the host has said that it has the VIP.
+fn holds_vip(orchestrator: &Orchestrator, host: HostId) -> bool {
+    orchestrator.host_state(host).is_some_and(|s| s.holds_vip)
 }

@@ -75,42 +75,43 @@ pub fn compare_hosts(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Hos
 /// All are members of one cluster, and it is the file's. What most servers have counts as the
 /// cluster's.
 fn check_same_cluster(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<HostFinding> {
-    let members = || {
-        hosts
-            .iter()
-            .filter_map(|s| Some((s, s.said.member.as_ref()?)))
-    };
-    let ca = most_frequent(members().filter_map(|(_, m)| m.ca.as_ref()));
-    let spoken: Vec<_> = members().filter_map(|(_, m)| m.vrrp.as_ref()).collect();
+    let ca = most_frequent(cluster_members(hosts).filter_map(|m| m.ca.as_ref()));
+    let spoken: Vec<_> = cluster_members(hosts)
+        .filter_map(|m| m.vrrp.as_ref())
+        .collect();
     let vrrp = spoken
         .iter()
         .rev()
         .max_by_key(|v| spoken.iter().filter(|o| o.agrees_with(v)).count())
         .copied();
     let again = "smartup plan shows what would be changed; smartup reset takes a host out of a cluster that it should not be in";
-    let fail = |what: String| DoctorFinding::fail(SAME, what, again);
     hosts
         .iter()
         .filter_map(|host_findings| {
             let Some(member) = &host_findings.said.member else {
                 let what = format!("it is no member of the cluster yet, as {}", role_with_article(host_findings.role));
-                return members().next().map(|_| host_finding(host_findings, DoctorFinding::warn(SAME, what, "smartup apply makes it one")));
+                return cluster_members(hosts).next().map(|_| host_finding(host_findings, DoctorFinding::warn(SAME, what, "smartup apply makes it one")));
             };
             let wrong = membership_problem(host_findings, member, (vip.addr(), port));
             let finding = if let Some(wrong) = wrong {
-                fail(wrong)
+                DoctorFinding::fail(SAME, wrong, again)
             } else if member.ca.is_some() && member.ca.as_ref() != ca {
-                fail("its cluster has another CA than the others': it is in a cluster of its own".to_owned())
+                DoctorFinding::fail(SAME, "its cluster has another CA than the others': it is in a cluster of its own", again)
             } else if let (Some(own), Some(theirs)) = (&member.vrrp, vrrp)
                 && !own.agrees_with(theirs)
             {
-                fail("it speaks VRRP otherwise than the others (version, id, interval or password): both would take the VIP".to_owned())
+                DoctorFinding::fail(SAME, "it speaks VRRP otherwise than the others (version, id, interval or password): both would take the VIP", again)
             } else {
                 DoctorFinding::ok(SAME, format!("it is in the cluster of {}", vip.addr()))
             };
             Some(host_finding(host_findings, finding))
         })
         .collect()
+}
+
+/// Memberships of those hosts that are in a cluster.
+fn cluster_members(hosts: &[HostFindings]) -> impl Iterator<Item = &ClusterMember> {
+    hosts.iter().filter_map(|host| host.said.member.as_ref())
 }
 
 fn role_with_article(role: Role) -> &'static str {
@@ -239,35 +240,35 @@ impl PortCheck {
 
 /// Ports that each host must reach (docs/usage/networks.md): no more than is needed.
 pub fn port_checks(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Vec<PortCheck>> {
-    let held = hosts.iter().any(|s| s.said.holds_vip);
-    let of = |(n, from): (usize, &HostFindings)| {
-        let others = hosts.iter().enumerate().filter(|(m, _)| *m != n);
-        let mut all: Vec<PortCheck> = others
-            .flat_map(|(m, to)| {
-                required_ports(from.role, to.role, port)
-                    .into_iter()
-                    .map(move |door| PortCheck {
-                        to: Some(m),
-                        door,
-                        how: probe_method(from, to, door),
-                    })
-            })
-            .collect();
-        if held {
-            let knock = PortProbe {
-                at: (vip.addr(), port.get()).into(),
-                transport: Transport::Tcp,
-                smartup: false,
-            };
-            all.push(PortCheck {
-                to: None,
-                door: port_probe::api_port(port),
-                how: ProbeMethod::Straight(knock),
-            });
-        }
-        all
-    };
-    hosts.iter().enumerate().map(of).collect()
+    (0..hosts.len())
+        .map(|n| port_checks_from(hosts, n, vip, port))
+        .collect()
+}
+
+/// Ports that the host at place `n` tries: those of the others, and the API at the VIP.
+fn port_checks_from(hosts: &[HostFindings], n: usize, vip: Vip, port: TcpPort) -> Vec<PortCheck> {
+    let from = &hosts[n];
+    let others = hosts.iter().enumerate().filter(|(m, _)| *m != n);
+    let mut all: Vec<PortCheck> = others
+        .flat_map(|(m, to)| {
+            required_ports(from.role, to.role, port)
+                .into_iter()
+                .map(move |door| PortCheck {
+                    to: Some(m),
+                    door,
+                    how: probe_method(from, to, door),
+                })
+        })
+        .collect();
+    if hosts.iter().any(|s| s.said.holds_vip) {
+        let knock = probe_at(vip.addr(), port.get(), Transport::Tcp, false);
+        all.push(PortCheck {
+            to: None,
+            door: port_probe::api_port(port),
+            how: ProbeMethod::Straight(knock),
+        });
+    }
+    all
 }
 
 /// Ports that a host must reach on another one.
@@ -281,13 +282,8 @@ fn probe_method(from: &HostFindings, to: &HostFindings, door: HostPort) -> Probe
     let Some(address) = to.said.address else {
         return ProbeMethod::Not("its address in the VIP's subnet is not known");
     };
-    let knock = |address: IpAddr, port: u16, transport, smartup| PortProbe {
-        at: (address, port).into(),
-        transport,
-        smartup,
-    };
     if to.said.doors.contains(&door) {
-        return ProbeMethod::Straight(knock(address, door.port, door.transport, true));
+        return ProbeMethod::Straight(probe_at(address, door.port, door.transport, true));
     }
     if to.said.runs && from.said.member.is_none() && door == KUBELET {
         return ProbeMethod::Not("that host lets in nodes alone there, and this one is none yet");
@@ -297,16 +293,25 @@ fn probe_method(from: &HostFindings, to: &HostFindings, door: HostPort) -> Probe
             ProbeMethod::Not("k3s does not run there, and smartup could not open the port itself")
         }
         (Transport::Tcp, true) => {
-            ProbeMethod::Straight(knock(address, door.port, Transport::Tcp, false))
+            ProbeMethod::Straight(probe_at(address, door.port, Transport::Tcp, false))
         }
         (Transport::Udp, true) => match (from.said.pod_network, to.said.pod_network) {
             (Some(_), Some(there)) if door == VXLAN => {
-                ProbeMethod::ThroughPods(knock(there, KUBELET.port, Transport::Tcp, false))
+                ProbeMethod::ThroughPods(probe_at(there, KUBELET.port, Transport::Tcp, false))
             }
             _ => ProbeMethod::Not(
                 "k3s uses the port, and there is no flannel.1 on both hosts to try it through",
             ),
         },
+    }
+}
+
+/// A probe of one port. `smartup`: smartup itself listens there.
+fn probe_at(address: IpAddr, port: u16, transport: Transport, smartup: bool) -> PortProbe {
+    PortProbe {
+        at: (address, port).into(),
+        transport,
+        smartup,
     }
 }
 

@@ -17,6 +17,13 @@ pub struct ServerHealth<'a> {
     pub looked: Result<&'a HostHealth, String>,
 }
 
+impl ServerHealth<'_> {
+    /// True if the server has said that it has the VIP.
+    fn holds_vip(&self) -> bool {
+        self.looked.as_ref().is_ok_and(|l| l.holds)
+    }
+}
+
 /// The one server that has the VIP, if all is as it must be.
 ///
 /// # Errors
@@ -37,8 +44,9 @@ pub fn find_holder(
             ),
         }
     }
-    let holds = |s: &ServerHealth<'_>| s.looked.as_ref().is_ok_and(|l| l.holds);
-    let holders: Vec<usize> = (0..servers.len()).filter(|n| holds(&servers[*n])).collect();
+    let holders: Vec<usize> = (0..servers.len())
+        .filter(|n| servers[*n].holds_vip())
+        .collect();
     match holders.as_slice() {
         [_] => {}
         [] => troubles.push("no server of the file has the VIP".to_owned()),

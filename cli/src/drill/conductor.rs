@@ -94,13 +94,31 @@ struct PeerLink<'a> {
     holds: bool,
 }
 
-impl PeerLink<'_> {
+impl<'a> PeerLink<'a> {
     fn name(&self) -> String {
         self.host.host.to_string()
     }
 
     fn is_server(&self) -> bool {
         self.host.role == Role::Server
+    }
+
+    /// A link to a host with which no conversation has begun.
+    fn not_connected(host: &'a HostSpec) -> Self {
+        Self {
+            host,
+            talk: 0,
+            orders: None,
+            here: None,
+            missing: String::new(),
+            clock: ClockOffset { ahead: 0, error: 0 },
+            holds: false,
+        }
+    }
+
+    /// True if the host has said that this is its boot id.
+    fn has_boot(&self, boot: &str) -> bool {
+        self.here.as_ref().is_some_and(|h| h.boot == boot)
     }
 }
 
@@ -142,19 +160,15 @@ struct DrillSession<'a> {
 impl<'a> DrillSession<'a> {
     fn new(remote: &'a RemoteHosts, reporter: EventReporter, stop: CancellationToken) -> Self {
         let agent = remote.cluster.hosts.iter().find(|h| h.role == Role::Agent);
-        let line = |host| PeerLink {
-            host,
-            talk: 0,
-            orders: None,
-            here: None,
-            missing: String::new(),
-            clock: ClockOffset { ahead: 0, error: 0 },
-            holds: false,
-        };
         let (input, inputs) = unbounded_channel();
         Self {
             remote,
-            lines: remote.cluster.servers().chain(agent).map(line).collect(),
+            lines: remote
+                .cluster
+                .servers()
+                .chain(agent)
+                .map(PeerLink::not_connected)
+                .collect(),
             inputs,
             input,
             talks: JoinSet::new(),
@@ -230,10 +244,11 @@ impl<'a> DrillSession<'a> {
             return Ok(());
         };
         let own = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        let here = |l: &&PeerLink<'_>| {
-            l.is_server() && l.here.as_ref().is_some_and(|h| h.boot == own.trim())
-        };
-        match self.lines.iter().find(here) {
+        match self
+            .lines
+            .iter()
+            .find(|l| l.is_server() && l.has_boot(own.trim()))
+        {
             None => Ok(()),
             Some(line) => Err(Error::invalid(format!(
                 "smartup runs on {} itself, which `{fault}` may happen to",
@@ -324,10 +339,13 @@ impl<'a> DrillSession<'a> {
     /// From where the API is asked: an agent, which never has the VIP; otherwise all servers but
     /// the one that is disturbed.
     fn choose_askers(&self, holder: usize) -> Vec<usize> {
-        let all = || (0..self.lines.len()).filter(|n| *n != holder);
-        let agents: Vec<usize> = all().filter(|n| !self.lines[*n].is_server()).collect();
+        let all = (0..self.lines.len()).filter(|n| *n != holder);
+        let agents: Vec<usize> = all
+            .clone()
+            .filter(|n| !self.lines[*n].is_server())
+            .collect();
         if agents.is_empty() {
-            all().collect()
+            all.collect()
         } else {
             agents
         }
@@ -341,17 +359,18 @@ impl<'a> DrillSession<'a> {
         } else {
             PROMPT
         };
-        let pick = |said| {
-            if let DrillReply::Disturbed { us } = said {
-                Some(us)
-            } else {
-                None
-            }
-        };
-        match self
-            .ask_host(holder, DrillOrder::Disturb { fault }, limit, pick)
-            .await?
-        {
+        let answer = self
+            .ask_host(
+                holder,
+                DrillOrder::Disturb { fault },
+                limit,
+                |said| match said {
+                    DrillReply::Disturbed { us } => Some(us),
+                    _ => None,
+                },
+            )
+            .await?;
+        match answer {
             Ok(us) => Ok(self.lines[holder].clock.to_local(us)),
             // it may be gone before it has said so
             Err(_) if fault == DrillFault::Reboot && self.lines[holder].here.is_none() => Ok(sent),
@@ -428,15 +447,16 @@ impl<'a> DrillSession<'a> {
     /// Observes whether the cluster is whole, and who has the VIP.
     async fn observe_cluster(&mut self) -> Result<Result<usize, Vec<String>>> {
         let everybody: Vec<usize> = (0..self.lines.len()).collect();
-        let pick = |_, said| {
-            if let DrillReply::Looked(looked) = said {
-                Some(looked)
-            } else {
-                None
-            }
-        };
         let looked = self
-            .collect_answers(&everybody, Some(DrillOrder::Look), LOOK, pick)
+            .collect_answers(
+                &everybody,
+                Some(DrillOrder::Look),
+                LOOK,
+                |_, said| match said {
+                    DrillReply::Looked(looked) => Some(looked),
+                    _ => None,
+                },
+            )
             .await?;
         for (host, looked) in &looked {
             if let Ok(looked) = looked {
@@ -445,31 +465,22 @@ impl<'a> DrillSession<'a> {
         }
         // one that has the VIP may be about to lose it, and one that is not well cannot tell how
         // the others are
-        let others = || {
-            looked
-                .iter()
-                .filter(|(n, _)| self.lines[**n].is_server())
-                .filter_map(|(n, l)| Some((*n, l.as_ref().ok()?)))
-        };
-        let backups = || others().filter(|(_, l)| !l.holds);
-        let asked = backups()
-            .find(|(_, l)| l.troubles.is_empty())
-            .or_else(|| backups().next())
+        let asked = looked
+            .iter()
+            .filter(|(n, _)| self.lines[**n].is_server())
+            .filter_map(|(n, l)| Some((*n, l.as_ref().ok()?)))
+            .filter(|(_, l)| !l.holds)
+            .min_by_key(|(_, l)| !l.troubles.is_empty())
             .map(|(n, _)| n);
         let survey = match asked {
             None => Err("there is no second server to ask".to_owned()),
-            Some(server) => {
-                let pick = |said| {
-                    if let DrillReply::Surveyed(survey) = said {
-                        Some(survey)
-                    } else {
-                        None
-                    }
-                };
-                self.ask_host(server, DrillOrder::Survey, LOOK, pick)
-                    .await?
-                    .map_err(|e| format!("{}: {}", self.lines[server].name(), e.chain()))
-            }
+            Some(server) => self
+                .ask_host(server, DrillOrder::Survey, LOOK, |said| match said {
+                    DrillReply::Surveyed(survey) => Some(survey),
+                    _ => None,
+                })
+                .await?
+                .map_err(|e| format!("{}: {}", self.lines[server].name(), e.chain())),
         };
         let names: Vec<String> = self.lines.iter().map(PeerLink::name).collect();
         let servers: Vec<ServerHealth<'_>> = everybody
@@ -497,7 +508,6 @@ impl<'a> DrillSession<'a> {
         whole_at: Option<i64>,
         troubles: Vec<String>,
     ) -> FaultReport {
-        let name = |n: usize| self.lines[n].name();
         let DrillRecord {
             version,
             writes,
@@ -519,13 +529,13 @@ impl<'a> DrillSession<'a> {
             .map(|l| l.clock.error)
             .collect();
         errors.sort_unstable();
-        let tick = i64::try_from(TICK.as_micros()).unwrap_or(i64::MAX);
+        let tick = to_us(TICK);
         let mut changes = changes.clone();
         changes.sort_by_key(|c| c.at);
         FaultReport {
             fault,
-            holder: name(holder),
-            asked_from: gone.map(|(host, _)| name(host)),
+            holder: self.lines[holder].name(),
+            asked_from: gone.map(|(host, _)| self.lines[host].name()),
             away: gone.map(|(_, a)| a),
             no_writes: unwritten.map(|(_, a)| a),
             two_holders_ms: (!unseen).then(|| to_ms(shared_time(holder, &changes, until))),
@@ -534,7 +544,7 @@ impl<'a> DrillSession<'a> {
                 .iter()
                 .map(|c| VipTransition {
                     after_ms: to_ms(c.at - began),
-                    host: name(c.host),
+                    host: self.lines[c.host].name(),
                     holds: c.holds,
                 })
                 .collect(),
@@ -544,13 +554,12 @@ impl<'a> DrillSession<'a> {
     }
 
     fn is_calm(&self, askers: &[usize]) -> bool {
-        let us = |d: Duration| i64::try_from(d.as_micros()).unwrap_or(i64::MAX);
         let now = self.elapsed_us();
         askers.iter().all(|n| {
             self.record
                 .version
                 .get(n)
-                .is_some_and(|q| is_calm(q, now, us(CALM), us(PAUSE)))
+                .is_some_and(|q| is_calm(q, now, to_us(CALM), to_us(PAUSE)))
         })
     }
 
@@ -559,17 +568,15 @@ impl<'a> DrillSession<'a> {
         let mut best: BTreeMap<usize, ClockOffset> = BTreeMap::new();
         for _ in 0..READINGS {
             let asked = self.elapsed_us();
-            let pick = |at, said| {
-                if let DrillReply::Time { us } = said {
-                    Some((us, at))
-                } else {
-                    None
-                }
-            };
-            for (host, read) in self
-                .collect_answers(&everybody, Some(DrillOrder::Time), PROMPT, pick)
-                .await?
-            {
+            let readings =
+                self.collect_answers(&everybody, Some(DrillOrder::Time), PROMPT, |at, said| {
+                    match said {
+                        DrillReply::Time { us } => Some((us, at)),
+                        _ => None,
+                    }
+                })
+                .await?;
+            for (host, read) in readings {
                 let (us, answered) = read?;
                 let clock = ClockOffset::from_reading(asked, us, answered);
                 best.entry(host)
@@ -663,13 +670,12 @@ impl<'a> DrillSession<'a> {
                 }
                 PeerNews::Time => {
                     for host in hosts {
-                        let late = || {
+                        answers.entry(*host).or_insert_with(|| {
                             Err(Error::failed(format!(
                                 "no answer within {} s",
                                 limit.as_secs()
                             )))
-                        };
-                        answers.entry(*host).or_insert_with(late);
+                        });
                     }
                 }
             }
@@ -789,7 +795,7 @@ impl<'a> DrillSession<'a> {
 
     /// Microseconds since the drill began.
     fn elapsed_us(&self) -> i64 {
-        i64::try_from(self.began.elapsed().as_micros()).unwrap_or(i64::MAX)
+        to_us(self.began.elapsed())
     }
 
     fn report_waiting(&self, step: &str, what: &str) {
@@ -808,4 +814,9 @@ impl<'a> DrillSession<'a> {
         })
         .await;
     }
+}
+
+/// A duration in microseconds.
+fn to_us(time: Duration) -> i64 {
+    i64::try_from(time.as_micros()).unwrap_or(i64::MAX)
 }

@@ -147,19 +147,21 @@ fn usual_latency(questions: &[TimedQuestion]) -> i64 {
 /// True if all is answered, as far as is known at `now`, and has been for `calm`. `pause`: what may
 /// lie between two questions and their answers.
 pub fn is_calm(questions: &[TimedQuestion], now: i64, calm: i64, pause: i64) -> bool {
-    let last = |answered: bool| {
-        questions
-            .iter()
-            .filter(|q| q.answered.is_some() == answered)
-            .map(|q| q.asked)
-            .max()
-    };
     let enough = questions
         .iter()
         .any(|q| q.answered.is_some() && q.asked <= now - calm);
     enough
-        && last(true).is_some_and(|l| now - l <= pause)
-        && last(false).is_none_or(|l| l < now - calm)
+        && last_asked(questions, true).is_some_and(|l| now - l <= pause)
+        && last_asked(questions, false).is_none_or(|l| l < now - calm)
+}
+
+/// Time of the last question that was answered, or of the last one that was not.
+fn last_asked(questions: &[TimedQuestion], answered: bool) -> Option<i64> {
+    questions
+        .iter()
+        .filter(|q| q.answered.is_some() == answered)
+        .map(|q| q.asked)
+        .max()
 }
 
 /// Time for which more than one host had the VIP until `until`, if `first` alone had it at the
@@ -190,11 +192,23 @@ pub fn worst_outage(
     seen: &[(usize, OutageTime)],
     changes: &[HolderChange],
 ) -> Option<(usize, OutageTime)> {
-    let had = |host: usize| changes.iter().any(|c| c.host == host && c.holds);
-    let longest = |all: &mut dyn Iterator<Item = &(usize, OutageTime)>| {
-        all.max_by_key(|(_, a)| (!a.back, a.longest_ms)).copied()
-    };
-    longest(&mut seen.iter().filter(|(host, _)| !had(*host))).or_else(|| longest(&mut seen.iter()))
+    longest_outage(
+        seen.iter()
+            .filter(|(host, _)| !has_held_vip(changes, *host)),
+    )
+    .or_else(|| longest_outage(seen.iter()))
+}
+
+/// True if the VIP has come to this host.
+fn has_held_vip(changes: &[HolderChange], host: usize) -> bool {
+    changes.iter().any(|c| c.host == host && c.holds)
+}
+
+/// The longest outage, with its host; one that has not ended comes first.
+fn longest_outage<'a>(
+    all: impl Iterator<Item = &'a (usize, OutageTime)>,
+) -> Option<(usize, OutageTime)> {
+    all.max_by_key(|(_, a)| (!a.back, a.longest_ms)).copied()
 }
 
 /// Milliseconds, rounded.

@@ -31,8 +31,9 @@ impl EntryName {
 impl FromStr for EntryName {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let allowed = |c: char| c.is_ascii_alphanumeric() || "-_./+=:@".contains(c);
-        if text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(allowed) {
+        if text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && text.chars().all(is_name_character)
+        {
             Ok(Self(text.to_owned()))
         } else {
             Err(
@@ -40,6 +41,11 @@ impl FromStr for EntryName {
             )
         }
     }
+}
+
+/// True if an entry's name may have this character.
+fn is_name_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-_./+=:@".contains(c)
 }
 
 impl fmt::Display for EntryName {
@@ -91,16 +97,11 @@ impl AdminAccess {
     /// Invalid, when the text is not a kubeconfig with a CA, a client certificate and its key in
     /// it.
     pub fn parse(text: &str, url: String, name: EntryName) -> Result<Self> {
-        let unusable = |why: String| {
-            Error::invalid(format!(
-                "the administrator's kubeconfig cannot be used: {why}"
-            ))
-        };
         let root = ConfigNode::parse(text)
-            .map_err(|e| unusable(e.to_string()))?
-            .ok_or_else(|| unusable("it is empty".into()))?;
-        let context = string_value(&root, "current-context").map_err(&unusable)?;
-        let found = Self::read(&root, context).map_err(&unusable)?;
+            .map_err(unusable_kubeconfig)?
+            .ok_or_else(|| unusable_kubeconfig("it is empty"))?;
+        let context = string_value(&root, "current-context").map_err(unusable_kubeconfig)?;
+        let found = Self::read(&root, context).map_err(unusable_kubeconfig)?;
         Ok(Self { name, url, ..found })
     }
 
@@ -109,26 +110,15 @@ impl AdminAccess {
     /// # Errors
     /// What is missing, in words.
     pub(super) fn read(root: &ConfigNode, context: &str) -> Result<Self, String> {
-        let body = |list, name, key| -> Result<&ConfigNode, String> {
-            let entry = find_entry(root, list, name).map_err(|e| e.to_string())?;
-            let body = entry
-                .map_or(Ok(None), |e| e.get(key))
-                .map_err(|e| e.to_string())?;
-            body.ok_or_else(|| format!("there is no {key} \"{name}\" in it"))
-        };
-        let data = |node, key| {
-            Base64Data::parse(string_value(node, key)?)
-                .ok_or_else(|| format!("{key} is not base64"))
-        };
-        let bound = body("contexts", context, "context")?;
-        let cluster = body("clusters", string_value(bound, "cluster")?, "cluster")?;
-        let user = body("users", string_value(bound, "user")?, "user")?;
+        let bound = entry_body(root, "contexts", context, "context")?;
+        let cluster = entry_body(root, "clusters", string_value(bound, "cluster")?, "cluster")?;
+        let user = entry_body(root, "users", string_value(bound, "user")?, "user")?;
         Ok(Self {
             name: EntryName(context.to_owned()),
             url: string_value(cluster, "server")?.to_owned(),
-            ca: data(cluster, "certificate-authority-data")?,
-            certificate: data(user, "client-certificate-data")?,
-            key: data(user, "client-key-data")?,
+            ca: base64_value(cluster, "certificate-authority-data")?,
+            certificate: base64_value(user, "client-certificate-data")?,
+            key: base64_value(user, "client-key-data")?,
         })
     }
 
@@ -186,6 +176,32 @@ impl AdminAccess {
             },
         ]
     }
+}
+
+/// Value of a key that has to be base64.
+fn base64_value(node: &ConfigNode, key: &'static str) -> Result<Base64Data, String> {
+    Base64Data::parse(string_value(node, key)?).ok_or_else(|| format!("{key} is not base64"))
+}
+
+/// Value of `key` in the entry of a list that has this name.
+fn entry_body<'a>(
+    root: &'a ConfigNode,
+    list: &'static str,
+    name: &str,
+    key: &'static str,
+) -> Result<&'a ConfigNode, String> {
+    let entry = find_entry(root, list, name).map_err(|e| e.to_string())?;
+    let body = entry
+        .map_or(Ok(None), |e| e.get(key))
+        .map_err(|e| e.to_string())?;
+    body.ok_or_else(|| format!("there is no {key} \"{name}\" in it"))
+}
+
+/// Error for an administrator's kubeconfig that cannot be used.
+fn unusable_kubeconfig(why: impl fmt::Display) -> Error {
+    Error::invalid(format!(
+        "the administrator's kubeconfig cannot be used: {why}"
+    ))
 }
 
 /// An entry in one of the lists.

@@ -17,32 +17,37 @@ pub enum EditValue<'a> {
 impl EditValue<'_> {
     /// By indentation, without the indentation of the first line.
     pub fn to_block(&self, indent: usize, newline: &str) -> String {
-        let pad = |n: usize| format!("{newline}{}", " ".repeat(n));
         match self {
             Self::Text(text) => write_scalar(text),
-            Self::Mapping(pairs) => {
-                let pair = |(key, value): &(&str, Self)| match value {
-                    Self::Text(text) => format!("{key}: {}", write_scalar(text)),
-                    Self::Mapping(_) => format!(
-                        "{key}:{}{}",
-                        pad(indent + 2),
-                        value.to_block(indent + 2, newline)
-                    ),
-                    Self::List(_) => {
-                        format!("{key}:{}{}", pad(indent), value.to_block(indent, newline))
-                    }
-                };
-                pairs
-                    .iter()
-                    .map(pair)
-                    .collect::<Vec<_>>()
-                    .join(&pad(indent))
-            }
+            Self::Mapping(pairs) => pairs
+                .iter()
+                .map(|(key, value)| value.to_block_entry(key, indent, newline))
+                .collect::<Vec<_>>()
+                .join(&line_break(newline, indent)),
             Self::List(items) => items
                 .iter()
                 .map(|i| format!("- {}", i.to_block(indent + 2, newline)))
                 .collect::<Vec<_>>()
-                .join(&pad(indent)),
+                .join(&line_break(newline, indent)),
+        }
+    }
+
+    /// This value with its key, as an entry of a mapping in block style.
+    fn to_block_entry(&self, key: &str, indent: usize, newline: &str) -> String {
+        match self {
+            Self::Text(text) => format!("{key}: {}", write_scalar(text)),
+            Self::Mapping(_) => format!(
+                "{key}:{}{}",
+                line_break(newline, indent + 2),
+                self.to_block(indent + 2, newline)
+            ),
+            Self::List(_) => {
+                format!(
+                    "{key}:{}{}",
+                    line_break(newline, indent),
+                    self.to_block(indent, newline)
+                )
+            }
         }
     }
 
@@ -61,6 +66,11 @@ impl EditValue<'_> {
             ),
         }
     }
+}
+
+/// The end of a line, and the next one's indentation.
+fn line_break(newline: &str, indent: usize) -> String {
+    format!("{newline}{}", " ".repeat(indent))
 }
 
 fn flow_pairs(pairs: &[(&str, EditValue<'_>)]) -> String {

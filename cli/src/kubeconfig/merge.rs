@@ -104,19 +104,25 @@ fn check_kind(root: &ConfigNode) -> Result<()> {
         "current-context",
         "preferences",
     ];
-    let says = |key, wanted| {
-        root.get(key)
-            .map(|v| v.is_none_or(|v| v.text() == Some(wanted)))
-    };
     let keys: Vec<_> = root.keys().collect();
     if matches!(root.kind, NodeKind::Mapping { .. })
         && (keys.is_empty() || keys.iter().any(|k| KEYS.contains(k)))
-        && says("kind", "Config")?
-        && says("apiVersion", "v1")?
+        && is_absent_or(root, "kind", "Config")?
+        && is_absent_or(root, "apiVersion", "v1")?
     {
         return Ok(());
     }
     Err(Error::invalid("this is not a kubeconfig").hint(REPAIR))
+}
+
+/// True if the key is not there, or has this value.
+fn is_absent_or(
+    root: &ConfigNode,
+    key: &'static str,
+    wanted: &str,
+) -> Result<bool, UnreadableText> {
+    root.get(key)
+        .map(|v| v.is_none_or(|v| v.text() == Some(wanted)))
 }
 
 fn current_context(root: &ConfigNode) -> Result<Option<&str>, UnreadableText> {
@@ -178,21 +184,30 @@ fn foreign_reason(
     for (key, value) in part.fields {
         same.push(body.get(key)?.is_some_and(|v| v.text() == Some(value)));
     }
-    let has = |key| body.keys().any(|k| k == key);
-    let others = || {
-        body.keys()
-            .any(|k| k != "extensions" && part.fields.iter().all(|(key, _)| *key != k))
-    };
     Ok(match (part.kind, same.as_slice()) {
         ("cluster", [_, false]) => Some("which is at another URL"),
-        ("cluster", _) if has("insecure-skip-tls-verify") || has("certificate-authority") => {
+        ("cluster", _)
+            if has_key(body, "insecure-skip-tls-verify")
+                || has_key(body, "certificate-authority") =>
+        {
             Some("whose certificate is checked in another way")
         }
         ("context", [false, _] | [_, false]) => Some("which is for another cluster or user"),
-        ("user", _) if others() => Some("who logs in in another way"),
+        ("user", _) if has_foreign_keys(body, part) => Some("who logs in in another way"),
         ("user", [false, _] | [_, false]) if !rebuilt => Some("without a cluster of that name"),
         _ => None,
     })
+}
+
+/// True if an entry has keys that smartup does not write, extensions apart.
+fn has_foreign_keys(body: &ConfigNode, part: &ConfigPart<'_>) -> bool {
+    body.keys()
+        .any(|k| k != "extensions" && part.fields.iter().all(|(key, _)| *key != k))
+}
+
+/// True if the mapping has this key.
+fn has_key(body: &ConfigNode, key: &str) -> bool {
+    body.keys().any(|k| k == key)
 }
 
 /// True if the changes did what they were to do: the text is read anew, which gives our access and
@@ -221,16 +236,11 @@ fn other_entries<'a>(
     let NodeKind::Mapping { pairs, .. } = &root.kind else {
         return Vec::new();
     };
-    let is_ours = |entry: &ConfigNode| {
-        entry
-            .get("name")
-            .is_ok_and(|n| n.and_then(ConfigNode::text) == Some(name))
-    };
     let rest = |(key, value): &'a (ConfigNode, ConfigNode)| {
         let rest = match (key.text().unwrap_or_default(), &value.kind) {
             ("current-context", _) => Vec::new(),
             ("clusters" | "contexts" | "users", NodeKind::Sequence { items, .. }) => {
-                items.iter().filter(|i| !is_ours(i)).collect()
+                items.iter().filter(|i| !is_entry_named(i, name)).collect()
             }
             ("clusters" | "contexts" | "users", _) if value.is_null() => Vec::new(),
             _ => vec![value],
@@ -238,6 +248,13 @@ fn other_entries<'a>(
         (!rest.is_empty()).then_some((key, rest))
     };
     pairs.iter().filter_map(rest).collect()
+}
+
+/// True if an entry of a list has this name.
+fn is_entry_named(entry: &ConfigNode, name: &str) -> bool {
+    entry
+        .get("name")
+        .is_ok_and(|n| n.and_then(ConfigNode::text) == Some(name))
 }
 
 #[cfg(test)]

@@ -109,26 +109,27 @@ fn plan_merge(
 
 /// Writes a backup beside the file, by whatever name it is reached, and moves older ones on.
 fn write_backup(path: &Path, content: &[u8], owner: Option<(u32, u32)>) -> Result<PathBuf> {
-    let name = |n| {
-        sibling_path(
-            path,
-            &if n == 0 {
-                ".smartup-backup".to_owned()
-            } else {
-                format!(".smartup-backup.{n}")
-            },
-        )
-    };
     for n in (1..BACKUPS).rev() {
-        match fs::rename(name(n - 1), name(n)) {
+        match fs::rename(backup_path(path, n - 1), backup_path(path, n)) {
             Err(e) if e.kind() != ErrorKind::NotFound => {
-                return Err(e).context(format!("cannot rename {}", name(n - 1).display()));
+                return Err(e).context(format!(
+                    "cannot rename {}",
+                    backup_path(path, n - 1).display()
+                ));
             }
             _ => {}
         }
     }
-    replace_file(&name(0), content, owner)?;
-    Ok(name(0))
+    replace_file(&backup_path(path, 0), content, owner)?;
+    Ok(backup_path(path, 0))
+}
+
+/// Path of a file's backup; number 0 is the newest.
+fn backup_path(path: &Path, n: usize) -> PathBuf {
+    match n {
+        0 => sibling_path(path, ".smartup-backup"),
+        _ => sibling_path(path, &format!(".smartup-backup.{n}")),
+    }
 }
 
 fn sibling_path(path: &Path, suffix: &str) -> PathBuf {
@@ -208,33 +209,40 @@ fn replace_file(path: &Path, content: &[u8], owner: Option<(u32, u32)>) -> Resul
         ".smartup-{}.tmp",
         path.file_name().unwrap_or_default().to_string_lossy()
     ));
-    let write = || {
-        match fs::remove_file(&tmp) {
-            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
-        let mut file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&tmp)?;
-        let meta = file.metadata()?;
-        if let Some((uid, gid)) = owner
-            && (meta.uid(), meta.gid()) != (uid, gid)
-        {
-            fchown(&file, Some(uid), Some(gid))?;
-        }
-        file.set_permissions(fs::Permissions::from_mode(0o600))?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&tmp, path)?;
-        File::open(folder_of(path))?.sync_all()
-    };
-    write()
+    write_and_rename(&tmp, path, content, owner)
         .context(format!("cannot write {}", path.display()))
         .inspect_err(|_| {
             let _ = fs::remove_file(&tmp);
         })
+}
+
+/// Writes `tmp`, for its owner alone, and puts it in the place of `path` durably.
+fn write_and_rename(
+    tmp: &Path,
+    path: &Path,
+    content: &[u8],
+    owner: Option<(u32, u32)>,
+) -> std::io::Result<()> {
+    match fs::remove_file(tmp) {
+        Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
+        _ => {}
+    }
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(tmp)?;
+    let meta = file.metadata()?;
+    if let Some((uid, gid)) = owner
+        && (meta.uid(), meta.gid()) != (uid, gid)
+    {
+        fchown(&file, Some(uid), Some(gid))?;
+    }
+    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(tmp, path)?;
+    File::open(folder_of(path))?.sync_all()
 }
 
 #[cfg(test)]

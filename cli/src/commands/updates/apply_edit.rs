@@ -115,16 +115,16 @@ const SHOWN: usize = 10;
 /// definition does not have. What it adds is nobody's loss.
 fn dropped_fields(sent: &Value, there: &Value, at: &str) -> Vec<String> {
     match (sent, there) {
-        (Value::Object(sent), Value::Object(there)) => {
-            let field = |(key, value): (&String, &Value)| {
+        (Value::Object(sent), Value::Object(there)) => sent
+            .iter()
+            .flat_map(|(key, value)| {
                 dropped_fields(
                     value,
                     there.get(key).unwrap_or(&Value::Null),
                     &format!("{at}.{key}"),
                 )
-            };
-            sent.iter().flat_map(field).collect()
-        }
+            })
+            .collect(),
         (Value::Array(sent), Value::Array(there)) if sent.len() == there.len() => sent
             .iter()
             .zip(there)

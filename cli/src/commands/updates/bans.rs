@@ -130,22 +130,26 @@ fn read_notes(manager: &Value) -> BTreeMap<String, BanNote> {
 
 fn in_words(manager: &Value, zone: &TimeZone) -> String {
     let notes = read_notes(manager);
-    let row = |(kind, text): (&str, &str)| {
-        let note = notes.get(text).map(|note| {
-            (
-                time_format::local_and_utc(note.at, zone),
-                format!("{}: {}", note.node, note.why),
-            )
-        });
-        let (since, why) = note.unwrap_or_else(|| ("-".into(), "-".into()));
-        vec![text.to_owned(), kind.to_owned(), since, why]
-    };
-    let rows: Vec<_> = ban_entries(manager).map(row).collect();
+    let rows: Vec<_> = ban_entries(manager)
+        .map(|(kind, text)| ban_row(kind, text, notes.get(text), zone))
+        .collect();
     if rows.is_empty() {
         "Nothing is banned.".into()
     } else {
         format_table(&["item", "kind", "since", "why"], rows)
     }
+}
+
+/// Row for a ban, with its time and cause if they were noted.
+fn ban_row(kind: &str, text: &str, note: Option<&BanNote>, zone: &TimeZone) -> Vec<String> {
+    let note = note.map(|note| {
+        (
+            time_format::local_and_utc(note.at, zone),
+            format!("{}: {}", note.node, note.why),
+        )
+    });
+    let (since, why) = note.unwrap_or_else(|| ("-".into(), "-".into()));
+    vec![text.to_owned(), kind.to_owned(), since, why]
 }
 
 fn parse_item(text: &str, known: &[UpdateItem]) -> Result<UpdateItem> {
@@ -162,15 +166,12 @@ fn parse_item(text: &str, known: &[UpdateItem]) -> Result<UpdateItem> {
 /// kind, all is taken.
 fn to_ban(text: &str, available: &[UpdateItem], banned: &[UpdateItem]) -> Result<UpdateItem> {
     let item = parse_item(text, available)?;
-    let is_one = |known: &UpdateItem| match (&item, known) {
-        (UpdateItem::Package(ban), UpdateItem::Package(known)) => std::iter::once(ban)
-            .collect::<BannedPackages<'_>>()
-            .includes(known),
-        (ban, known) => ban == known,
-    };
     let of_kind =
         |known: &UpdateItem| std::mem::discriminant(known) == std::mem::discriminant(&item);
-    if !available.iter().any(of_kind) || available.iter().any(is_one) || banned.contains(&item) {
+    if !available.iter().any(of_kind)
+        || available.iter().any(|known| ban_covers(&item, known))
+        || banned.contains(&item)
+    {
         return Ok(item);
     }
     let hint = match suggest_item(text, available) {
@@ -184,6 +185,16 @@ fn to_ban(text: &str, available: &[UpdateItem], banned: &[UpdateItem]) -> Result
         "{item} is available on no node; nothing was changed"
     ))
     .hint(hint))
+}
+
+/// True if a ban keeps this item from being installed.
+fn ban_covers(ban: &UpdateItem, known: &UpdateItem) -> bool {
+    match (ban, known) {
+        (UpdateItem::Package(ban), UpdateItem::Package(known)) => std::iter::once(ban)
+            .collect::<BannedPackages<'_>>()
+            .includes(known),
+        (ban, known) => ban == known,
+    }
 }
 
 #[cfg(test)]

@@ -126,11 +126,11 @@ impl ApiReach {
             return Err(Error::refused("this host is not a server of a cluster")
                 .hint("run it as root on a server, or with -f cluster.yaml, or with --kubeconfig ~/.kube/config"));
         }
-        let what = || format!("cannot use {}", path.display());
-        let kubeconfig = Kubeconfig::read_from(path).context(what())?;
+        let what = format!("cannot use {}", path.display());
+        let kubeconfig = Kubeconfig::read_from(path).context(&what)?;
         Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
             .await
-            .context(what())
+            .context(&what)
     }
 }
 

@@ -4,7 +4,7 @@ use jiff::Zoned;
 use lifecycle::format_table;
 use serde::Deserialize as _;
 use serde_json::Value;
-use updates::api::{GroupStatus, GroupUpdates};
+use updates::api::GroupStatus;
 use updates::time_format;
 
 use super::view::WindowTimes;
@@ -27,24 +27,38 @@ impl GroupView<'_> {
 /// The groups of an `UpdateManager`, in their order.
 pub fn read_groups<'a>(manager: &'a Value, now: &'a Zoned) -> Vec<GroupView<'a>> {
     let standings = read_standings(manager, "/status/groups");
-    let view = |group: &'a Value| {
-        let name = group.get("name")?.as_str()?;
-        let is_own = |known: &&GroupStatus| known.name.as_ref().is_some_and(|n| n.as_str() == name);
-        let windows = group.get("maintenanceWindows");
-        Some(GroupView {
-            name,
-            windows: windows.map(|_| WindowTimes::of(Some(group), now)),
-            standing: standings.iter().find(is_own).cloned(),
-        })
-    };
     let groups = manager.pointer("/spec/groups").and_then(Value::as_array);
-    groups.into_iter().flatten().filter_map(view).collect()
+    groups
+        .into_iter()
+        .flatten()
+        .filter_map(|group| read_group(group, &standings, now))
+        .collect()
+}
+
+/// A group of the spec with its status; None if it has no name.
+fn read_group<'a>(
+    group: &'a Value,
+    standings: &[GroupStatus],
+    now: &'a Zoned,
+) -> Option<GroupView<'a>> {
+    let name = group.get("name")?.as_str()?;
+    let windows = group.get("maintenanceWindows");
+    Some(GroupView {
+        name,
+        windows: windows.map(|_| WindowTimes::of(Some(group), now)),
+        standing: standings
+            .iter()
+            .find(|known| known.name.as_ref().is_some_and(|n| n.as_str() == name))
+            .cloned(),
+    })
 }
 
 fn read_standings(manager: &Value, path: &str) -> Vec<GroupStatus> {
     let all = manager.pointer(path).and_then(Value::as_array);
-    let read = |standing: &Value| GroupStatus::deserialize(standing).ok();
-    all.into_iter().flatten().filter_map(read).collect()
+    all.into_iter()
+        .flatten()
+        .filter_map(|standing| GroupStatus::deserialize(standing).ok())
+        .collect()
 }
 
 /// A row for each earlier cluster and each group; None where there are none.
@@ -54,30 +68,36 @@ pub fn groups_table(
     nodes: &[Value],
     now: &Zoned,
 ) -> Option<String> {
-    let cluster = |standing: GroupStatus| {
-        let name = standing.name.as_ref().map_or("-", |name| name.as_str());
-        vec![
-            format!("cluster {name}"),
-            "-".into(),
-            describe(&standing, now),
-        ]
-    };
     let clusters = read_standings(manager, "/status/earlierClusters");
-    let row = |group: &GroupView<'_>| {
-        let count = nodes.iter().filter(|node| group.has(node)).count();
-        vec![
-            group.name.to_owned(),
-            count.to_string(),
-            group
-                .standing
-                .as_ref()
-                .map_or("-".into(), |s| describe(s, now)),
-        ]
-    };
-    let clusters = clusters.into_iter().map(cluster);
-    let rows: Vec<_> = clusters.chain(groups.iter().map(row)).collect();
+    let clusters = clusters.iter().map(|standing| cluster_row(standing, now));
+    let rows: Vec<_> = clusters
+        .chain(groups.iter().map(|group| group_row(group, nodes, now)))
+        .collect();
     let head = ["group", "nodes", "as later groups see it"];
     (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
+}
+
+/// Row for a group of this cluster's nodes.
+fn group_row(group: &GroupView<'_>, nodes: &[Value], now: &Zoned) -> Vec<String> {
+    let count = nodes.iter().filter(|node| group.has(node)).count();
+    vec![
+        group.name.to_owned(),
+        count.to_string(),
+        group
+            .standing
+            .as_ref()
+            .map_or("-".into(), |s| describe(s, now)),
+    ]
+}
+
+/// Row for an earlier cluster.
+fn cluster_row(standing: &GroupStatus, now: &Zoned) -> Vec<String> {
+    let name = standing.name.as_ref().map_or("-", |name| name.as_str());
+    vec![
+        format!("cluster {name}"),
+        "-".into(),
+        describe(standing, now),
+    ]
 }
 
 fn describe(standing: &GroupStatus, now: &Zoned) -> String {
@@ -93,8 +113,8 @@ fn describe(standing: &GroupStatus, now: &Zoned) -> String {
         (None, None) => "not known".into(),
     };
     let lacking = standing.updates.iter().filter(|u| u.since.is_none());
-    let count = |updates: &GroupUpdates| updates.packages.len() + updates.patches.len();
-    let lacks = match lacking.map(count).sum::<usize>() {
+    let count: usize = lacking.map(|u| u.packages.len() + u.patches.len()).sum();
+    let lacks = match count {
         0 => "has all updates".to_owned(),
         1 => "lacks 1 update".to_owned(),
         n => format!("lacks {n} updates"),

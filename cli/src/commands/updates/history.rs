@@ -38,6 +38,38 @@ struct PastUpdate {
     run: UpdateRun,
 }
 
+impl PastUpdate {
+    /// Cells of the update's row in the table.
+    fn table_cells(&self, zone: &TimeZone) -> Vec<String> {
+        let Self { node, run } = self;
+        let took = run.finished_at.0.duration_since(run.started_at.0);
+        let outcome = match &run.failure {
+            Some(failure) => format!("{}: {}", failure.reason, failure.message),
+            None => "done".into(),
+        };
+        let outcome = match &run.order {
+            Some(order) => format!("{order}: {outcome}"),
+            None => outcome,
+        };
+        let rebooted = if run.rebooted { "yes" } else { "no" };
+        let numbers = [
+            run.packages.to_string(),
+            run.patches.to_string(),
+            rebooted.to_owned(),
+        ];
+        [
+            vec![
+                time_format::local_and_utc(run.finished_at.0, zone),
+                node.clone(),
+                time_format::duration_text(took),
+            ],
+            numbers.to_vec(),
+            vec![outcome],
+        ]
+        .concat()
+    }
+}
+
 impl HistoryCommand {
     pub async fn run(self, reach: &ApiReach) -> Result<()> {
         let objects = reach.open_objects(QUESTION).await?;
@@ -68,6 +100,23 @@ struct HistoryUpdate {
     status: Option<HistoryRuns>,
 }
 
+impl HistoryUpdate {
+    /// Past updates of this node, as far as they are understood.
+    fn into_runs(self) -> impl Iterator<Item = PastUpdate> {
+        let Self { metadata, status } = self;
+        status
+            .unwrap_or_default()
+            .history
+            .into_iter()
+            .filter_map(move |run: Value| {
+                Some(PastUpdate {
+                    node: metadata.name.clone(),
+                    run: UpdateRun::deserialize(run).ok()?,
+                })
+            })
+    }
+}
+
 #[derive(Debug, Clone, Deserialize)]
 struct HistoryMetadata {
     name: String,
@@ -82,20 +131,10 @@ struct HistoryRuns {
 /// All that is remembered, the newest first. An entry of a later version that is not understood is
 /// left out.
 fn past_updates(updates: Vec<HistoryUpdate>) -> Vec<PastUpdate> {
-    let runs = |HistoryUpdate { metadata, status }: HistoryUpdate| {
-        let read = move |run: Value| {
-            Some(PastUpdate {
-                node: metadata.name.clone(),
-                run: UpdateRun::deserialize(run).ok()?,
-            })
-        };
-        status
-            .unwrap_or_default()
-            .history
-            .into_iter()
-            .filter_map(read)
-    };
-    let mut all: Vec<PastUpdate> = updates.into_iter().flat_map(runs).collect();
+    let mut all: Vec<PastUpdate> = updates
+        .into_iter()
+        .flat_map(HistoryUpdate::into_runs)
+        .collect();
     all.sort_by(|a, b| {
         b.run
             .finished_at
@@ -114,33 +153,6 @@ fn in_words(all: &[PastUpdate], only: &[String], zone: &TimeZone) -> String {
         [node] => return format!("{node} has not been updated yet."),
         nodes => return format!("None of {} has been updated yet.", nodes.join(", ")),
     }
-    let row = |PastUpdate { node, run }: &PastUpdate| {
-        let took = run.finished_at.0.duration_since(run.started_at.0);
-        let outcome = match &run.failure {
-            Some(failure) => format!("{}: {}", failure.reason, failure.message),
-            None => "done".into(),
-        };
-        let outcome = match &run.order {
-            Some(order) => format!("{order}: {outcome}"),
-            None => outcome,
-        };
-        let rebooted = if run.rebooted { "yes" } else { "no" };
-        let numbers = [
-            run.packages.to_string(),
-            run.patches.to_string(),
-            rebooted.to_owned(),
-        ];
-        [
-            vec![
-                time_format::local_and_utc(run.finished_at.0, zone),
-                node.clone(),
-                time_format::duration_text(took),
-            ],
-            numbers.to_vec(),
-            vec![outcome],
-        ]
-        .concat()
-    };
     format_table(
         &[
             "ended",
@@ -151,7 +163,7 @@ fn in_words(all: &[PastUpdate], only: &[String], zone: &TimeZone) -> String {
             "rebooted",
             "outcome",
         ],
-        all.iter().map(row).collect(),
+        all.iter().map(|past| past.table_cells(zone)).collect(),
     )
 }
 

@@ -270,11 +270,13 @@ impl RequestProgress {
 
 /// A line for each node.
 fn in_words(results: &[RequestResult]) -> String {
-    let line = |result: &RequestResult| match &result.failure {
-        None => format!("{}: done", result.node),
-        Some(why) => format!("{}: {why}", result.node),
-    };
-    let lines: Vec<String> = results.iter().map(line).collect();
+    let lines: Vec<String> = results
+        .iter()
+        .map(|result| match &result.failure {
+            None => format!("{}: done", result.node),
+            Some(why) => format!("{}: {why}", result.node),
+        })
+        .collect();
     lines.join("\n")
 }
 

@@ -245,6 +245,19 @@ struct WaitingNode {
     until: Option<Timestamp>,
 }
 
+impl WaitingNode {
+    /// Cells of the node's row in the table.
+    fn table_cells(&self, now: &Zoned) -> Vec<String> {
+        vec![
+            self.node.clone(),
+            self.reason.clone(),
+            self.until.map_or("-".into(), |at| {
+                time_format::local_and_utc(at, now.time_zone())
+            }),
+        ]
+    }
+}
+
 impl ShownPlan {
     /// Makes the plan that there would be if all of it were approved.
     fn of(world: &PlanSources, now: Timestamp) -> Self {
@@ -277,12 +290,8 @@ impl ShownPlan {
             kept_pods: BTreeMap::new(),
             more,
         };
-        let approved = |item: &UpdateItem| match item {
-            UpdateItem::Package(package) => world.spec.approved_packages.contains(package),
-            UpdateItem::Patch(patch) => world.spec.approved_patches.contains(patch),
-        };
         let (items, boots) = (shown.plan_items(), shown.plan_boots());
-        let all = items.iter().all(approved)
+        let all = items.iter().all(|item| is_item_approved(&world.spec, item))
             && boots
                 .iter()
                 .all(|boot| world.spec.approved_reboots.contains(boot));
@@ -307,6 +316,14 @@ impl ShownPlan {
 
     fn plan_boots(&self) -> BTreeSet<BootId> {
         self.updates.iter().filter_map(|u| u.boot.clone()).collect()
+    }
+}
+
+/// True if the spec lists the item as approved.
+fn is_item_approved(spec: &UpdateManagerSpec, item: &UpdateItem) -> bool {
+    match item {
+        UpdateItem::Package(package) => spec.approved_packages.contains(package),
+        UpdateItem::Patch(patch) => spec.approved_patches.contains(patch),
     }
 }
 
@@ -364,20 +381,15 @@ fn in_words(shown: &ShownPlan, now: &Zoned) -> String {
         );
     }
     if !shown.waiting.is_empty() {
-        let row = |w: &WaitingNode| {
-            vec![
-                w.node.clone(),
-                w.reason.clone(),
-                w.until.map_or("-".into(), |at| {
-                    time_format::local_and_utc(at, now.time_zone())
-                }),
-            ]
-        };
         text.push(format!(
             "\n{}",
             format_table(
                 &["not among them", "reason", "until"],
-                shown.waiting.iter().map(row).collect()
+                shown
+                    .waiting
+                    .iter()
+                    .map(|node| node.table_cells(now))
+                    .collect()
             )
         ));
     }

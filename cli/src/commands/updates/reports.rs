@@ -93,6 +93,17 @@ struct ReportBackoff {
     not_before: Timestamp,
 }
 
+impl ReportBackoff {
+    /// The backoff as it is shown.
+    fn into_put_off(self) -> PutOff {
+        PutOff {
+            reason: self.failure.reason,
+            message: self.failure.message,
+            until: self.not_before,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Deserialize)]
 struct ReportFailure {
     reason: String,
@@ -180,14 +191,6 @@ impl ReportBody {
             .spec
             .map(|s| (s.transaction, s.retry))
             .unwrap_or_default();
-        let put_off = |ReportBackoff {
-                           failure: ReportFailure { reason, message },
-                           not_before,
-                       }| PutOff {
-            reason,
-            message,
-            until: not_before,
-        };
         let last_run = status.history.first().map(|run| run.finished_at);
         let fixes = status.packages.iter().flat_map(|listing| &listing.fixes);
         Some(NodeReport {
@@ -205,7 +208,7 @@ impl ReportBody {
                 .because
                 .filter(|_| status.reboot.needed == "unknown"),
             phase: transaction.map(|t| t.phase),
-            put_off: retry.map(put_off),
+            put_off: retry.map(ReportBackoff::into_put_off),
         })
     }
 }

@@ -78,8 +78,9 @@ where
     let api = Api::<K>::namespaced(client.clone(), NAMESPACE);
     let how = PatchParams::apply(FIELD_MANAGER).force();
     let applied = api.patch(name, &how, &Patch::Apply(&object)).await;
-    let what = || format!("cannot make the {} {name}", K::kind(&()));
-    applied.map(drop).map_err(|e| api_error(what(), e))
+    applied
+        .map(drop)
+        .map_err(|e| api_error(format!("cannot make the {} {name}", K::kind(&())), e))
 }
 
 /// What Kubernetes puts into the Secret of an account's token.

@@ -71,13 +71,18 @@ fn missing_fixes_table(reports: &Reports) -> Option<String> {
             missing.entry(fix).or_default().push(node);
         }
     }
-    let row = |(fix, nodes): (&MissingFix, Vec<&str>)| {
-        let fixes: Vec<_> = fix.names.iter().map(String::as_str).collect();
-        vec![fix.build.clone(), first_of(&fixes), first_of(&nodes)]
-    };
-    let rows: Vec<_> = missing.into_iter().map(row).collect();
+    let rows: Vec<_> = missing
+        .into_iter()
+        .map(|(fix, nodes)| missing_fix_row(fix, &nodes))
+        .collect();
     let head = ["missing security fix", "of", "on"];
     (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
+}
+
+/// Row for a security fix that these nodes lack.
+fn missing_fix_row(fix: &MissingFix, nodes: &[&str]) -> Vec<String> {
+    let fixes: Vec<_> = fix.names.iter().map(String::as_str).collect();
+    vec![fix.build.clone(), first_of(&fixes), first_of(nodes)]
 }
 
 /// The first of many names; without any, a dash.
@@ -192,12 +197,9 @@ fn items_status(node: &Value, key: &str) -> Option<ItemsStatus> {
 
 /// Those that wait for their turn, the next one first: whose last turn is the longest ago, then by name.
 fn waiting_line<'a>(nodes: &'a [Value], reports: &Reports) -> Vec<&'a str> {
-    let waits = |node: &Value, key| {
-        items_status(node, key).is_some_and(|items| items.reason == Some(Reason::WaitingForTurn))
-    };
     let waiting = nodes
         .iter()
-        .filter(|node| waits(node, "rpmPackages") || waits(node, "readyKernel"));
+        .filter(|node| waits_for_turn(node, "rpmPackages") || waits_for_turn(node, "readyKernel"));
     let mut line: Vec<_> = waiting
         .map(|node| {
             (
@@ -210,23 +212,21 @@ fn waiting_line<'a>(nodes: &'a [Value], reports: &Reports) -> Vec<&'a str> {
     line.into_iter().map(|(_, id)| id).collect()
 }
 
+/// True if the node's updates of one kind wait for its turn.
+fn waits_for_turn(node: &Value, key: &str) -> bool {
+    items_status(node, key).is_some_and(|items| items.reason == Some(Reason::WaitingForTurn))
+}
+
 fn node_row(node: &Value, reports: &Reports, line: &[&str], when: &WindowTimes<'_>) -> Vec<String> {
-    let text = |key: &str| {
-        node.get(key)
-            .and_then(Value::as_str)
-            .unwrap_or("-")
-            .to_owned()
-    };
     let (patches, packages) = (
         items_status(node, "readyKernel"),
         items_status(node, "rpmPackages"),
     );
-    let id = text("id");
+    let id = text_cell(node, "id");
     let report = reports.get(&id);
     let reported = report.map_or("-".into(), |r| {
         time_format::time_ago(when.now.timestamp().duration_since(r.at))
     });
-    let cell = |items: &Option<ItemsStatus>| items.as_ref().map_or("-".into(), describe_items);
     let held = [&packages, &patches]
         .into_iter()
         .flatten()
@@ -247,14 +247,19 @@ fn node_row(node: &Value, reports: &Reports, line: &[&str], when: &WindowTimes<'
     });
     vec![
         id,
-        text("stageName"),
-        text("kernel"),
-        cell(&patches),
-        cell(&packages),
+        text_cell(node, "stageName"),
+        text_cell(node, "kernel"),
+        patches.as_ref().map_or("-".into(), describe_items),
+        packages.as_ref().map_or("-".into(), describe_items),
         reported,
         next,
         why,
     ]
+}
+
+/// Cell for a field of a node; a dash where it is missing.
+fn text_cell(node: &Value, key: &str) -> String {
+    text_field(node, key).unwrap_or("-").to_owned()
 }
 
 fn describe_items(items: &ItemsStatus) -> String {
@@ -312,13 +317,7 @@ fn describe_reasons(
     patches: Option<&ItemsStatus>,
     word: impl Fn(&Reason) -> String,
 ) -> String {
-    let reason = |items: Option<&ItemsStatus>| {
-        items
-            .filter(|i| i.status != State::UpToDate)?
-            .reason
-            .clone()
-    };
-    let (of_packages, of_patches) = (reason(packages), reason(patches));
+    let (of_packages, of_patches) = (pending_reason(packages), pending_reason(patches));
     let of_patches = of_patches.filter(|r| Some(r) != of_packages.as_ref());
     let said: Vec<_> = of_packages.iter().chain(&of_patches).map(word).collect();
     if said.is_empty() {
@@ -326,6 +325,14 @@ fn describe_reasons(
     } else {
         said.join("; ")
     }
+}
+
+/// Reason why updates of one kind are not installed, unless all of them are.
+fn pending_reason(items: Option<&ItemsStatus>) -> Option<Reason> {
+    items
+        .filter(|i| i.status != State::UpToDate)?
+        .reason
+        .clone()
 }
 
 /// With what its agent and the controller say more of it.
@@ -376,8 +383,10 @@ fn in_a_word(reason: &Reason) -> String {
 
 /// A condition that does not hold.
 fn unmet_condition(condition: &Value) -> Option<String> {
-    let text = |key: &str| condition.get(key).and_then(Value::as_str);
-    let what = match (text("type")?, text("status")?) {
+    let what = match (
+        text_field(condition, "type")?,
+        text_field(condition, "status")?,
+    ) {
         (_, "True") => return None,
         (SPEC_VALID, _) => "The spec is not understood",
         (updates::api::AGENTS_REPORTING, _) => "Not all agents report",
@@ -389,8 +398,13 @@ fn unmet_condition(condition: &Value) -> Option<String> {
     };
     Some(format!(
         "{what}: {}",
-        text("message").unwrap_or("it does not say why")
+        text_field(condition, "message").unwrap_or("it does not say why")
     ))
+}
+
+/// Field of an object, if it is a string.
+fn text_field<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
+    object.get(key).and_then(Value::as_str)
 }
 
 #[cfg(test)]

@@ -115,11 +115,18 @@ pub fn read_windows(spec: Option<&Value>) -> (Vec<MaintenanceWindow>, Vec<&Value
         .and_then(|s| s.get("maintenanceWindows")?.as_array())
         .map(Vec::as_slice)
         .unwrap_or_default();
-    let read = |entry: &Value| serde_json::from_value(entry.clone()).ok();
     (
-        entries.iter().filter_map(read).collect(),
-        entries.iter().filter(|e| read(e).is_none()).collect(),
+        entries.iter().filter_map(parse_window).collect(),
+        entries
+            .iter()
+            .filter(|e| parse_window(e).is_none())
+            .collect(),
     )
+}
+
+/// A window of the spec, if it is understood.
+fn parse_window(entry: &Value) -> Option<MaintenanceWindow> {
+    serde_json::from_value(entry.clone()).ok()
 }
 
 /// With their next three openings, by the clock and in the time zone of `now`.
