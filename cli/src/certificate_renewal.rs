@@ -63,7 +63,7 @@ impl HostRenewal {
 pub struct SurveyedHost<'a> {
     /// The host.
     pub spec: &'a HostSpec,
-    /// Its answer.
+    /// Answer of the host.
     pub survey: Result<CertificateSurvey>,
 }
 

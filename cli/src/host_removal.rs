@@ -1,4 +1,4 @@
-//! How a host is taken out of the cluster over SSH, for `remove`, `apply --prune` and `replace`.
+//! Removal of a host from the cluster over SSH, for `remove`, `apply --prune` and `replace`.
 
 use cluster::{HostSpec, Role};
 use engine::{Error, EventReporter, Result};

@@ -1,4 +1,4 @@
-//! What a restore of several hosts does, decided from what each of them said. Pure.
+//! Plan for a restore of several hosts, decided from what each of them said. Pure.
 
 use std::fmt;
 
@@ -170,7 +170,7 @@ fn hosts_with_role(all: &[RestoreCandidate], role: Option<Role>) -> impl Iterato
 /// Server that a snapshot from elsewhere is sent to.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RestoreTarget {
-    /// Its place in the list that was given.
+    /// Place of the server in the list that was given.
     pub server: usize,
     /// True if no host of the file is a server yet: a cluster is made.
     pub is_new: bool,

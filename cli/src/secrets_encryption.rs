@@ -145,7 +145,7 @@ async fn ask_all<T: serde::de::DeserializeOwned>(
         .collect()
 }
 
-/// Where the servers get the key from.
+/// Source of the servers' key.
 #[derive(Debug, PartialEq, Eq)]
 enum KeySource {
     /// k3s has saved it for all.

@@ -1,4 +1,4 @@
-//! What is done on all servers of a running cluster, one after the other: they are asked first, all
+//! Work on all servers of a running cluster, one after the other: they are asked first, all
 //! of them, and the holder of the VIP has its turn last.
 
 use cluster::file::HostSpec;
@@ -10,14 +10,14 @@ use serde::de::DeserializeOwned;
 
 use crate::remote::{RemoteHosts, at_host, parse_answer};
 
-/// What helps after a failure in the middle.
+/// Hint for a failure in the middle.
 pub const AGAIN: &str = "run the same command again: it goes on where it was";
 
 /// A server of the file that has answered.
 pub struct SurveyedServer<'a> {
     /// The server.
     pub spec: &'a HostSpec,
-    /// Its answer.
+    /// Answer of the server.
     pub survey: TokenSurvey,
 }
 

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::remote::RemoteHosts;
 
-/// What each store has, or why it could not be asked.
+/// Snapshots of each store, or why it could not be asked.
 pub async fn list_stores(
     remote: &RemoteHosts,
 ) -> Result<Vec<(String, Result<Vec<StoredSnapshot>>)>> {

@@ -80,7 +80,7 @@ impl NewK3s {
 pub struct OfferedReleases {
     /// Release at the end of the way.
     pub target: ComparableVersion,
-    /// What names each of them alone, as [`NewK3s::of`] reads it.
+    /// Text that names each of them alone, as [`NewK3s::of`] reads it.
     named: BTreeMap<ComparableVersion, String>,
     /// The target, where it was read already: a program is large.
     read: Option<NewK3s>,
@@ -88,7 +88,7 @@ pub struct OfferedReleases {
     kind: ReleaseKind,
 }
 
-/// What `--k3s` names.
+/// Kind of thing that `--k3s` names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReleaseKind {
     /// This very program, whatever the nodes run.
@@ -100,7 +100,7 @@ enum ReleaseKind {
 }
 
 impl OfferedReleases {
-    /// What `--k3s` offers: a binary, a release, a channel of k3s's, or the binaries in a folder, the
+    /// Releases that `--k3s` offers: a binary, a release, a channel of k3s's, or the binaries in a folder, the
     /// newest of which is the target.
     ///
     /// # Errors
@@ -253,7 +253,7 @@ mod tests {
         }
     }
 
-    /// What says that it is this release.
+    /// A program that says that it is this release.
     fn program(folder: &Path, name: &str, version: &str) {
         let path = folder.join(name);
         let script = format!("#!/bin/sh\necho 'k3s version {version} (00000000)'\n");

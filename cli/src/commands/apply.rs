@@ -91,7 +91,7 @@ struct AppliedHost<'a> {
     error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<&'a str>,
-    /// What was done to take it out of the cluster.
+    /// Steps that took it out of the cluster.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     done: &'a [String],
     /// Changes that a plan would make.
@@ -361,7 +361,7 @@ fn exit_code(orchestrator: &Orchestrator) -> u8 {
     cause.map_or(u8::from(!good), |(_, e)| e.kind.exit_code())
 }
 
-/// What went wrong first, if not all hosts are as they should be.
+/// The first failure, if not all hosts are as they should be.
 fn first_failure(orchestrator: &Orchestrator) -> Option<String> {
     let causes = causes_in_words(orchestrator).into_iter();
     let cause = causes.chain([count_ends(orchestrator)]).next();
@@ -433,7 +433,7 @@ fn applied_host<'a>(
     }
 }
 
-/// What was done to take a host out of the cluster.
+/// Steps that took a host out of the cluster.
 fn removal_steps(end: Option<&HostEnd>) -> &[String] {
     match end {
         Some(HostEnd::Removed(done)) => done,
@@ -482,7 +482,7 @@ fn in_words(
     text.join("\n")
 }
 
-/// Why hosts failed, what to do about it, and which were not started because of it.
+/// Causes of failures, with hints, and the hosts that were not started because of them.
 pub fn causes_in_words(orchestrator: &Orchestrator) -> Vec<String> {
     let mut text = Vec::new();
     for (host, error) in failed_hosts(orchestrator) {
@@ -544,7 +544,7 @@ pub fn end_in_words(end: Option<&HostEnd>) -> &'static str {
     found.map_or(word, |(_, text)| text)
 }
 
-/// How many hosts there are, and how many of them ended how.
+/// Number of hosts, in all and by outcome.
 pub fn count_ends(orchestrator: &Orchestrator) -> String {
     let parts: Vec<String> = OUTCOMES
         .iter()

@@ -65,7 +65,7 @@ struct ApplyWatch<'a> {
     /// Number of times that it has failed.
     failures: u32,
     retry_at: Option<Instant>,
-    /// What keeps changes from coming, as it was said last.
+    /// Reason why no changes come, as it was said last.
     obstacle: Option<String>,
     /// Hosts of the last file that was valid.
     remote: Option<Rc<RemoteHosts>>,

@@ -49,7 +49,7 @@ struct RenewCommand {
     reach: ReachArgs,
 }
 
-/// What became of each host.
+/// Result for each host.
 #[derive(Debug, Serialize)]
 struct RenewalReport {
     hosts: Vec<HostRenewal>,

@@ -1,4 +1,4 @@
-//! What init and join share: the run on this host, and its report.
+//! Common part of init and join: the run on this host, and its report.
 
 use std::process::ExitCode;
 

@@ -116,7 +116,7 @@ fn fit_changes(hosts: &[ChangedHost<'_>], room: usize) -> Vec<String> {
 }
 
 impl ChangedHost<'_> {
-    /// What would be changed, to be opened with a click; no diff is longer than `longest_diff`
+    /// Planned changes, to be opened with a click; no diff is longer than `longest_diff`
     /// bytes.
     fn details(&self, longest_diff: usize) -> String {
         let lines = self.changes.iter().flat_map(|change| {

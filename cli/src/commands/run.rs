@@ -54,7 +54,7 @@ pub struct RunCommand {
     command: Vec<String>,
 }
 
-/// What a command came to on a host.
+/// Result of a command on a host.
 #[derive(Debug, Serialize)]
 struct HostOutput {
     host: String,

@@ -40,7 +40,7 @@ impl TicketCommand {
     }
 }
 
-/// What the ticket lets its holder do, and how that ends.
+/// Describes what the ticket lets its holder do, and how that ends.
 fn describe_ticket(ticket: &JoinTicket) -> String {
     match (ticket.role(), ticket.token.bootstrap_id()) {
         (Role::Agent, Some(id)) => {

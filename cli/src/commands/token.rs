@@ -55,7 +55,7 @@ struct RotateCommand {
     reach: ReachArgs,
 }
 
-/// What was done, host by host.
+/// Report of what was done, host by host.
 #[derive(Debug, Serialize)]
 struct RotationReport {
     done: Vec<String>,

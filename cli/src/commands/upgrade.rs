@@ -284,7 +284,7 @@ struct UpgradeTurn<'a> {
     last: bool,
 }
 
-/// What the cluster's nodes run, as one of the file's servers knows it; None where none can say.
+/// Nodes and their releases, as one of the file's servers knows them; None where none can say.
 async fn nodes_from_server(remote: &RemoteHosts) -> Option<Vec<RunningNode>> {
     let answer = remote
         .run_job_on_a_server(|_| NodeJob::Status, &EventReporter::default())

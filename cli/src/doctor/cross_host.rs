@@ -1,4 +1,4 @@
-//! What only shows when several hosts are compared. Pure.
+//! Findings that only show when several hosts are compared. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Whether a cluster is whole, so that it bears to be disturbed. Pure.
+//! Check that a cluster is whole, so that it bears to be disturbed. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

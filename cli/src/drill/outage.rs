@@ -1,4 +1,4 @@
-//! What questions to the API and looks at the VIP say about a failure. Pure; all times are
+//! Outages, measured from questions to the API and looks at the VIP. Pure; all times are
 //! microseconds on one clock.
 
 use std::collections::BTreeSet;

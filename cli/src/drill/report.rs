@@ -1,4 +1,4 @@
-//! What a drill found, as data and for people.
+//! Results of a drill, as data and for people.
 
 use std::collections::BTreeSet;
 

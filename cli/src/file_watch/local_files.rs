@@ -14,7 +14,7 @@ use super::FileRevision;
 /// Interval in which the files are looked at.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// What tells a file from its next version: inode, size, and the time of its last change in seconds
+/// Stamp that tells a file from its next version: inode, size, and the time of its last change in seconds
 /// and nanoseconds; None = there is no file.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 

@@ -761,7 +761,7 @@ mod tests {
         }
     }
 
-    /// What a YAML reader of its own makes of it, without our entries and what is empty.
+    /// The text as another YAML reader sees it, without our entries and what is empty.
     fn rest(text: &str) -> Json {
         let mut all: Json = serde_saphyr::from_str(text).unwrap();
         let map = all.as_object_mut().unwrap();

@@ -1,4 +1,4 @@
-//! What users see: progress on stderr, data on stdout.
+//! Output for users: progress on stderr, data on stdout.
 
 mod args;
 mod multi_host_progress;

@@ -1,4 +1,4 @@
-//! How groups of nodes stand, in words.
+//! Status of groups of nodes, in words.
 
 use jiff::Zoned;
 use lifecycle::format_table;
@@ -12,7 +12,7 @@ use super::view::WindowTimes;
 /// A group of the spec.
 pub struct GroupView<'a> {
     name: &'a str,
-    /// Its own windows, if it has any.
+    /// The group's own windows, if it has any.
     pub windows: Option<WindowTimes<'a>>,
     standing: Option<GroupStatus>,
 }

@@ -28,7 +28,7 @@ const LOST: u32 = 10;
 /// Time for which requests are withdrawn again while the API is away.
 const WITHDRAWAL: Duration = Duration::from_secs(60);
 
-/// What became of a node's request.
+/// Result of a node's request.
 #[derive(Debug, Serialize)]
 struct RequestResult {
     /// Name of the node.
@@ -175,7 +175,7 @@ struct OpenRequest {
     missing: u32,
 }
 
-/// What is known of a request, by node.
+/// Progress of a request, by node.
 #[derive(Debug)]
 struct RequestProgress {
     request: NodeRequest,

@@ -1,4 +1,4 @@
-//! What nodes' agents have reported, as far as it is looked at here.
+//! Reports of the nodes' agents, as far as they are looked at here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -83,7 +83,7 @@ where
         .map_err(|e| api_error(format!("cannot make the {} {name}", K::kind(&())), e))
 }
 
-/// What Kubernetes puts into the Secret of an account's token.
+/// Data that Kubernetes puts into the Secret of an account's token.
 struct Credential {
     token: String,
     authority: Vec<u8>,

@@ -1,4 +1,4 @@
-//! How the nodes stand, in words: from what was read and the time.
+//! Status of the nodes, in words: from what was read and the time.
 
 use std::collections::BTreeMap;
 
@@ -94,7 +94,7 @@ fn first_of(names: &[&str]) -> String {
     }
 }
 
-/// What hosts need that no update brings, each once with all its hosts.
+/// Needs of hosts that no update meets, each once with all its hosts.
 fn describe_host_needs(reports: &Reports) -> Vec<String> {
     let mut needs = BTreeMap::<String, Vec<&str>>::new();
     for (node, report) in reports {
