@@ -1,4 +1,5 @@
-//! New certificates for all hosts of a cluster: which of them restart k3s for it, and in which order.
+//! New certificates for all hosts of a cluster: which of them restart k3s for it, and in which
+//! order.
 
 use cluster::Role;
 use cluster::file::HostSpec;
@@ -11,7 +12,8 @@ use serde::Serialize;
 
 use crate::remote::{RemoteHosts, parse_answer};
 
-/// Result for a host: whether its certificates were renewed, and until when its certificates are good.
+/// Result for a host: whether its certificates were renewed, and until when its certificates are
+/// good.
 #[derive(Debug, Serialize)]
 pub struct HostRenewal {
     /// Host, as the file or its node is called.
@@ -112,7 +114,8 @@ impl<'a> RenewalPlan<'a> {
             let silent = plan.others.iter().filter(|host| host.error.is_some());
             let silent: Vec<String> = silent.map(HostRenewal::describe).collect();
             return Err(Error::refused(format!(
-                "certificates have ended, and only {answer} of {all} servers answer: the API needs {}\n  {}",
+                "certificates have ended, and only {answer} of {all} servers answer: the API \
+                 needs {}\n  {}",
                 all / 2 + 1,
                 silent.join("\n  ")
             ))

@@ -41,7 +41,8 @@ pub async fn remove_host(
                 remove_by_a_server(remote, host, &host.called, how, all, reporter).await?;
             if !done.is_empty() {
                 done.push(format!(
-                    "{name} itself was not touched: {}. If it lives, its node comes back when its k3s restarts: smartup reset there",
+                    "{name} itself was not touched: {}. If it lives, its node comes back when \
+                     its k3s restarts: smartup reset there",
                     why.chain()
                 ));
             }
@@ -71,7 +72,10 @@ pub async fn remove_host(
             "{name} is an agent of the cluster, but there is no node {}: its pods cannot be moved",
             identity.name
         ))
-        .hint("smartup reset there takes it out as it is; if its k3s restarts, the node comes back, and it can be removed"));
+        .hint(
+            "smartup reset there takes it out as it is; if its k3s restarts, the node comes \
+             back, and it can be removed",
+        ));
     }
     let reset = NodeJob::Reset {
         packages: how.packages,

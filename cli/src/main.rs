@@ -73,7 +73,8 @@ fn log_to_stderr(verbose: u8, format: LogFormat) -> Result<()> {
         0 => "warn,kube_client=off",
         1 => "info",
         2 => {
-            "smartup=debug,lifecycle=debug,engine=debug,k3s=debug,keepalived=debug,firewall=debug,info"
+            "smartup=debug,lifecycle=debug,engine=debug,k3s=debug,\
+             keepalived=debug,firewall=debug,info"
         }
         _ => "debug",
     };

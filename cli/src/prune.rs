@@ -219,8 +219,8 @@ fn count_new_servers(orchestrator: &Orchestrator) -> usize {
         .count()
 }
 
-/// Removes a node, and shows what happens meanwhile. Once begun it is not given up: half of it would be
-/// worse than either.
+/// Removes a node, and shows what happens meanwhile. Once begun it is not given up: half of it
+/// would be worse than either.
 async fn remove_node(
     remote: &RemoteHosts,
     node: &ClusterNode,
@@ -255,8 +255,8 @@ async fn remove_node(
     }
 }
 
-/// Checks that a node whose host cannot be reached is dead: of one that lives etcd would lose a member,
-/// and its k3s would go on.
+/// Checks that a node whose host cannot be reached is dead: of one that lives etcd would lose a
+/// member, and its k3s would go on.
 fn refuse_live_node(nodes: &[SeenNode], name: &str, why: &Error) -> Result<()> {
     if !nodes.iter().any(|n| n.name == name && n.ready == "True") {
         return Ok(());

@@ -62,8 +62,12 @@ impl RestorePlan {
                 }
                 Some(RestoreCandidate { seen: Ok(_), .. }) => {
                     return Err(Error::invalid(format!(
-                        "--without {name}: it answers, and is stopped and joined again like the others"
-                    )).hint("run again without it: --without is only for hosts that cannot be reached"));
+                        "--without {name}: it answers, and is stopped and joined again like the \
+                         others"
+                    ))
+                    .hint(
+                        "run again without it: --without is only for hosts that cannot be reached",
+                    ));
                 }
                 Some(_) => {}
             }
@@ -77,8 +81,13 @@ impl RestorePlan {
             ..
         }) = silent
         {
-            return Err(Error::refused(format!("{host} cannot be reached, and may go on with the old cluster: {why}"))
-                .hint(format!("bring it back, or, if it is off and stays off until it has been set up anew: --without {host}")));
+            return Err(Error::refused(format!(
+                "{host} cannot be reached, and may go on with the old cluster: {why}"
+            ))
+            .hint(format!(
+                "bring it back, or, if it is off and stays off until it has been set up \
+                     anew: --without {host}"
+            )));
         }
         let first = first_server(all, snapshot)?;
         let others: Vec<usize> = hosts_with_role(all, Some(Role::Server))
@@ -127,9 +136,15 @@ impl RestorePlan {
             .collect();
         let first = name(&self.first);
         if self.goes_on {
-            lines.push(format!("{first}: is restored from {snapshot} already, by a run that did not end; go on there"));
+            lines.push(format!(
+                "{first}: is restored from {snapshot} already, by a run that did not end; go on \
+                 there"
+            ));
         } else {
-            lines.push(format!("{first}: stop k3s, restore etcd from {snapshot} as a cluster of one (its old data is kept), start k3s"));
+            lines.push(format!(
+                "{first}: stop k3s, restore etcd from {snapshot} as a cluster of one (its old \
+                 data is kept), start k3s"
+            ));
         }
         lines.extend(self.rejoin.iter().map(|n| {
             format!(

@@ -38,7 +38,8 @@ pub async fn encrypt_from_file(
         return Ok(());
     };
     if let Some(agreed) = agreed {
-        let question = "All Secrets would be encrypted in etcd. For that k3s is restarted on all servers, one at a time.\n";
+        let question = "All Secrets would be encrypted in etcd. For that k3s is restarted on all \
+             servers, one at a time.\n";
         if !agreed && !output::suspend_live_lines(|| output::ask_yes_no(question))? {
             return Ok(());
         }

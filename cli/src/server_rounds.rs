@@ -50,7 +50,8 @@ pub async fn survey_servers<'a>(
     let mut servers: Vec<SurveyedServer<'_>> =
         futures::future::try_join_all(asked).await.map_err(|e| {
             e.hint(format!(
-                "nothing was changed: {otherwise}; remove it if it is gone for ever: smartup remove -f FILE HOST"
+                "nothing was changed: {otherwise}; remove it if it is gone for ever: smartup \
+                 remove -f FILE HOST"
             ))
         })?;
     let unlisted = servers

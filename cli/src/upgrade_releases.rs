@@ -40,8 +40,13 @@ impl NewK3s {
         let path = std::path::absolute(path)
             .map_err(|e| Error::invalid(format!("--k3s {text}")).because(e))?;
         let version = k3s::version_of(&path).await.ok_or_else(|| {
-            Error::invalid(format!("--k3s {text}: it cannot be run here to ask for its version"))
-                .hint("it must be executable, and for this machine's processor; for hosts of another one give a release (--k3s VERSION)")
+            Error::invalid(format!(
+                "--k3s {text}: it cannot be run here to ask for its version"
+            ))
+            .hint(
+                "it must be executable, and for this machine's processor; for hosts of \
+                     another one give a release (--k3s VERSION)",
+            )
         })?;
         Ok(Self::Binary(
             version.parse()?,
@@ -100,8 +105,8 @@ enum ReleaseKind {
 }
 
 impl OfferedReleases {
-    /// Releases that `--k3s` offers: a binary, a release, a channel of k3s's, or the binaries in a folder, the
-    /// newest of which is the target.
+    /// Releases that `--k3s` offers: a binary, a release, a channel of k3s's, or the binaries in a
+    /// folder, the newest of which is the target.
     ///
     /// # Errors
     /// When it is none of these, nobody can tell what the channel has, or there is no k3s in the
@@ -138,7 +143,10 @@ impl OfferedReleases {
         }
         let channels = ReleaseChannels::of_mirror(mirror.as_deref()).await?;
         let newest = channels.newest(text).ok_or_else(|| {
-            Error::invalid(format!("--k3s {text}: k3s has no release in that channel")).hint("give stable, latest, a minor version that has been released (v1.31), or a release (v1.31.2+k3s1)")
+            Error::invalid(format!("--k3s {text}: k3s has no release in that channel")).hint(
+                "give stable, latest, a minor version that has been released (v1.31), or a \
+                 release (v1.31.2+k3s1)",
+            )
         })?;
         let mut offered = Self {
             target: newest.release().parse()?,

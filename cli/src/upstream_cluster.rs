@@ -8,8 +8,8 @@ use fleet::protocol::{ClusterDescription, NodeJob};
 
 use crate::remote::{ConnectArgs, RemoteHosts, at_host, parse_answer};
 
-/// An address that nobody has (RFC 6666), in the place of the floating one: such a cluster has none,
-/// and a file must name one.
+/// An address that nobody has (RFC 6666), in the place of the floating one: such a cluster has
+/// none, and a file must name one.
 const NO_VIP: &str = "100::1";
 
 /// Asks a server over SSH which hosts its cluster has.
@@ -48,8 +48,8 @@ fn load_text(text: &str, connect: &ConnectArgs) -> Result<RemoteHosts> {
     RemoteHosts::load(file.path(), connect, false)
 }
 
-/// The cluster.yaml of such a cluster: hosts are called by their addresses, which each of them has for
-/// the others.
+/// The cluster.yaml of such a cluster: hosts are called by their addresses, which each of them has
+/// for the others.
 pub fn cluster_file(asked: &SshHost, vip: Vip, cluster: &ClusterDescription) -> String {
     let mut text = format!(
         "# The cluster of {asked}, as smartup adopt found it.\nvip: {}\nport: {}\nhosts:\n",

@@ -14,9 +14,10 @@ use crate::upstream_cluster::{cluster_file, describe_cluster};
 
 /// Take over a running cluster that k3s's own installer, k3sup or k3s-ansible has made
 ///
-/// Without a file, one of its servers is asked which hosts the cluster has, and the file is written. Then
-/// each host is compared with what smartup would make of it, and after a question taken over: one server
-/// after the other, each with one restart of k3s, while pods run on. `smartup reset` gives a host back.
+/// Without a file, one of its servers is asked which hosts the cluster has, and the file is
+/// written. Then each host is compared with what smartup would make of it, and after a question
+/// taken over: one server after the other, each with one restart of k3s, while pods run on.
+/// `smartup reset` gives a host back.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     smartup adopt --vip 10.0.0.10 node1\n  \

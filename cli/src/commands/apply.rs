@@ -195,8 +195,8 @@ pub async fn set_up_hosts(
     }
 }
 
-/// Takes over the hosts of a file from k3s's own installer, and prints how that went. `agreed`: as with
-/// [`conduct_hosts`].
+/// Takes over the hosts of a file from k3s's own installer, and prints how that went. `agreed`: as
+/// with [`conduct_hosts`].
 ///
 /// # Errors
 /// When the user cannot be asked.
@@ -511,11 +511,16 @@ pub fn unlisted_nodes_in_words(orchestrator: &Orchestrator, file: &Path) -> Vec<
     let mut text = Vec::new();
     let strangers = orchestrator.unlisted_nodes();
     if strangers.is_none() {
-        text.push("Whether the cluster has nodes that are not in the file is unknown: none of its servers could list them in time.".into());
+        text.push(
+            "Whether the cluster has nodes that are not in the file is unknown: none of its \
+             servers could list them in time."
+                .into(),
+        );
     }
     for node in strangers.unwrap_or_default() {
         text.push(format!(
-            "{} ({}, {}) is in the cluster and not in the file; it is left alone.\n  To take it out: smartup remove -f {} {}",
+            "{} ({}, {}) is in the cluster and not in the file; it is left alone.\n  To take it \
+             out: smartup remove -f {} {}",
             node.name,
             node.role,
             node.address,

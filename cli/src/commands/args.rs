@@ -37,16 +37,32 @@ pub struct HostArgs {
     #[arg(long, value_name = "VERSION", value_parser = parse_checked::<K3sVersion>)]
     pub k3s_version: Option<String>,
     /// Where releases are, laid out as k3s's own: URL/VERSION/k3s
-    #[arg(long, value_name = "URL", requires = "k3s_version", value_parser = parse_checked::<K3sMirror>)]
+    #[arg(
+        long,
+        value_name = "URL",
+        requires = "k3s_version",
+        value_parser = parse_checked::<K3sMirror>
+    )]
     pub k3s_mirror: Option<String>,
     /// Leave the firewall alone
     #[arg(long)]
     pub no_firewall: bool,
     /// One more flag for k3s, as in --k3s-arg=--disable=traefik (may be given several times)
-    #[arg(long, value_name = "FLAG", allow_hyphen_values = true, value_parser = parse_checked::<K3sArg>)]
+    #[arg(
+        long,
+        value_name = "FLAG",
+        allow_hyphen_values = true,
+        value_parser = parse_checked::<K3sArg>
+    )]
     pub k3s_arg: Vec<String>,
     /// Go on although this check fails (names as in the report; several with commas)
-    #[arg(long, value_name = "CHECK", value_delimiter = ',', hide_possible_values = true, value_parser = check_parser())]
+    #[arg(
+        long,
+        value_name = "CHECK",
+        value_delimiter = ',',
+        hide_possible_values = true,
+        value_parser = check_parser()
+    )]
     pub ignore: Vec<PreflightCheck>,
     /// Only say what would be changed
     #[arg(long)]

@@ -33,9 +33,9 @@ enum CertificatesAction {
 /// Restart k3s where its certificates end soon, or have ended: it renews them when it starts
 ///
 /// They are good for a year, and only a start of k3s renews them. Where they are still good, one
-/// server restarts after the other. Where they have ended on a server, the API is away already, and all
-/// servers restart at the same time. Pods run on. Hosts whose certificates are good for long are left as
-/// they are.
+/// server restarts after the other. Where they have ended on a server, the API is away already, and
+/// all servers restart at the same time. Pods run on. Hosts whose certificates are good for long
+/// are left as they are.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     smartup certificates renew -f cluster.yaml\n  \
@@ -60,7 +60,8 @@ impl RenewalReport {
         let mut lines: Vec<String> = self.hosts.iter().map(HostRenewal::describe).collect();
         if self.hosts.iter().any(|host| host.renewed) {
             lines.push(
-                "Kubeconfigs that you have fetched end a year after that: smartup kubeconfig fetches new ones."
+                "Kubeconfigs that you have fetched end a year after that: smartup kubeconfig \
+                 fetches new ones."
                     .into(),
             );
         }
@@ -109,7 +110,10 @@ impl RenewCommand {
         if renew {
             let mut what = format!("{}\nk3s is restarted here.\n", describe_survey(&before));
             if together {
-                what.push_str("If the cluster has other servers, run the same on them now: the API comes back when most have restarted.\n");
+                what.push_str(
+                    "If the cluster has other servers, run the same on them now: the API comes \
+                     back when most have restarted.\n",
+                );
             }
             self.agree(&what)?;
             certificate_renewal::renew_certificates(host, together).await?;

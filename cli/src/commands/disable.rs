@@ -51,7 +51,8 @@ impl DisableCommand {
         if !self.yes {
             let k3s = if self.k3s { ", and stops k3s" } else { "" };
             output::require_consent(&format!(
-                "This takes the maintenance operator out of the cluster, with its windows and bans{k3s}.\n"
+                "This takes the maintenance operator out of the cluster, with its windows and \
+                 bans{k3s}.\n"
             ))?;
         }
         let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);

@@ -35,9 +35,11 @@ use crate::signals::stop_on_signal;
 /// tries every port that they need between each other. It changes nothing. The exit code is 0 when
 /// nothing failed.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  smartup doctor\n  smartup doctor --only vip,etcd-members\n  smartup doctor -o json | jq '.[] | select(.verdict != \"ok\")'\n  smartup doctor -f cluster.yaml"
-)]
+#[command(after_help = "Examples:\n  \
+    smartup doctor\n  \
+    smartup doctor --only vip,etcd-members\n  \
+    smartup doctor -o json | jq '.[] | select(.verdict != \"ok\")'\n  \
+    smartup doctor -f cluster.yaml")]
 pub struct DoctorCommand {
     /// How it is printed; of many hosts the table has only what is not fine, without -v
     #[arg(
@@ -49,7 +51,13 @@ pub struct DoctorCommand {
     )]
     output: OutputFormat,
     /// Make only these checks (several with commas)
-    #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = PossibleValuesParser::new(CHECKS.iter().map(|check| check.name)), hide_possible_values = true)]
+    #[arg(
+        long,
+        value_name = "CHECK",
+        value_delimiter = ',',
+        value_parser = PossibleValuesParser::new(CHECKS.iter().map(|check| check.name)),
+        hide_possible_values = true
+    )]
     only: Vec<String>,
     /// Examine all hosts of this file over SSH, and what lies between them, rather than this host
     #[arg(short, long, value_name = "FILE")]

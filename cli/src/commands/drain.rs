@@ -17,12 +17,12 @@ const CORDONED_FOR: &str = "smartup drain";
 
 /// Take the pods off a node, and keep new ones away
 ///
-/// As `kubectl drain`: pods are evicted within their disruption budgets, those of `DaemonSets` stay. What
-/// cannot go elsewhere is named before anything is changed. `smartup uncordon` ends it.
+/// As `kubectl drain`: pods are evicted within their disruption budgets, those of `DaemonSets`
+/// stay. What cannot go elsewhere is named before anything is changed. `smartup uncordon` ends it.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  smartup drain node2\n  smartup drain node2 -f cluster.yaml --timeout 30m"
-)]
+#[command(after_help = "Examples:\n  \
+    smartup drain node2\n  \
+    smartup drain node2 -f cluster.yaml --timeout 30m")]
 pub struct DrainCommand {
     /// The node, by name
     #[arg(value_name = "NODE")]

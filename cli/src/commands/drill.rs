@@ -33,7 +33,13 @@ pub struct DrillCommand {
     #[arg(short, long, value_name = "FILE", default_value = "cluster.yaml")]
     file: PathBuf,
     /// What happens, in this order (several with commas)
-    #[arg(long, value_name = "FAULT", value_delimiter = ',', value_parser = fault_parser(), default_values_t = USUAL)]
+    #[arg(
+        long,
+        value_name = "FAULT",
+        value_delimiter = ',',
+        value_parser = fault_parser(),
+        default_values_t = USUAL
+    )]
     only: Vec<DrillFault>,
     /// Do not ask
     #[arg(long)]
@@ -102,7 +108,8 @@ impl DrillCommand {
     fn confirm_question(&self, remote: &RemoteHosts, holder: &str) -> String {
         let faults: Vec<&str> = self.only.iter().map(|f| describe_fault(*f)).collect();
         format!(
-            "This disturbs the live cluster at {}. One after the other, on whichever server has the address then (now {holder}):\n  {}\n\
+            "This disturbs the live cluster at {}. One after the other, on whichever server has \
+             the address then (now {holder}):\n  {}\n\
              The API is away for moments each time, and each is undone by itself.\n",
             remote.cluster.vip.addr(),
             faults.join("\n  ")

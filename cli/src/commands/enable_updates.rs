@@ -26,9 +26,10 @@ use updates::{PlanNamespace, upgrade_plan};
 /// hosts' own automatic updates are held back from then on. Run again, it changes what is not so;
 /// what is wanted of updates stays as it is.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  smartup enable-updates\n  smartup enable-updates -f cluster.yaml --timeout 2h\n  smartup enable-updates --server node1"
-)]
+#[command(after_help = "Examples:\n  \
+    smartup enable-updates\n  \
+    smartup enable-updates -f cluster.yaml --timeout 2h\n  \
+    smartup enable-updates --server node1")]
 pub struct EnableUpdatesCommand {
     /// Apply this manifest of the operator
     /// [default: /usr/share/smart-updates/maintenance-operator.yaml of the server, else smartup's
@@ -40,8 +41,8 @@ pub struct EnableUpdatesCommand {
     /// nothing special]
     #[arg(long, value_name = "FILE")]
     update_manager: Option<PathBuf>,
-    /// Carry out Plans of system-upgrade-controller, too, in its namespace or in this one: they are root
-    /// on the nodes [default: as it is]
+    /// Carry out Plans of system-upgrade-controller, too, in its namespace or in this one: they are
+    /// root on the nodes [default: as it is]
     #[arg(
         long,
         value_name = "NAMESPACE",
@@ -81,7 +82,8 @@ impl EnableUpdatesCommand {
         let update_manager = self.update_manager.as_deref().map(read_file).transpose()?;
         if !self.yes {
             output::require_consent(
-                "This brings the maintenance operator into the cluster. It updates the hosts one after the other, and reboots those that need it; \
+                "This brings the maintenance operator into the cluster. It updates the hosts one \
+                 after the other, and reboots those that need it; \
                  their own automatic updates are held back.\n",
             )?;
         }
@@ -202,8 +204,15 @@ fn in_words(done: &EnableResult) -> String {
         .collect();
     lines.extend(done.gone.iter().map(|g| format!("gone: {g}")));
     lines.push(match done.changed.len() {
-        0 => format!("Smart updates are enabled, and were so already: {} objects unchanged, {nodes}.", done.unchanged),
-        n => format!("Smart updates are enabled: {n} objects applied, {} unchanged, {} is Complete, {nodes}.", done.unchanged, done.job),
+        0 => format!(
+            "Smart updates are enabled, and were so already: {} objects unchanged, {nodes}.",
+            done.unchanged
+        ),
+        n => format!(
+            "Smart updates are enabled: {n} objects applied, {} unchanged, {} is Complete, \
+             {nodes}.",
+            done.unchanged, done.job
+        ),
     });
     lines.join("\n")
 }

@@ -22,7 +22,8 @@ use lifecycle::setup::VrrpChoice;
     smartup init --vip 10.0.0.10 --dry-run\n  \
     smartup init --vip 10.0.0.10 --k3s ./k3s\n  \
     smartup init --vip 10.0.0.10 --k3s-version v1.31.2+k3s1\n  \
-    smartup init --vip 10.0.0.10/24 --interface eth0 --auth-pass-file pass   (VRRP version 2, as in the reference)")]
+    smartup init --vip 10.0.0.10/24 --interface eth0 --auth-pass-file pass   (VRRP version 2, as \
+    in the reference)")]
 pub struct InitCommand {
     /// The floating address, free and in the subnet of one of this host's interfaces
     #[arg(long, value_name = "ADDR[/PREFIX]")]

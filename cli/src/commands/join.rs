@@ -27,7 +27,12 @@ pub struct JoinCommand {
     #[arg(long, value_enum)]
     role: RoleArg,
     /// File with the ticket, '-' for stdin
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["vip", "port", "token_file", "auth_pass_file", "unicast_peer"], required_unless_present = "vip")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["vip", "port", "token_file", "auth_pass_file", "unicast_peer"],
+        required_unless_present = "vip"
+    )]
     ticket: Option<PathBuf>,
     /// The cluster's floating address
     #[arg(long, value_name = "ADDR[/PREFIX]", requires = "token_file")]
@@ -124,7 +129,11 @@ impl JoinCommand {
             "this token does not pin the cluster's CA: it would be sent to whoever answers at {}",
             vip.addr()
         );
-        Err(Error::refused(what).hint("take a ticket (smartup ticket), or the long token on a server: /var/lib/rancher/k3s/server/token; where nobody else can have the VIP: --unsafe-skip-ca-verification"))
+        Err(Error::refused(what).hint(
+            "take a ticket (smartup ticket), or the long token on a server: \
+             /var/lib/rancher/k3s/server/token; where nobody else can have the VIP: \
+             --unsafe-skip-ca-verification",
+        ))
     }
 
     /// The ticket, from its file or put together from the pieces.

@@ -136,9 +136,12 @@ fn in_words(report: &SetupReport<'_>, first: bool) -> String {
     let mut text = format!("{node} is {article} {role} of the cluster at {url}: {did}.");
     if first {
         text.push_str(
-            "\n\nTo add a host, print a ticket here (a secret: keep it out of logs and shell histories):\n  \
-             (umask 077; smartup ticket --role server > server.ticket)    and on the new host: smartup join --role server --ticket server.ticket\n  \
-             (umask 077; smartup ticket --role agent > agent.ticket)      and on the new host: smartup join --role agent --ticket agent.ticket",
+            "\n\nTo add a host, print a ticket here (a secret: keep it out of logs and shell \
+             histories):\n  \
+             (umask 077; smartup ticket --role server > server.ticket)    and on the new host: \
+             smartup join --role server --ticket server.ticket\n  \
+             (umask 077; smartup ticket --role agent > agent.ticket)      and on the new host: \
+             smartup join --role agent --ticket agent.ticket",
         );
     }
     text

@@ -13,8 +13,8 @@ use crate::output::{self, OutputFormat};
 /// Reboot nodes with the care of an update
 ///
 /// The maintenance operator does it, one node after the other: etcd keeps its quorum, the floating
-/// address moves first, pods leave within their disruption budgets, and the node takes pods again when
-/// it is as well as before. It waits for no window.
+/// address moves first, pods leave within their disruption budgets, and the node takes pods again
+/// when it is as well as before. It waits for no window.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  smartup reboot node2\n  smartup reboot -f cluster.yaml node1 node2"

@@ -102,7 +102,8 @@ impl ReplaceCommand {
             format!("{file} says {new} in the place of {old}, ")
         };
         format!(
-            "{new} joins the cluster as {old} did ({role}), {written}and {old} leaves the cluster, and its data with it.\n"
+            "{new} joins the cluster as {old} did ({role}), {written}and {old} leaves the \
+             cluster, and its data with it.\n"
         )
     }
 
@@ -198,8 +199,10 @@ impl HostReplacement {
                 ))),
             (Some(spec), None) if spec.node_ip.is_some() || spec.host_key.is_some() => {
                 let own = "a nodeIp or a hostKey, which are its own";
-                Err(Error::invalid(format!("the entry of {old} in the file has {own}")).hint(format!(
-                    "write the entry of {new} in its place yourself, then run it again: {new} joins before {old} goes"
+                let what = format!("the entry of {old} in the file has {own}");
+                Err(Error::invalid(what).hint(format!(
+                    "write the entry of {new} in its place yourself, then run it again: {new} \
+                     joins before {old} goes"
                 )))
             }
             (Some(spec), None) => Ok(Self {
@@ -223,8 +226,8 @@ impl HostReplacement {
     }
 
     /// Adds the host that the file does not list, so that both are known while one joins; answers
-    /// the hosts that change then. Where VRRP is unicast, all servers have to know a new one, the old
-    /// one if it `tells_old`.
+    /// the hosts that change then. Where VRRP is unicast, all servers have to know a new one, the
+    /// old one if it `tells_old`.
     fn add_to(&self, cluster: &mut ClusterSpec, tells_old: bool) -> Vec<String> {
         let mut changing = vec![self.new.host.to_string()];
         changing.extend(tells_old.then(|| self.old.host.to_string()));
@@ -258,8 +261,8 @@ fn with_entry_of(host: &SshHost, spec: &HostSpec) -> HostSpec {
     }
 }
 
-/// True if the old host has to know the new one before that joins: where VRRP is unicast, a server that
-/// does not would take the VIP as well.
+/// True if the old host has to know the new one before that joins: where VRRP is unicast, a server
+/// that does not would take the VIP as well.
 ///
 /// # Errors
 /// Refused when it has to, and cannot be told.
@@ -283,7 +286,8 @@ async fn has_to_know_new(remote: &RemoteHosts, replacement: &HostReplacement) ->
             e.chain()
         ))
         .hint(format!(
-            "if it is gone for ever, it goes first: smartup remove -f FILE {}; then write {} in its place and run smartup apply",
+            "if it is gone for ever, it goes first: smartup remove -f FILE {}; then write {} in \
+             its place and run smartup apply",
             old.host, new.host
         ))),
     }
@@ -316,7 +320,11 @@ async fn find_node(remote: &RemoteHosts, old: &HostSpec) -> Result<Option<SeenNo
             old.host,
             e.chain()
         ))
-        .hint("smartup status -f FILE lists the nodes. If its node is gone, it has left already; if not, smartup remove -f FILE NODE takes it out: then write the new host in its place and run smartup apply")),
+        .hint(
+            "smartup status -f FILE lists the nodes. If its node is gone, it has left already; \
+             if not, smartup remove -f FILE NODE takes it out: then write the new host in its \
+             place and run smartup apply",
+        )),
         (node, _) => Ok(node.cloned()),
     }
 }

@@ -29,9 +29,10 @@ use lifecycle::Membership;
 /// that someone edited since are kept and named. With a file on all its hosts: agents first, the
 /// first server last.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Example:\n  smartup reset --yes\n  smartup reset --yes --packages\n  smartup reset -f cluster.yaml"
-)]
+#[command(after_help = "Example:\n  \
+    smartup reset --yes\n  \
+    smartup reset --yes --packages\n  \
+    smartup reset -f cluster.yaml")]
 pub struct ResetCommand {
     /// Do not ask
     #[arg(long)]
@@ -223,7 +224,10 @@ fn confirm_reset(host: &Host) -> Result<()> {
         text.push('\n');
     }
     if Membership::load()?.is_some_and(|m| m.role == Role::Server) {
-        text.push_str("It is a server: its etcd member stays. To take it out of a cluster that goes on: smartup leave\n");
+        text.push_str(
+            "It is a server: its etcd member stays. To take it out of a cluster that goes on: \
+             smartup leave\n",
+        );
     }
     output::require_consent(&text)
 }

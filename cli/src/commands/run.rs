@@ -17,13 +17,15 @@ use crate::remote::RemoteHosts;
 
 /// Run a command on all hosts at once, or one of the hosts' own in turn
 ///
-/// Over SSH, as root, by each host's shell; what it prints and its exit code are shown by host. With
-/// --in-turn the maintenance operator runs a command that root has put into /etc/smartup/commands on
-/// each host, on one node after the other, and goes on only when the node is well.
+/// Over SSH, as root, by each host's shell; what it prints and its exit code are shown by host.
+/// With --in-turn the maintenance operator runs a command that root has put into
+/// /etc/smartup/commands on each host, on one node after the other, and goes on only when the node
+/// is well.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  smartup run -f cluster.yaml -- uptime\n  smartup run -f cluster.yaml --only node1,node2 -- 'journalctl -u k3s-server | tail'\n  smartup run -f cluster.yaml --in-turn clean-images --drain"
-)]
+#[command(after_help = "Examples:\n  \
+    smartup run -f cluster.yaml -- uptime\n  \
+    smartup run -f cluster.yaml --only node1,node2 -- 'journalctl -u k3s-server | tail'\n  \
+    smartup run -f cluster.yaml --in-turn clean-images --drain")]
 pub struct RunCommand {
     #[command(flatten)]
     reach: ApiReach,

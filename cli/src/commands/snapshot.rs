@@ -508,9 +508,11 @@ impl RestoreCommand {
             return Ok(Vec::new());
         };
         let after = format!(
-            "then, on each other server, one after the other, and after that on each agent: smartup snapshot rejoin{}",
+            "then, on each other server, one after the other, and after that on each agent: \
+             smartup snapshot rejoin{}",
             if token.is_some() {
-                " (if the token is not the one that they have: with --ticket FILE, from `smartup ticket` here)"
+                " (if the token is not the one that they have: with --ticket FILE, from `smartup \
+                 ticket` here)"
             } else {
                 ""
             }
@@ -551,8 +553,10 @@ impl RestoreCommand {
         verbose: u8,
     ) -> Result<Vec<String>> {
         let identity = self.identity.as_ref().ok_or_else(|| {
-            Error::invalid("snapshots in a store are encrypted, and no key was given")
-                .hint("give --identity FILE, with the private key (from age-keygen) of one of `snapshots.recipients`")
+            Error::invalid("snapshots in a store are encrypted, and no key was given").hint(
+                "give --identity FILE, with the private key (from age-keygen) of one of \
+                     `snapshots.recipients`",
+            )
         })?;
         let identities = age::AgeIdentity::parse_all(&read_secret(identity, "identities")?)?;
         let hosts: Vec<&HostSpec> = remote.cluster.hosts.iter().collect();
@@ -564,7 +568,8 @@ impl RestoreCommand {
         let day = name.taken.strftime("%Y-%m-%d %H:%M:%S UTC");
         let plan = if target.is_new {
             format!(
-                "{}: becomes the first server, with the data of {day}; then the other hosts of the file join it",
+                "{}: becomes the first server, with the data of {day}; then the other hosts of \
+                 the file join it",
                 server.host
             )
         } else {
@@ -753,7 +758,10 @@ impl RestoreCommand {
             .filter_map(|n| hosts.get(*n))
             .map(|h| h.host.as_str());
         done.extend(names.map(|h| {
-            format!("{h}: was left out; if it is gone for ever: smartup remove {h}; if it comes back: smartup reset there first")
+            format!(
+                "{h}: was left out; if it is gone for ever: smartup remove {h}; if it comes \
+                 back: smartup reset there first"
+            )
         }));
         Ok(done)
     }
@@ -827,7 +835,8 @@ impl StopCommand {
     async fn run(self, verbose: u8) -> Result<ExitCode> {
         if !self.yes {
             output::require_consent(
-                "This stops k3s on this server, also at boot, until it joins a restored cluster (smartup snapshot rejoin).\n",
+                "This stops k3s on this server, also at boot, until it joins a restored cluster \
+                 (smartup snapshot rejoin).\n",
             )?;
         }
         let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);

@@ -21,9 +21,11 @@ use crate::signals::stop_on_signal;
 /// and their health, and how this host's units, firewall rules and files stand. What cannot be
 /// found out is said to be unknown.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  smartup status\n  smartup status --watch\n  smartup status -o json | jq .nodes\n  smartup status -f cluster.yaml"
-)]
+#[command(after_help = "Examples:\n  \
+    smartup status\n  \
+    smartup status --watch\n  \
+    smartup status -o json | jq .nodes\n  \
+    smartup status -f cluster.yaml")]
 pub struct StatusCommand {
     /// How it is printed
     #[arg(

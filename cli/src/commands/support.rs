@@ -74,7 +74,8 @@ impl SupportCommand {
         anstream::eprint!("{}", files.get(SUMMARY).map_or("", String::as_str));
         anstream::println!("{}", path.display());
         anstream::eprintln!(
-            "Secrets were removed; names and addresses were not. Look into it before you pass it on."
+            "Secrets were removed; names and addresses were not. Look into it before you pass it \
+             on."
         );
         Ok(ExitCode::SUCCESS)
     }

@@ -13,8 +13,8 @@ use super::join::RoleArg;
 /// Print the line that a new host joins with (a secret)
 ///
 /// It holds the floating address, the API's port, the token that pins the cluster's CA and, for a
-/// server, the VRRP settings. An agent's ticket runs out after a day. A server's holds the cluster's
-/// secret: make it for one join, and delete it then.
+/// server, the VRRP settings. An agent's ticket runs out after a day. A server's holds the
+/// cluster's secret: make it for one join, and delete it then.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
     (umask 077; smartup ticket --role server > server.ticket)\n  \
@@ -49,6 +49,10 @@ fn describe_ticket(ticket: &JoinTicket) -> String {
         (Role::Agent, None) => {
             "This k3s is too old for tickets that run out: delete it after the join.".to_owned()
         }
-        (Role::Server, _) => "It holds the cluster's secret, which does not run out: whoever has it has the whole cluster. Delete it after the join.".to_owned(),
+        (Role::Server, _) => {
+            "It holds the cluster's secret, which does not run out: whoever has it has the whole \
+             cluster. Delete it after the join."
+                .to_owned()
+        }
     }
 }

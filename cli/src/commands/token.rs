@@ -77,7 +77,8 @@ impl RotateCommand {
         let remote = self.reach.load_remote()?;
         if !self.yes {
             output::require_consent(if remote.is_some() {
-                "This gives the cluster new secrets, and restarts k3s on all its hosts, one server at a time.\n"
+                "This gives the cluster new secrets, and restarts k3s on all its hosts, one \
+                 server at a time.\n"
             } else {
                 "This restarts k3s on this host with new secrets.\n"
             })?;

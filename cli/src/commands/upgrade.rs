@@ -103,7 +103,10 @@ impl UpgradeCommand {
                 path.len(),
                 describe_path(&path)
             ))
-            .hint("smartup upgrade -f FILE goes all the way; or do a part on each server, then the next one"));
+            .hint(
+                "smartup upgrade -f FILE goes all the way; or do a part on each server, then the \
+                 next one",
+            ));
         };
         let new = releases.k3s(&leg.version).await?;
         let version = new.version().clone();
@@ -119,7 +122,13 @@ impl UpgradeCommand {
             say_how_it_ended(done.as_ref().map(|(_, summary)| *summary), self.dry_run);
         }
         let (node, RunSummary { changed, unchanged }) = done?;
-        let report = json!({ "node": node, "k3s": version.as_str(), "dry_run": self.dry_run, "changed": changed, "unchanged": unchanged });
+        let report = json!({
+            "node": node,
+            "k3s": version.as_str(),
+            "dry_run": self.dry_run,
+            "changed": changed,
+            "unchanged": unchanged,
+        });
         self.output.print_report(&report, |_| {
             if changed == 0 {
                 format!("{node} runs k3s {version} already: nothing had to be changed.")
@@ -267,7 +276,8 @@ impl UpgradeCommand {
         }
         if another && turn.last && code == ExitCode::SUCCESS && in_words {
             anstream::println!(
-                "{} asks for another k3s: write k3s {version} there, or apply will refuse to go back.",
+                "{} asks for another k3s: write k3s {version} there, or apply will refuse to go \
+                 back.",
                 file.display()
             );
         }

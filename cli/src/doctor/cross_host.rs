@@ -55,7 +55,8 @@ pub fn compare_hosts(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Hos
     found.extend(check_clocks(hosts));
     let holders: Vec<&HostFindings> = hosts.iter().filter(|s| s.said.holds_vip).collect();
     if holders.len() > 1 {
-        let hint = "they do not hear each other: VRRP (IP protocol 112) must pass between all servers, by multicast unless set up as unicast";
+        let hint = "they do not hear each other: VRRP (IP protocol 112) must pass between all \
+             servers, by multicast unless set up as unicast";
         let names: Vec<&str> = holders.iter().map(|s| s.name.as_str()).collect();
         let what = format!(
             "{} hosts have {} at once: {}",
@@ -84,23 +85,41 @@ fn check_same_cluster(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Ho
         .rev()
         .max_by_key(|v| spoken.iter().filter(|o| o.agrees_with(v)).count())
         .copied();
-    let again = "smartup plan shows what would be changed; smartup reset takes a host out of a cluster that it should not be in";
+    let again = "smartup plan shows what would be changed; smartup reset takes a host out of a \
+         cluster that it should not be in";
     hosts
         .iter()
         .filter_map(|host_findings| {
             let Some(member) = &host_findings.said.member else {
-                let what = format!("it is no member of the cluster yet, as {}", role_with_article(host_findings.role));
-                return cluster_members(hosts).next().map(|_| host_finding(host_findings, DoctorFinding::warn(SAME, what, "smartup apply makes it one")));
+                let what = format!(
+                    "it is no member of the cluster yet, as {}",
+                    role_with_article(host_findings.role)
+                );
+                return cluster_members(hosts).next().map(|_| {
+                    host_finding(
+                        host_findings,
+                        DoctorFinding::warn(SAME, what, "smartup apply makes it one"),
+                    )
+                });
             };
             let wrong = membership_problem(host_findings, member, (vip.addr(), port));
             let finding = if let Some(wrong) = wrong {
                 DoctorFinding::fail(SAME, wrong, again)
             } else if member.ca.is_some() && member.ca.as_ref() != ca {
-                DoctorFinding::fail(SAME, "its cluster has another CA than the others': it is in a cluster of its own", again)
+                DoctorFinding::fail(
+                    SAME,
+                    "its cluster has another CA than the others': it is in a cluster of its own",
+                    again,
+                )
             } else if let (Some(own), Some(theirs)) = (&member.vrrp, vrrp)
                 && !own.agrees_with(theirs)
             {
-                DoctorFinding::fail(SAME, "it speaks VRRP otherwise than the others (version, id, interval or password): both would take the VIP", again)
+                DoctorFinding::fail(
+                    SAME,
+                    "it speaks VRRP otherwise than the others (version, id, interval or \
+                     password): both would take the VIP",
+                    again,
+                )
             } else {
                 DoctorFinding::ok(SAME, format!("it is in the cluster of {}", vip.addr()))
             };
@@ -384,13 +403,19 @@ pub fn check_reach(
     let each = wrong.into_iter().map(|((to, fails, why), ports)| {
         let other = to.and_then(|n| hosts.get(n));
         let name = other.map_or("the VIP", |o| &o.name);
-        let address = other.and_then(|o| o.said.address).map(|a| a.to_string()).filter(|a| a != name);
+        let address = other
+            .and_then(|o| o.said.address)
+            .map(|a| a.to_string())
+            .filter(|a| a != name);
         let address = address.map(|a| format!(" ({a})")).unwrap_or_default();
         let what = format!("to {name}{address}, {}: {why}", ports.join(", "));
         host_finding(
             host_findings,
             if fails {
-                let hint = format!("let it through on the way, and look at the firewall of {name} (smartup doctor there)");
+                let hint = format!(
+                    "let it through on the way, and look at the firewall of \
+                     {name} (smartup doctor there)"
+                );
                 DoctorFinding::fail(REACH, what, hint)
             } else {
                 DoctorFinding::unknown(REACH, what, None)

@@ -726,7 +726,9 @@ impl<'a> DrillSession<'a> {
                     Some(input) => input,
                     None => return Err(Error::failed("the connections to all hosts have ended")),
                 },
-                () = self.stop.cancelled() => return Err(Error::failed("stopped; what was done to the holder is undone")),
+                () = self.stop.cancelled() => {
+                    return Err(Error::failed("stopped; what was done to the holder is undone"));
+                }
                 () = sleep_until(until) => return Ok(PeerNews::Time),
             };
             let now = self.elapsed_us();

@@ -14,8 +14,8 @@ use super::FileRevision;
 /// Interval in which the files are looked at.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Stamp that tells a file from its next version: inode, size, and the time of its last change in seconds
-/// and nanoseconds; None = there is no file.
+/// Stamp that tells a file from its next version: inode, size, and the time of its last change in
+/// seconds and nanoseconds; None = there is no file.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 
 /// A file, with those that it names.

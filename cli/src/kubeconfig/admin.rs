@@ -37,7 +37,8 @@ impl FromStr for EntryName {
             Ok(Self(text.to_owned()))
         } else {
             Err(
-                "must begin with a letter or a digit, and have only letters, digits and - _ . / + = : @",
+                "must begin with a letter or a digit, and have only letters, digits and - _ . / \
+                 + = : @",
             )
         }
     }

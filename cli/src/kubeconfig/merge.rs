@@ -150,8 +150,15 @@ fn update_entries(
                 foreign_reason(&part, body, rebuilt)
             })?;
             if let Some(why) = why {
-                return Err(Error::refused(format!("there is a {} \"{name}\" in it already, {why}", part.kind))
-                    .hint(format!("choose another name with --name, or remove that one: kubectl config delete-{} {name}", part.kind)));
+                return Err(Error::refused(format!(
+                    "there is a {} \"{name}\" in it already, {why}",
+                    part.kind
+                ))
+                .hint(format!(
+                    "choose another name with --name, or remove that one: kubectl config \
+                         delete-{} {name}",
+                    part.kind
+                )));
             }
             if let Some(body) = body {
                 edits.set(body, &part.fields);

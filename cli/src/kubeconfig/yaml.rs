@@ -87,7 +87,8 @@ impl std::fmt::Display for UnreadableText {
             Self::Unclear { key } => {
                 write!(
                     f,
-                    "\"{key}\" is there twice, or given by an anchor, an alias, a merge key or a tag"
+                    "\"{key}\" is there twice, or given by an anchor, an alias, a merge key or a \
+                     tag"
                 )
             }
             Self::Entries { key } => write!(
@@ -226,7 +227,8 @@ impl ConfigNode {
 
     /// True if it is YAML's nothing: left out, `~` or `null`.
     pub fn is_null(&self) -> bool {
-        matches!(&self.kind, NodeKind::Scalar { text, plain: true } if ["", "~", "null", "Null", "NULL"].contains(&text.as_str()))
+        matches!(&self.kind, NodeKind::Scalar { text, plain: true }
+            if ["", "~", "null", "Null", "NULL"].contains(&text.as_str()))
     }
 
     fn is_literal(&self) -> bool {

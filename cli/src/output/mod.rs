@@ -63,7 +63,8 @@ pub struct LogWriter;
 
 impl std::io::Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        // a question keeps the lines away until it is answered, and connections must go on meanwhile
+        // a question keeps the lines away until it is answered, and connections must go on
+        // meanwhile
         if SUSPENDED.load(Ordering::SeqCst) > 0 || !is_live() {
             return std::io::stderr().write(line);
         }

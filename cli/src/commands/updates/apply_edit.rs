@@ -39,8 +39,11 @@ pub async fn patch_manager(objects: &UpdateObjects, edits: &[ManagerEdit]) -> Re
             };
         }
     }
-    Err(Error::failed(format!("the UpdateManager was changed by others {TRIES} times meanwhile; nothing was changed by this command"))
-        .hint("try it again"))
+    Err(Error::failed(format!(
+        "the UpdateManager was changed by others {TRIES} times meanwhile; nothing was changed by \
+         this command"
+    ))
+    .hint("try it again"))
 }
 
 /// Changes the labels of nodes; all names are looked at before any is changed.
@@ -142,7 +145,10 @@ fn not_kept(lost: &[String]) -> Error {
         lost.join(", ")
     ));
     if lost.iter().any(|l| l.contains(".timeZone")) {
-        error.hint("the window now opens by the operator's own clock, mostly UTC: remove it (smartup updates window list, remove), and write it in UTC")
+        error.hint(
+            "the window now opens by the operator's own clock, mostly UTC: remove it (smartup \
+             updates window list, remove), and write it in UTC",
+        )
     } else {
         error.hint("smartup updates status -o yaml shows what is there")
     }

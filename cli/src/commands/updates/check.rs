@@ -21,12 +21,14 @@ impl CheckCommand {
             ));
         }
         // nothing but the annotation is touched, so no version is needed
-        let patch = json!({ "metadata": { "annotations": { CHECK_ANNOTATION: Timestamp::now().to_string() } } });
+        let now = Timestamp::now().to_string();
+        let patch = json!({ "metadata": { "annotations": { CHECK_ANNOTATION: now } } });
         apply_patch(&objects.managers, INSTANCE, &patch)
             .await?
             .ok_or_else(missing_manager)?;
         anstream::println!(
-            "all nodes were asked to look for updates now; smartup updates status --watch shows what they find"
+            "all nodes were asked to look for updates now; smartup updates status --watch shows \
+             what they find"
         );
         Ok(())
     }

@@ -59,8 +59,8 @@ impl ApiReach {
         Box::pin(UpdateObjects::find(route)).await
     }
 
-    /// Client of the cluster's API, also where it has no smart updates. A question is given up after
-    /// `patience`, and asked once.
+    /// Client of the cluster's API, also where it has no smart updates. A question is given up
+    /// after `patience`, and asked once.
     ///
     /// # Errors
     /// When the cluster cannot be reached.
@@ -123,8 +123,12 @@ impl ApiReach {
             .as_deref()
             .unwrap_or(Path::new(k3s::paths::KUBECONFIG));
         if self.kubeconfig.is_none() && !path.exists() {
-            return Err(Error::refused("this host is not a server of a cluster")
-                .hint("run it as root on a server, or with -f cluster.yaml, or with --kubeconfig ~/.kube/config"));
+            return Err(
+                Error::refused("this host is not a server of a cluster").hint(
+                    "run it as root on a server, or with -f cluster.yaml, or with --kubeconfig \
+                     ~/.kube/config",
+                ),
+            );
         }
         let what = format!("cannot use {}", path.display());
         let kubeconfig = Kubeconfig::read_from(path).context(&what)?;

@@ -31,11 +31,12 @@ use client::ApiReach;
 /// Run as root on a server, or from anywhere with a cluster's file or a kubeconfig. Everything can
 /// be done with kubectl as well.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  smartup updates status\n  smartup updates window add '0 1 * * 1-5' 1h30m --time-zone Europe/Berlin\n  \
-    smartup updates ban bash-4.2.46-34.vl7.x86_64 123-4-r5\n  smartup updates policy node1 node2 fast\n  \
-    smartup updates suspend node1 -f cluster.yaml"
-)]
+#[command(after_help = "Examples:\n  \
+    smartup updates status\n  \
+    smartup updates window add '0 1 * * 1-5' 1h30m --time-zone Europe/Berlin\n  \
+    smartup updates ban bash-4.2.46-34.vl7.x86_64 123-4-r5\n  \
+    smartup updates policy node1 node2 fast\n  \
+    smartup updates suspend node1 -f cluster.yaml")]
 pub struct UpdatesCommand {
     #[command(subcommand)]
     command: UpdatesAction,

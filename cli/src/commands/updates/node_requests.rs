@@ -23,7 +23,8 @@ use crate::signals::stop_on_signal;
 
 /// Time between two looks at what has become of requests.
 const LOOK: Duration = Duration::from_secs(2);
-/// Number of looks after which a request that is gone is given up: another API server may be behind.
+/// Number of looks after which a request that is gone is given up: another API server may be
+/// behind.
 const LOST: u32 = 10;
 /// Time for which requests are withdrawn again while the API is away.
 const WITHDRAWAL: Duration = Duration::from_secs(60);
@@ -37,9 +38,9 @@ struct RequestResult {
     failure: Option<String>,
 }
 
-/// Has the operator do this to nodes, one after the other as updates are, and waits until all is over.
-/// Where it fails on one, it is not begun on others. `nodes`: none = all. `request` is made for its time.
-/// What came of it is printed.
+/// Has the operator do this to nodes, one after the other as updates are, and waits until all is
+/// over. Where it fails on one, it is not begun on others. `nodes`: none = all. `request` is made
+/// for its time. What came of it is printed.
 ///
 /// # Errors
 /// When there are no smart updates, or the API does not answer.
@@ -105,8 +106,8 @@ async fn withdraw(objects: &UpdateObjects, mut nodes: Vec<String>) -> Result<()>
     annotate(objects, &nodes, None).await
 }
 
-/// Looks at what becomes of a request until all is over. After a failure, or when it is interrupted, it
-/// takes the request from the nodes where it has not begun.
+/// Looks at what becomes of a request until all is over. After a failure, or when it is
+/// interrupted, it takes the request from the nodes where it has not begun.
 async fn follow(
     objects: &UpdateObjects,
     mut progress: RequestProgress,

@@ -400,7 +400,8 @@ fn in_words(shown: &ShownPlan, now: &Zoned) -> String {
             .flatten()
             .map(|pod| format!("  {pod}"));
         text.push(format!(
-            "\nThese pods may not go now; the nodes wait for them, cordoned, and are given back if they stay:\n{}",
+            "\nThese pods may not go now; the nodes wait for them, cordoned, and are given back \
+             if they stay:\n{}",
             pods.collect::<Vec<_>>().join("\n")
         ));
     }

@@ -23,7 +23,11 @@ impl RunUpdateCommand {
     pub async fn run(self, reach: &ApiReach) -> Result<()> {
         if !self.now {
             let again = format!("smartup updates run {} --now", self.nodes.join(" "));
-            return Err(Error::invalid("--now is missing: nodes are updated in their turn anyway, and this command is for those that must not wait").hint(again));
+            return Err(Error::invalid(
+                "--now is missing: nodes are updated in their turn anyway, and this command is \
+                 for those that must not wait",
+            )
+            .hint(again));
         }
         let objects = reach.open_objects(QUESTION).await?;
         let manager = object_json(&objects.read_manager().await?)?;

@@ -123,7 +123,10 @@ impl Credential {
         let name = "smartup-standing";
         let kubeconfig = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": name,
-            "clusters": [{ "name": name, "cluster": { "server": url, "certificate-authority-data": authority } }],
+            "clusters": [{
+                "name": name,
+                "cluster": { "server": url, "certificate-authority-data": authority },
+            }],
             "users": [{ "name": name, "user": { "token": self.token } }],
             "contexts": [{ "name": name, "context": { "cluster": name, "user": name } }],
         });

@@ -96,8 +96,12 @@ impl UpdatesStatusCommand {
             let news = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 _ = minute.tick() => Ok(self.output == OutputFormat::Table),
-                Some(event) = managers.next() => event.map(|e| seen.manager.handle_event(e, |m| Some(m.clone()))),
-                Some(event) = updates.next() => event.map(|e| seen.reports.handle_event(e, NodeReport::of)),
+                Some(event) = managers.next() => {
+                    event.map(|e| seen.manager.handle_event(e, |m| Some(m.clone())))
+                }
+                Some(event) = updates.next() => {
+                    event.map(|e| seen.reports.handle_event(e, NodeReport::of))
+                }
             };
             if let Err(e) = &news
                 && !cut_off

@@ -195,7 +195,8 @@ fn items_status(node: &Value, key: &str) -> Option<ItemsStatus> {
         .and_then(|v| serde_json::from_value(v.clone()).ok())
 }
 
-/// Those that wait for their turn, the next one first: whose last turn is the longest ago, then by name.
+/// Those that wait for their turn, the next one first: whose last turn is the longest ago, then by
+/// name.
 fn waiting_line<'a>(nodes: &'a [Value], reports: &Reports) -> Vec<&'a str> {
     let waiting = nodes
         .iter()
