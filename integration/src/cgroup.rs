@@ -5,7 +5,7 @@
 //! any:
 //!
 //! ```text
-//! smartup-lab.ID/h1/keeper   the process that boots the host again when it reboots itself
+//! smartup-lab.ID/h1/reboot   the process that boots the host again when it reboots itself
 //!                  /boot     systemd-nspawn makes payload/ (the host) and supervisor/ (itself) here
 //!                  /exec     commands that the lab runs in the host
 //!                  /look     the same while the host is frozen
@@ -110,7 +110,7 @@ impl Hierarchies {
 
     /// Makes the groups of a host.
     pub(crate) fn make_host(&self, id: &str, host: &str) -> Result<()> {
-        for part in ["keeper", "boot", "exec", "look"] {
+        for part in ["reboot", "boot", "exec", "look"] {
             make(&self.host(id, host).join(part))?;
         }
         self.delegate(&self.host(id, host))?;

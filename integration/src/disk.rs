@@ -8,8 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
+use crate::layout::{Address, HostPlan, LabLayout, MOST_HOSTS};
 use crate::run::run;
-use crate::site::{Address, HostPlan, MOST_HOSTS, Site};
 use crate::{cgroup, random};
 
 /// Containers have overlays as well, and an overlay's upper folder cannot lie on an overlay: these
@@ -20,26 +20,26 @@ pub(crate) const DIRECT: [&str; 4] = ["containerd", "kubelet", "etcd", "rancher"
 pub(crate) const PARTS: [&str; 2] = ["upper", "direct"];
 
 /// Where the host's root is mounted on the machine.
-pub(crate) fn root(site: &Site, host: &str) -> PathBuf {
-    site.host(host).join("root")
+pub(crate) fn root(layout: &LabLayout, host: &str) -> PathBuf {
+    layout.host(host).join("root")
 }
 
 /// The machine's folder behind the host's `/var/lib/NAME`.
-pub(crate) fn direct(site: &Site, host: &str, name: &str) -> PathBuf {
-    site.host(host).join("direct").join(name)
+pub(crate) fn direct(layout: &LabLayout, host: &str, name: &str) -> PathBuf {
+    layout.host(host).join("direct").join(name)
 }
 
 /// The folder with all that differs from the shared trees.
-pub(crate) fn upper(site: &Site, host: &str) -> PathBuf {
-    site.host(host).join("upper")
+pub(crate) fn upper(layout: &LabLayout, host: &str) -> PathBuf {
+    layout.host(host).join("upper")
 }
 
 /// Makes the host's disk if it has none, and mounts it if it is not.
-pub(crate) fn mount(site: &Site, host: &HostPlan) -> Result<()> {
+pub(crate) fn mount(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     let name = host.name();
-    let root = root(site, &name);
+    let root = root(layout, &name);
     if !root.exists() {
-        make(site, host).with_context(|| format!("cannot make the disk of {name}"))?;
+        make(layout, host).with_context(|| format!("cannot make the disk of {name}"))?;
     }
     if mounts_below(&root)?.is_empty() {
         let layers: Vec<String> = host
@@ -47,7 +47,7 @@ pub(crate) fn mount(site: &Site, host: &HostPlan) -> Result<()> {
             .iter()
             .map(|layer| layer.display().to_string())
             .collect();
-        let (upper, work) = (upper(site, &name), site.host(&name).join("work"));
+        let (upper, work) = (upper(layout, &name), layout.host(&name).join("work"));
         let options = format!(
             "lowerdir={},upperdir={},workdir={}",
             layers.join(":"),
@@ -58,7 +58,7 @@ pub(crate) fn mount(site: &Site, host: &HostPlan) -> Result<()> {
             .args(["-t", "overlay", "overlay", "-o", &options])
             .arg(&root))?;
     }
-    let k3s = direct(site, &name, "rancher");
+    let k3s = direct(layout, &name, "rancher");
     if let Some(size) = host
         .k3s_disk
         .filter(|_| mounts_below(&k3s).is_ok_and(|mounts| mounts.is_empty()))
@@ -72,14 +72,14 @@ pub(crate) fn mount(site: &Site, host: &HostPlan) -> Result<()> {
                 &format!("size={size}m,mode=755"),
             ])
             .arg(&k3s))?;
-        bring_images(site, host)?;
+        bring_images(layout, host)?;
     }
     Ok(())
 }
 
 /// Puts the images of the lab's pods where any k3s imports them from at its start: the hosts reach
 /// no registry.
-fn bring_images(site: &Site, host: &HostPlan) -> Result<()> {
+fn bring_images(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     let Some(images) = host
         .layers
         .iter()
@@ -88,7 +88,7 @@ fn bring_images(site: &Site, host: &HostPlan) -> Result<()> {
     else {
         return Ok(());
     };
-    let folder = direct(site, &host.name(), "rancher").join("k3s/agent/images");
+    let folder = direct(layout, &host.name(), "rancher").join("k3s/agent/images");
     fs::create_dir_all(&folder)?;
     fs::copy(images, folder.join("lab.tar"))
         .context("cannot bring the images of the lab's pods")?;
@@ -98,9 +98,9 @@ fn bring_images(site: &Site, host: &HostPlan) -> Result<()> {
 }
 
 /// Unmounts and removes the host's disk.
-pub(crate) fn wipe(site: &Site, host: &str) -> Result<()> {
-    unmount(&site.host(host))?;
-    remove(&site.host(host))
+pub(crate) fn wipe(layout: &LabLayout, host: &str) -> Result<()> {
+    unmount(&layout.host(host))?;
+    remove(&layout.host(host))
 }
 
 /// Unmounts all that is mounted at or below `folder`.
@@ -132,10 +132,10 @@ fn mounts_below(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(points.filter(|point| point.starts_with(folder)).collect())
 }
 
-fn make(site: &Site, host: &HostPlan) -> Result<()> {
+fn make(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     let name = host.name();
-    let folder = site.host(&name);
-    let upper = upper(site, &name);
+    let folder = layout.host(&name);
+    let upper = upper(layout, &name);
     fs::create_dir_all(folder.join("work"))?;
     if upper.exists() {
         // It came from a template.
@@ -143,9 +143,9 @@ fn make(site: &Site, host: &HostPlan) -> Result<()> {
     }
     fs::create_dir_all(&upper)?;
     for part in DIRECT {
-        fs::create_dir_all(direct(site, &name, part))?;
+        fs::create_dir_all(direct(layout, &name, part))?;
     }
-    bring_images(site, host)?;
+    bring_images(layout, host)?;
     put(&upper, "etc/hostname", 0o644, &format!("{name}\n"))?;
     put(
         &upper,
@@ -161,13 +161,13 @@ fn make(site: &Site, host: &HostPlan) -> Result<()> {
 
 /// Fills the layer that the lab's hosts share: the programs under test, and what makes a tree a
 /// lab's host.
-pub(crate) fn make_layer(site: &Site, programs: &[(String, PathBuf)]) -> Result<()> {
-    let layer = site.layer();
+pub(crate) fn make_layer(layout: &LabLayout, programs: &[(String, PathBuf)]) -> Result<()> {
+    let layer = layout.layer();
     fs::create_dir_all(&layer)?;
-    ssh_key(&site.key(), "lab")?;
+    ssh_key(&layout.key(), "lab")?;
     let (private, public) = (
-        fs::read_to_string(site.key())?,
-        fs::read_to_string(site.key().with_extension("pub"))?,
+        fs::read_to_string(layout.key())?,
+        fs::read_to_string(layout.key().with_extension("pub"))?,
     );
     fs::create_dir_all(layer.join("root/.ssh"))?;
     put(&layer, "root/.ssh/authorized_keys", 0o600, &public)?;

@@ -10,9 +10,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::cgroup::Hierarchies;
+use crate::layout::LabLayout;
 use crate::lock::Lock;
-use crate::site::Site;
-use crate::{disk, net, nspawn, place};
+use crate::{disk, net, nspawn, paths};
 
 /// Held while folders of labs appear or are looked through.
 pub(crate) fn lock_all(state: &Path) -> Result<Lock> {
@@ -21,7 +21,7 @@ pub(crate) fn lock_all(state: &Path) -> Result<Lock> {
 
 /// Removes the labs whose owner is gone, and gives their ids.
 pub fn collect() -> Result<Vec<String>> {
-    let state = place::state();
+    let state = paths::state();
     if !state.exists() {
         return Ok(Vec::new());
     }
@@ -32,13 +32,13 @@ pub fn collect() -> Result<Vec<String>> {
         if !entry.file_type()?.is_dir() {
             continue;
         }
-        let site = Site::at(&entry.path())?;
-        match Lock::attempt_existing(&site.lock())? {
-            Some(owner) if remove_unkept(&site, &owner)? => removed.push(site.id),
+        let layout = LabLayout::at(&entry.path())?;
+        match Lock::attempt_existing(&layout.lock())? {
+            Some(owner) if remove_unkept(&layout, &owner)? => removed.push(layout.id),
             Some(_) => {}
             // Somebody's, or nothing yet: an owner that ended before it had the lock left an empty
             // folder.
-            None => drop(fs::remove_dir(&site.folder)),
+            None => drop(fs::remove_dir(&layout.folder)),
         }
     }
     Ok(removed)
@@ -47,31 +47,31 @@ pub fn collect() -> Result<Vec<String>> {
 /// Waits for the end of the owner of the lab in this folder, and removes the lab unless it is a
 /// kept one.
 pub fn reap(folder: &Path) -> Result<()> {
-    let site = Site::at(folder)?;
-    if let Some(owner) = Lock::wait_existing(&site.lock())? {
-        remove_unkept(&site, &owner)?;
+    let layout = LabLayout::at(folder)?;
+    if let Some(owner) = Lock::wait_existing(&layout.lock())? {
+        remove_unkept(&layout, &owner)?;
     }
     Ok(())
 }
 
-fn remove_unkept(site: &Site, owner: &Lock) -> Result<bool> {
+fn remove_unkept(layout: &LabLayout, owner: &Lock) -> Result<bool> {
     // Without a plan its owner ended before there was anything to keep.
-    if site.plan().is_ok_and(|plan| plan.kept) {
+    if layout.plan().is_ok_and(|plan| plan.kept) {
         return Ok(false);
     }
-    remove(site, owner)?;
+    remove(layout, owner)?;
     Ok(true)
 }
 
 /// Removes a lab, by whoever holds its lock. Each part is tried, whatever became of the others.
-pub(crate) fn remove(site: &Site, _owner: &Lock) -> Result<()> {
+pub(crate) fn remove(layout: &LabLayout, _owner: &Lock) -> Result<()> {
     let ended = [
-        Hierarchies::of_machine().and_then(|groups| groups.remove_lab(&site.id)),
-        net::remove(site),
-        nspawn::remove(site),
-        disk::unmount(&site.folder),
+        Hierarchies::of_machine().and_then(|groups| groups.remove_lab(&layout.id)),
+        net::remove(layout),
+        nspawn::remove(layout),
+        disk::unmount(&layout.folder),
     ];
     ended.into_iter().collect::<Result<()>>()?;
     // Only now: what is left could still be found by this folder.
-    disk::remove(&site.folder)
+    disk::remove(&layout.folder)
 }

@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use crate::cgroup::{self, Hierarchies};
+use crate::clock_shift::Function;
+use crate::layout::{HostPlan, LabLayout};
 use crate::programs;
 use crate::recipe::tail;
 use crate::run::{feed, run, until};
-use crate::shift::Function;
-use crate::site::{HostPlan, Site};
 use crate::{disk, net, nspawn};
 
 /// From power to the host's first process; the machine may be busy with other labs.
@@ -151,17 +151,17 @@ fn own_group(group: &std::path::Path) -> Result<PathBuf> {
 /// A host: a handle that may be cloned and used from several threads.
 #[derive(Debug, Clone)]
 pub struct Host {
-    site: Arc<Site>,
+    layout: Arc<LabLayout>,
     plan: HostPlan,
     name: String,
     groups: Hierarchies,
 }
 
 impl Host {
-    pub(crate) fn new(site: Arc<Site>, plan: HostPlan, groups: Hierarchies) -> Self {
+    pub(crate) fn new(layout: Arc<LabLayout>, plan: HostPlan, groups: Hierarchies) -> Self {
         Self {
             name: plan.name(),
-            site,
+            layout,
             plan,
             groups,
         }
@@ -183,12 +183,12 @@ impl Host {
     }
 
     /// Where its disk is, and what it is made of.
-    pub(crate) fn disk(&self) -> (&Site, &HostPlan) {
-        (&self.site, &self.plan)
+    pub(crate) fn disk(&self) -> (&LabLayout, &HostPlan) {
+        (&self.layout, &self.plan)
     }
 
     fn group(&self, part: &str) -> PathBuf {
-        self.groups.host(&self.site.id, &self.name).join(part)
+        self.groups.host(&self.layout.id, &self.name).join(part)
     }
 
     /// The machine's process id of the host's systemd; `None` while the host is down.
@@ -218,16 +218,16 @@ impl Host {
     pub fn start(&self) -> Result<()> {
         ensure!(!self.is_up(), "{} is already up", self.name);
         self.clear()?; // what is left of a host that powered itself off
-        disk::mount(&self.site, &self.plan)?;
-        self.groups.make_host(&self.site.id, &self.name)?;
-        let console = std::fs::File::create(self.site.console(&self.name))?;
+        disk::mount(&self.layout, &self.plan)?;
+        self.groups.make_host(&self.layout.id, &self.name)?;
+        let console = std::fs::File::create(self.layout.console(&self.name))?;
         // In a session of its own (no Ctrl-C reaches it) and nobody's child (nobody has to wait for
         // it).
         let started = Command::new("setsid")
             .arg("--fork")
             .arg(programs::lab()?)
             .arg("keep-host")
-            .arg(&self.site.folder)
+            .arg(&self.layout.folder)
             .arg(&self.name)
             .stdin(Stdio::null())
             .stdout(console.try_clone()?)
@@ -239,7 +239,7 @@ impl Host {
             Ok(self.leader().map(drop))
         });
         booted.map_err(|error| {
-            let said = std::fs::read_to_string(self.site.console(&self.name)).unwrap_or_default();
+            let said = std::fs::read_to_string(self.layout.console(&self.name)).unwrap_or_default();
             anyhow!("{error:#}; its console:\n{}", tail(&said, 20))
         })
     }
@@ -262,9 +262,9 @@ impl Host {
     /// Cuts the power: the host is off the wire at once, and its processes are killed. What it
     /// wrote without fsync is not lost, since the machine keeps it.
     pub fn power_cut(&self) -> Result<()> {
-        if self.site.namespace_file(&self.name).exists() {
+        if self.layout.namespace_file(&self.name).exists() {
             // The wire first, or it would answer for its addresses while it dies.
-            let _ = net::unlink(&self.site, &self.name);
+            let _ = net::unlink(&self.layout, &self.name);
         }
         self.clear()
     }
@@ -281,8 +281,8 @@ impl Host {
 
     fn clear(&self) -> Result<()> {
         cgroup::kill(&self.group(""))?;
-        net::detach(&self.site, &self.name)?;
-        self.groups.remove_host(&self.site.id, &self.name)
+        net::detach(&self.layout, &self.name)?;
+        self.groups.remove_host(&self.layout.id, &self.name)
     }
 
     /// Reboots the host as `systemctl reboot` does, and waits until it is ready again.
@@ -342,45 +342,45 @@ impl Host {
     pub fn wipe(&self) -> Result<()> {
         ensure!(!self.is_up(), "{} is up; cut its power first", self.name);
         self.clear()?;
-        disk::wipe(&self.site, &self.name)
+        disk::wipe(&self.layout, &self.name)
     }
 
     // The wire.
 
     /// Pulls the cable: the host's interface loses its carrier.
     pub fn cable_pull(&self) -> Result<()> {
-        net::plug(&self.site, &self.name, false)
+        net::plug(&self.layout, &self.name, false)
     }
 
     /// Plugs the cable in again.
     pub fn cable_plug(&self) -> Result<()> {
-        net::plug(&self.site, &self.name, true)
+        net::plug(&self.layout, &self.name, true)
     }
 
     /// Drops all that the host sends or would receive; the host sees no fault.
     pub fn partition(&self) -> Result<()> {
-        net::silence(&self.site, &self.name, true)
+        net::silence(&self.layout, &self.name, true)
     }
 
     /// Ends [`Host::partition`].
     pub fn heal(&self) -> Result<()> {
-        net::silence(&self.site, &self.name, false)
+        net::silence(&self.layout, &self.name, false)
     }
 
     /// Drops all between this host and another.
     pub fn cut(&self, other: &Host) -> Result<()> {
-        net::cut(&self.site, &self.name, &other.name, true)
+        net::cut(&self.layout, &self.name, &other.name, true)
     }
 
     /// Ends [`Host::cut`].
     pub fn mend(&self, other: &Host) -> Result<()> {
-        net::cut(&self.site, &self.name, &other.name, false)
+        net::cut(&self.layout, &self.name, &other.name, false)
     }
 
     /// Loses this many percent of the host's packets, each way; 0 ends it.
     pub fn lose(&self, percent: u8) -> Result<()> {
         ensure!(percent <= 100, "a loss is 0 to 100 percent, not {percent}");
-        net::lose(&self.site, &self.name, percent)
+        net::lose(&self.layout, &self.name, percent)
     }
 
     // Inside.
@@ -401,7 +401,7 @@ impl Host {
     }
 
     fn entrances(&self, part: &str) -> String {
-        let files = self.groups.entrances(&self.site.id, &self.name, part);
+        let files = self.groups.entrances(&self.layout.id, &self.name, part);
         files
             .iter()
             .map(|file| file.display().to_string())
@@ -501,7 +501,7 @@ impl Host {
         argv: impl IntoIterator<Item = S>,
     ) -> Result<Running> {
         let group = own_group(&self.group("exec"))?;
-        let mut files = self.groups.entrances(&self.site.id, &self.name, "exec");
+        let mut files = self.groups.entrances(&self.layout.id, &self.name, "exec");
         if let Some(unified) = files.first_mut() {
             *unified = group.join("cgroup.procs");
         }
@@ -522,11 +522,11 @@ impl Host {
         &self,
         arguments: impl IntoIterator<Item = S>,
     ) -> Command {
-        let mut command = Probe::new(self.site.clone(), self.groups.clone()).command(["ssh"]);
+        let mut command = Probe::new(self.layout.clone(), self.groups.clone()).command(["ssh"]);
         command
             .arg("-q")
             .arg("-i")
-            .arg(self.site.key())
+            .arg(self.layout.key())
             .args([
                 "-o",
                 "StrictHostKeyChecking=no",
@@ -579,11 +579,11 @@ impl Host {
 
     /// All addresses on its interface, with prefix; none while it is down.
     pub fn addresses(&self) -> Result<Vec<String>> {
-        if !self.site.namespace_file(&self.name).exists() {
+        if !self.layout.namespace_file(&self.name).exists() {
             return Ok(Vec::new());
         }
         let listed =
-            run(net::inside(&self.site, &self.name).args(["ip", "-br", "addr", "show", "eth0"]))?;
+            run(net::inside(&self.layout, &self.name).args(["ip", "-br", "addr", "show", "eth0"]))?;
         Ok(listed
             .split_whitespace()
             .skip(2)
@@ -621,13 +621,13 @@ fn leads(status: &str) -> bool {
 /// runs there is the machine's, in the lab's network.
 #[derive(Debug, Clone)]
 pub struct Probe {
-    site: Arc<Site>,
+    layout: Arc<LabLayout>,
     groups: Hierarchies,
 }
 
 impl Probe {
-    pub(crate) fn new(site: Arc<Site>, groups: Hierarchies) -> Self {
-        Self { site, groups }
+    pub(crate) fn new(layout: Arc<LabLayout>, groups: Hierarchies) -> Self {
+        Self { layout, groups }
     }
 
     /// A command of the machine that runs in the lab's network.
@@ -637,11 +637,11 @@ impl Probe {
 
     /// Brings the calling thread, and no other, into the probe's network.
     pub fn enter_network(&self) -> Result<()> {
-        net::enter_probe(&self.site)
+        net::enter_probe(&self.layout)
     }
 
     fn group(&self) -> PathBuf {
-        self.groups.lab(&self.site.id).join("probe")
+        self.groups.lab(&self.layout.id).join("probe")
     }
 
     fn enter<S: AsRef<std::ffi::OsStr>>(
@@ -650,7 +650,7 @@ impl Probe {
         argv: impl IntoIterator<Item = S>,
     ) -> Command {
         let mut command = nspawn::entering(&group.join("cgroup.procs").display().to_string());
-        let inside = net::inside_probe(&self.site);
+        let inside = net::inside_probe(&self.layout);
         command
             .arg(inside.get_program())
             .args(inside.get_args())

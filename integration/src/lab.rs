@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::cgroup::Hierarchies;
 use crate::host::{Host, Probe};
+use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Plan};
 use crate::lock::Lock;
 use crate::recipe::{self, Recipe};
 use crate::run::until;
-use crate::site::{HostPlan, MOST_HOSTS, Plan, Site};
 use crate::template::{Preparation, Template};
-use crate::{disk, gc, limits, net, place, programs, random};
+use crate::{disk, gc, limits, net, paths, programs, random};
 
 /// So many hosts boot side by side: a hundred at once would all be late.
 const AT_ONCE: usize = 8;
@@ -155,7 +155,7 @@ impl LabSpec {
 /// any other way.
 #[derive(Debug)]
 pub struct Lab {
-    site: Arc<Site>,
+    layout: Arc<LabLayout>,
     hosts: Vec<Host>,
     probe: Probe,
     owner: Option<Lock>,
@@ -199,14 +199,14 @@ impl Lab {
             eprintln!("lab: cannot remove what others left: {error:#}");
         }
         limits::raise()?;
-        let (site, owner) = claim(spec.name.as_deref(), &groups)?;
-        let mut lab = Self::over(site, &plan, groups, Some(owner));
+        let (layout, owner) = claim(spec.name.as_deref(), &groups)?;
+        let mut lab = Self::over(layout, &plan, groups, Some(owner));
         // From here on dropping `lab` cleans up, and the reaper does if there is no dropping.
         lab.build(&plan, &programs, template)?;
         if spec.kept {
-            lab.site.write_plan(&Plan {
+            lab.layout.write_plan(&Plan {
                 kept: true,
-                ..lab.site.plan()?
+                ..lab.layout.plan()?
             })?;
             lab.owner = None;
         }
@@ -215,28 +215,28 @@ impl Lab {
 
     /// A lab that is up; it does not end with this value.
     pub fn open(name: &str) -> Result<Self> {
-        let site = Site::new(&place::state(), name)?;
+        let layout = LabLayout::new(&paths::state(), name)?;
         ensure!(
-            site.folder.exists(),
+            layout.folder.exists(),
             "there is no lab {name:?}; hint: lab up 3 --name {name}"
         );
-        let plan = site.plan()?;
-        Ok(Self::over(site, &plan, Hierarchies::of_machine()?, None))
+        let plan = layout.plan()?;
+        Ok(Self::over(layout, &plan, Hierarchies::of_machine()?, None))
     }
 
-    fn over(site: Site, plan: &Plan, groups: Hierarchies, owner: Option<Lock>) -> Self {
-        let site = Arc::new(site);
+    fn over(layout: LabLayout, plan: &Plan, groups: Hierarchies, owner: Option<Lock>) -> Self {
+        let layout = Arc::new(layout);
         let host = |plan: &HostPlan| {
             let mut plan = plan.clone();
-            if !plan.layers.contains(&site.layer()) {
-                plan.layers.insert(0, site.layer());
+            if !plan.layers.contains(&layout.layer()) {
+                plan.layers.insert(0, layout.layer());
             }
-            Host::new(site.clone(), plan, groups.clone())
+            Host::new(layout.clone(), plan, groups.clone())
         };
         let hosts = plan.hosts.iter().map(host).collect();
-        let probe = Probe::new(site.clone(), groups);
+        let probe = Probe::new(layout.clone(), groups);
         Self {
-            site,
+            layout,
             hosts,
             probe,
             owner,
@@ -249,15 +249,15 @@ impl Lab {
         programs: &[(String, PathBuf)],
         template: Option<Template>,
     ) -> Result<()> {
-        self.site.write_plan(plan)?;
+        self.layout.write_plan(plan)?;
         self.start_reaper()?;
-        Hierarchies::of_machine()?.make_lab(&self.site.id)?;
-        net::lay(&self.site, &plan.hosts)?;
-        disk::make_layer(&self.site, programs)?;
+        Hierarchies::of_machine()?.make_lab(&self.layout.id)?;
+        net::lay(&self.layout, &plan.hosts)?;
+        disk::make_layer(&self.layout, programs)?;
         if let Some(template) = template {
             self.hosts
                 .iter()
-                .try_for_each(|host| template.fill(&self.site, host.name()))?;
+                .try_for_each(|host| template.fill(&self.layout, host.name()))?;
         }
         self.each_host(Host::power_on)
     }
@@ -292,7 +292,7 @@ impl Lab {
             .arg("--fork")
             .arg(programs::lab()?)
             .arg("reap")
-            .arg(&self.site.folder)
+            .arg(&self.layout.folder)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -322,12 +322,12 @@ impl Lab {
 
     /// The id that the names of its namespaces, groups and folders hold.
     pub fn id(&self) -> &str {
-        &self.site.id
+        &self.layout.id
     }
 
     /// The private key (OpenSSH, ed25519) that opens every host as root.
     pub fn ssh_key(&self) -> std::path::PathBuf {
-        self.site.key()
+        self.layout.key()
     }
 
     /// Ends the lab: no process, namespace, mount, group or file of it is left.
@@ -337,20 +337,20 @@ impl Lab {
             // Not at once: when a kept lab is new, its reaper takes a moment to see that there is
             // nothing to do.
             None => until("the lab is free to be ended", FREE_LIMIT, || {
-                Lock::attempt_existing(&self.site.lock())
+                Lock::attempt_existing(&self.layout.lock())
             })
             .context("the lab belongs to a process that still runs")?,
         };
-        gc::remove(&self.site, &owner)
+        gc::remove(&self.layout, &owner)
     }
 }
 
 impl Drop for Lab {
     fn drop(&mut self) {
         if let Some(owner) = self.owner.take()
-            && let Err(error) = gc::remove(&self.site, &owner)
+            && let Err(error) = gc::remove(&self.layout, &owner)
         {
-            eprintln!("lab: {}: {error:#}", self.site.id);
+            eprintln!("lab: {}: {error:#}", self.layout.id);
         }
     }
 }
@@ -383,22 +383,22 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
 }
 
 /// Makes the lab's folder and takes its lock.
-fn claim(name: Option<&str>, groups: &Hierarchies) -> Result<(Site, Lock)> {
-    let state = place::state();
+fn claim(name: Option<&str>, groups: &Hierarchies) -> Result<(LabLayout, Lock)> {
+    let state = paths::state();
     fs::create_dir_all(&state).with_context(|| format!("cannot make {}", state.display()))?;
     let _all = gc::lock_all(&state)?;
-    let site = match name {
-        Some(name) => Site::new(&state, name)?,
-        None => Site::new(&state, &random::hex::<4>()?)?,
+    let layout = match name {
+        Some(name) => LabLayout::new(&state, name)?,
+        None => LabLayout::new(&state, &random::hex::<4>()?)?,
     };
-    let taken = site.folder.exists() || net::exists(&site) || groups.lab(&site.id).exists();
+    let taken = layout.folder.exists() || net::exists(&layout) || groups.lab(&layout.id).exists();
     ensure!(
         !taken,
         "there already is a lab {:?}; hint: lab down --name {0}",
-        site.id
+        layout.id
     );
-    fs::create_dir(&site.folder)
-        .with_context(|| format!("cannot make {}", site.folder.display()))?;
-    let owner = Lock::on_new(&site.lock())?;
-    Ok((site, owner))
+    fs::create_dir(&layout.folder)
+        .with_context(|| format!("cannot make {}", layout.folder.display()))?;
+    let owner = Lock::on_new(&layout.lock())?;
+    Ok((layout, owner))
 }

@@ -14,37 +14,37 @@
 pub mod api;
 mod cgroup;
 pub mod clock;
-mod dice;
+mod clock_shift;
 mod disk;
 pub mod gc;
 mod host;
-pub mod keeper;
 mod lab;
+mod layout;
 mod limits;
 mod lock;
 mod net;
 mod nspawn;
 pub mod outage;
 pub mod page;
-pub mod place;
+pub mod paths;
 mod programs;
 mod random;
+pub mod reboot_supervisor;
 mod recipe;
 pub mod report;
 mod run;
-mod shift;
-mod site;
+mod seeded_rng;
 pub mod snapshot;
 mod template;
 pub mod watch;
 pub mod writes;
 
 use anyhow::Context as _;
-pub use dice::Dice;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
+pub use layout::{NETWORK, NETWORK6, PREFIX, PREFIX6};
 pub use run::until;
-pub use site::{NETWORK, NETWORK6, PREFIX, PREFIX6};
+pub use seeded_rng::SeededRng;
 
 /// The flags without which no k3s works on this machine: from 1.35 on a kubelet refuses control
 /// groups of v1 unless it is told that they are meant. The hosts' users pass them to smartup, or to

@@ -12,25 +12,25 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::layout::{Address, HostPlan, LabLayout, PREFIX, PREFIX6};
 use crate::run::{run, run_with};
-use crate::site::{Address, HostPlan, PREFIX, PREFIX6, Site};
 
 const SWITCH: &str = "switch";
 const PROBE: &str = "probe";
 
 /// A command in one of the lab's network namespaces. `nsenter` rather than `ip netns exec`, which
 /// would mount /sys anew and hide the control groups.
-pub(crate) fn inside(site: &Site, part: &str) -> Command {
+pub(crate) fn inside(layout: &LabLayout, part: &str) -> Command {
     let mut command = Command::new("nsenter");
     command
-        .arg(format!("--net={}", site.namespace_file(part).display()))
+        .arg(format!("--net={}", layout.namespace_file(part).display()))
         .arg("--");
     command
 }
 
 /// The same for the probe.
-pub(crate) fn inside_probe(site: &Site) -> Command {
-    inside(site, PROBE)
+pub(crate) fn inside_probe(layout: &LabLayout) -> Command {
+    inside(layout, PROBE)
 }
 
 /// Brings this thread, and no other, into the network of that namespace file.
@@ -41,16 +41,16 @@ pub(crate) fn enter(file: &Path) -> Result<()> {
 }
 
 /// The same for the probe's.
-pub(crate) fn enter_probe(site: &Site) -> Result<()> {
-    enter(&site.namespace_file(PROBE))
+pub(crate) fn enter_probe(layout: &LabLayout) -> Result<()> {
+    enter(&layout.namespace_file(PROBE))
 }
 
 /// Lays the bridge and the probe's cable.
-pub(crate) fn lay(site: &Site, hosts: &[HostPlan]) -> Result<()> {
+pub(crate) fn lay(layout: &LabLayout, hosts: &[HostPlan]) -> Result<()> {
     let (gateway, probe) = (Address::gateway(), Address::probe());
-    run(Command::new("ip").args(["netns", "add", &site.namespace(SWITCH)]))?;
+    run(Command::new("ip").args(["netns", "add", &layout.namespace(SWITCH)]))?;
     batch(
-        &site.namespace(SWITCH),
+        &layout.namespace(SWITCH),
         &format!(
             "link set lo up
              link add br0 type bridge mcast_snooping 0 forward_delay 0
@@ -61,35 +61,35 @@ pub(crate) fn lay(site: &Site, hosts: &[HostPlan]) -> Result<()> {
         ),
     )?;
     run_with(
-        inside(site, SWITCH).args(["nft", "-f", "-"]),
+        inside(layout, SWITCH).args(["nft", "-f", "-"]),
         rules(hosts).as_bytes(),
     )?;
-    run(Command::new("ip").args(["netns", "add", &site.namespace(PROBE)]))?;
+    run(Command::new("ip").args(["netns", "add", &layout.namespace(PROBE)]))?;
     batch(
-        &site.namespace(PROBE),
+        &layout.namespace(PROBE),
         &format!(
             "link set lo up
              link add eth0 type veth peer name probe netns {}
              addr add {}/{PREFIX} dev eth0
              addr add {}/{PREFIX6} dev eth0 nodad
              link set eth0 up",
-            site.namespace(SWITCH),
+            layout.namespace(SWITCH),
             probe.v4,
             probe.v6
         ),
     )?;
-    batch(&site.namespace(SWITCH), "link set probe master br0 up")
+    batch(&layout.namespace(SWITCH), "link set probe master br0 up")
 }
 
 /// Gives the host a fresh namespace and a port: nothing of an earlier boot's addresses can be left.
-pub(crate) fn attach(site: &Site, host: &HostPlan) -> Result<()> {
+pub(crate) fn attach(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     let name = host.name();
-    detach(site, &name)?;
+    detach(layout, &name)?;
     let (own, gateway) = (host.address(), Address::gateway());
-    run(Command::new("ip").args(["netns", "add", &site.namespace(&name)]))?;
+    run(Command::new("ip").args(["netns", "add", &layout.namespace(&name)]))?;
     // The unreachable route is for a cloud's metadata service, which kubelet asks for at its start.
     batch(
-        &site.namespace(&name),
+        &layout.namespace(&name),
         &format!(
             "link set lo up
              link add eth0 address 02:79:00:00:00:{:02x} type veth peer name {name} netns {}
@@ -100,43 +100,43 @@ pub(crate) fn attach(site: &Site, host: &HostPlan) -> Result<()> {
              route add default via {} dev eth0
              route add unreachable 169.254.169.254/32",
             host.number,
-            site.namespace(SWITCH),
+            layout.namespace(SWITCH),
             own.v4,
             own.v6,
             gateway.v4,
             gateway.v6
         ),
     )?;
-    let state = if site.unplugged(&name).exists() {
+    let state = if layout.unplugged(&name).exists() {
         "down"
     } else {
         "up"
     };
     batch(
-        &site.namespace(SWITCH),
+        &layout.namespace(SWITCH),
         &format!("link set {name} master br0 {state}"),
     )
 }
 
 /// Takes the host off the wire, at once, with all its addresses.
-pub(crate) fn detach(site: &Site, host: &str) -> Result<()> {
-    if !site.namespace_file(host).exists() {
+pub(crate) fn detach(layout: &LabLayout, host: &str) -> Result<()> {
+    if !layout.namespace_file(host).exists() {
         return Ok(());
     }
     // The port first: an abandoned namespace still answers ARP and ping for as long as it is there.
     // It may be gone already, when the host broke its own interface.
-    let _ = unlink(site, host);
-    run(Command::new("ip").args(["netns", "del", &site.namespace(host)])).map(drop)
+    let _ = unlink(layout, host);
+    run(Command::new("ip").args(["netns", "del", &layout.namespace(host)])).map(drop)
 }
 
 /// Takes the host's port away, and with it the host's interface.
-pub(crate) fn unlink(site: &Site, host: &str) -> Result<()> {
-    batch(&site.namespace(SWITCH), &format!("link del {host}"))
+pub(crate) fn unlink(layout: &LabLayout, host: &str) -> Result<()> {
+    batch(&layout.namespace(SWITCH), &format!("link del {host}"))
 }
 
 /// Removes all of the lab's namespaces.
-pub(crate) fn remove(site: &Site) -> Result<()> {
-    let prefix = site.namespace("");
+pub(crate) fn remove(layout: &LabLayout) -> Result<()> {
+    let prefix = layout.namespace("");
     let Ok(entries) = std::fs::read_dir("/run/netns") else {
         return Ok(());
     };
@@ -152,13 +152,13 @@ pub(crate) fn remove(site: &Site) -> Result<()> {
 }
 
 /// Whether a lab of this name has left namespaces, or another state folder's lab uses them.
-pub(crate) fn exists(site: &Site) -> bool {
-    Path::new(&site.namespace_file(SWITCH)).exists()
+pub(crate) fn exists(layout: &LabLayout) -> bool {
+    Path::new(&layout.namespace_file(SWITCH)).exists()
 }
 
 /// Pulls the host's cable or plugs it in: its interface loses its carrier.
-pub(crate) fn plug(site: &Site, host: &str, plugged: bool) -> Result<()> {
-    let marker = site.unplugged(host);
+pub(crate) fn plug(layout: &LabLayout, host: &str, plugged: bool) -> Result<()> {
+    let marker = layout.unplugged(host);
     if plugged {
         if marker.exists() {
             std::fs::remove_file(&marker)
@@ -169,21 +169,24 @@ pub(crate) fn plug(site: &Site, host: &str, plugged: bool) -> Result<()> {
             .with_context(|| format!("cannot write {}", marker.display()))?;
     }
     let state = if plugged { "up" } else { "down" };
-    if site.namespace_file(host).exists() {
-        batch(&site.namespace(SWITCH), &format!("link set {host} {state}"))?;
+    if layout.namespace_file(host).exists() {
+        batch(
+            &layout.namespace(SWITCH),
+            &format!("link set {host} {state}"),
+        )?;
     }
     Ok(())
 }
 
 /// Silently drops all that the host sends and would receive, or no longer does.
-pub(crate) fn silence(site: &Site, host: &str, silent: bool) -> Result<()> {
-    set(site, "silent", &format!("\"{host}\""), silent)
+pub(crate) fn silence(layout: &LabLayout, host: &str, silent: bool) -> Result<()> {
+    set(layout, "silent", &format!("\"{host}\""), silent)
 }
 
 /// Silently drops all between two hosts, or no longer does.
-pub(crate) fn cut(site: &Site, a: &str, b: &str, cut: bool) -> Result<()> {
+pub(crate) fn cut(layout: &LabLayout, a: &str, b: &str, cut: bool) -> Result<()> {
     set(
-        site,
+        layout,
         "cuts",
         &format!("\"{a}\" . \"{b}\", \"{b}\" . \"{a}\""),
         cut,
@@ -191,7 +194,7 @@ pub(crate) fn cut(site: &Site, a: &str, b: &str, cut: bool) -> Result<()> {
 }
 
 /// Loses this share of the host's packets, in both directions.
-pub(crate) fn lose(site: &Site, host: &str, percent: u8) -> Result<()> {
+pub(crate) fn lose(layout: &LabLayout, host: &str, percent: u8) -> Result<()> {
     let rule = match percent {
         0 => String::new(),
         // nft refuses a comparison that is always true.
@@ -201,12 +204,12 @@ pub(crate) fn lose(site: &Site, host: &str, percent: u8) -> Result<()> {
         }
     };
     nft(
-        site,
+        layout,
         &format!("flush chain bridge lab loss_{host}\n{rule}\n"),
     )
 }
 
-fn set(site: &Site, name: &str, elements: &str, present: bool) -> Result<()> {
+fn set(layout: &LabLayout, name: &str, elements: &str, present: bool) -> Result<()> {
     // Deleting what is not there is an error, adding what is there is not: add first.
     let verbs: &[&str] = if present {
         &["add"]
@@ -216,7 +219,7 @@ fn set(site: &Site, name: &str, elements: &str, present: bool) -> Result<()> {
     let commands = verbs
         .iter()
         .map(|verb| format!("{verb} element bridge lab {name} {{ {elements} }}\n"));
-    nft(site, &commands.collect::<String>())
+    nft(layout, &commands.collect::<String>())
 }
 
 fn rules(hosts: &[HostPlan]) -> String {
@@ -271,9 +274,9 @@ fn rules(hosts: &[HostPlan]) -> String {
     )
 }
 
-fn nft(site: &Site, commands: &str) -> Result<()> {
+fn nft(layout: &LabLayout, commands: &str) -> Result<()> {
     run_with(
-        inside(site, SWITCH).args(["nft", "-f", "-"]),
+        inside(layout, SWITCH).args(["nft", "-f", "-"]),
         commands.as_bytes(),
     )
     .map(drop)

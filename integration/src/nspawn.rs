@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use crate::cgroup::Hierarchies;
 use crate::disk;
-use crate::site::Site;
+use crate::layout::LabLayout;
 
 /// What systemd-nspawn exits with when the host reboots itself.
 pub(crate) const REBOOT: i32 = 133;
@@ -19,9 +19,14 @@ const ENTER: &str =
     r#"files=$1; shift; for file in $files; do echo $$ > "$file" || exit 125; done; exec "$@""#;
 
 /// A command that starts in the host's control groups; `part` as in [`crate::cgroup`].
-pub(crate) fn in_groups(site: &Site, groups: &Hierarchies, host: &str, part: &str) -> Command {
+pub(crate) fn in_groups(
+    layout: &LabLayout,
+    groups: &Hierarchies,
+    host: &str,
+    part: &str,
+) -> Command {
     let files: Vec<String> = groups
-        .entrances(&site.id, host, part)
+        .entrances(&layout.id, host, part)
         .iter()
         .map(|file| file.display().to_string())
         .collect();
@@ -36,13 +41,13 @@ pub(crate) fn entering(files: &str) -> Command {
 }
 
 /// systemd-nspawn's name for the host; unlike the host's own it is the only one on this machine.
-fn machine(site: &Site, host: &str) -> String {
-    format!("lab.{}.{host}", site.id)
+fn machine(layout: &LabLayout, host: &str) -> String {
+    format!("lab.{}.{host}", layout.id)
 }
 
 /// Removes what systemd-nspawn leaves of the lab's hosts when it is killed.
-pub(crate) fn remove(site: &Site) -> Result<()> {
-    let prefix = machine(site, "");
+pub(crate) fn remove(layout: &LabLayout) -> Result<()> {
+    let prefix = machine(layout, "");
     let Ok(entries) = fs::read_dir("/run/systemd/nspawn/propagate") else {
         return Ok(());
     };
@@ -56,8 +61,8 @@ pub(crate) fn remove(site: &Site) -> Result<()> {
 }
 
 /// The command that boots the host and lasts until it is down.
-pub(crate) fn boot(site: &Site, groups: &Hierarchies, host: &str) -> Command {
-    let mut command = in_groups(site, groups, host, "boot");
+pub(crate) fn boot(layout: &LabLayout, groups: &Hierarchies, host: &str) -> Command {
+    let mut command = in_groups(layout, groups, host, "boot");
     command
         .env_clear()
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
@@ -79,12 +84,15 @@ pub(crate) fn boot(site: &Site, groups: &Hierarchies, host: &str) -> Command {
             "--keep-unit",
             "--console=pipe",
         ])
-        .arg(format!("--directory={}", disk::root(site, host).display()))
-        .arg(format!("--machine={}", machine(site, host)))
+        .arg(format!(
+            "--directory={}",
+            disk::root(layout, host).display()
+        ))
+        .arg(format!("--machine={}", machine(layout, host)))
         .arg(format!("--hostname={host}"))
         .arg(format!(
             "--network-namespace-path={}",
-            site.namespace_file(host).display()
+            layout.namespace_file(host).display()
         ))
         // The clock and the kernel are the machine's.
         .args([
@@ -100,7 +108,7 @@ pub(crate) fn boot(site: &Site, groups: &Hierarchies, host: &str) -> Command {
     for name in disk::DIRECT {
         command.arg(format!(
             "--bind={}:/var/lib/{name}",
-            disk::direct(site, host, name).display()
+            disk::direct(layout, host, name).display()
         ));
     }
     if Path::new("/lib/modules").exists() {

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use sha2::{Digest as _, Sha256};
 
 use crate::lock::Lock;
-use crate::place;
+use crate::paths;
 use crate::random::in_hex;
 
 /// A script that makes a tree in the folder that is its first argument.
@@ -140,7 +140,7 @@ impl Recipe<'_> {
     /// The tree, made now if nobody made it yet. Whoever else makes it at this moment is waited
     /// for.
     pub(crate) fn tree(&self) -> Result<PathBuf> {
-        let cache = place::cache()?;
+        let cache = paths::cache()?;
         let tree = cache.join(self.folder());
         if tree.exists() {
             return Ok(tree);

@@ -130,16 +130,16 @@ impl Host {
     ///
     /// A file that is as in the base that hosts share has `base` in its hash's place.
     pub fn tree_snapshot(&self) -> Result<Snapshot> {
-        let (site, plan) = self.disk();
-        disk::mount(site, plan)?;
+        let (layout, plan) = self.disk();
+        disk::mount(layout, plan)?;
         let walk = Walk {
-            upper: disk::upper(site, self.name()),
+            upper: disk::upper(layout, self.name()),
             layers: &plan.layers,
             found: BTreeMap::new(),
         };
         let found = walk.all(
-            &disk::root(site, self.name()),
-            &disk::DIRECT.map(|name| (name, disk::direct(site, self.name(), name))),
+            &disk::root(layout, self.name()),
+            &disk::DIRECT.map(|name| (name, disk::direct(layout, self.name(), name))),
         );
         Ok(Snapshot(found.with_context(|| {
             format!("cannot take a snapshot of {}'s files", self.name())

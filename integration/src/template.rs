@@ -9,11 +9,11 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context as _, Result};
 use sha2::{Digest as _, Sha256};
 
+use crate::layout::{LabLayout, Plan};
 use crate::lock::Lock;
 use crate::random::in_hex;
 use crate::run::run;
-use crate::site::{Plan, Site};
-use crate::{Lab, disk, place};
+use crate::{Lab, disk, paths};
 
 /// How a template is made.
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +41,7 @@ impl Template {
         bare: impl FnOnce() -> Result<Lab>,
     ) -> Result<Self> {
         let prefix = format!("template-{}-", preparation.name);
-        let cache = place::cache()?;
+        let cache = paths::cache()?;
         let lock = Lock::wait(&cache.join(format!("{prefix}lock")))?;
         let folder = cache.join(format!("{prefix}{}", fingerprint(plan, programs)?));
         if !folder.exists() {
@@ -56,8 +56,8 @@ impl Template {
     }
 
     /// Gives a host of the lab its disk.
-    pub(crate) fn fill(&self, site: &Site, host: &str) -> Result<()> {
-        copy(&self.folder.join(host), &site.host(host))
+    pub(crate) fn fill(&self, layout: &LabLayout, host: &str) -> Result<()> {
+        copy(&self.folder.join(host), &layout.host(host))
     }
 }
 
@@ -69,8 +69,8 @@ fn make(preparation: Preparation, folder: &Path, bare: impl FnOnce() -> Result<L
     (preparation.prepare)(&lab)?;
     lab.shut_down()?;
     for host in lab.hosts() {
-        let (site, plan) = host.disk();
-        let (from, to) = (site.host(&plan.name()), work.path().join(plan.name()));
+        let (layout, plan) = host.disk();
+        let (from, to) = (layout.host(&plan.name()), work.path().join(plan.name()));
         for part in disk::PARTS {
             copy(&from.join(part), &to.join(part))?;
         }

@@ -5,7 +5,7 @@ mod common;
 
 use anyhow::{Context as _, Result, bail};
 use common::{Control, LONG, is_one_cluster, yaml};
-use integration::{Dice, Host, Lab, LabSpec, until};
+use integration::{Host, Lab, LabSpec, SeededRng, until};
 
 /// So many times it is killed, three times over.
 const KILLS: usize = 12;
@@ -62,10 +62,10 @@ fn all_released(hosts: &[&Host]) -> Result<()> {
 #[ignore = "many minutes: make long-test"]
 fn killed_at_random_moments_it_converges() -> Result<()> {
     let seed = u64::from(std::process::id());
-    killed(&mut Dice::new(seed)).with_context(|| format!("the dice were {seed}"))
+    killed(&mut SeededRng::new(seed)).with_context(|| format!("the rng were {seed}"))
 }
 
-fn killed(dice: &mut Dice) -> Result<()> {
+fn killed(rng: &mut SeededRng) -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
@@ -89,7 +89,7 @@ fn killed(dice: &mut Dice) -> Result<()> {
     for part in 0..PARTS {
         let mut kills = 0;
         while kills < KILLS {
-            match run(&control, 1 + dice.below(EVENTS))? {
+            match run(&control, 1 + rng.below(EVENTS))? {
                 Fate::Killed => kills += 1,
                 Fate::Done => {
                     is_one_cluster(&servers, &[h4])?;
@@ -99,7 +99,7 @@ fn killed(dice: &mut Dice) -> Result<()> {
                 Fate::Refused => {}
             }
             // now and then the next one comes while hosts are still ending their step
-            if dice.below(3) > 0 {
+            if rng.below(3) > 0 {
                 all_released(&hosts)?;
             }
         }

@@ -345,7 +345,7 @@ fn labs_do_not_see_each_other() -> Result<()> {
     assert!(!answers_for(other.host("h1")?, one.host("h2")?.ipv4())?);
     let id = one.id().to_owned();
     one.down()?;
-    nothing_left(&id, &integration::place::state().join(&id))?;
+    nothing_left(&id, &integration::paths::state().join(&id))?;
     assert!(other.host("h1")?.is_up());
     Ok(())
 }
@@ -360,7 +360,7 @@ fn a_panic_ends_the_lab() -> Result<()> {
     });
     assert!(test.join().is_err());
     let id = told.recv()?;
-    nothing_left(&id, &integration::place::state().join(&id))
+    nothing_left(&id, &integration::paths::state().join(&id))
 }
 
 /// Another process that owns a lab, in a state folder of its own.

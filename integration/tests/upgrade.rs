@@ -14,7 +14,7 @@ use common::{
 use integration::clock::now;
 use integration::outage::longest;
 use integration::writes::{GAP, Writes};
-use integration::{Dice, Host, Lab, LabSpec, Outcome, Running, until};
+use integration::{Host, Lab, LabSpec, Outcome, Running, SeededRng, until};
 use serde_json::Value;
 
 const OLD: &str = "v1.37.2+k3s1";
@@ -740,10 +740,10 @@ fn from_the_minor_version_before() -> Result<()> {
 #[ignore = "builds the minor version before, for minutes"]
 fn killed_at_random_moments_it_goes_on() -> Result<()> {
     let seed = u64::from(std::process::id());
-    killed_at_random(&mut Dice::new(seed)).with_context(|| format!("the dice were {seed}"))
+    killed_at_random(&mut SeededRng::new(seed)).with_context(|| format!("the rng were {seed}"))
 }
 
-fn killed_at_random(dice: &mut Dice) -> Result<()> {
+fn killed_at_random(rng: &mut SeededRng) -> Result<()> {
     /// So many times.
     const KILLS: usize = 8;
     /// A run that has all to do has about so many events.
@@ -759,7 +759,7 @@ fn killed_at_random(dice: &mut Dice) -> Result<()> {
     let (began, new) = (now(), release(h5, OLD)?);
     let mut killed = Vec::new();
     while killed.len() < KILLS {
-        let moment = 1 + dice.below(EVENTS);
+        let moment = 1 + rng.below(EVENTS);
         let (mut run, mut events) = (start(&control, &new)?, 0);
         while events < moment && run.line()?.is_some() {
             events += 1;
@@ -769,7 +769,7 @@ fn killed_at_random(dice: &mut Dice) -> Result<()> {
             break;
         }
         run.kill()?;
-        if dice.below(2) == 0 {
+        if rng.below(2) == 0 {
             for host in all {
                 host.sh("pkill -9 -f 'smartup-[0-9a-f]* node' || true")?;
             }

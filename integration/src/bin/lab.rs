@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
-use integration::{Lab, LabSpec, gc, keeper};
+use integration::{Lab, LabSpec, gc, reboot_supervisor};
 
 /// Real hosts on one machine: systemd, ssh, firewalld, keepalived and a network of their own.
 #[derive(Debug, Parser)]
@@ -204,7 +204,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Cmd::Gc => gc::collect()?.iter().for_each(|id| println!("{id}")),
         Cmd::Cache => integration::fill_cache()?,
         Cmd::K3s => println!("{}", integration::k3s()?.display()),
-        Cmd::KeepHost { folder, host } => keeper::keep(&folder, &host)?,
+        Cmd::KeepHost { folder, host } => reboot_supervisor::keep(&folder, &host)?,
         Cmd::Reap { folder } => gc::reap(&folder)?,
     }
     Ok(ExitCode::SUCCESS)

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use integration::place;
+use integration::paths;
 use serde_json::{Map, Value, json};
 
 use crate::by_hand::TOKEN;
@@ -43,7 +43,7 @@ pub struct Playbook {
 impl Playbook {
     /// Ansible from the lab's cache, or from `PyPI`.
     pub fn find() -> Result<Self> {
-        let folder = place::cache()?.join("ansible");
+        let folder = paths::cache()?.join("ansible");
         let program = folder.join("bin/ansible-playbook");
         if !program.exists() {
             run(Command::new("python3").args(["-m", "venv"]).arg(&folder))?;

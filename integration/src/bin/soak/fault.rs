@@ -4,7 +4,7 @@ use std::fmt;
 
 use anyhow::Result;
 use clap::ValueEnum;
-use integration::{Dice, Host};
+use integration::{Host, SeededRng};
 
 use crate::site::Cluster;
 
@@ -104,16 +104,16 @@ impl fmt::Display for Case<'_> {
 
 impl<'a> Case<'a> {
     /// Draws the hosts of a fault.
-    pub fn draw(fault: Fault, cluster: &'a Cluster, dice: &mut Dice) -> Self {
+    pub fn draw(fault: Fault, cluster: &'a Cluster, rng: &mut SeededRng) -> Self {
         let mut hosts: Vec<&Host> = match fault {
             // an agent has no keepalived, and nothing of k3s's that needs its disk at once
             Fault::Keepalived | Fault::Disk => cluster.servers.iter().collect(),
             _ => cluster.hosts().collect(),
         };
-        let mut draw = || dice.take(&mut hosts).unwrap_or(&cluster.agent);
+        let mut draw = || rng.take(&mut hosts).unwrap_or(&cluster.agent);
         let host = draw();
         let other = (fault == Fault::Cut).then(draw);
-        let jump = if fault == Fault::Clock { jump(dice) } else { 0 };
+        let jump = if fault == Fault::Clock { jump(rng) } else { 0 };
         let k3s = if host.name() == cluster.agent.name() {
             "k3s-agent"
         } else {
@@ -177,11 +177,7 @@ impl<'a> Case<'a> {
 }
 
 /// Half a minute to two hours, forward or back.
-fn jump(dice: &mut Dice) -> i64 {
-    let seconds = i64::try_from(30 + dice.below(7170)).unwrap_or(30);
-    if dice.below(2) == 0 {
-        seconds
-    } else {
-        -seconds
-    }
+fn jump(rng: &mut SeededRng) -> i64 {
+    let seconds = i64::try_from(30 + rng.below(7170)).unwrap_or(30);
+    if rng.below(2) == 0 { seconds } else { -seconds }
 }

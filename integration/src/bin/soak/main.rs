@@ -13,7 +13,7 @@ use clap::{Parser, ValueEnum as _};
 use integration::clock::now;
 use integration::outage::{longest, shared};
 use integration::writes::GAP;
-use integration::{Dice, until};
+use integration::{SeededRng, until};
 
 use fault::{Case, Fault};
 use site::Site;
@@ -81,16 +81,16 @@ fn soak(cli: &Cli, seed: u64) -> Result<()> {
     );
     let site = Site::make()?;
     let (begun, mut tally) = (now(), Tally::new(seed));
-    let (mut dice, mut bag) = (Dice::new(seed), Vec::new());
+    let (mut rng, mut bag) = (SeededRng::new(seed), Vec::new());
     let mut ended = Ok(());
     while ended.is_ok() && now() < begun + Duration::from_secs(60 * cli.minutes) {
         if bag.is_empty() {
             // each kind comes before one comes again
             bag.clone_from(&cli.faults);
         }
-        let fault = dice.take(&mut bag).context("there is no fault to throw")?;
-        let case = Case::draw(fault, site.cluster(), &mut dice);
-        let lasts = Duration::from_secs(cli.least + dice.below(1 + cli.most - cli.least));
+        let fault = rng.take(&mut bag).context("there is no fault to throw")?;
+        let case = Case::draw(fault, site.cluster(), &mut rng);
+        let lasts = Duration::from_secs(cli.least + rng.below(1 + cli.most - cli.least));
         eprintln!(
             "{:>5.0} s  {case}",
             now().saturating_sub(begun).as_secs_f64()

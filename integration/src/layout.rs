@@ -89,12 +89,12 @@ pub(crate) struct Plan {
 
 /// A lab's folder.
 #[derive(Debug, Clone)]
-pub(crate) struct Site {
+pub(crate) struct LabLayout {
     pub(crate) id: String,
     pub(crate) folder: PathBuf,
 }
 
-impl Site {
+impl LabLayout {
     /// The folder need not be there. Ids become names of namespaces and groups, so they are short
     /// and plain.
     pub(crate) fn new(state: &Path, id: &str) -> Result<Self> {
@@ -191,9 +191,9 @@ mod tests {
     #[test]
     fn ids_are_plain() {
         let state = Path::new("/state");
-        assert!(Site::new(state, "demo-2").is_ok());
+        assert!(LabLayout::new(state, "demo-2").is_ok());
         for bad in ["", "a.b", "a/b", "Demo", "a-name-that-is-far-too-long"] {
-            assert!(Site::new(state, bad).is_err(), "{bad}");
+            assert!(LabLayout::new(state, bad).is_err(), "{bad}");
         }
     }
 }

@@ -2,9 +2,9 @@
 
 /// Steele, Lea and Flood's splitmix64: good numbers from any seed.
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     /// All that follows depends on the seed alone.
     pub fn new(seed: u64) -> Self {
         Self(seed)
@@ -32,14 +32,14 @@ mod tests {
     #[test]
     fn the_same_seed_the_same_numbers() {
         let throw = |seed| {
-            let mut dice = Dice::new(seed);
-            (0..20).map(|_| dice.below(6)).collect::<Vec<_>>()
+            let mut rng = SeededRng::new(seed);
+            (0..20).map(|_| rng.below(6)).collect::<Vec<_>>()
         };
         assert_eq!(throw(7), throw(7));
         assert_ne!(throw(7), throw(8));
         assert!((0..6).all(|n| (0..9).flat_map(throw).any(|m| m == n)));
-        let (mut list, mut dice) = (vec![1, 2, 3], Dice::new(1));
-        let mut taken: Vec<_> = std::iter::from_fn(|| dice.take(&mut list)).collect();
+        let (mut list, mut rng) = (vec![1, 2, 3], SeededRng::new(1));
+        let mut taken: Vec<_> = std::iter::from_fn(|| rng.take(&mut list)).collect();
         taken.sort_unstable();
         assert_eq!(taken, [1, 2, 3]);
     }

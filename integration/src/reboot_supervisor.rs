@@ -6,15 +6,15 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result};
 
 use crate::cgroup::{self, Hierarchies};
+use crate::layout::LabLayout;
 use crate::net;
 use crate::nspawn;
-use crate::site::Site;
 
 /// Boots the host in the lab at `folder`, and lasts until the host powers itself off. Whoever cuts
 /// its power kills this process as well: it is in the host's control group.
 pub fn keep(folder: &Path, host: &str) -> Result<()> {
-    let site = Site::at(folder)?;
-    let plan = site.plan()?;
+    let layout = LabLayout::at(folder)?;
+    let plan = layout.plan()?;
     let host = plan
         .hosts
         .iter()
@@ -23,20 +23,20 @@ pub fn keep(folder: &Path, host: &str) -> Result<()> {
     let name = host.name();
     let groups = Hierarchies::of_machine()?;
     let own = std::process::id().to_string();
-    for entrance in groups.entrances(&site.id, &name, "keeper") {
+    for entrance in groups.entrances(&layout.id, &name, "reboot") {
         cgroup::write(&entrance, &own)?;
     }
     loop {
-        net::attach(&site, host)?;
-        let status = nspawn::boot(&site, &groups, &name)
+        net::attach(&layout, host)?;
+        let status = nspawn::boot(&layout, &groups, &name)
             .stdin(Stdio::null()) // --console=pipe would wait for the end of it
             .status()
             .context("cannot run systemd-nspawn")?;
         eprintln!("lab: {name}: systemd-nspawn ended: {status}");
-        net::detach(&site, &name)?;
+        net::detach(&layout, &name)?;
         if status.code() != Some(nspawn::REBOOT) {
             return Ok(());
         }
-        groups.clear_boot(&site.id, &name)?;
+        groups.clear_boot(&layout.id, &name)?;
     }
 }
