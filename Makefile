@@ -18,10 +18,10 @@ setup:
 packages:
 	integration/setup packages
 
-# the lab, and what its hosts run; smartup static, or it could not be an image
+# the lab, and what its hosts run; smartup static, or it could not be an image, and with the tests' tokio
 programs:
 	cargo build --workspace --bin k3s --bin lab
-	cargo rustc -p smartup --bin smartup -- -C target-feature=+crt-static -C strip=symbols
+	cargo rustc -p smartup --bin smartup --features tokio/test-util -- -C target-feature=+crt-static -C strip=symbols
 
 # those, and what tests and benchmarks run beside them
 build: programs target/tools/bin/nfpm target/tools/bin/helm
@@ -31,6 +31,7 @@ test: setup lint unit test-sign test-alerts test-site lab-test
 
 lint:
 	cargo fmt --all --check
+	.ci/check-features
 	cargo clippy --workspace --all-targets -- -D warnings
 
 unit:
@@ -76,13 +77,12 @@ soak: setup build
 fuzz:
 	fuzz/run $(or $(MINUTES),10) $(TARGET)
 
-deny:
-	command -v cargo-deny >/dev/null || cargo install --quiet --locked --debug cargo-deny@0.22.2
-	cargo deny check bans licenses sources
+deny: target/tools/bin/cargo-deny
+	$< check bans licenses sources
 
 # known holes in dependencies, where their database can be fetched
-advisories: deny
-	@if timeout 60 cargo deny fetch db; then cargo deny --offline check advisories; \
+advisories: target/tools/bin/cargo-deny
+	@if timeout 60 $< fetch db; then $< --offline check advisories; \
 	else echo "KNOWN HOLES WERE NOT LOOKED FOR: their database cannot be fetched from here" >&2; fi
 
 target/tools/bin/%:
