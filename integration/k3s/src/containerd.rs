@@ -86,7 +86,7 @@ async fn import(node: &Node) -> Result<()> {
         let (meta, shown) = (std::fs::metadata(&file)?, file.display().to_string());
         let state = (meta.len(), meta.modified()?);
         if known.get(&file) != Some(&state) {
-            match ctr(&["images", "import", &shown]).await {
+            match ctr(&["images", "import", "--local", &shown]).await {
                 Ok(_) => info!("Imported images from {shown}"),
                 Err(e) => {
                     error!("Unable to import {shown}: {e:#}");

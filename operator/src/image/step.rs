@@ -99,14 +99,7 @@ impl Step for ImageStep {
         forget_older(&file)?;
         match containerd::find_image(&reference.to_string()).await? {
             ContainerdImage::NotRunning => Ok(()),
-            _ => {
-                import_archive(
-                    &host_binary()?.to_string_lossy(),
-                    &["ctr", "images", "import"],
-                    &file,
-                )
-                .await
-            }
+            _ => import_into_containerd(&file).await,
         }
     }
 }
@@ -154,6 +147,17 @@ async fn find_docker_image(reference: &ImageReference) -> Option<String> {
     let args = ["image", "inspect", "--format", "{{.Id}}", &name];
     let out = run_command("docker", &args, LIMIT).await.ok()?;
     out.success().then(|| out.stdout.trim().to_owned())
+}
+
+/// Imports an archive with k3s's `ctr`. With `--local`, as k3s itself does it, that takes a third
+/// of the time that containerd 2's transfer service needs; before 1.7 there is no such flag.
+async fn import_into_containerd(file: &Path) -> Result<()> {
+    let k3s = host_binary()?;
+    let k3s = k3s.to_string_lossy();
+    match import_archive(&k3s, &["ctr", "images", "import", "--local"], file).await {
+        Ok(()) => Ok(()),
+        Err(_) => import_archive(&k3s, &["ctr", "images", "import"], file).await,
+    }
 }
 
 async fn import_archive(program: &str, args: &[&str], file: &Path) -> Result<()> {
