@@ -241,6 +241,7 @@ async fn join(flags: &Parsed, args: &[String]) -> Result<()> {
 fn kubectl(args: &[String]) -> Result<()> {
     let mut command = std::process::Command::new(process::kubernetes("kubectl"));
     command.args(args).env(release::VARIABLE, release::name());
+    command.envs(process::go_runtime());
     if std::env::var_os("KUBECONFIG").is_none_or(|v| v.is_empty()) {
         command.env("KUBECONFIG", "/etc/rancher/k3s/k3s.yaml");
     }

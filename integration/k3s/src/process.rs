@@ -50,6 +50,16 @@ pub fn unpack(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
+/// Settings of Go's runtime for dozens of programs on one machine: each has half of its processors,
+/// and spends memory to collect garbage less often.
+pub fn go_runtime() -> [(&'static str, String); 2] {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    [
+        ("GOMAXPROCS", processors.div_ceil(2).to_string()),
+        ("GOGC", "400".to_owned()),
+    ]
+}
+
 /// A command in a process group of its own that the kernel kills when the starting thread ends.
 /// Start it on the runtime's own threads: those last as long as we do.
 pub fn command(program: impl AsRef<Path>) -> Command {
@@ -62,6 +72,7 @@ pub fn command(program: impl AsRef<Path>) -> Command {
         .env_remove("NOTIFY_SOCKET")
         .env_remove(crate::ARGUMENTS);
     command
+        .envs(go_runtime())
         .process_group(0)
         .stdin(Stdio::null())
         .kill_on_drop(false);
