@@ -116,8 +116,8 @@ pub fn vital_certificates_end(root: &Path) -> Option<Timestamp> {
         .min()
 }
 
-/// This host's certificates that k3s renews, the first to end first: no authorities, and none that it
-/// has left as they were when it was restarted for them.
+/// This host's certificates that k3s renews, the first to end first: no authorities, and none that
+/// it has left as they were when it was restarted for them.
 #[derive(Debug)]
 pub struct RenewableCertificates(Vec<StoredCertificate>);
 

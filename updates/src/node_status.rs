@@ -14,8 +14,8 @@ use crate::api::{
 };
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
 use crate::{
-    BannedPackages, NodeGroups, NodePolicy, PatchName, StageRequest, UpdateStage, WindowGate,
-    assign_stages, window_gate,
+    BannedPackages, K3sUpdate, NodeGroups, NodePolicy, PatchName, StageRequest, UpdateStage,
+    WindowGate, assign_stages, window_gate,
 };
 
 /// An agent that says nothing for so long is silent: it looks for updates every 24 hours (7.4), and
@@ -295,15 +295,21 @@ impl StatusBuilder<'_> {
             .filter(|r| r.patches.is_none())
             .map(|_| Reason::NotSupported);
         let patches = report.clone().and_then(|r| match &r.patches {
-            Some(listing) => {
-                self.count_items(listing, stage, |patch| self.banned_patches.contains(patch))
-            }
+            Some(listing) => self.count_items(
+                listing,
+                stage,
+                |patch| self.banned_patches.contains(patch),
+                |_| false,
+            ),
             None => Ok(ItemCount::default()),
         });
         let packages = report.and_then(|r| match &r.packages {
-            Some(listing) => {
-                self.count_items(listing, stage, |package| self.bans.includes(package))
-            }
+            Some(listing) => self.count_items(
+                listing,
+                stage,
+                |package| self.bans.includes(package),
+                |package| K3sUpdate::of_package(package).is_some(),
+            ),
             None => Err(Reason::NotSupported),
         });
         let number = packages
@@ -337,6 +343,7 @@ impl StatusBuilder<'_> {
         listing: &UpdateListing<T>,
         stage: Option<UpdateStage>,
         banned: impl Fn(&T) -> bool,
+        is_k3s: impl Fn(&T) -> bool,
     ) -> FoundItems {
         if listing.error.is_some() {
             return Err(Reason::CheckFailed);
@@ -350,7 +357,11 @@ impl StatusBuilder<'_> {
             .iter()
             .filter(|item| !banned(&item.name))
             .collect();
-        let due = left.iter().filter(|item| self.is_due(item, stage));
+        // a host's own updater knows nothing of k3s
+        let ours = left
+            .iter()
+            .filter(|item| self.installs || is_k3s(&item.name));
+        let due = ours.filter(|item| self.is_due(item, stage));
         Ok(ItemCount {
             all: u32::try_from(left.len()).unwrap_or(u32::MAX),
             due: u32::try_from(due.count()).unwrap_or(u32::MAX),
@@ -358,14 +369,14 @@ impl StatusBuilder<'_> {
         })
     }
 
-    /// True if an update is old enough for a stage, and smartup is the one that installs it.
+    /// True if an update is old enough for a stage.
     fn is_due<T>(&self, item: &AvailableUpdate<T>, stage: UpdateStage) -> bool {
         let delays = if item.security.is_some() {
             &self.security_delays
         } else {
             &self.delays
         };
-        self.installs && self.now.duration_since(item.since.0) >= delays.delay_of(stage)
+        self.now.duration_since(item.since.0) >= delays.delay_of(stage)
     }
 
     fn items_status(found: &FoundItems, held: Option<Reason>, closed: bool) -> ItemsStatus {

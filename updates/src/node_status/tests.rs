@@ -337,3 +337,15 @@ fn conditions_say_who_is_silent_and_keep_their_time() {
     AgentsReporting False SomeSilent 2026-11-21T12:00:00Z "no report from a, b"
     "#);
 }
+
+#[test]
+fn k3s_is_pending_also_where_the_host_installs_its_own_packages() {
+    let hosts = [("a", "bash=5"), ("b", "k3s=1.37.3+k3s1")].map(|(name, package)| {
+        let packages = packages(&[(package, "2026-10-01T00:00:00Z")]);
+        host(name, &[], json!({ "packages": packages }))
+    });
+    let spec = spec(json!({ "host": { "installer": "host" } }));
+    let lines = lines(Some(&spec), &hosts);
+    let pending: Vec<_> = lines.lines().map(|l| l.contains("Pending")).collect();
+    assert_eq!(pending, [false, true], "{lines}");
+}
