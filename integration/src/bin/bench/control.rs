@@ -11,6 +11,7 @@ use integration::{Lab, yaml_host};
 
 use crate::cluster::{Crew, vip};
 use crate::memory::{self, Peak};
+use crate::program::Program;
 
 /// A home on the probe. It ends with this value.
 #[derive(Debug)]
@@ -57,6 +58,14 @@ impl<'a> Control<'a> {
         std::fs::write(&path, content)
             .with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
+    }
+
+    /// Runs `smartup apply` with a cluster.yaml.
+    pub fn apply(&self, program: &Program, file: &Path) -> Result<()> {
+        let mut command = vec![program.path().as_os_str()];
+        command.extend(["apply", "--yes", "-f"].map(OsStr::new));
+        command.push(file.as_os_str());
+        self.run(command).map(drop)
     }
 
     /// Writes the `cluster.yaml` of these hosts; `more` are further lines at its top.

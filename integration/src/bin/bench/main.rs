@@ -9,6 +9,7 @@ mod cluster;
 mod control;
 mod course;
 mod crowd;
+mod election;
 mod failover;
 mod fault;
 mod maintenance;
@@ -82,6 +83,8 @@ enum Cmd {
 enum Part {
     /// `init`, `join`, and how long the API is away when its holder fails
     Failover,
+    /// The time without writes when etcd's leader loses its power, for each of etcd's timings
+    Election,
     /// `apply` for four hosts, beside k3s by hand and Ansible
     Apply,
     /// `apply` for a hundred hosts
@@ -97,6 +100,7 @@ enum Part {
 struct Measured {
     timings: Vec<Timings>,
     results: [Results; 2],
+    elections: election::WriteOutages,
     applied: Vec<Applied>,
     crowds: Vec<Crowd>,
     upgrades: Vec<Upgraded>,
@@ -141,6 +145,7 @@ fn bench(runs: usize, only: &[Part], markdown: bool) -> Result<()> {
         {
             let ended = match part {
                 Part::Failover => fail_over(&program, &mut measured),
+                Part::Election => election::measure(&program, &mut measured.elections),
                 Part::Apply => apply::measure(&program, playbook.as_ref())
                     .map(|applied| measured.applied.push(applied)),
                 Part::Crowd => crowd::measure(&program).map(|crowd| measured.crowds.push(crowd)),
@@ -189,6 +194,7 @@ fn print_tables(program: &Program, measured: &Measured, markdown: bool) -> Resul
     let Measured {
         timings,
         results,
+        elections,
         applied,
         crowds,
         upgrades,
@@ -202,6 +208,9 @@ fn print_tables(program: &Program, measured: &Measured, markdown: bool) -> Resul
             outage_table(results),
             calm_table(results),
         ]);
+    }
+    if !elections.iter().any(Vec::is_empty) {
+        tables.push(election::table(elections));
     }
     if !applied.is_empty() {
         tables.push(apply_table(applied));
@@ -379,7 +388,7 @@ fn apply_table(applied: &[Applied]) -> Table {
                 "1",
                 "",
                 &format!("{ratio:.2}"),
-                &format!("≤ 0.65: {}", yes(ratio <= 0.65)),
+                &format!("≤ 0.55: {}", yes(ratio <= 0.55)),
             ]),
             line("until all four nodes are Ready", |c| c.nodes, None),
             line("until the command's end", |c| c.end, None),

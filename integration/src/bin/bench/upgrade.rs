@@ -13,11 +13,11 @@ use integration::{Lab, LabSpec, until};
 
 use crate::cluster::{Crew, api, settle};
 use crate::control::Control;
+use crate::election::etcd_timing;
 use crate::program::Program;
 
 /// k3s's own (its `pkg/etcd/etcd.go`).
-const K3S_TIMING: &str =
-    "k3sArgs: [--etcd-arg=heartbeat-interval=500, --etcd-arg=election-timeout=5000]\n";
+const K3S_ELECTION_MS: u32 = 5000;
 /// Another release in name.
 const RELEASE: &str = "v1.37.3+k3s1";
 /// From one write to the next.
@@ -53,7 +53,7 @@ pub fn measure(program: &Program) -> Result<Upgraded> {
             .map(drop)
     })?;
     eprintln!("smartup upgrade: no writes for {ours:.2?}");
-    let by_hand = without_writes(program, K3S_TIMING, |lab, _, _| {
+    let by_hand = without_writes(program, &etcd_timing(K3S_ELECTION_MS), |lab, _, _| {
         // each returns when k3s says that it is ready
         for host in lab.hosts() {
             host.run(["systemctl", "restart", "k3s-server"])?;
@@ -74,9 +74,7 @@ fn without_writes(
     let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
     let control = Control::new(&lab)?;
     let file = control.cluster_file(&Crew::of(&lab), more)?;
-    let arguments = ["apply", "--yes", "-f"].map(AsRef::<std::ffi::OsStr>::as_ref);
-    let arguments = arguments.into_iter().chain([file.as_os_str()]);
-    control.run([program.path().as_os_str()].into_iter().chain(arguments))?;
+    control.apply(program, &file)?;
     settle(lab.hosts())?;
     let writes = Writes::start_every(GAP, lab.probe(), lab.host("h1")?, api())?;
     let began = now();
