@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, ErrorKind, Host, Result, read_optional, write_atomically};
+use engine::{
+    Context as _, Error, ErrorKind, Host, Result, read_optional, resolve_in, write_atomically,
+};
 use jiff::SignedDuration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -38,9 +40,7 @@ impl StateDir {
     }
 
     fn persistent_folder(&self) -> PathBuf {
-        self.root
-            .join(Host::STATE.trim_start_matches('/'))
-            .join(Host::UPDATES)
+        resolve_in(&self.root, Path::new(Host::STATE)).join(Host::UPDATES)
     }
 
     fn volatile_folder(&self) -> PathBuf {
@@ -282,6 +282,15 @@ mod tests {
             patience,
             work,
         }
+    }
+
+    #[test]
+    fn the_state_may_be_a_link_to_another_disk() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("var/lib")).unwrap();
+        std::os::unix::fs::symlink("/disk/smartup", root.path().join("var/lib/smartup")).unwrap();
+        let (from_pod, _) = StateDir::in_root(root.path()).program_paths();
+        assert_eq!(from_pod, root.path().join("disk/smartup/updates/smartup"));
     }
 
     #[test]

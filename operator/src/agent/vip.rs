@@ -36,9 +36,7 @@ impl VipProbe {
     /// # Errors
     /// When what is written down cannot be read.
     pub(super) fn of_host(root: &Path) -> Result<Option<Self>> {
-        let path = root
-            .join(Host::STATE.trim_start_matches('/'))
-            .join("membership.json");
+        let path = engine::resolve_in(root, Path::new(Host::STATE)).join("membership.json");
         let Some(file) = read_optional(&path)? else {
             return Ok(None);
         };
