@@ -97,6 +97,6 @@ pub async fn wait_until_ready(remote: &RemoteHosts, names: &[String]) -> Result<
 }
 
 /// True if a node of this name is among them, and Ready.
-fn is_node_ready(nodes: &[SeenNode], name: &str) -> bool {
+pub fn is_node_ready(nodes: &[SeenNode], name: &str) -> bool {
     nodes.iter().any(|n| n.name == name && n.ready == "True")
 }

@@ -9,7 +9,7 @@ use fleet::orchestrator::{HostEnd, HostId, ListedHost, Orchestrator};
 use fleet::protocol::{ClusterNode, LeaveOptions, NodeJob, RemovalForecast};
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::cluster_nodes::{SeenNode, ask_node_name, list_nodes, wait_until_ready};
+use crate::cluster_nodes::{SeenNode, ask_node_name, is_node_ready, list_nodes, wait_until_ready};
 use crate::host_removal::{DepartingHost, remove_host};
 use crate::output::{self, MultiHostProgress};
 use crate::remote::{RemoteHosts, parse_answer};
@@ -81,10 +81,7 @@ pub async fn remove_unlisted(
     if nodes.is_empty() {
         return Ok(());
     }
-    let obstacle = if !orchestrator
-        .host_ends()
-        .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
-    {
+    let obstacle = if !orchestrator.all_ended_well() {
         Some("not all hosts of the file are well")
     } else if agreed == Some(false) && !orchestrator.has_started() {
         let question = format!(
@@ -258,7 +255,7 @@ async fn remove_node(
 /// Checks that a node whose host cannot be reached is dead: of one that lives etcd would lose a
 /// member, and its k3s would go on.
 fn refuse_live_node(nodes: &[SeenNode], name: &str, why: &Error) -> Result<()> {
-    if !nodes.iter().any(|n| n.name == name && n.ready == "True") {
+    if !is_node_ready(nodes, name) {
         return Ok(());
     }
     Err(Error::refused(format!(

@@ -430,6 +430,12 @@ impl Orchestrator {
         self.selected_hosts().all(|s| s.end.is_some())
     }
 
+    /// True if every selected host has come to a good end.
+    pub fn all_ended_well(&self) -> bool {
+        self.host_ends()
+            .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
+    }
+
     /// The selected hosts' ends, by their places; None for one that has not come to an end.
     pub fn host_ends(&self) -> impl Iterator<Item = (HostId, &ListedHost, Option<&HostEnd>)> {
         self.progress

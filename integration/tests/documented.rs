@@ -3,7 +3,6 @@
 mod common;
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use common::repository::packages;
@@ -103,7 +102,7 @@ fn cluster_yaml() -> Result<()> {
 /// Names of the tests in a file, as the comparison has it: `apply` is one of the lab's tests,
 /// `updates/schedule` one of a crate.
 fn tests_in(file: &str) -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = common::release::root();
     let paths = match file.split_once('/') {
         None => vec![format!("integration/tests/{file}.rs")],
         Some((name, rest)) => ["src", "tests"]

@@ -357,7 +357,7 @@ fn exit_code(orchestrator: &Orchestrator) -> u8 {
         .iter()
         .find(|(_, e)| e.kind == ErrorKind::Refused)
         .or(failures.first());
-    let good = all_are_good(orchestrator);
+    let good = orchestrator.all_ended_well();
     cause.map_or(u8::from(!good), |(_, e)| e.kind.exit_code())
 }
 
@@ -365,13 +365,7 @@ fn exit_code(orchestrator: &Orchestrator) -> u8 {
 fn first_failure(orchestrator: &Orchestrator) -> Option<String> {
     let causes = causes_in_words(orchestrator).into_iter();
     let cause = causes.chain([count_ends(orchestrator)]).next();
-    cause.filter(|_| !all_are_good(orchestrator))
-}
-
-fn all_are_good(orchestrator: &Orchestrator) -> bool {
-    orchestrator
-        .host_ends()
-        .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
+    cause.filter(|_| !orchestrator.all_ended_well())
 }
 
 /// The hosts that failed, and why: what broke, then what was refused, since that often follows from
@@ -475,7 +469,7 @@ fn in_words(
     }
     text.extend(unlisted_nodes_in_words(orchestrator, file));
     let mut counts = count_ends(orchestrator);
-    if !plan && !all_are_good(orchestrator) {
+    if !plan && !orchestrator.all_ended_well() {
         counts.push_str(" Running it again goes on from here.");
     }
     text.push(counts);

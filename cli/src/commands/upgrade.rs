@@ -260,13 +260,7 @@ impl UpgradeCommand {
         )
         .await?;
         let in_words = self.speaks();
-        if !turn.last
-            && !in_words
-            && !self.dry_run
-            && orchestrator
-                .host_ends()
-                .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
-        {
+        if !turn.last && !in_words && !self.dry_run && orchestrator.all_ended_well() {
             // as data there is one report: the last part's, or that of the one that failed
             return Ok(ExitCode::SUCCESS);
         }
