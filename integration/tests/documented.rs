@@ -171,6 +171,7 @@ fn prepare_arch(host: &Host) -> Result<()> {
 /// Virtuozzo's manual; then, before its last chapter takes all of it away again, what a homelab of
 /// Arch has.
 #[test]
+#[ignore = "five minutes: make long-test"]
 fn from_other_ways() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4).manager_hosts(1))?;
     let (laptop, arch) = (lab.host("h4")?, lab.host("h5")?);

@@ -15,6 +15,7 @@ const DEV_VIP: &str = "10.79.0.201";
 const NAMESPACE: &str = "vz-maintenance-operator";
 
 #[test]
+#[ignore = "nine minutes: make long-test"]
 fn production_comes_after_development_and_in_groups() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(6))?;
     let (laptop, hosts) = lab.hosts().split_last().context("there are hosts")?;
