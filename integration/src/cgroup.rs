@@ -173,6 +173,12 @@ fn group(id: &str) -> String {
     format!("smartup-lab.{id}")
 }
 
+/// True if this process is one of the lab's, and would be killed with it.
+pub(crate) fn runs_in_lab(id: &str) -> bool {
+    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    own.contains(&format!("/{}/", group(id)))
+}
+
 fn parse_mounts(mountinfo: &str) -> (Option<PathBuf>, Vec<PathBuf>) {
     let mut unified = None;
     let mut v1 = Vec::new();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::cgroup::Hierarchies;
+use crate::cgroup::{Hierarchies, runs_in_lab};
 use crate::host::{Host, Probe};
 use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Plan};
 use crate::lock::Lock;
@@ -332,6 +332,11 @@ impl Lab {
 
     /// Ends the lab: no process, namespace, mount, group or file of it is left.
     pub fn down(mut self) -> Result<()> {
+        let name = &self.layout.id;
+        ensure!(
+            !runs_in_lab(name),
+            "a lab cannot be ended from within; hint: leave its shell, then lab --name {name} down"
+        );
         let owner = match self.owner.take() {
             Some(owner) => owner,
             // Not at once: when a kept lab is new, its reaper takes a moment to see that there is

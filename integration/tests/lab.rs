@@ -507,6 +507,9 @@ fn a_lab_made_by_hand_stays_until_it_is_taken_down() -> Result<()> {
     assert_eq!(lab(&["gc"])?.1, "", "it is not for the collector");
     let (code, shown, _) = lab(&["exec", "h1", "--", "sh", "-c", "hostname; exit 3"])?;
     assert_eq!((code, shown.as_str()), (Some(3), "h1\n"));
+    let itself = env!("CARGO_BIN_EXE_lab");
+    let (_, _, error) = lab(&["shell", "--", itself, "--name", &name, "down"])?;
+    assert!(error.contains("cannot be ended from within"), "{error}");
     assert_eq!(lab(&["ssh", "h1", "hostname"])?.1, "h1\n");
     assert_eq!(lab(&["cut-power", "h1"])?.0, Some(0));
     assert!(lab(&["status"])?.1.starts_with("h1  down"));

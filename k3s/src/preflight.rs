@@ -478,7 +478,7 @@ pub fn check_fsync(dir: &Path) -> PreflightFinding {
                 PreflightFinding::warn(
                     PreflightCheck::Fsync,
                     format!(
-                        "the disk is slow: 1 fsync of 100 takes {} ms",
+                        "the disk is slow: fsync takes {} ms (99th percentile)",
                         p99.as_millis()
                     ),
                     "etcd wants 10 ms at most: use an SSD, keep other writers off it; leaders get \

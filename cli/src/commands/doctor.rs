@@ -66,13 +66,25 @@ pub struct DoctorCommand {
     connect: Option<ConnectArgs>,
 }
 
+/// Adds a word for those who meant a cluster's hosts, and not the machine that they sit at.
+fn suggest_file(mut error: Error) -> Error {
+    let for_this_host = error
+        .hint
+        .take()
+        .map(|hint| format!("; for this one: {hint}"));
+    error.hint(format!(
+        "`smartup doctor -f cluster.yaml` examines the hosts of a cluster{}",
+        for_this_host.unwrap_or_default()
+    ))
+}
+
 impl DoctorCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let failed =
             match RemoteHosts::load_optional(self.file.as_deref(), self.connect.as_ref(), false)? {
                 None => {
-                    let examined =
-                        Arc::new(ExaminedHost::this_host(None, stop_on_signal()?).await?);
+                    let examined = ExaminedHost::this_host(None, stop_on_signal()?).await;
+                    let examined = Arc::new(examined.map_err(suggest_file)?);
                     let mut found = examine_host(&examined, &self.only).await;
                     let others = self
                         .only

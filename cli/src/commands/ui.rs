@@ -28,9 +28,8 @@ use crate::signals::stop_on_signal;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Largest answer of the controller, in bytes.
 const MAX_ANSWER: usize = 16 << 20;
-const SEE_PODS: &str = "kubectl -n vz-maintenance-operator get pods shows whether the \
-     controllers run; \
-    smartup enable-updates installs them, or renews those that have no page yet";
+const SEE_PODS: &str = "smartup enable-updates installs the controllers, or renews those that \
+    have no page yet; kubectl -n vz-maintenance-operator get pods shows whether they run";
 
 /// Open the cluster's status page in a browser
 ///
