@@ -31,6 +31,7 @@ fn pods(admin: &Admin<'_>) -> Result<BTreeSet<(String, String)>> {
 }
 
 #[test]
+#[ignore = "five minutes: make long-test"]
 fn nodes_are_worked_on_one_after_the_other() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {

@@ -185,6 +185,7 @@ fn completes(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "five minutes: make long-test"]
 fn plans_run_unchanged() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
