@@ -62,7 +62,7 @@ fn all_released(hosts: &[&Host]) -> Result<()> {
 #[ignore = "many minutes: make long-test"]
 fn killed_at_random_moments_it_converges() -> Result<()> {
     let seed = u64::from(std::process::id());
-    killed(&mut SeededRng::new(seed)).with_context(|| format!("the rng were {seed}"))
+    killed(&mut SeededRng::new(seed)).with_context(|| format!("the seed was {seed}"))
 }
 
 fn killed(rng: &mut SeededRng) -> Result<()> {

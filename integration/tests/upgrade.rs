@@ -740,7 +740,7 @@ fn from_the_minor_version_before() -> Result<()> {
 #[ignore = "builds the minor version before, for minutes"]
 fn killed_at_random_moments_it_goes_on() -> Result<()> {
     let seed = u64::from(std::process::id());
-    killed_at_random(&mut SeededRng::new(seed)).with_context(|| format!("the rng were {seed}"))
+    killed_at_random(&mut SeededRng::new(seed)).with_context(|| format!("the seed was {seed}"))
 }
 
 fn killed_at_random(rng: &mut SeededRng) -> Result<()> {
