@@ -25,6 +25,8 @@ const FREE_LIMIT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum K3s {
     None,
+    /// Without kine: servers keep their data in etcd.
+    EtcdOnly,
     Current,
     /// With Kubernetes and etcd of the minor version before, too.
     CurrentAndBefore,
@@ -90,6 +92,13 @@ impl LabSpec {
     #[must_use]
     pub fn without_k3s(mut self) -> Self {
         self.k3s = K3s::None;
+        self
+    }
+
+    /// No kine, which takes minutes to build and serves only a k3s that keeps its data in SQLite.
+    #[must_use]
+    pub fn without_kine(mut self) -> Self {
+        self.k3s = K3s::EtcdOnly;
         self
     }
 
@@ -367,7 +376,10 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
         recipes.push(recipe::IMAGES);
     }
     if spec.k3s != K3s::None && programs::want_kubernetes(k3s)? {
-        recipes.extend([recipe::KUBERNETES, recipe::KINE]);
+        recipes.push(recipe::KUBERNETES);
+        if spec.k3s != K3s::EtcdOnly {
+            recipes.push(recipe::KINE);
+        }
     }
     if spec.k3s == K3s::CurrentAndBefore {
         recipes.push(recipe::KUBERNETES_BEFORE);

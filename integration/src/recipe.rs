@@ -177,6 +177,8 @@ impl Recipe<'_> {
             .arg(&script)
             .arg(&made)
             .args(self.arguments)
+            // Go's compiler collects garbage less often, as long as it stays below this limit.
+            .envs([("GOGC", "400"), ("GOMEMLIMIT", "2GiB")])
             .current_dir(work.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

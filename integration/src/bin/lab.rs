@@ -114,6 +114,9 @@ struct Up {
     /// Further hosts without them, which can install them with apt.
     #[arg(long, default_value_t = 0)]
     plain: u8,
+    /// No kine in the hosts: k3s runs with etcd only, as smartup sets it up.
+    #[arg(long)]
+    no_kine: bool,
     /// No k3s in the hosts, and nothing that it needs.
     #[arg(long)]
     no_k3s: bool,
@@ -125,6 +128,9 @@ struct Up {
 impl Up {
     fn spec(&self) -> LabSpec {
         let mut spec = LabSpec::hosts(self.hosts).plain_hosts(self.plain);
+        if self.no_kine {
+            spec = spec.without_kine();
+        }
         if self.no_k3s || self.bare {
             spec = spec.without_k3s();
         }
