@@ -10,7 +10,6 @@ use serde_json::{Map, Value, json};
 use crate::by_hand::TOKEN;
 use crate::cluster::{Crew, flags, vip};
 use crate::control::Control;
-use crate::memory::Peak;
 use crate::side::stock_rank;
 
 const FILES: [(&str, &str); 6] = [
@@ -53,7 +52,7 @@ impl Playbook {
     }
 
     /// Runs it, over new connections.
-    pub fn run(&self, control: &Control<'_>) -> Result<Peak> {
+    pub fn run(&self, control: &Control<'_>) -> Result<()> {
         let sockets = tempfile::tempdir_in(control.home())?;
         let path = |path: &Path| path.as_os_str().to_owned();
         let mut sockets_here = std::ffi::OsString::from("ANSIBLE_SSH_CONTROL_PATH_DIR=");

@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use integration::clock::now;
 use integration::{Lab, LabSpec};
 
 use crate::ansible::{Playbook, lay_out};
 use crate::by_hand;
-use crate::cluster::{Crew, median_of};
+use crate::cluster::{Crew, median_time};
 use crate::control::Control;
 use crate::course::{Course, follow};
 use crate::memory::Peak;
@@ -42,16 +41,7 @@ pub fn measure(program: &Program, playbook: Option<&Playbook>) -> Result<Applied
     let ours = with_lab(|lab| {
         let control = Control::new(lab)?;
         let file = control.cluster_file(&Crew::of(lab), "")?;
-        let apply = || {
-            control.run([
-                program.path(),
-                "apply".as_ref(),
-                "--yes".as_ref(),
-                "-f".as_ref(),
-                &file,
-            ])
-        };
-        twice(lab, apply)
+        twice(lab, &control, || control.apply(program, &file))
     })?;
     eprintln!("smartup apply: {ours:.2?}");
     let floor = with_lab(|lab| {
@@ -63,7 +53,7 @@ pub fn measure(program: &Program, playbook: Option<&Playbook>) -> Result<Applied
         let runs = with_lab(|lab| {
             let control = Control::new(lab)?;
             lay_out(&control, &Crew::of(lab))?;
-            twice(lab, || playbook.run(&control))
+            twice(lab, &control, || playbook.run(&control))
         })?;
         eprintln!("ansible: {runs:.2?}");
         Ok::<_, anyhow::Error>(runs)
@@ -80,13 +70,9 @@ fn with_lab<T>(measure: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
     measure(&lab)
 }
 
-fn twice(lab: &Lab, command: impl Fn() -> Result<Peak>) -> Result<Runs> {
-    let (first, memory) = follow(&Crew::of(lab), &command)?;
-    let again = median_of(3, || {
-        let start = now();
-        command()?;
-        Ok(now().saturating_sub(start))
-    })?;
+fn twice(lab: &Lab, control: &Control<'_>, command: impl Fn() -> Result<()>) -> Result<Runs> {
+    let (first, memory) = follow(&Crew::of(lab), || control.peak_memory(&command))?;
+    let again = median_time(command)?;
     Ok(Runs {
         first,
         again,

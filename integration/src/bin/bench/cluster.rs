@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
+use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec, NETWORK, k3s_flags, smartup_command, until};
 
 use crate::memory;
@@ -253,4 +254,31 @@ pub fn median_of(count: usize, mut measure: impl FnMut() -> Result<Duration>) ->
     let mut all = (0..count).map(|_| measure()).collect::<Result<Vec<_>>>()?;
     all.sort();
     all.get(count / 2).copied().context("nothing was measured")
+}
+
+/// Status of a server's etcd member, as `etcdctl endpoint status` has it.
+pub fn etcd_status(server: &Host) -> Result<serde_json::Value> {
+    let answer = integration::etcdctl(server, "endpoint status -w json")?;
+    let endpoints: serde_json::Value = serde_json::from_str(&answer)?;
+    endpoints
+        .pointer("/0/Status")
+        .cloned()
+        .context("etcd tells no status")
+}
+
+/// Waits until all writes of so long a time, from now on, were acknowledged.
+pub fn await_writes(writes: &Writes, calm: Duration) -> Result<()> {
+    let since = now();
+    until("writes go well", READY_LIMIT, || {
+        Ok(writes.go_well_for(calm, since).then_some(()))
+    })
+}
+
+/// Median time of three runs of `work`.
+pub fn median_time(mut work: impl FnMut() -> Result<()>) -> Result<Duration> {
+    median_of(3, || {
+        let start = now();
+        work()?;
+        Ok(now().saturating_sub(start))
+    })
 }

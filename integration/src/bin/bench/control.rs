@@ -62,10 +62,7 @@ impl<'a> Control<'a> {
 
     /// Runs `smartup apply` with a cluster.yaml.
     pub fn apply(&self, program: &Program, file: &Path) -> Result<()> {
-        let mut command = vec![program.path().as_os_str()];
-        command.extend(["apply", "--yes", "-f"].map(OsStr::new));
-        command.push(file.as_os_str());
-        self.run(command).map(drop)
+        self.run(program.command(&["apply", "--yes"], file))
     }
 
     /// Writes the `cluster.yaml` of these hosts; `more` are further lines at its top.
@@ -81,29 +78,17 @@ impl<'a> Control<'a> {
         self.write("cluster.yaml", &text)
     }
 
-    /// Runs a command, which must work, and tells how much memory it took.
-    pub fn run<S: AsRef<OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Result<Peak> {
+    /// Runs a command, which must work.
+    pub fn run<S: AsRef<OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Result<()> {
         let mut command = self.lab.probe().command(argv);
         command
             .env("HOME", self.home())
             .env_remove("SSH_AUTH_SOCK")
             .current_dir(self.home())
             .stdin(Stdio::null());
-        let network = PathBuf::from(
-            self.lab
-                .probe()
-                .exec(["readlink", "/proc/self/ns/net"])?
-                .checked()?
-                .trim(),
-        );
-        let over = AtomicBool::new(false);
-        let (output, peak) = std::thread::scope(|scope| {
-            let peak = scope.spawn(|| memory::peak(&network, None, &over));
-            let output = command.output();
-            over.store(true, Ordering::Relaxed);
-            (output, peak.join().unwrap_or_default())
-        });
-        let output = output.with_context(|| format!("cannot run {command:?}"))?;
+        let output = command
+            .output()
+            .with_context(|| format!("cannot run {command:?}"))?;
         let said = |stream: &[u8]| String::from_utf8_lossy(stream).into_owned();
         ensure!(
             output.status.success(),
@@ -112,6 +97,19 @@ impl<'a> Control<'a> {
             said(&output.stdout),
             said(&output.stderr)
         );
-        Ok(peak)
+        Ok(())
+    }
+
+    /// Most memory that was used here during `work`. Looking for it costs processor time.
+    pub fn peak_memory(&self, work: impl FnOnce() -> Result<()>) -> Result<Peak> {
+        let network = self.lab.probe().exec(["readlink", "/proc/self/ns/net"])?;
+        let network = PathBuf::from(network.checked()?.trim());
+        let over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let peak = scope.spawn(|| memory::peak(&network, None, &over));
+            let done = work();
+            over.store(true, Ordering::Relaxed);
+            done.map(|()| peak.join().unwrap_or_default())
+        })
     }
 }

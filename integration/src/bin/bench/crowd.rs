@@ -6,14 +6,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::Result;
-use integration::clock::now;
+use integration::report::{Table, median, spread, yes};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::json;
 
-use crate::cluster::{Crew, api, median_of, settle};
+use crate::cluster::{Crew, api, median_time, settle};
 use crate::control::Control;
-use crate::memory::Peak;
 use crate::program::Program;
+use crate::{mebibytes, row};
 
 /// How many there are.
 pub const HOSTS: u8 = 100;
@@ -24,16 +24,21 @@ const PATIENCE: &str = "k3sArgs: [--kube-controller-manager-arg=node-monitor-gra
 /// cores fall behind.
 const FEW: &str = "8";
 const LIMIT: Duration = Duration::from_secs(600);
-/// The default of `--parallel`.
-const MANY: &str = "32";
+/// A login on each host of `known_hosts` with the key `$0`, as many at a time as `apply` makes, and
+/// with the cheapest key exchange.
+const LOGINS: &str = "cut -d ' ' -f 1 .ssh/known_hosts | xargs -P 32 -I HOST ssh -i \"$0\" \
+                      -o UserKnownHostsFile=.ssh/known_hosts -o KexAlgorithms=curve25519-sha256 \
+                      root@HOST true";
 
-/// What was seen of them.
+/// Measurements of one program.
 #[derive(Debug, Clone, Copy)]
 pub struct Crowd {
-    /// How long it takes when nothing is to be changed.
-    pub again: Duration,
-    /// The control side's memory, over all runs.
-    pub memory: u64,
+    /// Time of an `apply` that changes nothing.
+    again: Duration,
+    /// Time of a login on each host that does nothing.
+    logins: Duration,
+    /// Peak of the control side's memory in KiB, while the agents join or when nothing is changed.
+    memory: u64,
 }
 
 /// Boots them, and makes them a cluster.
@@ -42,40 +47,74 @@ pub fn measure(program: &Program) -> Result<Crowd> {
     eprintln!("{HOSTS} hosts are up");
     let crew = Crew::of(&lab);
     let control = Control::new(&lab)?;
-    let mut memory = 0;
-    let mut apply = |crew: &Crew<'_>, parallel: &str| {
-        let file = control.cluster_file(crew, PATIENCE)?;
-        let start = now();
-        let Peak { largest, .. } = control.run([
-            program.path(),
-            "apply".as_ref(),
-            "--yes".as_ref(),
-            "--parallel".as_ref(),
-            parallel.as_ref(),
-            "-f".as_ref(),
-            &file,
-        ])?;
-        memory = memory.max(largest);
-        anyhow::Ok(now().saturating_sub(start))
+    let servers = Crew {
+        agents: &[],
+        ..crew
     };
-    apply(
-        &Crew {
-            agents: &[],
-            ..crew
-        },
-        FEW,
-    )?;
+    control.apply(program, &control.cluster_file(&servers, PATIENCE)?)?;
     stand_in(crew.first()?, crew.agents)?;
-    until("the agents have joined", LIMIT, || {
-        apply(&crew, FEW)
-            .inspect_err(|error| eprintln!("once more, after {:.120}", error.to_string()))
+    let file = control.cluster_file(&crew, PATIENCE)?;
+    let join = program.command(&["apply", "--yes", "--parallel", FEW], &file);
+    let joining = until("the agents have joined", LIMIT, || {
+        control
+            .peak_memory(|| control.run(&join))
+            .inspect_err(|error| eprintln!("once more, after {error}"))
             .map(Some)
     })?;
     settle(crew.servers)?;
-    let again = median_of(3, || apply(&crew, MANY))?;
-    let crowd = Crowd { again, memory };
+    let unchanged = control.peak_memory(|| control.apply(program, &file))?;
+    eprintln!("memory: {joining:?} while they join, {unchanged:?} when nothing is changed");
+    let key = control.key().display().to_string();
+    let crowd = Crowd {
+        again: median_time(|| control.apply(program, &file))?,
+        logins: median_time(|| control.run(["sh", "-c", LOGINS, &key]))?,
+        memory: joining.largest.max(unchanged.largest),
+    };
     eprintln!("{HOSTS} hosts: {crowd:.2?}");
     Ok(crowd)
+}
+
+/// This program's runs beside those of the baseline, if there are any.
+pub fn table(ours: &[Crowd], baseline: &[Crowd]) -> Table {
+    let mut rows = vec![program_row("this one", ours)];
+    if !baseline.is_empty() {
+        let [time, time_before] = [ours, baseline].map(|runs| median(&times(runs, |c| c.again)));
+        let ratio = time.div_duration_f64(time_before);
+        rows.push(program_row("the baseline", baseline));
+        rows.push(row([
+            "aim",
+            &format!("{ratio:.2} of it, ≤ 0.4: {}", yes(ratio <= 0.4)),
+            "",
+            &format!("no more: {}", yes(memory(ours) <= memory(baseline))),
+        ]));
+    }
+    Table {
+        title: "A hundred hosts",
+        head: row([
+            "smartup",
+            "`apply`, nothing to change",
+            "logins that do nothing",
+            "memory of the control side",
+        ]),
+        rows,
+    }
+}
+
+fn program_row(name: &str, runs: &[Crowd]) -> Vec<String> {
+    row([
+        name,
+        &spread(&times(runs, |crowd| crowd.again)),
+        &spread(&times(runs, |crowd| crowd.logins)),
+        &mebibytes(memory(runs)),
+    ])
+}
+
+fn times(runs: &[Crowd], of: fn(&Crowd) -> Duration) -> Vec<Duration> {
+    runs.iter().map(of).collect()
+}
+
+fn memory(runs: &[Crowd]) -> u64 {
+    runs.iter().map(|run| run.memory).max().unwrap_or_default()
 }
 
 /// Replaces k3s on the agents, and gives each a node that is Ready.
@@ -87,8 +126,9 @@ fn stand_in(server: &Host, agents: &[Host]) -> Result<()> {
         .replace("127.0.0.1", &api().ip().to_string());
     let program = format!(
         "#!/bin/sh
-case $1 in
-agent)
+case $* in
+*--help) ;;
+agent*)
     mkdir -p /var/lib/rancher/k3s/agent
     cat >/var/lib/rancher/k3s/agent/server-ca.crt <<'END'
 {ca}END

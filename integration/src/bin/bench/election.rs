@@ -7,10 +7,9 @@ use anyhow::{Result, bail};
 use integration::clock::now;
 use integration::report::{Table, median, spread, yes};
 use integration::writes::Writes;
-use integration::{Host, Lab, LabSpec, etcdctl, until};
-use serde_json::Value;
+use integration::{Host, Lab, LabSpec};
 
-use crate::cluster::{Crew, api, settle};
+use crate::cluster::{Crew, api, await_writes, etcd_status, settle};
 use crate::control::Control;
 use crate::program::Program;
 use crate::row;
@@ -22,7 +21,6 @@ const TIMINGS: [(u32, Option<f64>); 3] = [(5000, None), (1000, Some(0.35)), (500
 const CUTS: usize = 10;
 /// So long writes have to go well before and after a cut.
 const CALM: Duration = Duration::from_secs(2);
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// Times without an acknowledged write, for each of [`TIMINGS`].
 pub type WriteOutages = [Vec<Duration>; 3];
@@ -55,29 +53,22 @@ pub fn etcd_timing(election: u32) -> String {
 
 /// The outage that one power cut of the leader makes; the host is back afterwards.
 fn cut_leader(lab: &Lab, writes: &Writes) -> Result<Duration> {
-    await_writes(writes)?;
+    await_writes(writes, CALM)?;
     let leader = etcd_leader(lab)?;
     let cut = now();
     leader.power_cut()?;
-    await_writes(writes)?;
+    await_writes(writes, CALM)?;
     let outage = writes.longest_pause(cut, now());
     leader.power_on()?;
     settle(lab.hosts())?;
     Ok(outage)
 }
 
-fn await_writes(writes: &Writes) -> Result<()> {
-    let since = now();
-    until("writes go well", LIMIT, || {
-        Ok(writes.go_well_for(CALM, since).then_some(()))
-    })
-}
-
 fn etcd_leader(lab: &Lab) -> Result<&Host> {
     for host in lab.hosts() {
-        let endpoints: Value = serde_json::from_str(&etcdctl(host, "endpoint status -w json")?)?;
-        let leader = endpoints.pointer("/0/Status/leader");
-        if leader.is_some() && leader == endpoints.pointer("/0/Status/header/member_id") {
+        let status = etcd_status(host)?;
+        let leader = status.get("leader");
+        if leader.is_some() && leader == status.pointer("/header/member_id") {
             return Ok(host);
         }
     }

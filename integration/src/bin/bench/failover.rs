@@ -12,6 +12,7 @@ use integration::{Host, Lab, until};
 use crate::ask::{Asked, GAP};
 use crate::cluster::settle;
 use crate::fault::Fault;
+use crate::load::keep_busy;
 use crate::side::Side;
 
 /// How long a fault lasts at least, so that "two holders" can be compared.
@@ -112,12 +113,7 @@ impl Scene<'_> {
     pub fn wait(&self, time: Duration, busy: usize) -> Result<Calm> {
         self.steady()?;
         let (begun, end) = (now(), now() + time);
-        std::thread::scope(|scope| {
-            for _ in 0..busy {
-                scope.spawn(move || while std::hint::black_box(now()) < end {});
-            }
-            std::thread::sleep(time);
-        });
+        keep_busy(busy, time);
         std::thread::sleep(CALM); // for the answers to the last questions
         Ok(Calm {
             moves: taken(&self.watch.changes(), begun, end),

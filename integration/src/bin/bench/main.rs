@@ -12,15 +12,18 @@ mod crowd;
 mod election;
 mod failover;
 mod fault;
+mod load;
 mod maintenance;
 mod memory;
 mod program;
 mod side;
 mod simulate;
+mod stability;
 mod upgrade;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -46,9 +49,6 @@ use upgrade::Upgraded;
 
 /// How long nothing happens, to see whether the VIP stays where it is.
 const QUIET: Duration = Duration::from_secs(20);
-/// Threads that keep the machine busy meanwhile: two for each core of the machine that the aims are
-/// for.
-const BUSY: usize = 4;
 
 /// Measures smartup on lab hosts.
 #[derive(Debug, Parser)]
@@ -63,6 +63,9 @@ struct Cli {
     /// Measure these parts only
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     only: Vec<Part>,
+    /// An older static smartup, to compare the hundred hosts with
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
     /// Print Markdown
     #[arg(long)]
     markdown: bool,
@@ -85,6 +88,8 @@ enum Part {
     Failover,
     /// The time without writes when etcd's leader loses its power, for each of etcd's timings
     Election,
+    /// Elections in an hour of writes on a busy machine; measured only when it is named
+    Stability,
     /// `apply` for four hosts, beside k3s by hand and Ansible
     Apply,
     /// `apply` for a hundred hosts
@@ -103,6 +108,8 @@ struct Measured {
     elections: election::WriteOutages,
     applied: Vec<Applied>,
     crowds: Vec<Crowd>,
+    baseline_crowds: Vec<Crowd>,
+    stability: Vec<stability::Stability>,
     upgrades: Vec<Upgraded>,
     updates: Vec<Updates>,
 }
@@ -120,7 +127,7 @@ fn main() -> ExitCode {
     let ended = match cli.command {
         Some(Cmd::Ask(ask)) => ask.run(),
         Some(Cmd::Simulate(simulate)) => simulate.run(),
-        None => bench(cli.runs, &cli.only, cli.markdown),
+        None => bench(&cli),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -131,8 +138,16 @@ fn main() -> ExitCode {
     }
 }
 
-fn bench(runs: usize, only: &[Part], markdown: bool) -> Result<()> {
+impl Cli {
+    fn wants(&self, part: Part) -> bool {
+        self.only.contains(&part) || (self.only.is_empty() && part != Part::Stability)
+    }
+}
+
+fn bench(cli: &Cli) -> Result<()> {
+    let Cli { runs, markdown, .. } = *cli;
     let program = Program::find()?;
+    let baseline = cli.baseline.as_deref().map(Program::read).transpose()?;
     let playbook = Playbook::find()
         .inspect_err(|error| eprintln!("no Ansible: {error:#}"))
         .ok();
@@ -141,14 +156,17 @@ fn bench(runs: usize, only: &[Part], markdown: bool) -> Result<()> {
         eprintln!("run {run} of {runs}");
         for part in Part::value_variants()
             .iter()
-            .filter(|part| only.is_empty() || only.contains(part))
+            .filter(|part| cli.wants(**part))
         {
             let ended = match part {
                 Part::Failover => fail_over(&program, &mut measured),
                 Part::Election => election::measure(&program, &mut measured.elections),
                 Part::Apply => apply::measure(&program, playbook.as_ref())
                     .map(|applied| measured.applied.push(applied)),
-                Part::Crowd => crowd::measure(&program).map(|crowd| measured.crowds.push(crowd)),
+                Part::Crowd => measure_crowds(&program, baseline.as_ref(), &mut measured),
+                Part::Stability => {
+                    stability::measure(&program).map(|hour| measured.stability.push(hour))
+                }
                 Part::Upgrade => {
                     upgrade::measure(&program).map(|upgraded| measured.upgrades.push(upgraded))
                 }
@@ -164,6 +182,18 @@ fn bench(runs: usize, only: &[Part], markdown: bool) -> Result<()> {
         }
     }
     print_tables(&program, &measured, markdown)
+}
+
+fn measure_crowds(
+    program: &Program,
+    baseline: Option<&Program>,
+    measured: &mut Measured,
+) -> Result<()> {
+    measured.crowds.push(crowd::measure(program)?);
+    measured
+        .baseline_crowds
+        .extend(baseline.map(crowd::measure).transpose()?);
+    Ok(())
 }
 
 fn fail_over(program: &Program, measured: &mut Measured) -> Result<()> {
@@ -197,6 +227,8 @@ fn print_tables(program: &Program, measured: &Measured, markdown: bool) -> Resul
         elections,
         applied,
         crowds,
+        baseline_crowds,
+        stability,
         upgrades,
         updates,
     } = measured;
@@ -212,11 +244,14 @@ fn print_tables(program: &Program, measured: &Measured, markdown: bool) -> Resul
     if !elections.iter().any(Vec::is_empty) {
         tables.push(election::table(elections));
     }
+    if !stability.is_empty() {
+        tables.push(stability::table(stability));
+    }
     if !applied.is_empty() {
         tables.push(apply_table(applied));
     }
     if !crowds.is_empty() {
-        tables.push(crowd_table(crowds));
+        tables.push(crowd::table(crowds, baseline_crowds));
     }
     if !upgrades.is_empty() {
         tables.push(upgrade_table(upgrades));
@@ -232,7 +267,7 @@ fn print_tables(program: &Program, measured: &Measured, markdown: bool) -> Resul
 fn measure(scene: &Scene<'_>, results: &mut Results) -> Result<()> {
     let side = scene.side.name();
     results.quiet.push(scene.wait(QUIET, 0)?);
-    results.busy.push(scene.wait(QUIET, BUSY)?);
+    results.busy.push(scene.wait(QUIET, load::busy_threads())?);
     for fault in Fault::ALL {
         let seen = scene.fail(fault)?;
         eprintln!(
@@ -418,29 +453,6 @@ fn apply_table(applied: &[Applied]) -> Table {
                 &memory(&ansible, |r| r.memory.together),
                 &memory(&ours, |r| r.memory.together),
                 "",
-            ]),
-        ],
-    }
-}
-
-fn crowd_table(crowds: &[Crowd]) -> Table {
-    let times = |of: fn(&Crowd) -> Duration| crowds.iter().map(of).collect::<Vec<_>>();
-    let memory = crowds.iter().map(|c| c.memory).max().unwrap_or_default();
-    let small = yes(memory * 1024 <= 100_000_000);
-    let again = times(|c| c.again);
-    Table {
-        title: "A hundred hosts",
-        head: row(["what", "measured", "aim"]),
-        rows: vec![
-            row([
-                "again, nothing to change",
-                &spread(&again),
-                &verdict(&again, Some(Duration::from_secs(5))),
-            ]),
-            row([
-                "most memory resident on the control side",
-                &mebibytes(memory),
-                &format!("≤ 100 MB: {small}"),
             ]),
         ],
     }
@@ -641,7 +653,10 @@ fn calm_table(results: &[Results; 2]) -> Table {
                 &r.quiet
             }),
             line(
-                format!("{seconds} s in each run, {BUSY} busy threads"),
+                format!(
+                    "{seconds} s in each run, {} busy threads",
+                    load::busy_threads()
+                ),
                 |r| &r.busy,
             ),
         ],

@@ -1,5 +1,6 @@
 //! The program itself: its size, its start, its memory.
 
+use std::ffi::OsStr;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,15 +24,23 @@ impl Program {
             .ancestors()
             .nth(2)
             .context("this program is in no target folder")?;
-        let path = target.join("x86_64-unknown-linux-gnu/release/smartup");
-        let content = std::fs::read(&path)
+        Self::read(&target.join("x86_64-unknown-linux-gnu/release/smartup"))
+    }
+
+    /// The program at this path.
+    pub fn read(path: &Path) -> Result<Self> {
+        let content = std::fs::read(path)
             .with_context(|| format!("cannot read {}; hint: make", path.display()))?;
+        let path = std::path::absolute(path)?;
         Ok(Self { path, content })
     }
 
-    /// Where it is.
-    pub fn path(&self) -> &Path {
-        &self.path
+    /// Its command line with these arguments, for the cluster of this file.
+    pub fn command<'a>(&'a self, arguments: &[&'a str], file: &'a Path) -> Vec<&'a OsStr> {
+        let mut words = vec![self.path.as_os_str()];
+        words.extend(arguments.iter().copied().map(OsStr::new));
+        words.extend([OsStr::new("-f"), file.as_os_str()]);
+        words
     }
 
     /// Its size as an archive, bytes.

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use integration::clock::now;
 use integration::writes::Writes;
-use integration::{Lab, LabSpec, until};
+use integration::{Lab, LabSpec};
 
-use crate::cluster::{Crew, api, settle};
+use crate::cluster::{Crew, api, await_writes, settle};
 use crate::control::Control;
 use crate::election::etcd_timing;
 use crate::program::Program;
@@ -24,7 +24,6 @@ const RELEASE: &str = "v1.37.3+k3s1";
 const GAP: Duration = Duration::from_millis(20);
 /// So long writes have to go well before it counts as over.
 const CALM: Duration = Duration::from_secs(5);
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// Longest times in which no write was acknowledged.
 #[derive(Debug, Clone, Copy)]
@@ -43,14 +42,7 @@ pub fn measure(program: &Program) -> Result<Upgraded> {
         content.extend(format!("\nlab-k3s-release={RELEASE}\n").into_bytes());
         std::fs::write(&k3s, content).context("cannot write k3s")?;
         std::fs::set_permissions(&k3s, Permissions::from_mode(0o755))?;
-        let arguments = ["upgrade", "--yes", "-f"].map(AsRef::<std::ffi::OsStr>::as_ref);
-        let arguments =
-            arguments
-                .into_iter()
-                .chain([file.as_ref(), "--k3s".as_ref(), k3s.as_ref()]);
-        control
-            .run([program.path().as_os_str()].into_iter().chain(arguments))
-            .map(drop)
+        control.run(program.command(&["upgrade", "--yes", "--k3s", "./k3s"], file))
     })?;
     eprintln!("smartup upgrade: no writes for {ours:.2?}");
     let by_hand = without_writes(program, &etcd_timing(K3S_ELECTION_MS), |lab, _, _| {
@@ -79,10 +71,7 @@ fn without_writes(
     let writes = Writes::start_every(GAP, lab.probe(), lab.host("h1")?, api())?;
     let began = now();
     work(&lab, &control, &file)?;
-    let done = now();
-    until("writes go well", LIMIT, || {
-        Ok(writes.go_well_for(CALM, done).then_some(()))
-    })?;
+    await_writes(&writes, CALM)?;
     writes.are_kept(lab.host("h1")?)?;
     Ok(writes.longest_pause(began, now()))
 }

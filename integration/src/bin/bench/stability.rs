@@ -1,0 +1,105 @@
+//! An hour of writes on a busy machine without any fault: etcd, with the timing that smartup chose
+//! for these hosts, must keep its leader.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use integration::clock::now;
+use integration::report::{Table, gap, yes};
+use integration::writes::Writes;
+use integration::{Host, Lab, LabSpec};
+use serde_json::Value;
+
+use crate::cluster::{Crew, api, etcd_status, settle};
+use crate::control::Control;
+use crate::load::{busy_threads, keep_busy};
+use crate::program::Program;
+use crate::row;
+
+const MINUTES: usize = 60;
+
+/// Result of one such hour.
+#[derive(Debug)]
+pub struct Stability {
+    /// etcd's election timeout, in milliseconds.
+    election_ms: u32,
+    /// Rise of Raft's term.
+    elections: u64,
+    writes: usize,
+    /// Writes that were not acknowledged in time.
+    late_writes: usize,
+    longest_pause: Duration,
+}
+
+/// Makes a cluster of three servers, and watches it for an hour.
+pub fn measure(program: &Program) -> Result<Stability> {
+    let lab = Lab::up(&LabSpec::hosts(3).without_smartup().without_kine())?;
+    let control = Control::new(&lab)?;
+    control.apply(program, &control.cluster_file(&Crew::of(&lab), "")?)?;
+    settle(lab.hosts())?;
+    let server = lab.host("h1")?;
+    let election_ms = election_timeout(server)?;
+    eprintln!("etcd elects after {election_ms} ms");
+    let writes = Writes::start(lab.probe(), server, api())?;
+    let (began, first_term) = (now(), raft_term(server)?);
+    for minute in 1..=MINUTES {
+        keep_busy(busy_threads(), Duration::from_secs(60));
+        match raft_term(server) {
+            Ok(term) => eprintln!("minute {minute}: term {term}, at first {first_term}"),
+            Err(error) => eprintln!("minute {minute}: {error:#}"),
+        }
+    }
+    let gets = writes.gets();
+    let stability = Stability {
+        election_ms,
+        longest_pause: writes.longest_pause(began, now()),
+        elections: raft_term(server)?.saturating_sub(first_term),
+        writes: gets.len(),
+        late_writes: gets.iter().filter(|write| !write.answered).count(),
+    };
+    eprintln!("{stability:.2?}");
+    writes.are_kept(server)?;
+    Ok(stability)
+}
+
+fn election_timeout(server: &Host) -> Result<u32> {
+    let script = r"s/.*election-timeout=\([0-9]*\).*/\1/p";
+    let milliseconds = server.run(["sed", "-n", script, "/etc/k3s/k3s-server.env"])?;
+    milliseconds
+        .trim()
+        .parse()
+        .context("smartup has set no election timeout")
+}
+
+fn raft_term(server: &Host) -> Result<u64> {
+    etcd_status(server)?
+        .get("raftTerm")
+        .and_then(Value::as_u64)
+        .context("etcd tells no term")
+}
+
+/// One row for each hour.
+pub fn table(hours: &[Stability]) -> Table {
+    let rows = hours.iter().map(|hour| {
+        row([
+            &format!("{} ms", hour.election_ms),
+            &hour.writes.to_string(),
+            &hour.late_writes.to_string(),
+            &gap(&[hour.longest_pause]),
+            &hour.elections.to_string(),
+            &format!("none: {}", yes(hour.elections == 0)),
+        ])
+    });
+    Table {
+        title: "An hour of writes, two busy threads for each core",
+        head: row([
+            "election timeout",
+            "writes",
+            "not acknowledged in time",
+            "longest pause",
+            "elections",
+            "aim",
+        ]),
+        rows: rows.collect(),
+    }
+}
