@@ -215,7 +215,19 @@ fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, no
     {
         return;
     }
-    let run = UpdateRun::of_transaction(transaction, now);
+    let left_out = status
+        .progress
+        .as_ref()
+        .filter(|progress| progress.transaction == transaction.id)
+        .map(|progress| progress.left_out.as_slice())
+        .unwrap_or_default();
+    let mut run = UpdateRun::of_transaction(transaction, now);
+    run.name_packages(
+        transaction
+            .packages
+            .iter()
+            .filter(|p| !left_out.contains(p)),
+    );
     if run.failure.is_none() {
         status.last_update = Some(Time(now));
     }
@@ -569,5 +581,40 @@ mod tests {
             Some(Time(at(5))),
             "the others have failed"
         );
+    }
+
+    /// Names in the history after an update of so many packages, the first of which was left out.
+    fn noted_names(count: usize) -> Option<String> {
+        let mut ended = transaction(Phase::Releasing);
+        ended.packages = (0..count)
+            .map(|n| format!("lib{n}=1").parse().unwrap())
+            .collect();
+        let mut object = object(None);
+        let host = seen("6.1", 1);
+        let mut status = status_due(&object, quiet(&host), at(4)).unwrap();
+        status.progress = Some(AgentProgress {
+            transaction: ended.id.clone(),
+            phase: Phase::Verifying,
+            outcome: Outcome::Done,
+            at: Time(at(4)),
+            message: None,
+            part: None,
+            left_out: ended.packages[..1].to_vec(),
+            patches_refused: false,
+            drain_first: false,
+        });
+        object.status = Some(status);
+        object.spec.transaction = Some(ended);
+        let after = status_due(&object, quiet(&host), at(5)).unwrap();
+        after.history[0].package_names.clone()
+    }
+
+    #[test]
+    fn a_run_names_its_packages_as_far_as_there_is_room() {
+        assert_eq!(noted_names(1), None);
+        assert_eq!(noted_names(3).unwrap(), "lib1, lib2");
+        let many = noted_names(2000).unwrap();
+        assert!(many.len() <= 256, "{many}");
+        assert!(many.ends_with("lib36 and 1963 more"), "{many}");
     }
 }

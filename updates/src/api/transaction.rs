@@ -284,6 +284,10 @@ pub struct AgentProgress {
     pub drain_first: bool,
 }
 
+/// Bytes that a run has for the names of its packages: a controller keeps ten runs of each of
+/// thousands of nodes in memory.
+const NAMES_LENGTH: usize = 256;
+
 /// One update that came to an end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -298,6 +302,11 @@ pub struct UpdateRun {
     pub finished_at: Time,
     /// Number of packages that were to be installed.
     pub packages: u32,
+    /// Names of those packages, without the ones that were left out; of many, the first ones and
+    /// the number of the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 256))]
+    pub package_names: Option<String>,
     /// Number of live patches that were to be installed.
     pub patches: u32,
     /// Plan or request that was carried out in the place of packages.
@@ -323,6 +332,7 @@ impl UpdateRun {
             started_at: transaction.started_at.clone(),
             finished_at: Time(finished_at),
             packages: u32::try_from(transaction.packages.len()).unwrap_or(u32::MAX),
+            package_names: None,
             patches: u32::try_from(transaction.patches.len()).unwrap_or(u32::MAX),
             order: transaction.describe_order(),
             requested_at: transaction
@@ -332,6 +342,15 @@ impl UpdateRun {
             rebooted: transaction.rebooted,
             failure: transaction.failure.clone(),
         }
+    }
+
+    /// Notes the names of these packages, as many as there is room for.
+    pub fn name_packages<'a>(&mut self, packages: impl Iterator<Item = &'a PackageName>) {
+        let names: Vec<&str> = packages.map(PackageName::name).collect();
+        self.package_names = (1..=names.len())
+            .map(|shown| cluster::shorten_list(&names, shown, ", "))
+            .take_while(|text| text.len() <= NAMES_LENGTH)
+            .last();
     }
 
     /// True if it is what came of a request.

@@ -258,6 +258,7 @@ mod tests {
                     started_at: Time(at(100 - i64::try_from(age).unwrap())),
                     finished_at: Time(at(0)),
                     packages: *packages,
+                    package_names: None,
                     patches: 0,
                     order: None,
                     requested_at: None,

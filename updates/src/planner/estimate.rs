@@ -84,6 +84,7 @@ mod tests {
                 started_at: Time(Timestamp::UNIX_EPOCH),
                 finished_at: Time(Timestamp::UNIX_EPOCH + minutes(*took)),
                 packages: 1,
+                package_names: None,
                 patches: 0,
                 order: None,
                 requested_at: None,

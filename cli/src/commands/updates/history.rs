@@ -51,6 +51,11 @@ impl PastUpdate {
             Some(order) => format!("{order}: {outcome}"),
             None => outcome,
         };
+        let outcome = match &run.package_names {
+            Some(names) if run.failure.is_some() => format!("{outcome} (meant for {names})"),
+            Some(names) => format!("{outcome}: {names}"),
+            None => outcome,
+        };
         let rebooted = if run.rebooted { "yes" } else { "no" };
         let numbers = [
             run.packages.to_string(),
@@ -229,5 +234,26 @@ mod tests {
                 "None of h3, h4 has been updated yet."
             ]
         );
+    }
+
+    #[test]
+    fn packages_are_named() {
+        let at = "2026-11-21T01:00:00Z";
+        let failed = json!({ "reason": "InstallFailed", "message": "no", "at": at });
+        for (failure, outcome) in [
+            (Value::Null, "done: bash, curl"),
+            (failed, "InstallFailed: no (meant for bash, curl)"),
+        ] {
+            let run = json!({
+                "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at,
+                "packages": 2, "packageNames": "bash, curl", "patches": 0, "rebooted": false,
+                "failure": failure,
+            });
+            let past = PastUpdate {
+                node: "h1".into(),
+                run: serde_json::from_value(run).unwrap(),
+            };
+            assert_eq!(past.table_cells(&TimeZone::UTC).pop().unwrap(), outcome);
+        }
     }
 }
