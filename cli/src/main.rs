@@ -78,18 +78,24 @@ fn log_to_stderr(verbose: u8, format: LogFormat) -> Result<()> {
         }
         _ => "debug",
     };
-    let filter = match std::env::var("SMARTUP_LOG") {
-        Ok(filter) if !filter.is_empty() => EnvFilter::try_new(&filter).map_err(|e| {
+    let wanted = std::env::var("SMARTUP_LOG").ok().filter(|f| !f.is_empty());
+    let is_plain = verbose == 0 && wanted.is_none();
+    let filter = match wanted {
+        Some(filter) => EnvFilter::try_new(&filter).map_err(|e| {
             Error::invalid(format!("the variable SMARTUP_LOG: {filter}"))
                 .because(e)
                 .hint("write it as info, or as k3s=debug,warn")
         })?,
-        _ => EnvFilter::new(level),
+        None => EnvFilter::new(level),
     };
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| output::LogWriter);
     match format {
+        LogFormat::Text if is_plain => builder
+            .with_ansi(false)
+            .event_format(output::PlainLogFormat)
+            .init(),
         LogFormat::Text => builder.without_time().with_ansi(false).init(),
         LogFormat::Json => builder.json().init(),
     }

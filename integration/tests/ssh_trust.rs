@@ -328,5 +328,6 @@ fn a_terminal_keeps_the_word_of_each_new_key() -> Result<()> {
     let lines = shown.split(['\r', '\n']);
     let whole = lines.filter(|line| line.contains("was not known") && !line.contains("hosts done"));
     ensure!(whole.count() == 2, "{shown:?}");
+    ensure!(!shown.contains("fleet::ssh"), "a raw log line: {shown:?}");
     Ok(())
 }

@@ -1,10 +1,12 @@
 //! Output for users: progress on stderr, data on stdout.
 
 mod args;
+mod log_format;
 mod multi_host_progress;
 mod progress;
 
 pub use args::{EventFormat, OutputArgs, OutputFormat, PlanFormat};
+pub use log_format::PlainLogFormat;
 pub use multi_host_progress::{MultiHostProgress, end_word, shorten_names};
 pub use progress::ProgressDisplay;
 
