@@ -478,26 +478,53 @@ fn in_words(
 
 /// Causes of failures, with hints, and the hosts that were not started because of them.
 pub fn causes_in_words(orchestrator: &Orchestrator) -> Vec<String> {
-    let mut text = Vec::new();
-    for (host, error) in failed_hosts(orchestrator) {
-        text.push(format!("{host}: {}", error.chain()));
-        text.extend(error.hint.iter().map(|h| format!("  hint: {h}")));
+    let mut text = failures_in_words(&failed_hosts(orchestrator));
+    let reasons = orchestrator
+        .host_ends()
+        .filter_map(|(_, listed, end)| match end {
+            Some(HostEnd::NotStarted(why)) => Some((why, listed.name.as_str())),
+            _ => None,
+        });
+    for (why, names) in group_by_key(reasons) {
+        text.push(format!("not started: {}: {why}", shorten_names(&names)));
     }
-    let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
-    for (_, listed, end) in orchestrator.host_ends() {
-        if let Some(HostEnd::NotStarted(why)) = end {
-            match reasons.iter_mut().find(|(w, _)| w == why) {
-                Some((_, names)) => names.push(&listed.name),
-                None => reasons.push((why, vec![&listed.name])),
-            }
+    text
+}
+
+/// Failures of hosts, each once with all that have it. A hint that not all of them share names its
+/// hosts.
+fn failures_in_words(failures: &[(&str, &Error)]) -> Vec<String> {
+    let mut text = Vec::new();
+    let causes = failures
+        .iter()
+        .map(|&(host, error)| (error.chain(), (host, error)));
+    for (cause, alike) in group_by_key(causes) {
+        let names: Vec<&str> = alike.iter().map(|&(host, _)| host).collect();
+        text.push(format!("{}: {cause}", shorten_names(&names)));
+        let hints = alike
+            .iter()
+            .filter_map(|&(host, error)| Some((error.hint.as_deref()?, host)));
+        for (hint, concerned) in group_by_key(hints) {
+            text.push(if concerned == names {
+                format!("  hint: {hint}")
+            } else {
+                format!("  hint: {}: {hint}", shorten_names(&concerned))
+            });
         }
     }
-    text.extend(
-        reasons
-            .iter()
-            .map(|(why, names)| format!("not started: {}: {why}", shorten_names(names))),
-    );
     text
+}
+
+/// Values by their keys, in the order in which the keys first come.
+fn group_by_key<K: PartialEq, V>(pairs: impl Iterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
+    let mut groups: Vec<(K, Vec<V>)> = Vec::new();
+    for (key, value) in pairs {
+        match groups.iter_mut().find(|(known, _)| *known == key) {
+            Some((_, values)) => values.push(value),
+            None => groups.push((key, vec![value])),
+        }
+    }
+    groups
 }
 
 /// Nodes of the cluster that the file does not have, and how they are taken out.
@@ -594,5 +621,28 @@ mod tests {
         3 hosts: 2 failed, 1 not started. Running it again goes on from here.
         ");
         assert_eq!(exit_code(&orchestrator), ErrorKind::Refused.exit_code());
+    }
+
+    #[test]
+    fn a_failure_of_many_hosts_is_explained_once() {
+        let [first, second] = ["10.0.0.1/24", "10.0.0.2/24"]
+            .map(|own| Error::invalid("the VIP lies outside").hint(format!("it has {own}")));
+        let full = Error::failed("the disk is full").hint("make room");
+        let failures = [
+            ("h1", &first),
+            ("h2", &full),
+            ("h3", &second),
+            ("h4", &full),
+        ];
+        assert_eq!(
+            failures_in_words(&failures),
+            [
+                "h1, h3: the VIP lies outside",
+                "  hint: h1: it has 10.0.0.1/24",
+                "  hint: h3: it has 10.0.0.2/24",
+                "h2, h4: the disk is full",
+                "  hint: make room"
+            ]
+        );
     }
 }

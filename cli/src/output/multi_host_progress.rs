@@ -28,6 +28,8 @@ pub struct MultiHostProgress {
     warnings: Vec<(String, Option<String>, Vec<HostId>)>,
     /// Kind of the file that each host was said to be sent.
     sending: BTreeMap<HostId, &'static str>,
+    /// Each failure so far, with the first host that had it.
+    failures: BTreeMap<String, HostId>,
 }
 
 struct LiveLines {
@@ -51,6 +53,7 @@ impl MultiHostProgress {
             changes: BTreeMap::new(),
             warnings: Vec::new(),
             sending: BTreeMap::new(),
+            failures: BTreeMap::new(),
         }
     }
 
@@ -112,6 +115,7 @@ impl MultiHostProgress {
         if self.events {
             self.as_json(host, news);
         } else if let Some(live) = &mut self.live {
+            let all = live.all;
             live.handle_news(host, news);
             // a host's own line says what it does; only what must not scroll away is said beside it
             let stays = self.verbose
@@ -123,8 +127,8 @@ impl MultiHostProgress {
                             ..
                         })
                 );
-            if let Some(line) = news_line(news, self.verbose).filter(|_| stays) {
-                let _ = live.all.println(format!(
+            if let Some(line) = self.lasting_line(host, news).filter(|_| stays) {
+                let _ = all.println(format!(
                     "{:<width$}  {line}",
                     self.names[host],
                     width = self.width
@@ -144,8 +148,21 @@ impl MultiHostProgress {
             HostNews::Event(RunEvent::Waiting { step, what }) => {
                 Some(format!("waiting     {step}: {what}"))
             }
-            other => news_line(other, self.verbose),
+            other => self.lasting_line(host, other),
         }
+    }
+
+    /// Line about news that is worth staying; a failure that was told already is only referred to.
+    fn lasting_line(&mut self, host: HostId, news: &HostNews<'_>) -> Option<String> {
+        if let HostNews::Ended(HostEnd::Failed { error, .. }) = news {
+            let first = *self.failures.entry(error.chain()).or_insert(host);
+            if first != host {
+                let bold = anstyle::Style::new().bold();
+                let name = &self.names[first];
+                return Some(format!("{bold}failed{bold:#}      as {name} did"));
+            }
+        }
+        news_line(news, self.verbose)
     }
 
     fn add_warning(&mut self, host: HostId, what: &str, hint: Option<&String>) {
@@ -402,5 +419,18 @@ mod tests {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         assert_eq!(shorten_names(&names), "h0, h1, h2, h3, h4, h5 and 3 more");
         assert_eq!(shorten_names(&names[..7]), "h0, h1, h2, h3, h4, h5, h6");
+    }
+
+    #[test]
+    fn a_failure_is_told_by_the_first_host_that_has_it() {
+        let mut hosts = MultiHostProgress::new(vec!["h1".into(), "h2".into()], None, false);
+        let failed = HostEnd::Failed {
+            error: Error::failed("it broke"),
+            unknown: false,
+        };
+        for (host, wanted) in [(1, "failed      it broke"), (0, "failed      as h2 did")] {
+            let line = hosts.plain_line(host, &HostNews::Ended(&failed)).unwrap();
+            assert_eq!(anstream::adapter::strip_str(&line).to_string(), wanted);
+        }
     }
 }
