@@ -253,7 +253,7 @@ fn has_begun_with(state: &RestoreState, found: &FoundSnapshot) -> bool {
 pub fn describe_loss(found: &FoundSnapshot, now: Timestamp) -> impl fmt::Display {
     let minutes = now.duration_since(found.snapshot.created).as_mins();
     let ago = match minutes {
-        0..=119 => format!("{minutes} minutes"),
+        0..=119 => cluster::pluralize(minutes, "minute"),
         120..=2879 => format!("{} hours", minutes / 60),
         _ => format!("{} days", minutes / 1440),
     };

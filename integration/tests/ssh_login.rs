@@ -97,7 +97,7 @@ fn an_agent_and_a_passphrase() -> Result<()> {
         &format!("ssh-add -q /root/held; rm /root/held; {PLAN}"),
     ])?;
     ensure!(
-        agent.code == 3 && agent.stdout.contains("1 hosts: 1 would be changed."),
+        agent.code == 3 && agent.stdout.contains("1 host: 1 would be changed."),
         "{}: {}{}",
         agent.code,
         agent.stdout,
@@ -146,7 +146,7 @@ fn an_agent_and_a_passphrase() -> Result<()> {
     let question = "Passphrase for /root/locked: ";
     let (code, seen) = on_a_terminal(&control, question, &["open", "open, sesame"])?;
     ensure!(
-        code == 3 && seen.contains("1 hosts: 1 would be changed."),
+        code == 3 && seen.contains("1 host: 1 would be changed."),
         "{code}: {seen}"
     );
     ensure!(

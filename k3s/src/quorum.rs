@@ -127,8 +127,8 @@ impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} members, {} healthy, {} needed",
-            self.voters,
+            "{}, {} healthy, {} needed",
+            cluster::pluralize(self.voters, "member"),
             self.healthy,
             self.needed()
         )

@@ -92,8 +92,10 @@ impl<'a> StartupWatch<'a> {
                 .hint(format!("journalctl -u {} has all of it", self.unit)))
             }
             None => Ok(format!(
-                " ({} {}, {} restarts)",
-                self.unit, state.sub, state.restarts
+                " ({} {}, {})",
+                self.unit,
+                state.sub,
+                cluster::pluralize(state.restarts, "restart")
             )),
         }
     }

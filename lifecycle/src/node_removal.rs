@@ -372,8 +372,8 @@ async fn drain_node(
     let drained =
         k3s::drain_node(client, name, &how, |what| host.report_waiting(&step, what)).await?;
     Ok(format!(
-        "{name} drained: {} pods went elsewhere, in {} s",
-        drained.evicted.len(),
+        "{name} drained: {} went elsewhere, in {} s",
+        cluster::pluralize(drained.evicted.len(), "pod"),
         began.elapsed().as_secs()
     ))
 }

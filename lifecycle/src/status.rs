@@ -345,8 +345,11 @@ fn host_in_words(report: &StatusReport, title: &str) -> String {
             "does NOT start at boot"
         };
         text.push(format!(
-            "  {:<20} {} ({}), {boot}, restarted {} times",
-            unit.unit, unit.active, unit.sub, unit.restarts
+            "  {:<20} {} ({}), {boot}, restarted {}",
+            unit.unit,
+            unit.active,
+            unit.sub,
+            cluster::pluralize(unit.restarts, "time")
         ));
     }
     text.extend(files_in_words(&host.files));

@@ -70,9 +70,9 @@ fn missing_part(found: &OperatorState) -> Option<String> {
         let more = if silent.len() > SHOWN { ", …" } else { "" };
         let names = silent[..silent.len().min(SHOWN)].join(", ");
         return Some(format!(
-            "the agents of {} of {} nodes have not reported: {names}{more}",
+            "the agents of {} of {} have not reported: {names}{more}",
             silent.len(),
-            found.nodes.len()
+            cluster::pluralize(found.nodes.len(), "node")
         ));
     }
     None

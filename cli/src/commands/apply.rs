@@ -302,8 +302,7 @@ fn summary_before(orchestrator: &Orchestrator, hosts: &MultiHostProgress, in_ful
                 error.what.lines().next().unwrap_or_default()
             ),
             Some(_) => continue,
-            None if steps == 1 => "1 step".into(),
-            None => format!("{steps} steps"),
+            None => cluster::pluralize(steps, "step"),
         };
         lines.push(format!(
             "  {} ({}): {what}",
@@ -578,8 +577,8 @@ pub fn count_ends(orchestrator: &Orchestrator) -> String {
         .map(|(_, text)| format!("{} {text}", count_outcome(orchestrator, text)))
         .collect();
     format!(
-        "{} hosts: {}.",
-        orchestrator.host_ends().count(),
+        "{}: {}.",
+        cluster::pluralize(orchestrator.host_ends().count(), "host"),
         parts.join(", ")
     )
 }
@@ -644,5 +643,18 @@ mod tests {
                 "  hint: make room"
             ]
         );
+    }
+
+    #[test]
+    fn one_host_is_counted_in_the_singular() {
+        let listed = ListedHost {
+            name: "h1".into(),
+            role: Role::Server,
+            witness: false,
+            selected: true,
+        };
+        let mut orchestrator = Orchestrator::new(vec![listed], 8, false);
+        orchestrator.handle_loss(0, Error::failed("cannot connect to h1"));
+        assert_eq!(count_ends(&orchestrator), "1 host: 1 failed.");
     }
 }

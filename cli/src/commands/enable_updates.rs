@@ -209,9 +209,10 @@ fn in_words(done: &EnableResult) -> String {
             done.unchanged
         ),
         n => format!(
-            "Smart updates are enabled: {n} objects applied, {} unchanged, {} is Complete, \
-             {nodes}.",
-            done.unchanged, done.job
+            "Smart updates are enabled: {} applied, {} unchanged, {} is Complete, {nodes}.",
+            cluster::pluralize(n, "object"),
+            done.unchanged,
+            done.job
         ),
     });
     lines.join("\n")
@@ -242,7 +243,7 @@ mod tests {
         insta::assert_snapshot!([some, none].iter().map(in_words).collect::<Vec<_>>().join("\n\n"), @"
         applied: DaemonSet smartup-agent
         gone: Job job-v1
-        Smart updates are enabled: 1 objects applied, 2 unchanged, job-v2 is Complete, all 4 nodes have their status.
+        Smart updates are enabled: 1 object applied, 2 unchanged, job-v2 is Complete, all 4 nodes have their status.
 
         Smart updates are enabled, and were so already: 3 objects unchanged, 1 node has its status.
         ");

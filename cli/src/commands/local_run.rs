@@ -130,7 +130,10 @@ fn in_words(report: &SetupReport<'_>, first: bool) -> String {
     let did = if *changed == 0 {
         format!("nothing had to be changed ({unchanged} steps checked)")
     } else {
-        format!("{changed} steps changed, {unchanged} unchanged")
+        format!(
+            "{} changed, {unchanged} unchanged",
+            cluster::pluralize(*changed, "step")
+        )
     };
     let article = if *role == Role::Server { "a" } else { "an" };
     let mut text = format!("{node} is {article} {role} of the cluster at {url}: {did}.");

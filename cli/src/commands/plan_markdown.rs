@@ -109,7 +109,8 @@ fn fit_changes(hosts: &[ChangedHost<'_>], room: usize) -> Vec<String> {
     if shown < hosts.len() {
         let left_out = hosts.len() - shown;
         parts.push(format!(
-            "The changes of {left_out} more hosts have no room."
+            "The changes of {} have no room.",
+            cluster::pluralize(left_out, "more host")
         ));
     }
     parts
@@ -124,10 +125,7 @@ impl ChangedHost<'_> {
             let diff = diff.map(|diff| cut_lines(diff, longest_diff));
             std::iter::once(change.what.clone()).chain(diff)
         });
-        let count = match self.changes.len() {
-            1 => "1 change".to_owned(),
-            n => format!("{n} changes"),
-        };
+        let count = cluster::pluralize(self.changes.len(), "change");
         format!(
             "<details><summary><code>{}</code> ({}): {count}</summary>\n\n{}\n\n</details>",
             self.name,

@@ -70,8 +70,8 @@ impl ResetCommand {
         let names: Vec<String> = hosts.iter().map(|h| h.host.to_string()).collect();
         if !self.yes {
             output::require_consent(&format!(
-                "This undoes what smartup did on {} hosts, with the cluster and its data: {}\n",
-                names.len(),
+                "This undoes what smartup did on {}, with the cluster and its data: {}\n",
+                cluster::pluralize(names.len(), "host"),
                 names.join(", ")
             ))?;
         }
@@ -195,12 +195,12 @@ impl ResetReport {
         let mut text = match &self.error {
             Some(why) => format!("{}: {why}", self.host),
             None => format!(
-                "{}: {} changes undone",
+                "{}: {} undone",
                 self.host,
-                self.undone
-                    .iter()
-                    .filter(|u| u.how == UndoneHow::Undone)
-                    .count()
+                cluster::pluralize(
+                    filter_changes(&self.undone, UndoneHow::Undone).count(),
+                    "change"
+                )
             ),
         };
         for kept in self.undone.iter().filter(|u| u.how == UndoneHow::Kept) {
@@ -214,9 +214,9 @@ impl ResetReport {
 fn confirm_reset(host: &Host) -> Result<()> {
     let entries = host.journal.entries();
     let mut text = format!(
-        "This takes {} from the cluster and undoes {} changes:\n",
+        "This takes {} from the cluster and undoes {}:\n",
         host.facts.hostname,
-        entries.len()
+        cluster::pluralize(entries.len(), "change")
     );
     for entry in entries.iter().rev() {
         text.push_str("  ");
@@ -246,7 +246,8 @@ pub fn in_words(all: &[UndoneChange]) -> String {
     }
     let n = filter_changes(all, UndoneHow::Undone).count();
     text.push(format!(
-        "{n} changes undone; this host is as smartup found it{}.",
+        "{} undone; this host is as smartup found it{}.",
+        cluster::pluralize(n, "change"),
         if filter_changes(all, UndoneHow::Kept).count() > 0 {
             ", but for what is named above"
         } else {

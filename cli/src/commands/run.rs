@@ -146,9 +146,10 @@ fn host_in_words(host: &HostOutput) -> String {
 
 fn summary(hosts: &[HostOutput]) -> String {
     let well = hosts.iter().filter(|h| h.exit_code == Some(0)).count();
+    let all = cluster::pluralize(hosts.len(), "host");
     match hosts.len() - well {
-        0 => format!("{well} hosts: all well."),
-        failed => format!("{} hosts: {well} well, {failed} not.", hosts.len()),
+        0 => format!("{all}: all well."),
+        failed => format!("{all}: {well} well, {failed} not."),
     }
 }
 

@@ -122,7 +122,7 @@ impl SupportCommand {
 
 /// Puts a host's files into its folder, and into no other, whatever it calls them.
 fn add_host(bundle: &mut BundleFiles, host: &str, files: SupportFiles) {
-    let mut summary = format!("{host}: {} files", files.len());
+    let mut summary = format!("{host}: {}", cluster::pluralize(files.len(), "file"));
     if files.contains_key("missing.txt") {
         summary.push_str("; its missing.txt says what could not be had");
     }

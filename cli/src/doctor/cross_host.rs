@@ -396,7 +396,10 @@ pub fn check_reach(
             host_findings,
             DoctorFinding::ok(
                 REACH,
-                format!("all {good} ports that it needs of others let it in"),
+                format!(
+                    "it reaches the {} that it needs of others",
+                    cluster::pluralize(good, "port")
+                ),
             ),
         )];
     }

@@ -39,10 +39,9 @@ pub fn many_hosts(findings: &[HostFinding], all: bool) -> String {
     let mut hosts: Vec<&str> = findings.iter().map(|f| f.host.as_str()).collect();
     hosts.sort_unstable();
     hosts.dedup();
-    let s = if hosts.len() == 1 { "" } else { "s" };
     text.push(format!(
-        "{} host{s}: {}.",
-        hosts.len(),
+        "{}: {}.",
+        cluster::pluralize(hosts.len(), "host"),
         count_verdicts(findings.iter().map(|f| f.finding.verdict))
     ));
     text.join("\n")

@@ -341,8 +341,9 @@ impl LiveLines {
     }
 
     fn update_count(&mut self) {
+        let all = cluster::pluralize(self.bars.len(), "host");
         self.summary
-            .set_message(format!("{} of {} hosts done", self.over, self.bars.len()));
+            .set_message(format!("{} of {all} done", self.over));
     }
 }
 

@@ -213,7 +213,10 @@ pub fn check_nodes(nodes: &[NodeAddresses], own: &str, vip: IpAddr) -> Vec<Docto
     if found.is_empty() {
         found.push(DoctorFinding::ok(
             NODES,
-            format!("all {} nodes are Ready", nodes.len()),
+            match nodes.len() {
+                1 => "the only node is Ready".to_owned(),
+                n => format!("all {n} nodes are Ready"),
+            },
         ));
     }
     let vip = vip.to_string();

@@ -42,7 +42,10 @@ pub fn check_certificates(
         if now > not_after {
             said.push(DoctorFinding::fail(
                 CERTIFICATES,
-                format!("{file} expired {} days ago", (now - not_after) / DAY),
+                format!(
+                    "{file} expired {} ago",
+                    cluster::pluralize((now - not_after) / DAY, "day")
+                ),
                 hint,
             ));
         } else if now < not_before {
@@ -55,7 +58,7 @@ pub fn check_certificates(
         } else if days < SOON_DAYS {
             said.push(DoctorFinding::warn(
                 CERTIFICATES,
-                format!("{file} expires in {days} days"),
+                format!("{file} expires in {}", cluster::pluralize(days, "day")),
                 hint,
             ));
         }
@@ -102,7 +105,10 @@ pub fn check_api_certificate(
             let days = (end - now).div_euclid(DAY);
             DoctorFinding::ok(
                 API,
-                format!("this server's certificate names {vip}, and is good for {days} days"),
+                format!(
+                    "this server's certificate names {vip}, and is good for {}",
+                    cluster::pluralize(days, "day")
+                ),
             )
         }
         Err(e) => {

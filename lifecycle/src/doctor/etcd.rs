@@ -56,8 +56,8 @@ pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
 fn check_members(members: &[MemberState]) -> DoctorFinding {
     let quorum = Quorum::of(members);
     let sum = format!(
-        "{} members, {} healthy, {} needed",
-        quorum.voters,
+        "{}, {} healthy, {} needed",
+        cluster::pluralize(quorum.voters, "member"),
         quorum.healthy,
         quorum.needed()
     );

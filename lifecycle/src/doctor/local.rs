@@ -262,8 +262,9 @@ pub fn check_leftovers(left: &Leftovers) -> DoctorFinding {
     })
     .chain((left.changes > 0).then(|| {
         format!(
-            "{} changes of smartup's own that were not undone",
-            left.changes
+            "{} of smartup's own that {} not undone",
+            cluster::pluralize(left.changes, "change"),
+            if left.changes == 1 { "was" } else { "were" }
         )
     }))
     .collect();

@@ -295,9 +295,9 @@ pub fn unreported_nodes(manager: &Value, nodes: &[String]) -> Option<String> {
         return None;
     }
     Some(format!(
-        "{} of {} nodes are in the status; not yet: {}",
+        "{} of {} are in the status; not yet: {}",
         said.len(),
-        nodes.len(),
+        cluster::pluralize(nodes.len(), "node"),
         missing.join(", ")
     ))
 }

@@ -296,8 +296,12 @@ fn halt_reason(
 /// The failures of a stage, in words.
 fn describe_failed_stage(stage: &FailedStage) -> String {
     format!(
-        "{} of {} nodes of the stage {} failed, {} are enough",
-        stage.failed, stage.nodes, stage.stage, stage.limit
+        "{} of {} of the stage {} failed, {} {} enough",
+        stage.failed,
+        cluster::pluralize(stage.nodes, "node"),
+        stage.stage,
+        stage.limit,
+        if stage.limit == 1 { "is" } else { "are" }
     )
 }
 

@@ -131,6 +131,11 @@ fn describe_progress(
             "Waiting",
             "concurrency is 0: no node is begun with".into(),
         ),
+        PlanProgress { waiting: 1, .. } => (
+            "False",
+            "Waiting",
+            "1 node waits for its turn, or for a window".to_owned(),
+        ),
         PlanProgress { waiting, .. } => (
             "False",
             "Waiting",

@@ -43,14 +43,7 @@ fn update_event(
 }
 
 fn count_of(count: usize, what: &str) -> Option<String> {
-    match count {
-        0 => None,
-        1 => Some(format!("1 {what}")),
-        many => Some(format!(
-            "{many} {what}{}",
-            if what.ends_with("ch") { "es" } else { "s" }
-        )),
-    }
+    (count > 0).then(|| cluster::pluralize(count, what))
 }
 
 /// Describes what a transaction is for.

@@ -151,7 +151,11 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
         voters: voters.len(),
         healthy: voters.len() - down.len(),
     };
-    let headline = format!("{} of {} members healthy", quorum.healthy, quorum.voters);
+    let headline = format!(
+        "{} of {} healthy",
+        quorum.healthy,
+        cluster::pluralize(quorum.voters, "member")
+    );
     let (severity, reserve) = match quorum.healthy.checked_sub(quorum.needed()) {
         None => (Severity::Problem, "There is no quorum.".into()),
         Some(0) => (
@@ -207,7 +211,7 @@ fn certificates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     };
     let days = end.duration_since(now).as_hours() / 24;
     let headline = if end > now {
-        format!("Valid for {days} days")
+        format!("Valid for {}", cluster::pluralize(days, "day"))
     } else {
         "Ended".into()
     };
