@@ -31,7 +31,7 @@ impl PackageInstaller {
 
     /// This host's own package manager, of those in `PATH`.
     pub fn detect() -> Option<Self> {
-        Self::detect_at(Path::new("/"), |m| which::which(m.program()).is_ok())
+        Self::detect_at(Path::new("/"), |m| m.find_program(is_in_path).is_some())
     }
 
     /// Own package manager of the host whose root is seen as `root`, of those that the caller can
@@ -73,7 +73,7 @@ impl PackageInstaller {
         ))
     }
 
-    /// Command of the package manager.
+    /// Usual command of the package manager.
     pub fn program(self) -> &'static str {
         match self {
             Self::Apt => "apt-get",
@@ -82,6 +82,23 @@ impl PackageInstaller {
             Self::Zypper => "zypper",
             Self::Pacman => "pacman",
         }
+    }
+
+    /// First of the package manager's commands that a host has. `dnf` is only a link to one of its
+    /// generations, and may be missing.
+    pub fn find_program(self, is_there: impl Fn(&str) -> bool) -> Option<&'static str> {
+        let others: &[&'static str] = match self {
+            Self::Dnf => &["dnf5", "dnf-3"],
+            _ => &[],
+        };
+        std::iter::once(self.program())
+            .chain(others.iter().copied())
+            .find(|&program| is_there(program))
+    }
+
+    /// Command of the package manager on this host.
+    fn program_in_path(self) -> &'static str {
+        self.find_program(is_in_path).unwrap_or(self.program())
     }
 
     /// The arguments that install a package without asking.
@@ -121,7 +138,7 @@ impl PackageInstaller {
     /// # Errors
     /// What the package manager says.
     pub(crate) async fn remove_package(self, package: &str) -> Result<()> {
-        let out = run_command(self.program(), &self.remove_command(package), LIMIT).await?;
+        let out = run_command(self.program_in_path(), &self.remove_command(package), LIMIT).await?;
         if out.success() {
             Ok(())
         } else {
@@ -134,7 +151,12 @@ impl PackageInstaller {
 
     /// Tries once to install a package; the output says whether it went well.
     async fn install_package(self, package: &str) -> Result<CommandOutput> {
-        run_command(self.program(), &self.install_command(package), LIMIT).await
+        run_command(
+            self.program_in_path(),
+            &self.install_command(package),
+            LIMIT,
+        )
+        .await
     }
 }
 
@@ -219,7 +241,7 @@ impl Step for PackageStep {
         if !out.success() {
             return Err(Error::failed(format!(
                 "{} could not install {}: {}",
-                manager.program(),
+                manager.program_in_path(),
                 self.package,
                 out.last_lines(5)
             ))
@@ -229,9 +251,14 @@ impl Step for PackageStep {
     }
 }
 
+/// True if `PATH` has this program.
+fn is_in_path(program: &str) -> bool {
+    which::which(program).is_ok()
+}
+
 /// Programs of daemons are in folders that a user's PATH may not have.
 pub(crate) fn is_installed(program: &str) -> bool {
-    which::which(program).is_ok()
+    is_in_path(program)
         || ["/usr/sbin", "/sbin", "/usr/local/sbin"]
             .iter()
             .any(|d| std::path::Path::new(d).join(program).exists())
@@ -312,5 +339,14 @@ mod tests {
             );
             assert!(args.ends_with("keepalived"));
         }
+    }
+
+    #[test]
+    fn dnf_is_found_under_each_of_its_names() {
+        for only in ["dnf", "dnf5", "dnf-3"] {
+            assert_eq!(Dnf.find_program(|program| program == only), Some(only));
+            assert_eq!(Yum.find_program(|program| program == only), None);
+        }
+        assert_eq!(Dnf.find_program(|_| true), Some("dnf"));
     }
 }

@@ -9,7 +9,8 @@ use crate::{HostAccess, ImageUpdater, PackageManager};
 /// Folders of programs.
 const FOLDERS: [&str; 4] = ["/usr/bin", "/usr/sbin", "/bin", "/usr/local/bin"];
 
-fn has_program(host: &HostAccess, program: &str) -> bool {
+/// True if the host has this program.
+pub(crate) fn has_program(host: &HostAccess, program: &str) -> bool {
     // a link may lead to another root than ours: that it is there is enough
     FOLDERS
         .iter()
@@ -18,12 +19,9 @@ fn has_program(host: &HostAccess, program: &str) -> bool {
 
 /// True if the host has a program of this package manager.
 fn has_installer(host: &HostAccess, installer: PackageInstaller) -> bool {
-    match installer {
-        PackageInstaller::Dnf => ["dnf5", "dnf", "dnf-3"]
-            .iter()
-            .any(|program| has_program(host, program)),
-        _ => has_program(host, installer.program()),
-    }
+    installer
+        .find_program(|program| has_program(host, program))
+        .is_some()
 }
 
 /// Tool that updates the host: its image's, or else its own package manager.

@@ -8,6 +8,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use updates::{PackageName, UpdateImpact};
 
+use crate::detect::has_program;
 use crate::dnf_table::TransactionTable;
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;
@@ -27,10 +28,12 @@ pub(crate) const SKIP_UNREACHABLE: &str = "--setopt=*.skip_if_unavailable=True";
 /// read anything; those before do not know the option.
 const SKIP_LOCK: &str = "--setopt=skip_system_repo_lock=True";
 
-fn program_name(manager: PackageManager) -> &'static str {
+/// Command of a package manager on this host.
+pub(crate) fn program_name(manager: PackageManager, host: &HostAccess) -> &'static str {
     match manager {
         PackageManager::Dnf5 => "dnf5",
         PackageManager::Yum => "yum",
+        _ if !has_program(host, "dnf") && has_program(host, "dnf-3") => "dnf-3",
         _ => "dnf",
     }
 }
@@ -39,11 +42,12 @@ fn program_name(manager: PackageManager) -> &'static str {
 /// installed, and `options` belong to the upgrade.
 fn upgrade_command(
     manager: PackageManager,
+    host: &HostAccess,
     options: &[&str],
     there: &BTreeSet<PackageName>,
     packages: &BTreeSet<PackageName>,
 ) -> Vec<String> {
-    let mut argv = vec![program_name(manager)];
+    let mut argv = vec![program_name(manager, host)];
     if manager == PackageManager::Yum {
         argv.push("update");
     } else {
@@ -111,7 +115,7 @@ pub(crate) async fn refresh_repositories(
     manager: PackageManager,
     host: &HostAccess,
 ) -> Result<Vec<UnreachableRepository>> {
-    let program = program_name(manager);
+    let program = program_name(manager, host);
     if manager == PackageManager::Yum {
         let out = host
             .run_command(&[program, "-q", "clean", "expire-cache"])
@@ -207,7 +211,7 @@ pub(crate) async fn list_upgrades(
 
 /// Security fixes that installed packages lack. Where no repository has advisories, there are none.
 async fn list_security_fixes(manager: PackageManager, host: &HostAccess) -> Result<SecurityFixes> {
-    let program = program_name(manager);
+    let program = program_name(manager, host);
     let begin = match manager {
         PackageManager::Yum => words(&[program, "-q", "updateinfo", "list"]),
         PackageManager::Dnf5 => words(&[
@@ -270,7 +274,7 @@ async fn query_packages(
         PackageManager::Yum => (words(&["repoquery", "-q"]), "packagesize"),
         _ => (
             words(&[
-                program_name(manager),
+                program_name(manager, host),
                 "-q",
                 "-C",
                 SKIP_UNREACHABLE,
@@ -374,7 +378,7 @@ async fn dry_run_output(
     there: &BTreeSet<PackageName>,
     wanted: &BTreeSet<PackageName>,
 ) -> Result<CommandOutput> {
-    let mut argv = upgrade_command(manager, &[], there, wanted);
+    let mut argv = upgrade_command(manager, host, &[], there, wanted);
     argv.splice(1..1, words(&["-C", "--assumeno"]));
     run_query(manager, host, &argv).await
 }
@@ -473,7 +477,7 @@ pub(crate) async fn download_packages(
 ) -> Result<()> {
     let there = installed_packages(host).await?;
     // dnf 5 knows it only as an option of the upgrade
-    let mut argv = upgrade_command(manager, &["--downloadonly"], &there, wanted);
+    let mut argv = upgrade_command(manager, host, &["--downloadonly"], &there, wanted);
     argv.insert(1, "-y".into());
     check_output("download packages", &host.run_command(&argv).await?)
 }
@@ -484,7 +488,7 @@ pub(crate) async fn install_transaction(
     transaction: &PackageTransaction,
 ) -> Result<()> {
     let there = installed_packages(host).await?;
-    let mut argv = upgrade_command(manager, &[], &there, &transaction.wanted);
+    let mut argv = upgrade_command(manager, host, &[], &there, &transaction.wanted);
     argv.splice(1..1, words(&["-C", "-y"]));
     let out = host.run_command(&argv).await?;
     check_scriptlets(&out)?;
@@ -494,6 +498,7 @@ pub(crate) async fn install_transaction(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host_access::tests::scripted;
     use crate::transaction::tests::listed;
 
     fn names(texts: &[&str]) -> BTreeSet<PackageName> {
@@ -533,8 +538,17 @@ mod tests {
     #[test]
     fn the_commands_of_each_generation() {
         let there = names(&["lab-good-1-1.noarch", "lab-arch-1-1.x86_64"]);
+        let root = tempfile::tempdir().unwrap();
+        let host = &scripted(root.path(), &[]);
         let command = |manager, wanted: &str| {
-            upgrade_command(manager, &["--downloadonly"], &there, &names(&[wanted])).join(" ")
+            upgrade_command(
+                manager,
+                host,
+                &["--downloadonly"],
+                &there,
+                &names(&[wanted]),
+            )
+            .join(" ")
         };
         insta::assert_snapshot!([
             command(PackageManager::Dnf5, "lab-good-2-1.noarch"),
@@ -607,5 +621,18 @@ mod tests {
         Problem: conflicting requests; nothing provides lab-nowhere needed by lab-lost-2-1.noarch from lab
         Packages for argument 'lab-arch-0:2-1.noarch' available, but installed for a different architecture.
         ");
+    }
+
+    #[tokio::test]
+    async fn dnf_4_is_run_by_its_own_name_where_the_link_is_missing() {
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("dnf-3", "true")]);
+        let programs = root.path().join("usr/bin");
+        std::fs::create_dir_all(&programs).unwrap();
+        std::fs::write(programs.join("dnf-3"), "").unwrap();
+        let unreachable = refresh_repositories(PackageManager::Dnf4, &host).await;
+        assert!(unreachable.unwrap().is_empty());
+        std::fs::write(programs.join("dnf"), "").unwrap();
+        assert_eq!(program_name(PackageManager::Dnf4, &host), "dnf");
     }
 }

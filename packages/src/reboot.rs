@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use engine::{CommandOutput, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::dnf::{SKIP_UNREACHABLE, run_query};
+use crate::dnf::{SKIP_UNREACHABLE, program_name, run_query};
 use crate::kernel::{KernelStatus, RunningKernel, kernel_status};
 use crate::{HostAccess, PackageManager};
 
@@ -140,11 +140,11 @@ async fn by_manager(
         Some(PackageManager::TransactionalUpdate | PackageManager::Image(_)) => {
             return Ok(Some(RebootStatus::No));
         }
-        Some(PackageManager::Dnf4) => needs_restarting(
-            &host
-                .run_command(&["dnf", "-C", "-q", "needs-restarting", "-r"])
-                .await?,
-        ),
+        Some(manager @ PackageManager::Dnf4) => {
+            let dnf = program_name(manager, host);
+            let argv = [dnf, "-C", "-q", "needs-restarting", "-r"];
+            needs_restarting(&host.run_command(&argv).await?)
+        }
         Some(manager @ PackageManager::Dnf5) => {
             // it asks for more about the repositories than is cached, and does without
             let argv = ["dnf5", "-C", "-q", SKIP_UNREACHABLE, "needs-restarting"];
