@@ -230,6 +230,13 @@ pub(super) struct ObservedCluster {
 }
 
 impl ObservedCluster {
+    /// The `NodeUpdate` of the node with this name and UID. One of a namesake that is gone goes
+    /// with that; until then the new node has none.
+    pub(super) fn node_update_of(&self, name: &str, uid: &str) -> Option<&NodeUpdate> {
+        let update = self.updates.get(name)?;
+        update.belongs_to(uid).then_some(update.as_ref())
+    }
+
     /// The last report of each node whose agent has made one.
     pub(super) fn reports(&self) -> impl Iterator<Item = (&str, &NodeUpdateStatus)> {
         let updates = self.updates.iter();

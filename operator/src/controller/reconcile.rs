@@ -95,7 +95,7 @@ pub(super) fn plan_writes(
         .map(|(name, node)| node_status::StatusInput {
             name,
             labels: &node.labels,
-            update: own_update(cluster, name, node),
+            update: cluster.node_update_of(name, &node.uid),
         })
         .collect();
     let manager = cluster.manager.as_deref();
@@ -165,20 +165,6 @@ pub(super) fn plan_writes(
         }
     }
     plan
-}
-
-/// The `NodeUpdate` of a node. One of a namesake that is gone goes with that; until then the new
-/// node has none.
-fn own_update<'c>(
-    cluster: &'c ObservedCluster,
-    name: &str,
-    node: &NodeView,
-) -> Option<&'c NodeUpdate> {
-    let update = cluster.updates.get(name)?;
-    let owners = update.metadata.owner_references.as_ref();
-    owners
-        .is_none_or(|all| all.iter().all(|o| o.uid == node.uid))
-        .then_some(update.as_ref())
 }
 
 /// Status of each Plan that has another one now.

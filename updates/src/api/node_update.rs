@@ -67,6 +67,15 @@ pub struct NodeUpdateSpec {
     pub plan_backoffs: Vec<PlanBackoff>,
 }
 
+impl NodeUpdate {
+    /// True if it belongs to the node of its name that has this UID, and not to a namesake. One
+    /// without an owner, as from a backup, does: nothing would ever remove it to make room.
+    pub fn belongs_to(&self, node_uid: &str) -> bool {
+        let mut owners = self.metadata.owner_references.iter().flatten();
+        owners.all(|owner| owner.uid == node_uid)
+    }
+}
+
 impl NodeUpdateSpec {
     /// Nothing is done to the node.
     pub fn new(stage: UpdateStage, policy: NodePolicy, check: impl Into<String>) -> Self {

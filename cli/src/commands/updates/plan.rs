@@ -213,7 +213,7 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
             .and_then(|at| at.parse().ok()),
         labels: node.labels().clone(),
         name: node.name_any(),
-        update: update.filter(|u| u.owner_references().iter().any(|o| o.uid == uid)),
+        update: update.filter(|u| u.belongs_to(&uid)),
         uid,
     }
 }

@@ -56,7 +56,7 @@ pub(super) async fn write_spec(
         .get_opt(decided.node)
         .await
         .map_err(|e| write_error(&what, &e))?;
-    let Some(found) = found.filter(|f| f.spec == *decided.spec && is_of(f, decided.uid)) else {
+    let Some(found) = found.filter(|f| f.spec == *decided.spec && f.belongs_to(decided.uid)) else {
         return Ok(WriteResult::Stale);
     };
     let Some(mut patch) = spec_patch(&found.spec, after) else {
@@ -78,16 +78,6 @@ pub(super) async fn write_spec(
             .await
             .map(drop),
     )
-}
-
-/// True if a `NodeUpdate` is of the node with this UID, and not of a namesake.
-fn is_of(update: &NodeUpdate, uid: &str) -> bool {
-    update
-        .metadata
-        .owner_references
-        .iter()
-        .flatten()
-        .any(|o| o.uid == uid)
 }
 
 /// Asks whether all slots are still as they were when something was decided.
@@ -140,7 +130,7 @@ pub(super) async fn release_slot(client: &Client, number: u32) -> Result<WriteRe
 async fn is_spare_slot(client: &Client, slot: &UpdateSlot) -> kube::Result<bool> {
     let updates = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
     let update = updates.get_opt(&slot.node).await?;
-    if !update.is_some_and(|u| is_of(&u, &slot.uid) && u.spec.transaction.is_some()) {
+    if !update.is_some_and(|u| u.belongs_to(&slot.uid) && u.spec.transaction.is_some()) {
         return Ok(true);
     }
     // or has two of them

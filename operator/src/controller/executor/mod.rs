@@ -33,8 +33,8 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::task::JoinSet;
 use updates::api::{
-    DrainSettings, GroupStandings, NodeUpdate, NodeUpdateSpec, NotifySettings, Phase, Reason,
-    UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
+    DrainSettings, GroupStandings, NodeUpdateSpec, NotifySettings, Phase, Reason, UpdateBackoff,
+    UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, FailedStage, JobObservation,
@@ -211,22 +211,6 @@ pub(super) fn seen_slots(slots: &BTreeMap<String, Arc<Option<UpdateSlot>>>) -> V
     slots
 }
 
-/// The `NodeUpdate` that belongs to the node with this UID; None if it is a namesake's.
-fn node_update_of<'c>(
-    cluster: &'c ObservedCluster,
-    name: &'c str,
-    uid: &str,
-) -> Option<&'c NodeUpdate> {
-    let update = cluster.updates.get(name)?;
-    update
-        .metadata
-        .owner_references
-        .iter()
-        .flatten()
-        .any(|o| o.uid == uid)
-        .then_some(update.as_ref())
-}
-
 /// Plan that is due on each node, where one is.
 fn due_plans(cluster: &ObservedCluster, now: Timestamp) -> BTreeMap<&str, DuePlan> {
     if released_plans(cluster).next().is_none() {
@@ -269,7 +253,7 @@ fn input_nodes<'c>(
         node: node_status::StatusInput {
             name,
             labels: &node.labels,
-            update: node_update_of(cluster, name, &node.uid),
+            update: cluster.node_update_of(name, &node.uid),
         },
         uid: &node.uid,
         ready: node.ready,
@@ -503,7 +487,7 @@ impl Executor {
             let (NextStep::Act(action), Some(node)) = (next, cluster.nodes.get(name)) else {
                 continue;
             };
-            let Some(update) = node_update_of(cluster, name, &node.uid) else {
+            let Some(update) = cluster.node_update_of(name, &node.uid) else {
                 continue;
             };
             if wanted_slot(action).is_some() && !taken.contains(name.as_str()) {
@@ -659,7 +643,7 @@ fn slot_to_take(cluster: &ObservedCluster, name: &str, next: &NextStep) -> Optio
     let (NextStep::Act(action), Some(node)) = (next, cluster.nodes.get(name)) else {
         return None;
     };
-    node_update_of(cluster, name, &node.uid)?;
+    cluster.node_update_of(name, &node.uid)?;
     Some(UpdateSlot {
         number: wanted_slot(action)?,
         node: name.to_owned(),

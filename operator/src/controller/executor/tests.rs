@@ -316,6 +316,22 @@ async fn of_two_controllers_one_starts() {
 }
 
 #[tokio::test]
+async fn a_node_update_without_an_owner_gets_its_slot_and_starts() {
+    let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));
+    api.change(&update_path("h1"), |update| {
+        update["metadata"]["ownerReferences"] = json!([]);
+    });
+    let seen = Arc::make_mut(cluster.updates.get_mut("h1").unwrap());
+    seen.metadata.owner_references = None;
+    let decided = decided([("h1".to_owned(), start(0))]);
+    let acted = carry(&api)
+        .execute_decisions(&cluster, &[], &decided, now(), || ())
+        .await;
+    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    assert_eq!(phase(&api, "h1"), json!("Checking"));
+}
+
+#[tokio::test]
 async fn a_namesake_is_not_touched() {
     let (api, cluster) = cluster(&[("h1", Some(transaction("Draining")))], &json!({}));
     api.change(&node_path("h1"), |node| {
