@@ -97,4 +97,12 @@ mod tests {
             assert!(wrong.contains(Timestamp::UNIX_EPOCH).is_err(), "{wrong:?}");
         }
     }
+
+    #[test]
+    fn without_days_it_never_opens_as_with_system_upgrade_controller() {
+        for day in 0..7 {
+            let noon = Timestamp::from_second((day * 24 + 12) * 3600).unwrap();
+            assert_eq!(PlanWindow::default().contains(noon), Ok(false));
+        }
+    }
 }
