@@ -99,7 +99,7 @@ impl Step for ImageStep {
         forget_older(&file)?;
         match containerd::find_image(&reference.to_string()).await? {
             ContainerdImage::NotRunning => Ok(()),
-            _ => import_into_containerd(&file).await,
+            _ => import_into_containerd(&host_binary()?.to_string_lossy(), &file).await,
         }
     }
 }
@@ -151,12 +151,12 @@ async fn find_docker_image(reference: &ImageReference) -> Option<String> {
 
 /// Imports an archive with k3s's `ctr`. With `--local`, as k3s itself does it, that takes a third
 /// of the time that containerd 2's transfer service needs; before 1.7 there is no such flag.
-async fn import_into_containerd(file: &Path) -> Result<()> {
-    let k3s = host_binary()?;
-    let k3s = k3s.to_string_lossy();
-    match import_archive(&k3s, &["ctr", "images", "import", "--local"], file).await {
-        Ok(()) => Ok(()),
-        Err(_) => import_archive(&k3s, &["ctr", "images", "import"], file).await,
+async fn import_into_containerd(k3s: &str, file: &Path) -> Result<()> {
+    match import_archive(k3s, &["ctr", "images", "import", "--local"], file).await {
+        Err(e) if e.what.contains("flag provided but not defined: -local") => {
+            import_archive(k3s, &["ctr", "images", "import"], file).await
+        }
+        imported => imported,
     }
 }
 
@@ -218,6 +218,8 @@ pub async fn undo_image(_host: &Host, data: &serde_json::Value) -> Result<Undone
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
     use crate::image::archive::tests::image;
 
@@ -239,5 +241,22 @@ mod tests {
         let foreign = drift(Some("sha256:00ff"));
         assert!(foreign.starts_with("replace the image smartup.local/operator:1.2.3-"));
         assert!(foreign.contains("sha256:00ff"));
+    }
+
+    #[tokio::test]
+    async fn an_import_is_tried_again_only_where_the_flag_is_unknown() {
+        for (complaint, is_imported) in [
+            ("flag provided but not defined: -local", true),
+            ("no space left on device", false),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let k3s = folder.path().join("k3s");
+            let refusal = format!("echo 'ctr: {complaint}' >&2; exit 1");
+            let script = format!("#!/bin/sh\n[ $4 = --local ] || exit 0\n{refusal}\n");
+            fs::write(&k3s, script).unwrap();
+            fs::set_permissions(&k3s, fs::Permissions::from_mode(0o755)).unwrap();
+            let result = import_into_containerd(k3s.to_str().unwrap(), Path::new("a.tar")).await;
+            assert_eq!(result.is_ok(), is_imported, "{result:?}");
+        }
     }
 }
