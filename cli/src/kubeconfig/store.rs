@@ -3,7 +3,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown,
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown, lchown,
 };
 use std::path::{Path, PathBuf};
 
@@ -205,49 +205,23 @@ fn owner_for_new(folder: &Path) -> Result<Option<(u32, u32)>> {
 /// Puts a file of mode 0600 in place whole, synced. Whoever calls has the lock, so that the
 /// temporary file can have one name.
 fn replace_file(path: &Path, content: &[u8], owner: Option<(u32, u32)>) -> Result<()> {
-    let tmp = path.with_file_name(format!(
-        ".smartup-{}.tmp",
-        path.file_name().unwrap_or_default().to_string_lossy()
-    ));
-    write_and_rename(&tmp, path, content, owner)
-        .context(format!("cannot write {}", path.display()))
-        .inspect_err(|_| {
-            let _ = fs::remove_file(&tmp);
-        })
-}
-
-/// Writes `tmp`, for its owner alone, and puts it in the place of `path` durably.
-fn write_and_rename(
-    tmp: &Path,
-    path: &Path,
-    content: &[u8],
-    owner: Option<(u32, u32)>,
-) -> std::io::Result<()> {
-    match fs::remove_file(tmp) {
-        Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(tmp)?;
-    let meta = file.metadata()?;
-    if let Some((uid, gid)) = owner
-        && (meta.uid(), meta.gid()) != (uid, gid)
-    {
-        fchown(&file, Some(uid), Some(gid))?;
-    }
-    file.set_permissions(fs::Permissions::from_mode(0o600))?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(tmp, path)?;
-    File::open(folder_of(path))?.sync_all()
+    // the folder is synced, and a bare name has none
+    let with_folder = Path::new(".").join(path);
+    engine::replace_file(&with_folder, 0o600, |file| {
+        let meta = file.metadata()?;
+        if let Some((uid, gid)) = owner
+            && (meta.uid(), meta.gid()) != (uid, gid)
+        {
+            fchown(&*file, Some(uid), Some(gid))?;
+        }
+        file.write_all(content)
+    })
+    .context(format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     use super::*;
     use crate::kubeconfig::EntryName;
