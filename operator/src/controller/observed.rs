@@ -11,7 +11,7 @@ use kube::core::Object;
 use serde::Deserialize;
 use serde_json::json;
 use updates::api::{
-    ClusterReport, NodeUpdate, NodeUpdateStatus, State, StoredSnapshots, UpdateManagerSpec,
+    ClusterReport, NodeUpdate, NodeUpdateStatus, Phase, State, StoredSnapshots, UpdateManagerSpec,
     UpdateManagerStatus,
 };
 use updates::planner::{NodeCordon, oldest_ban};
@@ -235,6 +235,11 @@ impl ObservedCluster {
     pub(super) fn node_update_of(&self, name: &str, uid: &str) -> Option<&NodeUpdate> {
         let update = self.updates.get(name)?;
         update.belongs_to(uid).then_some(update.as_ref())
+    }
+
+    /// Phase of a node's update; None without one.
+    pub(super) fn phase_of(&self, name: &str) -> Option<Phase> {
+        Some(self.updates.get(name)?.spec.transaction.as_ref()?.phase)
     }
 
     /// The last report of each node whose agent has made one.

@@ -120,7 +120,7 @@ impl NodeDecisions {
             awaiting_drain,
         } = decision;
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
-            let phase = phase_of(cluster, name);
+            let phase = cluster.phase_of(name);
             let pending = awaiting_drain.contains(name.as_str());
             let wanted = MaintenanceConditions::of(phase, node.cordon, pending);
             (wanted != node.maintenance && knows_conditions(&node.version))
@@ -612,11 +612,6 @@ impl Executor {
     }
 }
 
-/// Phase of a node's update; None without one.
-fn phase_of(cluster: &ObservedCluster, name: &str) -> Option<Phase> {
-    transaction_of(cluster, name).map(|t| t.phase)
-}
-
 /// True if this step starts an update.
 fn starts_update(next: &NextStep) -> bool {
     matches!(next, NextStep::Act(PlanAction::Start { .. }))
@@ -626,7 +621,7 @@ fn starts_update(next: &NextStep) -> bool {
 /// for where it has done nothing yet, and at its end.
 fn heeds_alerts(cluster: &ObservedCluster, name: &str) -> bool {
     matches!(
-        phase_of(cluster, name),
+        cluster.phase_of(name),
         Some(Phase::Checking | Phase::Downloading | Phase::Verifying | Phase::Broken)
     )
 }
@@ -635,7 +630,9 @@ fn heeds_alerts(cluster: &ObservedCluster, name: &str) -> bool {
 fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) -> bool {
     cluster.nodes.get(name).is_some_and(|n| n.server)
         && (starts_update(next)
-            || phase_of(cluster, name).is_some_and(|phase| phase != Phase::Releasing))
+            || cluster
+                .phase_of(name)
+                .is_some_and(|phase| phase != Phase::Releasing))
 }
 
 /// Slot that a node's next step has to take, if any.

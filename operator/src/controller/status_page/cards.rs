@@ -64,17 +64,13 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
     }
     let is_planned = down
         .iter()
-        .all(|node| phase_of(cluster, node) == Some(Phase::Rebooting));
+        .all(|node| cluster.phase_of(node) == Some(Phase::Rebooting));
     let names = shorten_list(&down, NAMED, ", ");
     if is_planned {
         (Severity::Ok, headline, format!("Rebooting: {names}."))
     } else {
         (Severity::Problem, headline, format!("Not ready: {names}."))
     }
-}
-
-fn phase_of(cluster: &ObservedCluster, node: &str) -> Option<Phase> {
-    Some(cluster.updates.get(node)?.spec.transaction.as_ref()?.phase)
 }
 
 fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
@@ -92,7 +88,7 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     let headline = format!("{} of {} up to date", summary.up_to_date, summary.nodes);
     let nodes = cluster.updates.keys();
     let broken: Vec<_> = nodes
-        .filter(|node| phase_of(cluster, node) == Some(Phase::Broken))
+        .filter(|node| cluster.phase_of(node) == Some(Phase::Broken))
         .collect();
     if !broken.is_empty() {
         let names = shorten_list(&broken, NAMED, ", ");
