@@ -250,6 +250,11 @@ pub fn replace_file(
     sync_dir(path.parent().unwrap_or(Path::new("/")))
 }
 
+/// Entries of a folder, as far as they can be read.
+pub fn folder_entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten()
+}
+
 /// Removes a file if it is there, and makes that last.
 ///
 /// # Errors

@@ -45,8 +45,8 @@ pub use error::{Context, Error, ErrorKind, Result};
 pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};
 pub use facts::{HostFacts, NetworkLink, SeLinux};
 pub use files::{
-    Edit, FileContent, FileStep, read_optional, remove_empty_folder, remove_file, replace_file,
-    write_atomically,
+    Edit, FileContent, FileStep, folder_entries, read_optional, remove_empty_folder, remove_file,
+    replace_file, write_atomically,
 };
 pub use host::Host;
 pub use host_root::resolve_in;

@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Result, folder_entries};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
@@ -518,11 +518,6 @@ fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
     }
     fs::remove_file(&path).context(format!("cannot remove {lock}, which nobody holds"))?;
     Ok(true)
-}
-
-/// Entries of a folder, as far as they can be read.
-fn folder_entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
 pub(crate) async fn recover_database(

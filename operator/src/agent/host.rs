@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, ErrorKind, ImageTool, Result, Systemd, same_content};
+use engine::{Context as _, ErrorKind, ImageTool, Result, Systemd, folder_entries, same_content};
 use jiff::SignedDuration;
 use updates::{BootId, ServiceName, TransactionId};
 
@@ -316,11 +316,6 @@ pub(super) fn storage_services(root: &Path) -> Vec<String> {
         .filter(|n| n.starts_with("vstorage") && n.ends_with(".service"))
         .collect();
     found.into_iter().collect()
-}
-
-/// Entries of a folder, as far as they can be read.
-fn folder_entries(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
-    fs::read_dir(path).into_iter().flatten().flatten()
 }
 
 #[cfg(test)]
