@@ -42,6 +42,13 @@ impl K3sUpdate {
     }
 }
 
+impl PackageName {
+    /// True if this stands for an update of k3s, not for a package of the host.
+    pub fn is_k3s_update(&self) -> bool {
+        K3sUpdate::of_package(self).is_some()
+    }
+}
+
 impl K3sRelease {
     /// The package that stands for the change to this release.
     ///

@@ -14,7 +14,7 @@ use crate::api::{
 };
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
 use crate::{
-    BannedPackages, K3sUpdate, NodeGroups, NodePolicy, PatchName, StageRequest, UpdateStage,
+    BannedPackages, NodeGroups, NodePolicy, PackageName, PatchName, StageRequest, UpdateStage,
     WindowGate, assign_stages, window_gate,
 };
 
@@ -308,7 +308,7 @@ impl StatusBuilder<'_> {
                 listing,
                 stage,
                 |package| self.bans.includes(package),
-                |package| K3sUpdate::of_package(package).is_some(),
+                PackageName::is_k3s_update,
             ),
             None => Err(Reason::NotSupported),
         });

@@ -7,7 +7,7 @@ use updates::api::{
     AgentProgress, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed,
     StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
 };
-use updates::{BootId, K3sUpdate, PackageName, PatchName, ServiceName};
+use updates::{BootId, PackageName, PatchName, ServiceName};
 
 use super::next_step::ProgressReport;
 use super::task::{TaskOutput, shorten_text};
@@ -175,8 +175,7 @@ fn transaction_progress(
         // k3s is a part of its own
         Some(part) => {
             let is_left = |package: &&PackageName| {
-                (part == Part::K3s) == K3sUpdate::of_package(package).is_some()
-                    || left_out.contains(package)
+                (part == Part::K3s) == package.is_k3s_update() || left_out.contains(package)
             };
             let all = transaction.packages.iter().filter(is_left).cloned();
             (all.collect(), drain_first || transaction.drain_first)

@@ -391,7 +391,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     async fn download_all(&self, wanted: &BTreeSet<PackageName>) -> Result<TaskOutput> {
         let packages: BTreeSet<_> = wanted
             .iter()
-            .filter(|p| !is_k3s_update(p))
+            .filter(|p| !p.is_k3s_update())
             .cloned()
             .collect();
         let (mut left_out, mut drain_first) = if packages.is_empty() {
@@ -399,7 +399,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         } else {
             self.download_packages(&packages).await?
         };
-        for package in wanted.iter().filter(|p| is_k3s_update(p)) {
+        for package in wanted.iter().filter(|p| p.is_k3s_update()) {
             let Some(K3sUpdate::Release(release)) = K3sUpdate::of_package(package) else {
                 continue;
             };
@@ -560,11 +560,6 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             reboot: self.reboot_need(rules).await,
         })
     }
-}
-
-/// True if this stands for an update of k3s, not for a package of the host.
-fn is_k3s_update(package: &PackageName) -> bool {
-    K3sUpdate::of_package(package).is_some()
 }
 
 /// Reboots the host, once nobody asks it to stay up: package managers do while they are at work.

@@ -9,9 +9,7 @@ use super::input::NodeInput;
 use crate::api::{
     Approval, AvailableUpdate, GroupStandings, Installer, StageDelays, UpdateManagerSpec,
 };
-use crate::{
-    BannedPackages, BootId, CrashHold, K3sUpdate, PackageName, PatchName, SuspectGroup, UpdateStage,
-};
+use crate::{BannedPackages, BootId, CrashHold, PackageName, PatchName, SuspectGroup, UpdateStage};
 
 /// Filter for what may be installed, and when.
 pub(super) struct UpdateFilter<'a> {
@@ -168,7 +166,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// True if the host's own updater installs a package; it knows nothing of k3s.
     fn is_of_host(&self, package: &PackageName) -> bool {
-        self.installs_nothing() && K3sUpdate::of_package(package).is_none()
+        self.installs_nothing() && !package.is_k3s_update()
     }
 
     fn too_new<T>(&self, stage: UpdateStage, item: &AvailableUpdate<T>) -> Option<Permission> {

@@ -17,7 +17,7 @@ use crate::api::{
     GroupReboots, GroupStandings, GroupStatus, GroupUpdates, Phase, Reason, UpdateListing,
 };
 use crate::node_status::{SILENT_AFTER, hold_reasons, is_agent_silent};
-use crate::{EarlierCluster, GroupName, K3sUpdate, PackageName, PatchName, WindowDuration};
+use crate::{EarlierCluster, GroupName, PackageName, PatchName, WindowDuration};
 
 /// Standings of all groups and clusters now. `harmed` says of each node of the input whether its
 /// last update did harm.
@@ -271,7 +271,7 @@ impl<'a> GroupObservation<'a> {
         };
         // of a look that failed, what was known before still counts
         for item in last_known(status.packages.as_ref()) {
-            if K3sUpdate::of_package(&item.name).is_none() {
+            if !item.name.is_k3s_update() {
                 let lacks =
                     could_install(&item.since, &|| ctx.rules.package_permission(item, scope));
                 let known = self.packages.entry(&item.name).or_default();

@@ -8,8 +8,8 @@ use super::filter::Permission;
 use crate::api::{Approval, GroupStandings, GroupStatus, GroupUpdates, Reboots, UpdateManagerSpec};
 use crate::node_status::SILENT_AFTER;
 use crate::{
-    GroupName, K3sUpdate, MaintenanceWindow, NodeGroup, PackageName, PatchName, WindowDuration,
-    WindowGate, window_gate,
+    GroupName, MaintenanceWindow, NodeGroup, PackageName, PatchName, WindowDuration, WindowGate,
+    window_gate,
 };
 
 /// Rules for the nodes of a group, or for those that belong to none.
@@ -103,7 +103,7 @@ impl<'a> GroupRules<'a> {
     /// first, whatever their groups are.
     pub(super) fn package_hold(&self, package: &PackageName) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
-        if K3sUpdate::of_package(package).is_some() {
+        if package.is_k3s_update() {
             return None;
         }
         self.hold_until(earlier.permits_from(earlier.packages.get(package)))

@@ -14,8 +14,8 @@ use crate::api::{
 use crate::crash_bisect::{self, CrashVerdict};
 use crate::crash_hold::{self, HoldVerdict, ObservedCrash};
 use crate::{
-    CrashHold, CronJobName, K3sUpdate, NodeRequest, PackageName, PatchName, SuspectGroup,
-    UpdateItem, WindowDuration,
+    CrashHold, CronJobName, NodeRequest, PackageName, PatchName, SuspectGroup, UpdateItem,
+    WindowDuration,
 };
 
 /// Time that the agent has to note a run in its history.
@@ -171,8 +171,8 @@ fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
     match part {
         None => true,
         Some(Part::Patches) => false,
-        Some(Part::Packages) => K3sUpdate::of_package(package).is_none(),
-        Some(Part::K3s) => K3sUpdate::of_package(package).is_some(),
+        Some(Part::Packages) => !package.is_k3s_update(),
+        Some(Part::K3s) => package.is_k3s_update(),
     }
 }
 
