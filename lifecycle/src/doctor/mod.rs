@@ -18,11 +18,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{JoinToken, Role};
+use cluster::Role;
 use engine::{Error, Result, written_files};
 use firewall::NodeFilter;
 use keepalived::{KeepalivedSettings, preflight as keepalived_preflight};
 
+use crate::setup::generate_token;
 use crate::snapshot;
 pub use examined_host::ExaminedHost;
 pub use finding::{CHECKS, CheckScope, DoctorCheck, DoctorFinding, DoctorVerdict};
@@ -325,7 +326,7 @@ async fn run_with_limit(look: DoctorProbe, examined: Arc<ExaminedHost>) -> Vec<D
 }
 
 async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
-    let token = JoinToken::generate().map_err(|e| Error::failed("no randomness").because(e))?;
+    let token = generate_token()?;
     let Some(settings) = examined.k3s(token) else {
         return Err(Error::failed(
             "this host has no address that a node could have",
