@@ -635,4 +635,16 @@ mod tests {
         std::fs::write(programs.join("dnf"), "").unwrap();
         assert_eq!(program_name(PackageManager::Dnf4, &host), "dnf");
     }
+
+    #[tokio::test]
+    async fn dnf_5_reads_past_the_lock_where_it_knows_how() {
+        let older = "case $1 in --setopt=*) echo Unknown $1 >&2; exit 2 ;; esac; echo $1";
+        let argv = words(&["dnf5", "repoquery"]);
+        for (script, first_argument) in [("echo $1", SKIP_LOCK), (older, "repoquery")] {
+            let root = tempfile::tempdir().unwrap();
+            let host = scripted(root.path(), &[("dnf5", script)]);
+            let out = run_query(PackageManager::Dnf5, &host, &argv).await.unwrap();
+            assert_eq!(out.stdout.trim(), first_argument);
+        }
+    }
 }

@@ -190,6 +190,31 @@ mod tests {
         assert!(asked <= 17, "{asked}");
     }
 
+    #[tokio::test]
+    async fn what_only_comes_along_with_another_is_not_said_to_be_excluded() {
+        // as with dnf: p0 is the i686 build of p1; p2 cannot be, so that halving parts the two
+        let dry_run = async |some: &BTreeSet<PackageName>| {
+            if some.contains(&name(2)) || !some.contains(&name(1)) {
+                return Ok(Err("Nothing to do".into()));
+            }
+            let changes = (0..2).map(|n| PackageChange {
+                from: None,
+                to: name(n),
+            });
+            Ok(Ok(PackageTransaction {
+                wanted: some.clone(),
+                changes: changes.collect(),
+                removed: BTreeSet::new(),
+            }))
+        };
+        let wanted: BTreeSet<_> = (0..3).map(name).collect();
+        let banned = BTreeSet::<PackageName>::new();
+        let bans: BannedPackages<'_> = banned.iter().collect();
+        let resolved = resolve_wanted(&wanted, &bans, dry_run).await.unwrap();
+        let excluded: Vec<_> = resolved.excluded.into_iter().map(|e| e.package).collect();
+        assert_eq!(excluded, [name(2)]);
+    }
+
     proptest! {
         #[test]
         fn as_much_as_can_be_and_whole(
