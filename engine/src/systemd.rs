@@ -93,6 +93,8 @@ trait LoginSession {
 type Inhibitor = (String, String, String, String, u32, u32);
 
 const SERVICE: &str = "org.freedesktop.systemd1";
+/// Active states of a unit that runs, or is on its way.
+const RUNNING: [&str; 3] = ["active", "activating", "reloading"];
 const NO_UNIT: &str = "org.freedesktop.systemd1.NoUnitForPID";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 
@@ -182,7 +184,7 @@ impl UnitState {
 
     /// True if it runs, or is on its way: starting, or waiting to be started again.
     pub fn is_running(&self) -> bool {
-        matches!(self.active.as_str(), "active" | "activating" | "reloading")
+        RUNNING.contains(&self.active.as_str())
     }
 }
 
@@ -283,6 +285,25 @@ impl Systemd {
         })
     }
 
+    /// [`UnitState::active`] alone, which costs systemd a fraction of the whole state.
+    ///
+    /// # Errors
+    /// When systemd does not answer.
+    pub async fn active_state(&self, name: &str) -> Result<String> {
+        let what = format!("cannot read the state of {name}");
+        let path = self.manager().await?.load_unit(name).await.context(&what)?;
+        let state = self.property(&path, "Unit", "ActiveState").await;
+        state.and_then(OwnedVariant::try_into).context(what)
+    }
+
+    /// [`UnitState::is_running`] alone.
+    ///
+    /// # Errors
+    /// When systemd does not answer.
+    pub async fn is_running(&self, name: &str) -> Result<bool> {
+        Ok(RUNNING.contains(&self.active_state(name).await?.as_str()))
+    }
+
     /// Which of these units there are.
     ///
     /// # Errors
@@ -312,7 +333,7 @@ impl Systemd {
             // systemd before 230 cannot be asked for all at once
             let mut states = Vec::new();
             for name in names {
-                states.push(self.unit_state(name).await?.active);
+                states.push(self.active_state(name).await?);
             }
             return Ok(states);
         };
@@ -825,7 +846,7 @@ impl Step for ReloadUnitStep {
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         let running = restart_marker(&self.unit).exists()
-            && host.systemd.unit_state(&self.unit).await?.active == "active";
+            && host.systemd.active_state(&self.unit).await? == "active";
         Ok(if running {
             StepState::drifted(format!("reload {}: its configuration changed", self.unit))
         } else {

@@ -34,7 +34,7 @@ impl<'a> UndoTimer<'a> {
     /// When systemd does not answer.
     pub async fn is_there(&self) -> Result<bool> {
         Ok(!matches!(
-            self.systemd.unit_state(self.unit).await?.active.as_str(),
+            self.systemd.active_state(self.unit).await?.as_str(),
             "inactive" | "failed"
         ))
     }

@@ -37,7 +37,7 @@ pub async fn preflight(
 }
 
 async fn others_or_firewalld(host: &Host) -> Result<Vec<String>> {
-    let runs = host.systemd.unit_state(UNIT).await?.is_running();
+    let runs = host.systemd.is_running(UNIT).await?;
     Ok(if runs {
         vec!["firewalld runs".into()]
     } else {

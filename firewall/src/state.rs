@@ -31,7 +31,7 @@ impl RuleState {
 /// # Errors
 /// When firewalld runs but does not answer.
 pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<Vec<RuleState>> {
-    if host.systemd.unit_state(UNIT).await?.active == "active" {
+    if host.systemd.active_state(UNIT).await? == "active" {
         return Firewalld::connect(host)
             .await?
             .rule_states(rules, &node_subnets(host, rules))

@@ -56,6 +56,10 @@ pub(crate) enum FirewallSituation {
 }
 
 pub(crate) async fn examine_firewall(host: &Host) -> Result<FirewallSituation> {
+    // the usual case, and several steps ask
+    if host.systemd.is_running(UNIT).await? {
+        return Ok(FirewallSituation::Runs);
+    }
     Ok(judge_unit(host, &host.systemd.unit_state(UNIT).await?))
 }
 

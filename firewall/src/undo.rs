@@ -23,7 +23,7 @@ pub async fn undo_change(host: &Host, data: &serde_json::Value) -> Result<Undone
             permanent,
         } => {
             let what = format!("firewall: {rule} in zone {zone}");
-            let gone = if host.systemd.unit_state(UNIT).await?.active == "active" {
+            let gone = if host.systemd.active_state(UNIT).await? == "active" {
                 let firewalld = Firewalld::connect(host).await?;
                 let now = runtime
                     && firewalld

@@ -72,9 +72,8 @@ fn rebooted_as_others_say(admin: &Admin<'_>, h2: &Host, h3: &Host) -> Result<()>
     let before = [h2.boot_id()?, h3.boot_id()?];
     both.into_iter()
         .try_for_each(|host| put_command(host, "sentinel", SENTINEL))?;
-    admin.spec(
-        &json!({ "maintenanceWindows": never(), "host": { "sentinelCommand": "sentinel" } }),
-    )?;
+    let host = json!({ "installer": "host", "sentinelCommand": "sentinel" });
+    admin.spec(&json!({ "maintenanceWindows": never(), "host": host }))?;
     admin.kubectl(&format!("cordon {}", h3.name()))?;
     h2.write("/run/reboot-required", 0o644, "")?;
     h3.write("/run/kernel-was-replaced", 0o644, "")?;

@@ -53,7 +53,7 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         source: source.clone(),
         unit: unit.clone(),
     });
-    if host.systemd.unit_state(NETWORK_MANAGER).await?.is_running() {
+    if host.systemd.is_running(NETWORK_MANAGER).await? {
         let text = templates::k3s::NetworkManagerDropIn {}.render()?;
         files.push(
             FileStep::new("/etc/NetworkManager/conf.d/90-smartup.conf", text)
@@ -284,7 +284,7 @@ impl Step for StartStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let runs = host.systemd.unit_state(&self.unit.unit).await?.active == "active";
+        let runs = host.systemd.active_state(&self.unit.unit).await? == "active";
         if self.role == Role::Server && runs {
             may_stop_here(host, self.node_ip).await?;
         } else if let Some(cluster) = &self.joins {

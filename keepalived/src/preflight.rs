@@ -103,7 +103,7 @@ fn has_refusal(found: &[PreflightFinding]) -> bool {
 async fn takes_part(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
     Ok(
         (host.journal.has_written(Path::new(paths::CONFIG)) || agrees_by_hand(host, settings)?)
-            && host.systemd.unit_state(paths::UNIT).await?.active == "active",
+            && host.systemd.active_state(paths::UNIT).await? == "active",
     )
 }
 

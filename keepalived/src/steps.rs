@@ -185,11 +185,11 @@ struct StateFileStep;
 impl StateFileStep {
     async fn wanted_state(host: &Host) -> Result<Option<&'static str>> {
         let path = Path::new(paths::STATE);
-        if host.systemd.unit_state(paths::K3S_UNIT).await?.active == "active" {
+        if host.systemd.active_state(paths::K3S_UNIT).await? == "active" {
             let right = read_optional(path)?.is_some_and(|f| f.content.trim_ascii() == b"0");
             return Ok((!right).then_some("0\n"));
         }
-        let keepalived_runs = host.systemd.unit_state(paths::UNIT).await?.is_running();
+        let keepalived_runs = host.systemd.is_running(paths::UNIT).await?;
         Ok((keepalived_runs && !path.exists()).then_some("1\n"))
     }
 }

@@ -133,9 +133,7 @@ impl<'a> Disruption<'a> {
         doing: &str,
     ) -> Result<Self> {
         let unit = k3s::paths::unit(Role::Server);
-        if membership.role == Role::Agent
-            || host.systemd.unit_state(&unit).await?.active != "active"
-        {
+        if membership.role == Role::Agent || host.systemd.active_state(&unit).await? != "active" {
             return Ok(Self::without_lease(membership));
         }
         match Self::begin(host, membership, doing).await {

@@ -324,7 +324,7 @@ async fn run_doctor(
 /// True if a k3s runs here, or is about to: then its ports are left to it.
 async fn k3s_runs(host: &Host) -> Result<bool> {
     for unit in ["k3s-server.service", "k3s-agent.service", "k3s.service"] {
-        if host.systemd.unit_state(unit).await?.is_running() {
+        if host.systemd.is_running(unit).await? {
             return Ok(true);
         }
     }

@@ -307,13 +307,7 @@ impl HostSetup {
         }
         let mut new = self.k3s.args.clone();
         new.remove_all(&idle);
-        if host
-            .systemd
-            .unit_state(&k3s::paths::unit(role))
-            .await?
-            .active
-            == "active"
-        {
+        if host.systemd.active_state(&k3s::paths::unit(role)).await? == "active" {
             new.remove_all(&EnvFile::of_unit(role).flags());
         }
         if new.is_empty() {
@@ -387,11 +381,7 @@ impl HostSetup {
             return Ok(None);
         };
         if old.unicast.is_empty() == new.vrrp.unicast.is_empty()
-            || !host
-                .systemd
-                .unit_state(keepalived::paths::UNIT)
-                .await?
-                .is_running()
+            || !host.systemd.is_running(keepalived::paths::UNIT).await?
         {
             return Ok(None);
         }
@@ -514,12 +504,8 @@ impl HostSetup {
         prepare.append(vip_files);
         // one that runs has to know its new checks before k3s restarts, or it keeps the VIP of an
         // API that is away; for one that is still to be started k3s does not wait
-        let runs = self.keepalived.is_some()
-            && host
-                .systemd
-                .unit_state(keepalived::paths::UNIT)
-                .await?
-                .is_running();
+        let runs =
+            self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await?;
         let (mut start, second) = if runs {
             (vip_start, k3s.start)
         } else {
@@ -631,7 +617,7 @@ pub fn has_joined(role: Role) -> bool {
 /// True if k3s runs here as an agent.
 async fn runs(host: &Host) -> Result<bool> {
     let unit = k3s::paths::unit(Role::Agent);
-    Ok(host.systemd.unit_state(&unit).await?.is_running())
+    Ok(host.systemd.is_running(&unit).await?)
 }
 
 /// A new random token.

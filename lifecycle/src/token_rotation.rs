@@ -261,7 +261,7 @@ pub async fn restart_k3s(host: &mut Host) -> Result<()> {
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     host.deadline = Instant::now() + LIMIT;
     let unit = k3s::paths::unit(membership.role);
-    if !host.systemd.unit_state(&unit).await?.is_running() {
+    if !host.systemd.is_running(&unit).await? {
         // it may be what the cluster waits for
         let url = membership.api_url();
         let plan = k3s::restart_plan(membership.role, membership.node_ip, &url);

@@ -47,9 +47,8 @@ impl Step for UpgradeSnapshotStep {
         // one that does not run cannot take any: it is being repaired
         let runs = host
             .systemd
-            .unit_state(&k3s::paths::unit(Role::Server))
+            .active_state(&k3s::paths::unit(Role::Server))
             .await?
-            .active
             == "active";
         Ok(if taken || !runs {
             StepState::InSync

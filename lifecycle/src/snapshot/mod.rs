@@ -164,11 +164,7 @@ pub async fn examine_restore(
     let saved = Membership::load()?;
     let role = saved.as_ref().map(|m| m.role);
     let runs = match role {
-        Some(role) => host
-            .systemd
-            .unit_state(&k3s::paths::unit(role))
-            .await?
-            .is_running(),
+        Some(role) => host.systemd.is_running(&k3s::paths::unit(role)).await?,
         None => false,
     };
     let members = if role == Some(Role::Server) && runs {
