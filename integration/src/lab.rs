@@ -95,7 +95,7 @@ impl LabSpec {
         self
     }
 
-    /// No kine, which takes minutes to build and serves only a k3s that keeps its data in SQLite.
+    /// No kine, which takes minutes to build and serves only a k3s that keeps its data in sqlite.
     #[must_use]
     pub fn without_kine(mut self) -> Self {
         self.k3s = K3s::EtcdOnly;

@@ -617,7 +617,7 @@ pub fn has_joined(role: Role) -> bool {
 /// True if k3s runs here as an agent.
 async fn runs(host: &Host) -> Result<bool> {
     let unit = k3s::paths::unit(Role::Agent);
-    Ok(host.systemd.is_running(&unit).await?)
+    host.systemd.is_running(&unit).await
 }
 
 /// A new random token.
