@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use common::LONG;
+use common::manager::{Age, Tried, manager_lab};
 use common::repository::packages;
-use integration::{Host, Lab, LabSpec, Outcome, until};
+use integration::until;
 use serde_json::{Value, json};
 
 /// Of `repository.sh`. What hangs does so while there is a file `/srv/hang`.
@@ -41,110 +42,9 @@ lab-left|1||removal:exit 3
 lab-left|2||
 ";
 
-/// A host, and the package manager that is tried on it.
-struct Tried<'a> {
-    host: &'a Host,
-    /// As `repository.sh` calls it.
-    kind: &'a str,
-    /// As smartup calls it.
-    manager: &'a str,
-}
-
-impl Tried<'_> {
-    fn ask(&self, command: &str, input: &Value) -> Result<Outcome> {
-        self.host.exec_with(
-            ["manager", self.manager, command],
-            input.to_string().as_bytes(),
-        )
-    }
-
-    fn told(&self, command: &str, input: &Value) -> Result<Value> {
-        let said = self
-            .ask(command, input)?
-            .checked()
-            .with_context(|| format!("{}: {command}", self.manager))?;
-        Ok(serde_json::from_str(&said)?)
-    }
-
-    fn has_rpm(&self) -> bool {
-        ["dnf", "zypper"].contains(&self.kind)
-    }
-
-    /// How the manager names version `version` of a package.
-    fn named(&self, name: &str, version: u8) -> String {
-        match self.kind {
-            "apt" => format!("{name}={version}-1"),
-            "pacman" => format!("{name}-{version}-1.any"),
-            _ => format!("{name}-{version}-1.noarch"),
-        }
-    }
-
-    /// What could be installed, each with what it takes the place of.
-    fn upgrades(&self) -> Result<BTreeSet<(String, String)>> {
-        let all = self.told("available", &Value::Null)?;
-        let all = all["upgrades"].as_array().context("no upgrades")?;
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let pair = |upgrade: &Value| (text(&upgrade["package"]), text(&upgrade["installed"]));
-        Ok(all.iter().map(pair).collect())
-    }
-
-    fn resolved(&self, wanted: &[&str], banned: &[&str]) -> Result<Value> {
-        let names = |all: &[&str]| {
-            all.iter()
-                .map(|name| self.named(name, 2))
-                .collect::<Vec<_>>()
-        };
-        self.told(
-            "resolve",
-            &json!({ "wanted": names(wanted), "banned": names(banned) }),
-        )
-    }
-
-    /// The transaction for all that is wanted.
-    fn transaction(&self, wanted: &[&str]) -> Result<Value> {
-        let resolved = self.resolved(wanted, &[])?;
-        ensure!(resolved["excluded"] == json!([]), "{resolved:#}");
-        self.told("download", &resolved["transaction"])?;
-        Ok(resolved["transaction"].clone())
-    }
-
-    fn installed(&self) -> Result<BTreeSet<String>> {
-        let all: Vec<String> = serde_json::from_value(self.told("installed", &Value::Null)?)?;
-        Ok(all
-            .into_iter()
-            .filter(|name| name.starts_with("lab-"))
-            .collect())
-    }
-
-    /// Waits until the script of a package hangs.
-    fn hangs(&self) -> Result<()> {
-        until("a script hangs", LONG, || {
-            Ok(self.host.exec(["pgrep", "-x", "sleep"])?.ok().then_some(()))
-        })
-    }
-}
-
-/// Age of the package managers that a host has.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Age {
-    /// Those of the lab's own suite.
-    Old,
-    /// Those of Debian's newest suite.
-    New,
-}
-
 fn course(kind: &str, manager: &str, age: Age) -> Result<()> {
-    let spec = LabSpec::hosts(0).without_k3s().without_smartup();
-    let lab = Lab::up(&match age {
-        Age::Old => spec.manager_hosts(1),
-        Age::New => spec.new_manager_hosts(1),
-    })?;
+    let lab = manager_lab(age)?;
     let host = lab.host("h1")?;
-    host.write(
-        "/usr/local/bin/manager",
-        0o755,
-        std::fs::read(env!("CARGO_BIN_EXE_manager"))?,
-    )?;
     packages(host, kind, PACKAGES)?;
     let tried = Tried {
         host,

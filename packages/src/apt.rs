@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{Error, Result};
+use engine::{CommandOutput, Error, Result, folder_entries};
 use updates::{PackageName, UpdateImpact};
 
 use crate::output::{check_output, command_error, unexpected_output};
@@ -278,16 +278,22 @@ pub(crate) async fn install_transaction(
     host: &HostAccess,
     transaction: &PackageTransaction,
 ) -> Result<()> {
+    let wanted = version_arguments(&transaction.wanted);
+    let argv = apt_command(&["install"], wanted.iter().map(String::as_str));
+    let out = run_keeping_marks(host, &argv, &wanted).await?;
+    check_output("install packages", &out)
+}
+
+/// Runs an installation that names these builds; those that were installed automatically stay so.
+async fn run_keeping_marks(
+    host: &HostAccess,
+    argv: &[String],
+    wanted: &[String],
+) -> Result<CommandOutput> {
     // what is named counts as wanted by hand from then on, and would never be removed automatically
     let auto = host.run_command(&["apt-mark", "showauto"]).await?;
     check_output("list packages that were installed automatically", &auto)?;
-    let wanted = version_arguments(&transaction.wanted);
-    let out = host
-        .run_command(&apt_command(
-            &["install"],
-            wanted.iter().map(String::as_str),
-        ))
-        .await?;
+    let out = host.run_command(argv).await?;
     let auto: BTreeSet<_> = auto.stdout.lines().collect();
     let mut mark = vec!["apt-mark".to_owned(), "auto".to_owned()];
     mark.extend(
@@ -299,7 +305,7 @@ pub(crate) async fn install_transaction(
     if mark.len() > 2 {
         host.run_command(&mark).await?;
     }
-    check_output("install packages", &out)
+    Ok(out)
 }
 
 /// Name in `name=version`; Debian's package with an architecture has it in its name there.
@@ -337,6 +343,12 @@ pub(crate) async fn recover_dpkg(
     } else {
         Vec::new()
     };
+    if let Some(transaction) = interrupted
+        && (!simulated.success() || !more.is_empty())
+        && finish_from_cache(host, transaction).await?
+    {
+        return Ok(());
+    }
     if !more.is_empty() {
         return Err(unrecoverable_error(&format!(
             "apt-get -f install would also install {}",
@@ -358,6 +370,72 @@ pub(crate) async fn recover_dpkg(
         &configured
     };
     Err(unrecoverable_error(&out.last_lines(6)))
+}
+
+/// Installs the rest of a transaction from the files that were downloaded for it: the repositories
+/// may have other builds by now. False, with nothing changed, where these files are not enough.
+async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) -> Result<bool> {
+    let there = installed_packages(host).await?;
+    let rest: Vec<String> = transaction
+        .packages()
+        .filter(|package| !there.contains(package))
+        .map(ToString::to_string)
+        .collect();
+    let files = cached_files(host, &rest).await?;
+    if files.is_empty() {
+        return Ok(false);
+    }
+    // given files alone, apt first tries to mend without them, and apt 3 gives up there
+    let arguments = files.iter().chain(&rest).map(String::as_str);
+    let simulation = apt_command(&["-s", "--fix-broken", "install"], arguments.clone());
+    let simulated = host.run_command(&simulation).await?;
+    if !simulated.success()
+        || !undecided_changes(&simulated_changes(&simulated.stdout)?, Some(transaction)).is_empty()
+    {
+        return Ok(false);
+    }
+    let argv = apt_command(&["--fix-broken", "install"], arguments);
+    let out = run_keeping_marks(host, &argv, &rest).await?;
+    if out.success() {
+        Ok(true)
+    } else {
+        Err(unrecoverable_error(&out.last_lines(6)))
+    }
+}
+
+/// Files in apt's cache that these builds were downloaded to.
+async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String>> {
+    let query = [
+        "apt-config",
+        "shell",
+        "FOLDER",
+        "Dir::Cache::Archives/d",
+        "ARCH",
+        "APT::Architecture",
+    ];
+    let out = host.run_command(&query).await?;
+    let values: Vec<&str> = out.stdout.split('\'').collect();
+    let [_, folder, _, native, _] = values.as_slice() else {
+        return Err(command_error("find apt's cache", &out));
+    };
+    Ok(folder_entries(&host.host_path(folder))
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|file| build_of_file(file, native).is_some_and(|build| builds.contains(&build)))
+        .map(|file| format!("{folder}{file}"))
+        .collect())
+}
+
+/// Build in a file like `vim_2%3a9.0-1_amd64.deb`, as apt names it on a host of the architecture
+/// `native`.
+fn build_of_file(file: &str, native: &str) -> Option<String> {
+    let (name, rest) = file.strip_suffix(".deb")?.split_once('_')?;
+    let (version, arch) = rest.split_once('_')?;
+    let version = version.replace("%3a", ":");
+    Some(if ["all", native].contains(&arch) {
+        format!("{name}={version}")
+    } else {
+        format!("{name}:{arch}={version}")
+    })
 }
 
 /// Error for a state of dpkg that an administrator has to mend.
@@ -426,6 +504,18 @@ mod tests {
             changes,
             ..PackageTransaction::default()
         })
+    }
+
+    #[test]
+    fn builds_in_the_cache() {
+        for (file, build) in [
+            ("vim_2%3a9.0-1_amd64.deb", Some("vim=2:9.0-1")),
+            ("tzdata_2026a-1_all.deb", Some("tzdata=2026a-1")),
+            ("libc6_2.36-9_i386.deb", Some("libc6:i386=2.36-9")),
+            ("lock", None),
+        ] {
+            assert_eq!(build_of_file(file, "amd64").as_deref(), build);
+        }
     }
 
     #[test]

@@ -254,7 +254,8 @@ impl PackageManager {
     /// Mends what a package manager that was killed, or a host that crashed, has left behind: locks
     /// that nobody holds, packages that are there twice, not at all, or not configured. Does
     /// nothing when all is well, and does not finish the `interrupted` transaction: what is left of
-    /// it can be resolved again.
+    /// it can be resolved again. Only where the database cannot be whole without that rest, it is
+    /// installed, from what was downloaded.
     ///
     /// # Errors
     /// What cannot be mended.

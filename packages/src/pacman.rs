@@ -449,6 +449,15 @@ pub(crate) async fn install_transaction(
     host: &HostAccess,
     transaction: &PackageTransaction,
 ) -> Result<()> {
+    install_with_options(host, &[], transaction).await
+}
+
+/// Installs all of a transaction from pacman's cache, with more options for `pacman -U`.
+async fn install_with_options(
+    host: &HostAccess,
+    options: &[&str],
+    transaction: &PackageTransaction,
+) -> Result<()> {
     let files = cached_files(host, transaction.packages()).await?;
     // 4 stands for the question whether a package that is in conflict is to be removed: yes
     let remove: &[&str] = if transaction.removed.is_empty() {
@@ -456,7 +465,7 @@ pub(crate) async fn install_transaction(
     } else {
         &["--ask", "4"]
     };
-    install_files(host, remove, files).await?;
+    install_files(host, &[options, remove].concat(), files).await?;
     let new = transaction
         .changes
         .iter()
@@ -527,6 +536,13 @@ pub(crate) async fn recover_database(
     let killed = remove_stale_lock(host, LOCK)?;
     let there = installed_packages(host).await?;
     let names = by_name(&there);
+    if let Some(transaction) = interrupted
+        && killed
+        && has_unmet_dependencies(host, transaction).await?
+    {
+        // killed between packages that only go together
+        return install_with_options(host, &["--overwrite", "*"], transaction).await;
+    }
     // killed between the removal of a package's old build and the end of its new one, or before the
     // end of its script
     let half = |c: &&PackageChange| {
@@ -543,6 +559,18 @@ pub(crate) async fn recover_database(
         return Ok(());
     }
     install_files(host, &["--overwrite", "*"], files).await
+}
+
+/// True if a package of this transaction lacks what it depends on.
+async fn has_unmet_dependencies(
+    host: &HostAccess,
+    transaction: &PackageTransaction,
+) -> Result<bool> {
+    let out = host.run_command(&pacman_command(&["-Dk"])).await?;
+    Ok(transaction.packages().any(|p| {
+        out.stderr
+            .contains(&format!("dependency for '{}'", p.name()))
+    }))
 }
 
 pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {

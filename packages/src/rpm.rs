@@ -108,6 +108,23 @@ fn duplicate_builds<'a>(
         .collect()
 }
 
+/// Builds that a transaction that was killed has not reached. Without those that go beside other
+/// builds, as kernels do: `rpm -U` would remove these.
+fn pending_builds<'a>(
+    installed: &BTreeSet<PackageName>,
+    interrupted: Option<&'a PackageTransaction>,
+) -> Vec<&'a PackageName> {
+    let names = by_name(installed);
+    let changes = interrupted.into_iter().flat_map(|t| &t.changes);
+    changes
+        .filter(|change| match &change.from {
+            Some(from) => installed.contains(from) && !installed.contains(&change.to),
+            None => !names.contains_key(change.to.name()),
+        })
+        .map(|change| &change.to)
+        .collect()
+}
+
 /// True if the builds from before and after the change are both installed.
 fn has_both_builds(installed: &BTreeSet<PackageName>, change: &PackageChange) -> bool {
     let from = change.from.as_ref();
@@ -143,15 +160,21 @@ pub(crate) async fn recover_transaction(
     host: &HostAccess,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<()> {
-    let twice = duplicate_builds(&installed_packages(host).await?, interrupted)
+    let there = installed_packages(host).await?;
+    let twice = duplicate_builds(&there, interrupted)
         .into_iter()
         .map(|change| &change.to);
-    let files = cached_files(host, twice).await?;
+    let mut files = cached_files(host, twice).await?;
     if !files.is_empty() {
         // the new build once more, with its scripts, and the old one away
         let again = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
-        let argv: Vec<_> = again.into_iter().chain(files).collect();
-        let out = host.run_command(&argv).await?;
+        let test = [&again[..], &["--test".to_owned()], &files].concat();
+        if !host.run_command(&test).await?.success() {
+            // a package that was not reached yet needs an old build
+            let rest = pending_builds(&there, interrupted);
+            files.extend(cached_files(host, rest.into_iter()).await?);
+        }
+        let out = host.run_command(&[&again[..], &files].concat()).await?;
         if !out.success() {
             tracing::warn!("cannot install them once more: {}", out.last_lines(3));
         }
@@ -274,6 +297,8 @@ mod tests {
             change(Some("a-1-1.noarch"), "a-2-1.noarch"),
             change(Some("b-1-1.noarch"), "b-2-1.noarch"),
             change(None, "kernel-2-1.noarch"),
+            change(None, "kernel-3-1.noarch"),
+            change(None, "new-1-1.noarch"),
         ];
         let transaction = PackageTransaction {
             changes: changes.into(),
@@ -293,5 +318,10 @@ mod tests {
             [&change(Some("a-1-1.noarch"), "a-2-1.noarch")]
         );
         assert!(duplicate_builds(&there, None).is_empty());
+        assert_eq!(
+            BTreeSet::from_iter(pending_builds(&there, Some(&transaction))),
+            [&name("b-2-1.noarch"), &name("new-1-1.noarch")].into(),
+            "no kernel takes the place of the others"
+        );
     }
 }

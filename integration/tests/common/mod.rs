@@ -3,6 +3,7 @@
 
 mod control;
 pub mod driven;
+pub mod manager;
 pub mod reader;
 pub mod release;
 pub mod repository;

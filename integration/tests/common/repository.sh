@@ -1,10 +1,22 @@
 #!/bin/sh
 # repository.sh apt|dnf|zypper|pacman < PACKAGES
 #
-# Makes packages for one package manager, one for each line: name|[epoch:]version|relations|[before:|removal:]script, which runs after an
-# upgrade to it, before it, or before its own removal. Relations, with spaces between them, are name[:version] for what it needs,
-# replaces=NAME, machine for a package that is made for this machine's processor only, and fixes=CVE for a security fix. Version 1 is installed, all others are put into
-# the repository /srv/repo, which is served on port 8079. It may be run again with more.
+# Makes packages for one package manager, one for each line: name|[epoch:]version|relations|[WHEN:]script.
+# The script runs after an upgrade to the package, or with WHEN:
+#   before          before that upgrade
+#   removal         before its own removal
+#   removed         after its own removal (dpkg, rpm)
+#   last            at the end of the transaction: a trigger, %posttrans, or a hook
+# Relations have spaces between them:
+#   NAME[:VERSION]  what it needs, in this version at least
+#   with=NAME       what it needs in exactly its own version
+#   replaces=NAME   what it takes the place of
+#   machine         it is made for this machine's processor only (rpm)
+#   arch=ARCH       it is made for that processor (rpm)
+#   fixes=CVE       it is a security fix
+#   reboot          the advisory of that fix suggests a reboot (rpm)
+# Version 1 is installed, all others are put into the repository /srv/repo, which is served on port
+# 8079. It may be run again with more.
 set -eu
 manager=$1
 root=/srv
@@ -14,7 +26,7 @@ echo '%_dbpath /var/lib/rpm' > /etc/rpm/macros
 mkdir -p $root/first $root/repo $root/build
 cd $root/build
 
-# $1 name, $2 version, $3 needs, $4 script, $5 folder; $epoch, $when, $replaces, $machine
+# $1 name, $2 version, $3 needs, $4 script, $5 folder; $epoch, $when, $replaces, $with, $machine, $arch
 deb() {
   mkdir -p $1/DEBIAN $1/usr/share/$1 $1/etc
   echo $2 > $1/usr/share/$1/version
@@ -22,8 +34,13 @@ deb() {
   echo /etc/$1.conf > $1/DEBIAN/conffiles
   { printf 'Package: %s\nVersion: %s%s-1\nArchitecture: all\nMaintainer: the lab <lab@lab>\nDescription: of the lab\n' $1 "${epoch:+$epoch:}" $2
     [ -z "$replaces" ] || printf 'Replaces: %s\nConflicts: %s\n' $replaces $replaces
+    [ -z "$with" ] || echo "Depends: $with (= $2-1)"
     case $3 in '') ;; *:*) echo "Depends: ${3%:*} (>= ${3#*:})" ;; *) echo "Depends: $3" ;; esac; } > $1/DEBIAN/control
-  case $when in removal) file=prerm ;; *) file=${when}inst ;; esac
+  case $when in removal) file=prerm ;; removed) file=postrm ;; pre) file=preinst ;; *) file=postinst ;; esac
+  if [ $when = last ]; then
+    echo "interest-noawait $1" > $1/DEBIAN/triggers
+    set -- $1 $2 "$3" "[ \$1 = triggered ] || exec dpkg-trigger --no-await $1; $4" $5
+  fi
   [ -z "$4" ] || { printf '#!/bin/sh\n%s\n' "$4" > $1/DEBIAN/$file; chmod 755 $1/DEBIAN/$file; }
   dpkg-deb -b $1 $5 > /dev/null
 }
@@ -33,18 +50,25 @@ rpm() {
     [ -z "$replaces" ] || printf 'Obsoletes: %s\nProvides: %s\n' $replaces $replaces
     [ -z "$epoch" ] || echo "Epoch: $epoch"
     [ $1 != lab-shell ] || printf 'Provides: /bin/sh\nProvides: glibc\n'
+    [ -z "$with" ] || echo "Requires: $with = $2-1"
     case $3 in '') ;; *:*) echo "Requires: ${3%:*} >= ${3#*:}" ;; *) echo "Requires: $3" ;; esac
     printf '%%description\nOf the lab.\n%%install\nmkdir -p %%{buildroot}/usr/share/%s %%{buildroot}/etc\necho %s > %%{buildroot}/usr/share/%s/version\necho setting=%s > %%{buildroot}/etc/%s.conf\n' $1 $2 $1 $2 $1
-    case $when in removal) section=preun ;; *) section=$when ;; esac
+    case $when in removal) section=preun ;; removed) section=postun ;; last) section=posttrans ;; *) section=$when ;; esac
     [ -z "$4" ] || printf '%%%s\n%s\n' $section "$4"
     printf '%%files\n/usr/share/%s\n%%config(noreplace) /etc/%s.conf\n' $1 $1
   } > $1.spec
-  rpmbuild --quiet -bb --define "_topdir $root/build/rpm" --define "_rpmdir $5" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' $1.spec
+  rpmbuild --quiet -bb ${arch:+--target $arch} --define "_topdir $root/build/rpm" --define "_rpmdir $5" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' $1.spec
 }
 pkg() {
+  if [ $when = last ]; then
+    mkdir -p /etc/pacman.d/hooks
+    printf '[Trigger]\nOperation = Upgrade\nType = Package\nTarget = %s\n[Action]\nWhen = PostTransaction\nExec = /bin/sh -c "%s"\n' $1 "$4" > /etc/pacman.d/hooks/$1.hook
+    set -- $1 $2 "$3" '' $5
+  fi
   { printf 'pkgname=%s\npkgver=%s\npkgrel=1\narch=(any)\npkgdesc="of the lab"\nbackup=(etc/%s.conf)\noptions=(!strip !debug)\n' $1 $2 $1
     [ -z "$epoch" ] || echo "epoch=$epoch"
     [ -z "$replaces" ] || printf 'replaces=(%s)\nconflicts=(%s)\n' $replaces $replaces
+    [ -z "$with" ] || echo "depends=($with=$2-1)"
     case $3 in '') ;; *:*) echo "depends=('${3%:*}>=${3#*:}')" ;; *) echo "depends=($3)" ;; esac
     case $when in removal) function=pre_remove ;; *) function=${when}_upgrade ;; esac
     [ -z "$4" ] || { printf 'install=%s.install\n' $1; printf '%s() {\n%s\n}\n' $function "$4" > $1.install; }
@@ -55,14 +79,22 @@ pkg() {
 }
 while IFS='|' read -r name version relations script; do
   rm -rf $root/build/one; mkdir $root/build/one; cd $root/build/one
-  epoch= when=post needs= replaces= machine= fixes=
+  epoch= when=post needs= replaces= with= machine= arch= fixes= reboot=
   for relation in $relations; do
-    case $relation in replaces=*) replaces=${relation#*=} ;; machine) machine=yes ;; fixes=*) fixes=${relation#*=} ;; *) needs=$relation ;; esac
+    case $relation in
+      replaces=*) replaces=${relation#*=} ;;
+      with=*) with=${relation#*=} ;;
+      machine) machine=yes ;;
+      arch=*) machine=yes arch=${relation#*=} ;;
+      fixes=*) fixes=${relation#*=} ;;
+      reboot) reboot=yes ;;
+      *) needs=$relation ;;
+    esac
   done
   case $version in *:*) epoch=${version%%:*} version=${version#*:} ;; esac
-  case $script in before:*) when=pre script=${script#before:} ;; removal:*) when=removal script=${script#removal:} ;; esac
+  case $script in before:*) when=pre script=${script#before:} ;; removal:* | removed:* | last:*) when=${script%%:*} script=${script#*:} ;; esac
   case $version in 1) to=$root/first ;; *) to=$root/repo ;; esac
-  [ -z "$fixes" ] || echo $name $version $fixes >> $root/fixes
+  [ -z "$fixes" ] || echo $name $version $fixes $reboot >> $root/fixes
   case $manager in
     apt) deb $name $version "$needs" "$script" $to ;;
     dnf | zypper) rpm $name $version "$needs" "$script" $to ;;
@@ -77,10 +109,12 @@ index_rpms() {
   rm -rf $root/repo/repodata
   createrepo_c -q $root/repo
   { echo '<updates>'
-    while read -r name version fixes; do
+    while read -r name version fixes reboot; do
       printf '<update type="security"><id>LAB-%s</id><title>%s</title><issued date="2026-12-01 10:00:00"/><severity>Important</severity>' $fixes $name
       printf '<references><reference href="https://lab/%s" id="%s" title="%s" type="cve"/></references>' $fixes $fixes $fixes
-      printf '<pkglist><collection><package name="%s" version="%s" release="1" epoch="0" arch="noarch"/></collection></pkglist></update>' $name $version
+      printf '<pkglist><collection><package name="%s" version="%s" release="1" epoch="0" arch="noarch">' $name $version
+      [ -z "$reboot" ] || printf '<reboot_suggested>True</reboot_suggested>'
+      printf '</package></collection></pkglist></update>'
     done < $root/fixes
     echo '</updates>'; } > $root/updateinfo.xml
   modifyrepo_c --mdtype=updateinfo $root/updateinfo.xml $root/repo/repodata > /dev/null
