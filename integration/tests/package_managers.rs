@@ -477,9 +477,7 @@ fn fails(tried: &Tried<'_>) -> Result<()> {
         let transaction = tried.transaction(&[name])?;
         let failed = tried.ask("install", &transaction)?;
         ensure!(
-            failed.code == 1
-                && (failed.stderr.contains("script") || failed.stderr.contains("lab-broken"))
-                && !failed.stderr.contains("</"),
+            failed.code == 1 && failed.stderr.contains(name) && !failed.stderr.contains("</"),
             "{failed:?}"
         );
         Ok(transaction)

@@ -46,6 +46,23 @@ fn killed_in_each_phase(kind: &str, manager: &str, age: Age) -> Result<()> {
             killed_in(&tried, phase).with_context(|| format!("killed in phase '{phase}'"))?;
         }
     }
+    culprit_is_named(&tried)
+}
+
+/// The error for a script that fails names its package, though others are installed after it.
+fn culprit_is_named(tried: &Tried<'_>) -> Result<()> {
+    publish(
+        tried,
+        "lab-broken|1||\nlab-broken|2||exit 3\nlab-good|1||\nlab-good|2||\n",
+    )?;
+    let transaction = tried.transaction(&["lab-broken", "lab-good"])?;
+    let failed = tried.ask("install", &transaction)?;
+    ensure!(
+        failed.code == 1
+            && failed.stderr.contains("lab-broken")
+            && !failed.stderr.contains("lab-good"),
+        "{failed:?}"
+    );
     Ok(())
 }
 

@@ -485,21 +485,56 @@ async fn install_with_options(
 }
 
 async fn install_files(host: &HostAccess, more: &[&str], files: Vec<String>) -> Result<()> {
-    let argv: Vec<String> = pacman_command(&["-U"])
+    // only the order of the lines of both outputs says whose script has failed
+    let argv: Vec<String> = ["sh", "-c", "exec \"$@\" 2>&1", "sh"]
+        .map(str::to_owned)
         .into_iter()
+        .chain(pacman_command(&["-U"]))
         .chain(more.iter().map(|&word| word.to_owned()))
         .chain(files)
         .collect();
     let out = host.run_command(&argv).await?;
     check_output("install packages", &out)?;
-    let mut lines = out.stdout.lines().chain(out.stderr.lines());
-    match lines.find(|line| is_script_failure(line)) {
-        None => Ok(()),
-        Some(line) => Err(Error::failed(format!(
-            "a script of a package failed: {}",
-            line.trim_start_matches("error: ")
-        ))),
+    let failures = script_failures(&out.stdout);
+    if failures.is_empty() {
+        return Ok(());
     }
+    Err(Error::failed(format!(
+        "a script of a package failed: {}",
+        failures.join("; ")
+    )))
+}
+
+/// Failures of scripts in pacman's output, each with the package or hook that was at work.
+fn script_failures(printed: &str) -> Vec<String> {
+    let mut step = "pacman";
+    let mut failures = Vec::new();
+    for line in printed.lines() {
+        if is_script_failure(line) {
+            failures.push(format!("{step}: {}", line.trim_start_matches("error: ")));
+        } else if let Some(next) = parse_step(line) {
+            step = next;
+        }
+    }
+    failures
+}
+
+/// Step that begins with this line: `upgrading bash...`, or a hook's `( 1/12) Reloading units...`.
+fn parse_step(line: &str) -> Option<&str> {
+    if let Some(hook) = line.strip_prefix('(') {
+        let (count, name) = hook.split_once(") ")?;
+        return count.contains('/').then(|| name.trim_end_matches('.'));
+    }
+    let step = line.strip_suffix("...")?;
+    let (verb, name) = step.split_once(' ')?;
+    let verbs = [
+        "installing",
+        "upgrading",
+        "reinstalling",
+        "downgrading",
+        "removing",
+    ];
+    (verbs.contains(&verb) && !name.contains(' ')).then_some(step)
 }
 
 /// True if the line has alpm's words for a script that failed; alpm goes on after it.
@@ -633,6 +668,19 @@ mod tests {
                 &wanted(&["bash-5.2.1-1.x86_64", "new-1-1.any", "vim-1:9.1-1.x86_64"])
             )
             .is_empty()
+        );
+    }
+
+    #[test]
+    fn whose_script_has_failed() {
+        let failed = "command failed to execute correctly";
+        let printed = format!(
+            "upgrading a...\nupgrading b...\nremoving old files...\nerror: {failed}\n\
+             upgrading c...\n(1/1) Reloading units...\nerror: {failed}\n"
+        );
+        assert_eq!(
+            script_failures(&printed),
+            ["upgrading b", "Reloading units"].map(|step| format!("{step}: {failed}"))
         );
     }
 
