@@ -28,6 +28,14 @@ pub(crate) const SKIP_UNREACHABLE: &str = "--setopt=*.skip_if_unavailable=True";
 /// read anything; those before do not know the option.
 const SKIP_LOCK: &str = "--setopt=skip_system_repo_lock=True";
 
+/// Option for commands that may fetch metadata. Besides what dnf 5 fetches anyway it names the file
+/// lists: `needs-restarting` passes over a repository whose lists are not cached, and so over its
+/// advisories that suggest a reboot.
+fn metadata_option(manager: PackageManager) -> Option<String> {
+    (manager == PackageManager::Dnf5)
+        .then(|| "--setopt=optional_metadata_types=comps,updateinfo,filelists".to_owned())
+}
+
 /// Command of a package manager on this host.
 pub(crate) fn program_name(manager: PackageManager, host: &HostAccess) -> &'static str {
     match manager {
@@ -131,6 +139,7 @@ pub(crate) async fn refresh_repositories(
         let argv = [program, "-q", "-y", "--setopt=*.skip_if_unavailable=False"]
             .map(str::to_owned)
             .into_iter()
+            .chain(metadata_option(manager))
             .chain(without.clone())
             .chain(words(&["makecache", "--refresh"]))
             .collect::<Vec<_>>();
@@ -478,6 +487,7 @@ pub(crate) async fn download_packages(
     let there = installed_packages(host).await?;
     // dnf 5 knows it only as an option of the upgrade
     let mut argv = upgrade_command(manager, host, &["--downloadonly"], &there, wanted);
+    argv.splice(1..1, metadata_option(manager));
     argv.insert(1, "-y".into());
     check_output("download packages", &host.run_command(&argv).await?)
 }

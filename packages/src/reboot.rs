@@ -146,7 +146,7 @@ async fn by_manager(
             needs_restarting(&host.run_command(&argv).await?)
         }
         Some(manager @ PackageManager::Dnf5) => {
-            // it asks for more about the repositories than is cached, and does without
+            // without a repository that is not cached, it still knows the core packages
             let argv = ["dnf5", "-C", "-q", SKIP_UNREACHABLE, "needs-restarting"];
             needs_restarting(&run_query(manager, host, &argv.map(str::to_owned)).await?)
         }
