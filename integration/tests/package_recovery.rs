@@ -39,6 +39,7 @@ fn killed_in_each_phase(kind: &str, manager: &str, age: Age) -> Result<()> {
     };
     if tried.has_rpm() {
         packages(host, kind, "lab-shell|1||\n")?;
+        killed_in_replacement(&tried).context("killed in a replacement")?;
     }
     for phase in PHASES {
         // pacman runs no script of the old build in an upgrade
@@ -103,6 +104,25 @@ fn killed_in(tried: &Tried<'_>, phase: &str) -> Result<()> {
     tried.told("download", &newer)?;
     tried.told("install", &newer)?;
     ensure!(whole_version(tried, names)? == 3);
+    Ok(())
+}
+
+/// Kills rpm when a package is installed, and the one that it replaces is not yet removed.
+fn killed_in_replacement(tried: &Tried<'_>) -> Result<()> {
+    publish(
+        tried,
+        &format!("lab-old|1||\nlab-new|2|replaces=lab-old|{HANG}\n"),
+    )?;
+    let transaction = tried.transaction(&["lab-new"])?;
+    kill_when_hanging(tried, "install", &transaction)?;
+    tried.host.sh("rm /srv/repo/lab-new*")?;
+    publish(tried, "lab-new|3|replaces=lab-old|\n")?;
+    tried.told("recover", &transaction)?;
+    let there = tried.installed()?;
+    ensure!(
+        there.contains(&tried.named("lab-new", 2)) && !there.contains(&tried.named("lab-old", 1)),
+        "{there:?}"
+    );
     Ok(())
 }
 

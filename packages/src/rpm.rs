@@ -108,6 +108,22 @@ fn duplicate_builds<'a>(
         .collect()
 }
 
+/// New packages of a transaction that was killed before it had removed all that is replaced under
+/// another name. Without those that are beside other builds, as kernels are.
+fn unfinished_successors<'a>(
+    installed: &BTreeSet<PackageName>,
+    interrupted: &'a PackageTransaction,
+) -> Vec<&'a PackageName> {
+    if interrupted.removed.is_disjoint(installed) {
+        return Vec::new();
+    }
+    let names = by_name(installed);
+    let new = interrupted.changes.iter().filter(|c| c.from.is_none());
+    new.map(|change| &change.to)
+        .filter(|to| names.get(to.name()).is_some_and(|builds| *builds == [*to]))
+        .collect()
+}
+
 /// Builds that a transaction that was killed has not reached. Without those that go beside other
 /// builds, as kernels do: `rpm -U` would remove these.
 fn pending_builds<'a>(
@@ -164,7 +180,11 @@ pub(crate) async fn recover_transaction(
     let twice = duplicate_builds(&there, interrupted)
         .into_iter()
         .map(|change| &change.to);
-    let mut files = cached_files(host, twice).await?;
+    let successors = interrupted
+        .into_iter()
+        .flat_map(|t| unfinished_successors(&there, t));
+    let unfinished: Vec<_> = twice.chain(successors).collect();
+    let mut files = cached_files(host, unfinished.into_iter()).await?;
     if !files.is_empty() {
         // the new build once more, with its scripts, and the old one away
         let again = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
