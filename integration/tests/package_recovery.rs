@@ -191,25 +191,25 @@ fn whole_version(tried: &Tried<'_>, names: [&str; 2]) -> Result<u8> {
 }
 
 #[test]
-#[ignore = "a minute or two: make long-test"]
+#[ignore = "minutes: make long-test"]
 fn apt() -> Result<()> {
     killed_in_each_phase("apt", "apt", Age::Old)
 }
 
 #[test]
-#[ignore = "a minute or two: make long-test"]
+#[ignore = "minutes: make long-test"]
 fn dnf4() -> Result<()> {
     killed_in_each_phase("dnf", "dnf4", Age::Old)
 }
 
 #[test]
-#[ignore = "a minute or two: make long-test"]
+#[ignore = "minutes: make long-test"]
 fn zypper() -> Result<()> {
     killed_in_each_phase("zypper", "zypper", Age::Old)
 }
 
 #[test]
-#[ignore = "a minute or two: make long-test"]
+#[ignore = "minutes: make long-test"]
 fn pacman() -> Result<()> {
     killed_in_each_phase("pacman", "pacman", Age::Old)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::Result;
+use engine::{Error, Result};
 use updates::PackageName;
 
 use crate::output::{by_name, check_output};
@@ -185,15 +185,19 @@ pub(crate) async fn recover_transaction(
         .flat_map(|t| unfinished_successors(&there, t));
     let unfinished: Vec<_> = twice.chain(successors).collect();
     let mut files = cached_files(host, unfinished.into_iter()).await?;
+    let again = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
+    let test = [&again[..], &["--test".to_owned()], &files].concat();
+    // a package that was not reached yet needs an old build, which is gone or is to go
+    if unmet_dependencies(host, &there, interrupted)
+        .await?
+        .is_some()
+        || (!files.is_empty() && !host.run_command(&test).await?.success())
+    {
+        let rest = pending_builds(&there, interrupted);
+        files.extend(cached_files(host, rest.into_iter()).await?);
+    }
     if !files.is_empty() {
         // the new build once more, with its scripts, and the old one away
-        let again = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
-        let test = [&again[..], &["--test".to_owned()], &files].concat();
-        if !host.run_command(&test).await?.success() {
-            // a package that was not reached yet needs an old build
-            let rest = pending_builds(&there, interrupted);
-            files.extend(cached_files(host, rest.into_iter()).await?);
-        }
         let out = host.run_command(&[&again[..], &files].concat()).await?;
         if !out.success() {
             tracing::warn!("cannot install them once more: {}", out.last_lines(3));
@@ -210,7 +214,37 @@ pub(crate) async fn recover_transaction(
             check_output("remove what is installed twice", &out)?;
         }
     }
+    if interrupted.is_some()
+        && let Some(unmet) =
+            unmet_dependencies(host, &installed_packages(host).await?, interrupted).await?
+    {
+        let what = format!("packages lack what they need, and that cannot be mended: {unmet}");
+        return Err(Error::failed(what).hint("see rpm -Va --nofiles"));
+    }
     forget_files(host).await
+}
+
+/// rpm's complaint where packages of a transaction that has begun lack what they depend on. zypper
+/// may run one rpm for each package, and so leave none twice.
+async fn unmet_dependencies(
+    host: &HostAccess,
+    installed: &BTreeSet<PackageName>,
+    interrupted: Option<&PackageTransaction>,
+) -> Result<Option<String>> {
+    let Some(begun) = interrupted.filter(|t| t.packages().any(|p| installed.contains(p))) else {
+        return Ok(None);
+    };
+    let older = begun.changes.iter().filter_map(|c| c.from.as_ref());
+    let builds = older
+        .chain(begun.packages())
+        .filter(|p| installed.contains(p));
+    let verify = ["rpm", "-V", "--nofiles", "--noscripts"].map(str::to_owned);
+    let argv: Vec<_> = verify.into_iter().chain(builds.map(with_epoch)).collect();
+    let out = host.run_command(&argv).await?;
+    Ok(out
+        .stdout
+        .contains(" is needed by ")
+        .then(|| out.last_lines(6)))
 }
 
 /// Files that packages were downloaded to, as far as they are still there.
