@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 /// Script that hangs while there is a file `/srv/hang`.
 const HANG: &str = "[ ! -e /srv/hang ] || sleep infinity";
 
+/// Bytes of a file that takes long enough to unpack for a kill in the middle.
+const LARGE: u64 = 300_000_000;
+
 /// Server of the repository that hangs in the middle of each package.
 const STALLING_SERVER: &str = "
 import http.server, os
@@ -27,7 +30,9 @@ server.serve_forever()
 ";
 
 /// Phases of an upgrade; those of scripts as `repository.sh` calls them.
-const PHASES: [&str; 6] = ["before", "after", "removal", "removed", "last", "download"];
+const PHASES: [&str; 7] = [
+    "before", "unpack", "after", "removal", "removed", "last", "download",
+];
 
 fn killed_in_each_phase(kind: &str, manager: &str, age: Age) -> Result<()> {
     let lab = manager_lab(age)?;
@@ -72,21 +77,24 @@ fn killed_in(tried: &Tried<'_>, phase: &str) -> Result<()> {
     let (program, library) = (format!("lab-{phase}"), format!("lab-{phase}-lib"));
     let names = [program.as_str(), library.as_str()];
     let (old_script, new_script) = match phase {
-        "download" => (String::new(), String::new()),
+        "download" | "unpack" => (String::new(), String::new()),
         "after" => (String::new(), HANG.to_owned()),
         "removal" | "removed" => (format!("{phase}:{HANG}"), String::new()),
         _ => (String::new(), format!("{phase}:{HANG}")),
     };
-    publish(
-        tried,
-        &(builds(names, 1, &old_script) + &builds(names, 2, &new_script)),
-    )?;
+    let mut upgrade = builds(names, 2, &new_script);
+    if phase == "unpack" {
+        upgrade = upgrade.replace("with=", &format!("size={LARGE} with="));
+    }
+    publish(tried, &(builds(names, 1, &old_script) + &upgrade))?;
     if tried.kind == "apt" {
         tried.host.run(["apt-mark", "auto", &library])?;
     }
     let transaction = resolve_version(tried, names, 2)?;
     if phase == "download" {
         kill_download(tried, &transaction)?;
+    } else if phase == "unpack" {
+        kill_unpacking(tried, &transaction)?;
     } else {
         tried.told("download", &transaction)?;
         kill_when_hanging(tried, "install", &transaction)?;
@@ -150,6 +158,22 @@ fn kill_download(tried: &Tried<'_>, transaction: &Value) -> Result<()> {
     let mut server = tried.host.spawn(["python3", "-c", STALLING_SERVER])?;
     server.line()?.context("the server does not listen")?;
     kill_when_hanging(tried, "download", transaction)
+}
+
+/// Kills an installation that has written a part of the large file.
+fn kill_unpacking(tried: &Tried<'_>, transaction: &Value) -> Result<()> {
+    let file = "/usr/share/lab-unpack/large*";
+    let begun = format!("until [ -s {file} ]; do sleep 0.01; done");
+    tried.told("download", transaction)?;
+    let host = tried.host;
+    host.write("/srv/transaction", 0o644, transaction.to_string())?;
+    let install = format!("manager {} install < /srv/transaction", tried.manager);
+    let mut running = host.spawn(["sh", "-c", &install])?;
+    host.run(["timeout", "120", "sh", "-c", &begun])?;
+    running.kill()?;
+    let written: u64 = host.sh(&format!("stat -c %s {file}"))?.trim().parse()?;
+    ensure!(written < LARGE, "the kill came too late");
+    Ok(())
 }
 
 /// Runs a command of `manager` until it hangs, and kills it with all that it has started.

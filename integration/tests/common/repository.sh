@@ -13,6 +13,7 @@
 #   replaces=NAME   what it takes the place of
 #   machine         it is made for this machine's processor only (rpm)
 #   arch=ARCH       it is made for that processor (rpm)
+#   size=BYTES      it has a file `large` of this size
 #   fixes=CVE       it is a security fix
 #   reboot          the advisory of that fix suggests a reboot (rpm)
 # Version 1 is installed, all others are put into the repository /srv/repo, which is served on port
@@ -26,10 +27,11 @@ echo '%_dbpath /var/lib/rpm' > /etc/rpm/macros
 mkdir -p $root/first $root/repo $root/build
 cd $root/build
 
-# $1 name, $2 version, $3 needs, $4 script, $5 folder; $epoch, $when, $replaces, $with, $machine, $arch
+# $1 name, $2 version, $3 needs, $4 script, $5 folder; $epoch, $when, $replaces, $with, $machine, $arch, $size
 deb() {
   mkdir -p $1/DEBIAN $1/usr/share/$1 $1/etc
   echo $2 > $1/usr/share/$1/version
+  [ -z "$size" ] || truncate -s $size $1/usr/share/$1/large
   echo "setting=$2" > $1/etc/$1.conf
   echo /etc/$1.conf > $1/DEBIAN/conffiles
   { printf 'Package: %s\nVersion: %s%s-1\nArchitecture: all\nMaintainer: the lab <lab@lab>\nDescription: of the lab\n' $1 "${epoch:+$epoch:}" $2
@@ -42,7 +44,7 @@ deb() {
     set -- $1 $2 "$3" "[ \$1 = triggered ] || exec dpkg-trigger --no-await $1; $4" $5
   fi
   [ -z "$4" ] || { printf '#!/bin/sh\n%s\n' "$4" > $1/DEBIAN/$file; chmod 755 $1/DEBIAN/$file; }
-  dpkg-deb -b $1 $5 > /dev/null
+  dpkg-deb ${size:+-Zgzip} -b $1 $5 > /dev/null
 }
 rpm() {
   { printf 'Name: %s\nVersion: %s\nRelease: 1\nSummary: of the lab\nLicense: none\nAutoReqProv: no\n' $1 $2
@@ -53,6 +55,7 @@ rpm() {
     [ -z "$with" ] || echo "Requires: $with = $2-1"
     case $3 in '') ;; *:*) echo "Requires: ${3%:*} >= ${3#*:}" ;; *) echo "Requires: $3" ;; esac
     printf '%%description\nOf the lab.\n%%install\nmkdir -p %%{buildroot}/usr/share/%s %%{buildroot}/etc\necho %s > %%{buildroot}/usr/share/%s/version\necho setting=%s > %%{buildroot}/etc/%s.conf\n' $1 $2 $1 $2 $1
+    [ -z "$size" ] || echo "truncate -s $size %{buildroot}/usr/share/$1/large"
     case $when in removal) section=preun ;; removed) section=postun ;; last) section=posttrans ;; *) section=$when ;; esac
     [ -z "$4" ] || printf '%%%s\n%s\n' $section "$4"
     printf '%%files\n/usr/share/%s\n%%config(noreplace) /etc/%s.conf\n' $1 $1
@@ -72,20 +75,23 @@ pkg() {
     case $3 in '') ;; *:*) echo "depends=('${3%:*}>=${3#*:}')" ;; *) echo "depends=($3)" ;; esac
     case $when in removal) function=pre_remove ;; *) function=${when}_upgrade ;; esac
     [ -z "$4" ] || { printf 'install=%s.install\n' $1; printf '%s() {\n%s\n}\n' $function "$4" > $1.install; }
-    printf 'package() {\n mkdir -p $pkgdir/usr/share/$pkgname $pkgdir/etc\n echo $pkgver > $pkgdir/usr/share/$pkgname/version\n echo setting=$pkgver > $pkgdir/etc/$pkgname.conf\n}\n'
+    printf 'package() {\n mkdir -p $pkgdir/usr/share/$pkgname $pkgdir/etc\n echo $pkgver > $pkgdir/usr/share/$pkgname/version\n echo setting=$pkgver > $pkgdir/etc/$pkgname.conf\n'
+    [ -z "$size" ] || echo " head -c $size /dev/zero > \$pkgdir/usr/share/$1/large"
+    echo '}'
   } > PKGBUILD
   chown -R nobody . $5
   runuser -u nobody -- env HOME=$root/build PKGDEST=$5 PKGEXT=.pkg.tar.gz makepkg -f --nodeps 2> log || { cat log; exit 1; }
 }
 while IFS='|' read -r name version relations script; do
   rm -rf $root/build/one; mkdir $root/build/one; cd $root/build/one
-  epoch= when=post needs= replaces= with= machine= arch= fixes= reboot=
+  epoch= when=post needs= replaces= with= machine= arch= size= fixes= reboot=
   for relation in $relations; do
     case $relation in
       replaces=*) replaces=${relation#*=} ;;
       with=*) with=${relation#*=} ;;
       machine) machine=yes ;;
       arch=*) machine=yes arch=${relation#*=} ;;
+      size=*) size=${relation#*=} ;;
       fixes=*) fixes=${relation#*=} ;;
       reboot) reboot=yes ;;
       *) needs=$relation ;;
