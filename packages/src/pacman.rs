@@ -23,6 +23,8 @@ use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade};
 const APART: &str = "/var/cache/smartup/pacman";
 /// Held while packages change; pacman makes it and removes it.
 const LOCK: &str = "/var/lib/pacman/db.lck";
+/// Database of installed packages: a folder `NAME-VERSION` for each.
+const LOCAL: &str = "/var/lib/pacman/local";
 
 fn pacman_command(more: &[&str]) -> Vec<String> {
     ["pacman", "--noconfirm"]
@@ -569,15 +571,15 @@ pub(crate) async fn recover_database(
     interrupted: Option<&PackageTransaction>,
 ) -> Result<()> {
     let killed = remove_stale_lock(host, LOCK)?;
-    let there = installed_packages(host).await?;
-    let names = by_name(&there);
     if let Some(transaction) = interrupted
-        && killed
-        && has_unmet_dependencies(host, transaction).await?
+        && (remove_unfinished_entries(host, transaction)?
+            || (killed && has_unmet_dependencies(host, transaction).await?))
     {
-        // killed between packages that only go together
+        // killed while it unpacked, or between packages that only go together
         return install_with_options(host, &["--overwrite", "*"], transaction).await;
     }
+    let there = installed_packages(host).await?;
+    let names = by_name(&there);
     // killed between the removal of a package's old build and the end of its new one, or before the
     // end of its script
     let half = |c: &&PackageChange| {
@@ -594,6 +596,30 @@ pub(crate) async fn recover_database(
         return Ok(());
     }
     install_files(host, &["--overwrite", "*"], files).await
+}
+
+/// Removes this transaction's entries in [`LOCAL`] that have no description; whether there was one.
+/// pacman makes the folder before it unpacks a package and describes it afterwards, and refuses to
+/// install over an entry that it cannot read.
+fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction) -> Result<bool> {
+    let mut removed = false;
+    for package in transaction.packages().map(ToString::to_string) {
+        let Some((build, _arch)) = package.rsplit_once('.') else {
+            continue;
+        };
+        for entry in folder_entries(&host.host_path(LOCAL)).filter(|e| e.file_name() == build) {
+            let is_unfinished = match fs::metadata(entry.path().join("desc")) {
+                Ok(description) => description.len() == 0,
+                Err(e) => e.kind() == std::io::ErrorKind::NotFound,
+            };
+            if is_unfinished {
+                fs::remove_dir_all(entry.path())
+                    .context(format!("cannot remove the unfinished {LOCAL}/{build}"))?;
+                removed = true;
+            }
+        }
+    }
+    Ok(removed)
 }
 
 /// True if a package of this transaction lacks what it depends on.
