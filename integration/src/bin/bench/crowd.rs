@@ -134,6 +134,7 @@ agent*)
 {ca}END
     cat >/var/lib/rancher/k3s/agent/kubelet.kubeconfig <<'END'
 {kubeconfig}END
+    ln -sf kubelet.kubeconfig /var/lib/rancher/k3s/agent/k3scontroller.kubeconfig
     systemd-notify --ready
     exec sleep infinity ;;
 --version) cat <<'END' ;;
