@@ -58,7 +58,7 @@ pub fn measure(program: &Program) -> Result<Crowd> {
     let joining = until("the agents have joined", LIMIT, || {
         control
             .peak_memory(|| control.run(&join))
-            .inspect_err(|error| eprintln!("once more, after {error}"))
+            .inspect_err(|error| eprintln!("once more, after {:.600}", error.to_string()))
             .map(Some)
     })?;
     settle(crew.servers)?;
