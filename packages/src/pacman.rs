@@ -602,21 +602,23 @@ pub(crate) async fn recover_database(
 /// pacman makes the folder before it unpacks a package and describes it afterwards, and refuses to
 /// install over an entry that it cannot read.
 fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction) -> Result<bool> {
+    let builds: BTreeSet<String> = transaction
+        .packages()
+        .filter_map(|package| Some(package.to_string().rsplit_once('.')?.0.to_owned()))
+        .collect();
     let mut removed = false;
-    for package in transaction.packages().map(ToString::to_string) {
-        let Some((build, _arch)) = package.rsplit_once('.') else {
+    for entry in folder_entries(&host.host_path(LOCAL)) {
+        let Some(build) = entry.file_name().to_str().and_then(|name| builds.get(name)) else {
             continue;
         };
-        for entry in folder_entries(&host.host_path(LOCAL)).filter(|e| e.file_name() == build) {
-            let is_unfinished = match fs::metadata(entry.path().join("desc")) {
-                Ok(description) => description.len() == 0,
-                Err(e) => e.kind() == std::io::ErrorKind::NotFound,
-            };
-            if is_unfinished {
-                fs::remove_dir_all(entry.path())
-                    .context(format!("cannot remove the unfinished {LOCAL}/{build}"))?;
-                removed = true;
-            }
+        let is_unfinished = match fs::metadata(entry.path().join("desc")) {
+            Ok(description) => description.len() == 0,
+            Err(e) => e.kind() == std::io::ErrorKind::NotFound,
+        };
+        if is_unfinished {
+            fs::remove_dir_all(entry.path())
+                .context(format!("cannot remove the unfinished {LOCAL}/{build}"))?;
+            removed = true;
         }
     }
     Ok(removed)
