@@ -15,6 +15,7 @@ use crate::memory;
 use crate::program::Program;
 
 const READY_LIMIT: Duration = Duration::from_secs(240);
+const WRITES_LIMIT: Duration = Duration::from_secs(120);
 const PORT: u16 = 9443;
 
 /// The floating address.
@@ -269,7 +270,7 @@ pub fn etcd_status(server: &Host) -> Result<serde_json::Value> {
 /// Waits until all writes of so long a time, from now on, were acknowledged.
 pub fn await_writes(writes: &Writes, calm: Duration) -> Result<()> {
     let since = now();
-    until("writes go well", READY_LIMIT, || {
+    until("writes go well", WRITES_LIMIT, || {
         Ok(writes.go_well_for(calm, since).then_some(()))
     })
 }
