@@ -290,10 +290,33 @@ impl Systemd {
     /// # Errors
     /// When systemd does not answer.
     pub async fn active_state(&self, name: &str) -> Result<String> {
+        self.unit_property(name, "ActiveState").await
+    }
+
+    /// [`UnitState::fragment`] alone.
+    ///
+    /// # Errors
+    /// When systemd does not answer.
+    pub async fn unit_file(&self, name: &str) -> Result<Option<PathBuf>> {
+        let path = self.unit_property(name, "FragmentPath").await?;
+        Ok((!path.is_empty()).then(|| path.into()))
+    }
+
+    /// True if a unit is active, and its links on the disk say that it is enabled.
+    async fn is_active_and_enabled(&self, name: &str) -> Result<bool> {
+        if self.active_state(name).await? != "active" {
+            return Ok(false);
+        }
+        let state = self.manager().await?.get_unit_file_state(name).await;
+        Ok(state.is_ok_and(|state| state == "enabled"))
+    }
+
+    /// A property of a unit that is a text.
+    async fn unit_property(&self, name: &str, property: &str) -> Result<String> {
         let what = format!("cannot read the state of {name}");
-        let path = self.manager().await?.load_unit(name).await.context(&what)?;
-        let state = self.property(&path, "Unit", "ActiveState").await;
-        state.and_then(OwnedVariant::try_into).context(what)
+        let path = ObjectPath::try_from(unit_object_path(name)).context(&what)?;
+        let value = self.property(&path, "Unit", property).await;
+        value.and_then(OwnedVariant::try_into).context(what)
     }
 
     /// [`UnitState::is_running`] alone.
@@ -654,6 +677,20 @@ impl Systemd {
     }
 }
 
+/// D-Bus path of a unit (`sd_bus_path_encode(3)`); systemd loads the unit when it is asked there.
+fn unit_object_path(name: &str) -> String {
+    let mut path = String::from("/org/freedesktop/systemd1/unit/");
+    for byte in name.bytes() {
+        if byte.is_ascii_alphanumeric() {
+            path.push(char::from(byte));
+        } else {
+            path.push('_');
+            path.push_str(&crate::encode_hex(&[byte]));
+        }
+    }
+    path
+}
+
 /// True if the inhibitor forbids a shutdown, rather than delays it.
 fn blocks_shutdown((what, _, _, how, ..): &Inhibitor) -> bool {
     how == "block" && what.split(':').any(|one| one == "shutdown")
@@ -747,6 +784,12 @@ impl Step for UnitStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
+        // the usual case, at a fraction of the whole state's cost
+        if !restart_marker(&self.unit).exists()
+            && host.systemd.is_active_and_enabled(&self.unit).await?
+        {
+            return Ok(StepState::InSync);
+        }
         let state = host.systemd.unit_state(&self.unit).await?;
         let mut changes = Vec::new();
         if state.load == "masked" {
@@ -863,6 +906,14 @@ impl Step for ReloadUnitStep {
 #[cfg(test)]
 mod tests {
     use super::state_with_job;
+
+    #[test]
+    fn a_units_path_is_the_one_that_systemd_answers() {
+        assert_eq!(
+            unit_object_path("k3s-agent.service"),
+            "/org/freedesktop/systemd1/unit/k3s_2dagent_2eservice"
+        );
+    }
 
     #[test]
     fn what_is_about_to_change_is_not_at_rest() {

@@ -206,13 +206,12 @@ impl Step for StartStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let unit = host.systemd.unit_state(UNIT).await?;
-        Ok(match judge_unit(host, &unit) {
+        Ok(match examine_firewall(host).await? {
             FirewallSituation::LeftAlone => StepState::InSync,
             FirewallSituation::Absent | FirewallSituation::WillStart => {
                 StepState::drifted(format!("start {UNIT}, with ssh let in"))
             }
-            FirewallSituation::Runs => match unit.active.as_str() {
+            FirewallSituation::Runs => match host.systemd.active_state(UNIT).await?.as_str() {
                 "active" => match Firewalld::connect(host)
                     .await?
                     .daemon_state()

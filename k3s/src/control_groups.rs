@@ -20,9 +20,14 @@ pub async fn control_groups(
     settings: &K3sSettings,
     source: &K3sSource,
 ) -> Option<PreflightFinding> {
-    let version: ComparableVersion = source_version(source).await?.parse().ok()?;
     let flags = settings.flags_in(&EnvFile::of_unit(settings.role));
-    Some(match kubelet_starts(&version, &flags) {
+    // k3s is started for its version only where that matters
+    let starts = if is_unified() || allows_v1(&flags) {
+        Ok(())
+    } else {
+        takes_v1(&source_version(source).await?.parse().ok()?, &flags)
+    };
+    Some(match starts {
         Ok(()) => PreflightFinding::ok(
             PreflightCheck::ControlGroups,
             "the kubelet takes this host's control groups",
@@ -37,16 +42,24 @@ pub async fn control_groups(
 /// # Errors
 /// Refused, with what to do.
 pub(crate) fn kubelet_starts(version: &ComparableVersion, flags: &K3sFlags) -> Result<()> {
-    let unified = Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-    if unified {
+    if is_unified() {
         Ok(())
     } else {
         takes_v1(version, flags)
     }
 }
 
+/// True if this host has control groups of v2 alone.
+fn is_unified() -> bool {
+    Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+}
+
+fn allows_v1(flags: &K3sFlags) -> bool {
+    flags.values("--kubelet-arg").any(|arg| arg == ALLOWED)
+}
+
 fn takes_v1(version: &ComparableVersion, flags: &K3sFlags) -> Result<()> {
-    if version.minor() < REFUSED_FROM || flags.values("--kubelet-arg").any(|arg| arg == ALLOWED) {
+    if version.minor() < REFUSED_FROM || allows_v1(flags) {
         return Ok(());
     }
     Err(Error::refused(format!(

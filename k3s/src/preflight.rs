@@ -96,8 +96,8 @@ async fn takes_part(host: &Host, settings: &K3sSettings) -> Result<bool> {
         units.push(UpstreamInstall::unit(settings.role).into());
     }
     for unit in units {
-        let unit = host.systemd.unit_state(&unit).await?;
-        if unit.is_running() || unit.active == "deactivating" {
+        let state = host.systemd.active_state(&unit).await?;
+        if !matches!(state.as_str(), "inactive" | "failed") {
             return Ok(paths::ca(settings.role).exists());
         }
     }

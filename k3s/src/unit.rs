@@ -20,8 +20,7 @@ pub struct VendorUnit {
 /// The unit that a package ships for a role, if one does. smartup's own is in
 /// `/etc/systemd/system`.
 pub async fn find_vendor_unit(host: &Host, role: Role) -> Result<Option<VendorUnit>> {
-    let state = host.systemd.unit_state(&paths::unit(role)).await?;
-    match state.fragment {
+    match host.systemd.unit_file(&paths::unit(role)).await? {
         Some(path) if !path.starts_with("/etc/systemd/system") => {
             let text = std::fs::read_to_string(&path)
                 .context(format!("cannot read {}", path.display()))?;
@@ -44,7 +43,7 @@ pub fn is_foreign(host: &Host, path: &Path) -> bool {
 /// # Errors
 /// When systemd does not answer, or the unit cannot be read.
 pub async fn unit_program(host: &Host, role: Role) -> Result<Option<PathBuf>> {
-    let Some(path) = host.systemd.unit_state(&paths::unit(role)).await?.fragment else {
+    let Some(path) = host.systemd.unit_file(&paths::unit(role)).await? else {
         return Ok(None);
     };
     let text = std::fs::read_to_string(&path).context(format!("cannot read {}", path.display()))?;
