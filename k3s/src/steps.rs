@@ -28,8 +28,9 @@ use crate::{EnvFile, JoinTarget, K3sFlags, UpstreamInstall};
 pub struct K3sSteps {
     /// Steps that put files in place; nothing of it needs the token.
     pub files: StepPlan,
-    /// The token, and the start, which does not wait. The firewall and the unit's drop-ins must be
-    /// there by then.
+    /// The token, and what k3s finds in its data folder.
+    pub data: StepPlan,
+    /// The start, which does not wait. The firewall and the unit's drop-ins must be there by then.
     pub start: StepPlan,
     /// A joining server gets its vote in etcd.
     pub vote: StepPlan,
@@ -77,7 +78,7 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         });
         files.push(env);
     } else {
-        steps.start.push(env);
+        steps.data.push(env);
     }
     if vendor.is_none() {
         let env = paths::env(settings.role);
@@ -107,23 +108,23 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         None => {}
     }
 
-    let start = &mut steps.start;
+    let data = &mut steps.data;
     if settings.runtime == ContainerRuntime::Docker {
-        start.push(UnitStep {
+        data.push(UnitStep {
             unit: "docker.service".into(),
             on_change: OnChange::Restart,
             wait: true,
         });
     }
-    start.push(DataStep);
+    data.push(DataStep);
     if settings.declarative {
-        start.push(ImagesStep {
+        data.push(ImagesStep {
             archives: settings.images.archives.clone(),
             unit,
         });
     }
     if settings.adopts {
-        start.push(RetireStep {
+        steps.start.push(RetireStep {
             role: settings.role,
             node_ip: settings.node_ip,
         });
@@ -132,7 +133,7 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
     if settings.role == Role::Server && !settings.first {
         start_unit.joins = Some(settings.join_target());
     }
-    start.push(start_unit);
+    steps.start.push(start_unit);
     if settings.role == Role::Server {
         if !settings.first {
             steps.vote.push(EtcdVoteStep);

@@ -502,14 +502,28 @@ impl HostSetup {
             .transpose()?
             .unwrap_or_default();
         prepare.append(vip_files);
+        let mut image = StepPlan::default();
+        if let Some(operator) = operator_image_if_possible()? {
+            image.push(ImageStep {
+                image: operator,
+                runtime: self.membership.runtime,
+            });
+        }
+        let mut k3s_start = k3s.data;
+        // k3s imports it while it waits to be let in; the first server has time later, while the
+        // others join
+        if !self.membership.first && !self.k3s.registered {
+            k3s_start.append(std::mem::take(&mut image));
+        }
+        k3s_start.append(k3s.start);
         // one that runs has to know its new checks before k3s restarts, or it keeps the VIP of an
         // API that is away; for one that is still to be started k3s does not wait
         let runs =
             self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await?;
         let (mut start, second) = if runs {
-            (vip_start, k3s.start)
+            (vip_start, k3s_start)
         } else {
-            (k3s.start, vip_start)
+            (k3s_start, vip_start)
         };
         start.append(second);
         let mut node = k3s.node;
@@ -523,12 +537,7 @@ impl HostSetup {
         }
         // last: the next host's turn does not wait for these
         node.append(node_filter_plan(host, &self.membership).await?);
-        if let Some(image) = operator_image_if_possible()? {
-            node.push(ImageStep {
-                image,
-                runtime: self.membership.runtime,
-            });
-        }
+        node.append(image);
         Ok(SetupParts {
             prepare,
             start,
