@@ -18,6 +18,8 @@ use crate::settings::paths;
 const LIMIT: Duration = Duration::from_secs(2);
 /// The same for one member among several, so that a dead one does not hold up the others' report.
 const HEALTH_LIMIT: Duration = Duration::from_secs(1);
+/// Time after which another member is asked as well, while this one has not answered.
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// A change of the membership has to reach a majority's disks first.
 const CHANGE_LIMIT: Duration = Duration::from_secs(5);
 /// An answer may have as many bytes: a page of Secrets, of which each has 1 MiB at most.
@@ -517,9 +519,16 @@ impl EtcdClient {
     /// # Errors
     /// When no member answers.
     pub async fn votes_here(&self) -> Result<bool, EtcdError> {
-        Ok(self
-            .own_member(&self.list_members().await?)
-            .is_some_and(|own| !own.learner))
+        // a hedged request: a joiner is silent for seconds ([`EtcdClient::promote_here`])
+        let of_another = async {
+            tokio::time::sleep(HEDGE_DELAY).await;
+            self.members_at(self.others.first()?).await.ok()
+        };
+        let members = tokio::select! {
+            members = self.list_members() => members?,
+            Some(members) = of_another => members,
+        };
+        Ok(self.own_member(&members).is_some_and(|own| !own.learner))
     }
 
     /// This server among `members`; None until its etcd has started and told them its name.
@@ -1137,6 +1146,14 @@ mod tests {
         })
         .await;
         assert!(first.promote_here().await.unwrap() && first.votes_here().await.unwrap());
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let unheard = EtcdClient {
+            local: format!("https://{}", silent.local_addr().unwrap()),
+            ..trust.client(&a, &[&a])
+        };
+        let before_it_is_given_up = LIMIT.mul_f32(0.95);
+        let votes = tokio::time::timeout(before_it_is_given_up, unheard.votes_here());
+        assert!(votes.await.unwrap().unwrap());
         let own = first.list_members().await.unwrap()[0].id;
         assert!(matches!(
             first.promote_at(&a.client, own).await,
