@@ -293,14 +293,19 @@ fn make_folders(dir: &Path, journal: &Journal) -> Result<()> {
     Ok(())
 }
 
-/// Makes names in a folder last.
+/// Makes names in a folder last. The empty path, a bare name's parent, is the working folder.
 pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    File::open(dir)?.sync_all()
+    File::open(Path::new(".").join(dir))?.sync_all()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bare_name_has_a_folder_to_sync() {
+        sync_dir(Path::new("config").parent().unwrap()).unwrap();
+    }
 
     #[test]
     fn writes_whole_files_with_their_mode() {

@@ -205,9 +205,7 @@ fn owner_for_new(folder: &Path) -> Result<Option<(u32, u32)>> {
 /// Puts a file of mode 0600 in place whole, synced. Whoever calls has the lock, so that the
 /// temporary file can have one name.
 fn replace_file(path: &Path, content: &[u8], owner: Option<(u32, u32)>) -> Result<()> {
-    // the folder is synced, and a bare name has none
-    let with_folder = Path::new(".").join(path);
-    engine::replace_file(&with_folder, 0o600, |file| {
+    engine::replace_file(path, 0o600, |file| {
         let meta = file.metadata()?;
         if let Some((uid, gid)) = owner
             && (meta.uid(), meta.gid()) != (uid, gid)
