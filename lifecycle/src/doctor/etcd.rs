@@ -55,12 +55,7 @@ pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
 /// Every member is a healthy voter.
 fn check_members(members: &[MemberState]) -> DoctorFinding {
     let quorum = Quorum::of(members);
-    let sum = format!(
-        "{}, {} healthy, {} needed",
-        cluster::pluralize(quorum.voters, "member"),
-        quorum.healthy,
-        quorum.needed()
-    );
+    let sum = quorum.to_string();
     let ill: Vec<String> = members
         .iter()
         .filter(|m| !m.is_healthy())
