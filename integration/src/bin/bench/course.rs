@@ -8,12 +8,13 @@ use anyhow::{Context as _, Result};
 use crate::cluster::{Crew, api, node_ready, unit_start};
 use integration::clock::now;
 
-/// Says when the API of the server on which it runs is ready. Asked each 100 ms by a process that
-/// is small beside k3s.
-const API: &str = "t=/var/lib/rancher/k3s/server/tls
-    until curl -fs -m 2 --cacert $t/server-ca.crt --cert $t/client-admin.crt --key $t/client-admin.key https://127.0.0.1:$0/readyz
-    do sleep 0.1; done >/dev/null
-    date +%s.%N";
+/// Says when the API of the server on which it runs is ready. One curl asks each 100 ms: a new one
+/// each time would take a fifth of a processor for each server.
+const API: &str = r#"t=/var/lib/rancher/k3s/server/tls
+    grep -qx 200 < <(exec curl -s -m 2 --rate 10/s -w '%{stderr}%{http_code}\n' \
+        --cacert $t/server-ca.crt --cert $t/client-admin.crt --key $t/client-admin.key \
+        "https://127.0.0.1:$0/readyz?[1-99999]" 2>&1 >/dev/null) && date +%s.%N
+    kill $!"#;
 
 /// Times since the command's start.
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +37,7 @@ pub fn follow<T>(crew: &Crew<'_>, command: impl FnOnce() -> Result<T>) -> Result
     let watchers = crew
         .servers
         .iter()
-        .map(|server| server.spawn(["sh", "-c", API, &port]))
+        .map(|server| server.spawn(["bash", "-c", API, &port]))
         .collect::<Result<Vec<_>>>()?;
     let (start, wall) = (now(), SystemTime::now());
     let given = command()?;
