@@ -6,6 +6,7 @@ mod common;
 use anyhow::{Context as _, Result, ensure};
 use common::manager::{Age, Tried, manager_lab};
 use common::repository::packages;
+use integration::Running;
 use serde_json::{Value, json};
 
 /// Script that hangs while there is a file `/srv/hang`.
@@ -166,9 +167,7 @@ fn kill_unpacking(tried: &Tried<'_>, transaction: &Value) -> Result<()> {
     let begun = format!("until [ -s {file} ]; do sleep 0.01; done");
     tried.told("download", transaction)?;
     let host = tried.host;
-    host.write("/srv/transaction", 0o644, transaction.to_string())?;
-    let install = format!("manager {} install < /srv/transaction", tried.manager);
-    let mut running = host.spawn(["sh", "-c", &install])?;
+    let mut running = spawn_manager(tried, "install", transaction)?;
     host.run(["timeout", "120", "sh", "-c", &begun])?;
     running.kill()?;
     let written: u64 = host.sh(&format!("stat -c %s {file}"))?.trim().parse()?;
@@ -176,15 +175,19 @@ fn kill_unpacking(tried: &Tried<'_>, transaction: &Value) -> Result<()> {
     Ok(())
 }
 
+/// Starts a command of `manager`.
+fn spawn_manager(tried: &Tried<'_>, command: &str, transaction: &Value) -> Result<Running> {
+    let host = tried.host;
+    host.write("/srv/transaction", 0o644, transaction.to_string())?;
+    let line = format!("manager {} {command} < /srv/transaction", tried.manager);
+    host.spawn(["sh", "-c", &line])
+}
+
 /// Runs a command of `manager` until it hangs, and kills it with all that it has started.
 fn kill_when_hanging(tried: &Tried<'_>, command: &str, transaction: &Value) -> Result<()> {
     let host = tried.host;
-    host.write("/srv/transaction", 0o644, transaction.to_string())?;
-    let line = format!(
-        "touch /srv/hang; manager {} {command} < /srv/transaction",
-        tried.manager
-    );
-    let mut running = host.spawn(["sh", "-c", &line])?;
+    host.run(["touch", "/srv/hang"])?;
+    let mut running = spawn_manager(tried, command, transaction)?;
     tried.hangs()?;
     running.kill()?;
     host.run(["rm", "/srv/hang"]).map(drop)
