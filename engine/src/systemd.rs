@@ -905,7 +905,7 @@ impl Step for ReloadUnitStep {
 
 #[cfg(test)]
 mod tests {
-    use super::state_with_job;
+    use super::{state_with_job, unit_object_path};
 
     #[test]
     fn a_units_path_is_the_one_that_systemd_answers() {
