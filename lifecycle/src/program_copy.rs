@@ -84,8 +84,9 @@ mod tests {
 
     /// Writes a file until the kernel's coarse clock has gone on since `stamp`.
     fn write_after(stamp: &Metadata, file: &Path, content: &str) {
+        let stamp = change_time(stamp).unwrap();
         fs::write(file, content).unwrap();
-        while change_time(&fs::metadata(file).unwrap()) == change_time(stamp) {
+        while change_time(&fs::metadata(file).unwrap()) == Some(stamp) {
             fs::write(file, content).unwrap();
         }
     }
