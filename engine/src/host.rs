@@ -8,6 +8,10 @@ use tokio_util::sync::CancellationToken;
 use crate::wait::ProbeResult;
 use crate::{Error, EventReporter, HostFacts, Journal, Result, RunEvent, SeLinux, Systemd};
 
+/// Pauses between the probes of a wait: each twice the one before, from the first to the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(25);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
 /// The host that steps work on, and what they need to do so.
 #[derive(Debug)]
 pub struct Host {
@@ -70,8 +74,8 @@ impl Host {
         });
     }
 
-    /// Asks `probe` again and again, every 200 ms at most, until it answers, and says on the way
-    /// what is missing.
+    /// Asks `probe` again and again, with a backoff up to 200 ms, until it answers, and says on the
+    /// way what is missing.
     ///
     /// # Errors
     /// What `probe` fails with; or, at the deadline, what was missing last; or that the user
@@ -82,6 +86,7 @@ impl Host {
     {
         let began = Instant::now();
         let mut said = String::new();
+        let mut pause = FIRST_PAUSE;
         loop {
             let missing = match probe().await? {
                 ProbeResult::Done(value) => return Ok(value),
@@ -104,7 +109,8 @@ impl Host {
                 ))
                 .hint("run the same command again to go on waiting, or with a longer --timeout"));
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            tokio::time::sleep(pause).await;
+            pause = LONGEST_PAUSE.min(pause * 2);
         }
     }
 }

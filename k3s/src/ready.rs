@@ -202,10 +202,10 @@ fn broke_off(error: &kube::Error) -> bool {
     false
 }
 
-/// This server's API is ready, and answers through the VIP.
+/// The API is ready: this server's own, or the one behind the VIP.
 pub(crate) struct ApiStep {
-    /// URL of the API through the VIP.
-    pub(crate) url: String,
+    /// URL of the API through the VIP; None = this server's own is asked.
+    pub(crate) vip_url: Option<String>,
     /// True if all servers of the cluster start.
     pub(crate) after_outage: bool,
 }
@@ -221,15 +221,8 @@ pub(crate) struct NodeStep {
     pub(crate) after_outage: bool,
 }
 
-/// Clients that a wait keeps from one look to the next: a TLS handshake each time would cost more
-/// than k3s's own start.
-#[derive(Default)]
-struct CachedClients {
-    here: Option<Client>,
-    through_vip: Option<Client>,
-}
-
-/// The client in `kept`, or a new one that is kept from now on.
+/// The client in `kept`, or a new one that is kept from now on: a TLS handshake for each look would
+/// cost more than k3s's own start.
 async fn cached_client<'a>(
     kept: &'a mut Option<Client>,
     kubeconfig: &Path,
@@ -252,29 +245,30 @@ fn role_kubeconfig(role: Role) -> Result<&'static Path, String> {
 }
 
 impl ApiStep {
+    /// The two steps of a server: its own API, then the one at `vip_url`.
+    pub(crate) fn own_then_vip(vip_url: &str, after_outage: bool) -> [Self; 2] {
+        [None, Some(vip_url.to_owned())].map(|vip_url| Self {
+            vip_url,
+            after_outage,
+        })
+    }
+
     /// Text for the user: what is missing; None when nothing is.
-    async fn missing_part(&self, clients: &mut CachedClients) -> Option<String> {
+    async fn missing_part(&self, kept: &mut Option<Client>) -> Option<String> {
         let path = match role_kubeconfig(Role::Server) {
             Ok(path) => path,
             Err(missing) => return Some(missing),
         };
-        let Ok(client) = cached_client(&mut clients.here, path, None).await else {
+        let Ok(client) = cached_client(kept, path, self.vip_url.as_deref()).await else {
             return Some(format!("{} is not whole yet", path.display()));
         };
-        if let Err(e) = get_ok(client, "/readyz").await {
-            // k3s may have been started anew, with other certificates
-            clients.here = None;
-            return Some(format!("the API on this host is not ready: {e}"));
-        }
-        let Ok(through) = cached_client(&mut clients.through_vip, path, Some(&self.url)).await
-        else {
-            return Some(format!("{} is not whole yet", path.display()));
-        };
-        if let Err(e) = get_ok(through, "/readyz").await {
-            clients.through_vip = None;
-            return Some(format!("the API does not answer through the VIP: {e}"));
-        }
-        None
+        let error = get_ok(client, "/readyz").await.err()?;
+        // k3s may have been started anew, with other certificates
+        *kept = None;
+        Some(match self.vip_url {
+            None => format!("the API on this host is not ready: {error}"),
+            Some(_) => format!("the API does not answer through the VIP: {error}"),
+        })
     }
 }
 
@@ -327,12 +321,15 @@ impl NodeStep {
 #[async_trait(?Send)]
 impl Step for ApiStep {
     fn name(&self) -> String {
-        "API ready".into()
+        match self.vip_url {
+            None => "API ready".into(),
+            Some(_) => "API through the VIP".into(),
+        }
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
         Ok(self
-            .missing_part(&mut CachedClients::default())
+            .missing_part(&mut None)
             .await
             .map_or(StepState::InSync, |m| {
                 StepState::drifted(format!("wait: {m}"))
@@ -340,12 +337,12 @@ impl Step for ApiStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let mut clients = CachedClients::default();
+        let mut kept = None;
         StartupWatch::new(host, Role::Server)
             .after_outage(self.after_outage)
             .wait_for(&self.name(), "the API", async || {
                 Ok(self
-                    .missing_part(&mut clients)
+                    .missing_part(&mut kept)
                     .await
                     .map_or(ProbeResult::Done(()), ProbeResult::Missing))
             })

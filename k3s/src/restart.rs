@@ -33,10 +33,9 @@ pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
         wait: false,
     });
     if role == Role::Server {
-        plan.push(ApiStep {
-            url: url.to_owned(),
-            after_outage: true,
-        });
+        for step in ApiStep::own_then_vip(url, true) {
+            plan.push(step);
+        }
     }
     plan.push(NodeStep {
         role,
@@ -52,10 +51,9 @@ pub(crate) fn ready_plan(role: Role, url: &str, version: Option<ComparableVersio
     let mut plan = StepPlan::default();
     if role == Role::Server {
         plan.push(EtcdHealthyStep);
-        plan.push(ApiStep {
-            url: url.to_owned(),
-            after_outage: false,
-        });
+        for step in ApiStep::own_then_vip(url, false) {
+            plan.push(step);
+        }
     }
     plan.push(NodeStep {
         role,

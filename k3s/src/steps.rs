@@ -28,14 +28,17 @@ use crate::{EnvFile, JoinTarget, K3sFlags, UpstreamInstall};
 pub struct K3sSteps {
     /// Steps that put files in place; nothing of it needs the token.
     pub files: StepPlan,
-    /// The token, and what k3s finds in its data folder.
+    /// Steps for what k3s finds in its data folder; nothing of it needs the token.
     pub data: StepPlan,
-    /// The start, which does not wait. The firewall and the unit's drop-ins must be there by then.
+    /// The token and the start, which does not wait. The firewall and the unit's drop-ins must be
+    /// there by then.
     pub start: StepPlan,
     /// A joining server gets its vote in etcd.
     pub vote: StepPlan,
-    /// A server's API answers.
-    pub api: StepPlan,
+    /// A server's API answers on this host.
+    pub own_api: StepPlan,
+    /// The API answers a server through the VIP.
+    pub vip_api: StepPlan,
     /// The node is Ready.
     pub node: StepPlan,
 }
@@ -78,7 +81,7 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         });
         files.push(env);
     } else {
-        steps.data.push(env);
+        steps.start.push(env);
     }
     if vendor.is_none() {
         let env = paths::env(settings.role);
@@ -138,10 +141,9 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         if !settings.first {
             steps.vote.push(EtcdVoteStep);
         }
-        steps.api.push(ApiStep {
-            url: settings.join_url(),
-            after_outage: false,
-        });
+        let [own, through_vip] = ApiStep::own_then_vip(&settings.join_url(), false);
+        steps.own_api.push(own);
+        steps.vip_api.push(through_vip);
     }
     steps.node.push(NodeStep {
         role: settings.role,

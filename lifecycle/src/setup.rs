@@ -126,13 +126,14 @@ pub struct HostSetup {
 
 /// The steps in their order. Between two parts a caller may do something else.
 pub struct SetupParts {
-    /// Packages, kernel, files, firewall: nothing of it needs the token, and nothing starts k3s.
+    /// Packages, kernel, files, firewall, images: nothing of it needs the token, and nothing starts
+    /// k3s.
     pub prepare: StepPlan,
-    /// k3s and keepalived are started.
+    /// k3s is started, and keepalived unless this host founds the cluster.
     pub start: StepPlan,
     /// A joining server gets its vote in etcd.
     pub vote: StepPlan,
-    /// A server's API answers, here and through the VIP.
+    /// A server's API answers, here and through the VIP; a founder's keepalived starts in between.
     pub api: StepPlan,
     /// The node is Ready.
     pub node: StepPlan,
@@ -509,23 +510,27 @@ impl HostSetup {
                 runtime: self.membership.runtime,
             });
         }
-        let mut k3s_start = k3s.data;
+        prepare.append(k3s.data);
         // k3s imports it while it waits to be let in; the first server has time later, while the
         // others join
         if !self.membership.first && !self.k3s.registered {
-            k3s_start.append(std::mem::take(&mut image));
+            prepare.append(std::mem::take(&mut image));
         }
-        k3s_start.append(k3s.start);
-        // one that runs has to know its new checks before k3s restarts, or it keeps the VIP of an
-        // API that is away; for one that is still to be started k3s does not wait
-        let runs =
-            self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await?;
-        let (mut start, second) = if runs {
-            (vip_start, k3s_start)
+        let (mut start, mut api) = (StepPlan::default(), k3s.own_api);
+        if self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await? {
+            // it has to know its new checks before k3s restarts, or it keeps the VIP of an API that
+            // is away
+            start.append(vip_start);
+            start.append(k3s.start);
+        } else if self.membership.first && !self.k3s.registered {
+            // all others wait for the VIP: keepalived checks at its start, later only each 2 s
+            start.append(k3s.start);
+            api.append(vip_start);
         } else {
-            (k3s_start, vip_start)
-        };
-        start.append(second);
+            start.append(k3s.start);
+            start.append(vip_start);
+        }
+        api.append(k3s.vip_api);
         let mut node = k3s.node;
         if self.membership.role == Role::Server {
             node.push(SnapshotTokensStep {
@@ -542,7 +547,7 @@ impl HostSetup {
             prepare,
             start,
             vote: k3s.vote,
-            api: k3s.api,
+            api,
             node,
         })
     }
