@@ -9,8 +9,8 @@ use ipnet::IpNet;
 use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
 
-use crate::settings::{ServiceSettings, Services, ZoneSettings, networks_overlap, parse_network};
-use crate::{FirewallRule, FirewallRules, RuleState};
+use crate::settings::{ActiveZones, ServiceSettings, Services, ZoneSettings};
+use crate::{FirewallRule, RuleState};
 
 /// firewalld's unit.
 pub(crate) const UNIT: &str = "firewalld.service";
@@ -42,8 +42,6 @@ trait Main {
 trait Runtime {
     #[zbus(name = "getActiveZones")]
     fn get_active_zones(&self) -> zbus::Result<HashMap<String, HashMap<String, Vec<String>>>>;
-    #[zbus(name = "getZoneOfInterface")]
-    fn get_zone_of_interface(&self, interface: &str) -> zbus::Result<String>;
     #[zbus(name = "getZoneOfSource")]
     fn get_zone_of_source(&self, source: &str) -> zbus::Result<String>;
     #[zbus(name = "getZoneSettings2")]
@@ -174,40 +172,10 @@ impl<'a> Firewalld<'a> {
         call_firewalld("cannot read firewalld's state", self.main.state()).await
     }
 
-    /// The zone that an interface is in.
-    pub async fn zone_of(&self, interface: &str) -> Result<String> {
-        let own = call_firewalld(
-            "cannot ask firewalld for the zone",
-            self.runtime.get_zone_of_interface(interface),
-        )
-        .await?;
-        if own.is_empty() {
-            call_firewalld(
-                "cannot ask firewalld for its default zone",
-                self.main.get_default_zone(),
-            )
-            .await
-        } else {
-            Ok(own)
-        }
-    }
-
-    /// The zones that packets which come in through an interface from its own `subnets` are
-    /// filtered by: the interface's, and those that claim such addresses as their sources, which
-    /// goes before the interface (firewalld.zones(5)).
-    async fn zones_of(&self, interface: &str, subnets: &[IpNet]) -> Result<BTreeSet<String>> {
-        let active = call_firewalld(
-            "cannot ask firewalld for its zones",
-            self.runtime.get_active_zones(),
-        )
-        .await?;
-        let mut zones: BTreeSet<String> = active
-            .iter()
-            .filter(|(_, of)| claims_subnet(of, subnets))
-            .map(|(zone, _)| zone.clone())
-            .collect();
-        zones.insert(self.zone_of(interface).await?);
-        Ok(zones)
+    async fn active_zones(&self) -> Result<ActiveZones> {
+        let what = "cannot ask firewalld for its zones";
+        let zones = call_firewalld(what, self.runtime.get_active_zones()).await;
+        zones.map(ActiveZones)
     }
 
     async fn permanent_zone(&self, zone: &str) -> Result<PermanentProxy<'a>> {
@@ -223,46 +191,51 @@ impl<'a> Firewalld<'a> {
         call_firewalld(&what, proxy).await
     }
 
-    async fn read_zone(&self, zone: &str) -> Result<ZoneState> {
+    /// `runtime`: as much of its runtime configuration as is needed, where that is known already.
+    async fn read_zone(&self, zone: &str, runtime: Option<ZoneSettings>) -> Result<ZoneState> {
         let what = format!("cannot read firewalld's zone {zone}");
-        let runtime = call_firewalld(&what, self.runtime.get_zone_settings2(zone)).await?;
+        let runtime = match runtime {
+            Some(runtime) => runtime,
+            None => call_firewalld(&what, self.runtime.get_zone_settings2(zone)).await?,
+        };
         let permanent =
             call_firewalld(&what, self.permanent_zone(zone).await?.get_settings2()).await?;
         Ok(ZoneState { runtime, permanent })
     }
 
-    /// Each rule in each zone that it is needed in, and whether it is there.
+    /// Each rule in each zone that it is needed in, and whether it is there. Networks belong in the
+    /// trusted zone. Other rules belong in the zone of `interface`, and in those that claim
+    /// addresses of `subnets` as their sources, which goes before it (firewalld.zones(5)).
+    ///
+    /// Nothing is asked twice: firewalld asks polkit at each call, which costs more than the answer.
     pub async fn rule_states(
         &self,
-        rules: &FirewallRules,
+        rules: &[FirewallRule],
+        interface: &str,
         subnets: &[IpNet],
     ) -> Result<Vec<RuleState>> {
-        let inner = self.zones_of(rules.interface.as_str(), subnets).await?;
-        self.compare_rules(&rules.required_rules(), &inner).await
-    }
-
-    /// Compares these rules with what is there: trusted networks in the zone for them, the others
-    /// in each of `zones`.
-    pub async fn compare_rules(
-        &self,
-        rules: &[FirewallRule],
-        zones: &BTreeSet<String>,
-    ) -> Result<Vec<RuleState>> {
-        let mut read: BTreeMap<&str, ZoneState> = BTreeMap::new();
-        for zone in zones
-            .iter()
-            .map(String::as_str)
-            .chain(rules.iter().any(FirewallRule::is_source).then_some(TRUSTED))
-        {
-            if !read.contains_key(zone) {
-                read.insert(zone, self.read_zone(zone).await?);
+        let active = self.active_zones().await?;
+        let mut zones = active.claiming_subnets(subnets);
+        zones.insert(match active.zone_of_interface(interface) {
+            Some(zone) => zone.to_owned(),
+            None => {
+                let what = "cannot ask firewalld for its default zone";
+                call_firewalld(what, self.main.get_default_zone()).await?
             }
+        });
+        let mut read: BTreeMap<&str, ZoneState> = BTreeMap::new();
+        for zone in &zones {
+            read.insert(zone, self.read_zone(zone, None).await?);
+        }
+        if !zones.contains(TRUSTED) && rules.iter().any(FirewallRule::is_source) {
+            let sources = active.source_settings(TRUSTED);
+            read.insert(TRUSTED, self.read_zone(TRUSTED, Some(sources)).await?);
         }
         let each = || {
             let each = rules
                 .iter()
                 .flat_map(|rule| read.iter().map(move |(zone, of)| (rule, *zone, of)));
-            each.filter(|(rule, zone, _)| belongs_in_zone(rule, zone, zones))
+            each.filter(|(rule, zone, _)| belongs_in_zone(rule, zone, &zones))
         };
         // mostly the rules are there themselves, and no service needs to be asked for
         let none = Services::new();
@@ -412,15 +385,6 @@ fn belongs_in_zone(rule: &FirewallRule, zone: &str, zones: &BTreeSet<String>) ->
     } else {
         zones.contains(zone)
     }
-}
-
-/// True if one of the sources of an active zone overlaps one of these subnets.
-fn claims_subnet(zone: &HashMap<String, Vec<String>>, subnets: &[IpNet]) -> bool {
-    zone.get("sources")
-        .into_iter()
-        .flatten()
-        .filter_map(|s| parse_network(s))
-        .any(|s| subnets.iter().any(|n| networks_overlap(&s, n)))
 }
 
 /// firewalld's own error code, with which its messages begin:

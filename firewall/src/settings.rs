@@ -1,6 +1,6 @@
 //! Settings of a zone, and whether they let a rule's packets in. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use ipnet::IpNet;
 
@@ -28,6 +28,40 @@ pub(crate) struct ServiceSettings {
 
 /// Services by their names.
 pub(crate) type Services = BTreeMap<String, ServiceSettings>;
+
+/// The zones that are in use now, each with its `interfaces` and its `sources`.
+pub(crate) struct ActiveZones(pub HashMap<String, HashMap<String, Vec<String>>>);
+
+impl ActiveZones {
+    /// The zone that an interface is bound to; None = it is in the default zone.
+    pub fn zone_of_interface(&self, interface: &str) -> Option<&str> {
+        let mut zones = self.0.keys().map(String::as_str);
+        zones.find(|zone| self.bound_to(zone, "interfaces").any(|i| i == interface))
+    }
+
+    /// The zones with a source that overlaps one of these subnets.
+    pub fn claiming_subnets(&self, subnets: &[IpNet]) -> BTreeSet<String> {
+        let claiming = self.0.keys().filter(|zone| {
+            self.bound_to(zone, "sources")
+                .filter_map(|source| parse_network(source))
+                .any(|source| subnets.iter().any(|n| networks_overlap(&source, n)))
+        });
+        claiming.cloned().collect()
+    }
+
+    /// Settings with the sources of a zone, and nothing else.
+    pub fn source_settings(&self, zone: &str) -> ZoneSettings {
+        ZoneSettings {
+            sources: Some(self.bound_to(zone, "sources").cloned().collect()),
+            ..ZoneSettings::default()
+        }
+    }
+
+    fn bound_to(&self, zone: &str, kind: &str) -> impl Iterator<Item = &String> {
+        let bound = self.0.get(zone).and_then(|bound| bound.get(kind));
+        bound.into_iter().flatten()
+    }
+}
 
 impl ZoneSettings {
     /// The services that it lets in.
@@ -92,7 +126,7 @@ pub(crate) fn parse_network(source: &str) -> Option<IpNet> {
 }
 
 /// True if two networks have an address in common.
-pub(crate) fn networks_overlap(a: &IpNet, b: &IpNet) -> bool {
+fn networks_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
@@ -121,6 +155,28 @@ mod tests {
                     .unwrap()
             })
             .collect()
+    }
+
+    #[test]
+    fn active_zones_tell_of_interfaces_and_sources() {
+        let zone = |name: &str, kind: &str, bound: &str| {
+            (name.into(), [(kind.into(), vec![bound.into()])].into())
+        };
+        let active = ActiveZones(HashMap::from([
+            zone("work", "interfaces", "eth0"),
+            zone("dmz", "sources", "10.0.0.7"),
+            zone("trusted", "sources", "10.42.0.0/15"),
+        ]));
+        assert_eq!(active.zone_of_interface("eth0"), Some("work"));
+        assert_eq!(active.zone_of_interface("eth1"), None);
+        let claiming = active.claiming_subnets(&["10.0.0.0/24".parse().unwrap()]);
+        assert_eq!(claiming, BTreeSet::from(["dmz".to_owned()]));
+        let pods = FirewallRule::Source {
+            net: "10.42.0.0/16".parse().unwrap(),
+        };
+        let none = Services::new();
+        assert!(active.source_settings("trusted").lets_in(&pods, &none));
+        assert!(!active.source_settings("work").lets_in(&pods, &none));
     }
 
     #[test]

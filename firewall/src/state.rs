@@ -32,12 +32,21 @@ impl RuleState {
 /// When firewalld runs but does not answer.
 pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<Vec<RuleState>> {
     if host.systemd.active_state(UNIT).await? == "active" {
-        return Firewalld::connect(host)
-            .await?
-            .rule_states(rules, &node_subnets(host, rules))
-            .await;
+        return required_states(&Firewalld::connect(host).await?, host, rules).await;
     }
     Ok(unknown_states(rules))
+}
+
+/// Each rule that the role needs, and whether this firewalld has it.
+pub(crate) async fn required_states(
+    firewalld: &Firewalld<'_>,
+    host: &Host,
+    rules: &FirewallRules,
+) -> Result<Vec<RuleState>> {
+    let (required, subnets) = (rules.required_rules(), node_subnets(host, rules));
+    firewalld
+        .rule_states(&required, rules.interface.as_str(), &subnets)
+        .await
 }
 
 pub(crate) fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
@@ -54,7 +63,7 @@ pub(crate) fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
 }
 
 /// The subnets that other nodes are in.
-pub(crate) fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
+fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
     let link = host.facts.links.iter().find(|l| l.name == rules.interface);
     link.into_iter()
         .flat_map(|l| l.addrs.iter().map(cluster::Subnet::trunc))

@@ -11,7 +11,7 @@ use engine::{
 
 use crate::change::FirewallChange;
 use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT};
-use crate::state::{RuleState, node_subnets};
+use crate::state::{RuleState, required_states};
 use crate::{FirewallRule, FirewallRules, PortProtocol, PortRange, mask, offline, ssh, zone_file};
 
 const PACKAGE: &str = "firewalld";
@@ -259,16 +259,10 @@ impl Step for StartStep {
         self.wait_until_running(host).await?;
         // the zone may be another one than its files say: NetworkManager has a word in it
         let firewalld = Firewalld::connect(host).await?;
-        let zone = firewalld.zone_of(self.rules.interface.as_str()).await?;
         let ssh: Vec<FirewallRule> = ports.into_iter().map(ssh_rule).collect();
-        add_rules(
-            host,
-            &firewalld,
-            firewalld
-                .compare_rules(&ssh, &BTreeSet::from([zone]))
-                .await?,
-        )
-        .await
+        let interface = self.rules.interface.as_str();
+        let states = firewalld.rule_states(&ssh, interface, &[]).await?;
+        add_rules(host, &firewalld, states).await
     }
 }
 
@@ -323,9 +317,7 @@ async fn missing_rules(
     host: &Host,
     rules: &FirewallRules,
 ) -> Result<Vec<RuleState>> {
-    let mut states = firewalld
-        .rule_states(rules, &node_subnets(host, rules))
-        .await?;
+    let mut states = required_states(firewalld, host, rules).await?;
     states.retain(RuleState::is_missing);
     Ok(states)
 }
