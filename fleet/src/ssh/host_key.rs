@@ -292,6 +292,7 @@ fn read_known_hosts(hop: &RouteHop) -> Result<KnownHosts> {
         ))?;
         known.add_file(file, &revoked_lines(file, &list)?);
     }
+    known.retain_host(&hop.known_as);
     Ok(known)
 }
 

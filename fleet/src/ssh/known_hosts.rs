@@ -230,6 +230,14 @@ impl KnownHosts {
         }
     }
 
+    /// Drops the lines of other hosts: each connection keeps what is left for as long as it lasts.
+    pub(super) fn retain_host(&mut self, name: &KnownName) {
+        let (full, bare) = (name.to_string(), name.without_port());
+        self.lines
+            .retain(|l| l.names.include(&full) || bare.is_some_and(|bare| l.names.include(bare)));
+        self.lines.shrink_to_fit();
+    }
+
     /// Keys that are known of one host.
     pub(super) fn keys_of<'a>(&'a self, name: &'a KnownName) -> KnownKeys<'a> {
         KnownKeys {
@@ -423,7 +431,9 @@ mod tests {
     }
 
     fn judge(text: &str, name: &KnownName, key: &PrivateKey) -> KeyVerdict {
-        known(text)
+        let mut known = known(text);
+        known.retain_host(name);
+        known
             .keys_of(name)
             .judge_key(key.public_key().key_data(), None, NOW)
     }
@@ -464,6 +474,17 @@ mod tests {
         known_hosts:8 is skipped: not a key
         known_hosts:9 is skipped: not a key
         ");
+    }
+
+    #[test]
+    fn the_lines_of_other_hosts_are_not_kept() {
+        let key = public(&key());
+        let mut known = known(&format!(
+            "h1 {key}\nh2 {key}\n[h1]:2222 {key}\n[h1]:23 {key}\n@revoked * {key}\n"
+        ));
+        known.retain_host(&KnownName::of_host("h1", 2222));
+        let kept: Vec<_> = known.lines.into_iter().map(|l| l.place).collect();
+        assert_eq!(kept, places(&[1, 3, 5]));
     }
 
     #[test]
