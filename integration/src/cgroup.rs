@@ -122,6 +122,17 @@ impl Hierarchies {
         Ok(())
     }
 
+    /// Gives a host a hundred times the weight of others, where they compete for the processors.
+    pub(crate) fn prefer_host(&self, id: &str, host: &str) -> Result<()> {
+        let groups: Vec<_> = self.of_lab(id).iter().map(|lab| lab.join(host)).collect();
+        let (file, weight) = [("cpu.weight", "10000"), ("cpu.shares", "102400")]
+            .into_iter()
+            .flat_map(|(file, weight)| groups.iter().map(move |group| (group.join(file), weight)))
+            .find(|(file, _)| file.exists())
+            .context("this machine's control groups have no cpu controller")?;
+        write(&file, weight)
+    }
+
     /// The files a process writes its id to, to be in the host's v1 groups and in `part` of its
     /// unified group.
     pub(crate) fn entrances(&self, id: &str, host: &str, part: &str) -> Vec<PathBuf> {

@@ -321,6 +321,11 @@ impl Host {
             .try_for_each(|part| cgroup::freeze(&self.group(part), false))
     }
 
+    /// Lets the host have the machine's processors before the others, as if it had its own.
+    pub fn prefer_on_processors(&self) -> Result<()> {
+        self.groups.prefer_host(&self.layout.id, &self.name)
+    }
+
     /// Shifts the time of day by so many seconds for all that runs in the host now; 0 ends it. What
     /// is started later has the right time, and so has the kernel.
     pub fn shift_clock(&self, seconds: i64) -> Result<()> {

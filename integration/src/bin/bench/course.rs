@@ -11,9 +11,10 @@ use integration::clock::now;
 /// Says when the API of the server on which it runs is ready. One curl asks each 100 ms: a new one
 /// each time would take a fifth of a processor for each server.
 const API: &str = r#"t=/var/lib/rancher/k3s/server/tls
-    grep -qx 200 < <(exec curl -s -m 2 --rate 10/s -w '%{stderr}%{http_code}\n' \
+    exec < <(exec curl -s -m 2 --rate 10/s -w '%{stderr}%{http_code}\n' \
         --cacert $t/server-ca.crt --cert $t/client-admin.crt --key $t/client-admin.key \
-        "https://127.0.0.1:$0/readyz?[1-99999]" 2>&1 >/dev/null) && date +%s.%N
+        "https://127.0.0.1:$0/readyz?[1-99999]" 2>&1 >/dev/null)
+    grep -qx 200 && date +%s.%N
     kill $!"#;
 
 /// Times since the command's start.

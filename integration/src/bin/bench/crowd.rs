@@ -46,6 +46,10 @@ pub fn measure(program: &Program) -> Result<Crowd> {
     let lab = Lab::up(&LabSpec::hosts(HOSTS).without_smartup())?;
     eprintln!("{HOSTS} hosts are up");
     let crew = Crew::of(&lab);
+    // or the agents' work starves them: the VIP goes, and the wait for it would be measured
+    crew.servers
+        .iter()
+        .try_for_each(Host::prefer_on_processors)?;
     let control = Control::new(&lab)?;
     let servers = Crew {
         agents: &[],
@@ -55,11 +59,14 @@ pub fn measure(program: &Program) -> Result<Crowd> {
     stand_in(crew.first()?, crew.agents)?;
     let file = control.cluster_file(&crew, PATIENCE)?;
     let join = program.command(&["apply", "--yes", "--parallel", FEW], &file);
-    let joining = until("the agents have joined", LIMIT, || {
-        control
-            .peak_memory(|| control.run(&join))
-            .inspect_err(|error| eprintln!("once more, after {:.600}", error.to_string()))
-            .map(Some)
+    // all runs count, not only the last one, which may have had little left to send
+    let joining = control.peak_memory(|| {
+        until("the agents have joined", LIMIT, || {
+            control
+                .run(&join)
+                .inspect_err(|error| eprintln!("once more, after {:.600}", error.to_string()))
+                .map(Some)
+        })
     })?;
     settle(crew.servers)?;
     let unchanged = control.peak_memory(|| control.apply(program, &file))?;
