@@ -216,13 +216,12 @@ impl<'a> Firewalld<'a> {
     ) -> Result<Vec<RuleState>> {
         let active = self.active_zones().await?;
         let mut zones = active.claiming_subnets(subnets);
-        zones.insert(match active.zone_of_interface(interface) {
-            Some(zone) => zone.to_owned(),
-            None => {
-                let what = "cannot ask firewalld for its default zone";
-                call_firewalld(what, self.main.get_default_zone()).await?
-            }
-        });
+        if let Some(zone) = active.zone_of_interface(interface) {
+            zones.insert(zone.to_owned());
+        } else {
+            let what = "cannot ask firewalld for its default zone";
+            zones.insert(call_firewalld(what, self.main.get_default_zone()).await?);
+        }
         let mut read: BTreeMap<&str, ZoneState> = BTreeMap::new();
         for zone in &zones {
             read.insert(zone, self.read_zone(zone, None).await?);
