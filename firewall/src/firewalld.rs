@@ -207,7 +207,7 @@ impl<'a> Firewalld<'a> {
     /// trusted zone. Other rules belong in the zone of `interface`, and in those that claim
     /// addresses of `subnets` as their sources, which goes before it (firewalld.zones(5)).
     ///
-    /// Nothing is asked twice: firewalld asks polkit at each call, which costs more than the answer.
+    /// Calls are few: firewalld asks polkit at each one, which costs more than the answer.
     pub async fn rule_states(
         &self,
         rules: &[FirewallRule],
