@@ -9,7 +9,7 @@ use russh::keys::ssh_key::public::KeyData;
 
 use super::SshTarget;
 use super::config::{ConfigRequest, ConfigSource, read_settings};
-use super::known_hosts::{KeyVerdict, KnownHosts, KnownName};
+use super::known_hosts::{KeyVerdict, KnownKeys, KnownName};
 use super::route::{RouteContext, find_route};
 use super::tokens::LocalUser;
 
@@ -76,8 +76,8 @@ pub fn read_known_hosts(text: &str) {
 
 /// The verdict of a `known_hosts` with this text on a host's key.
 fn key_verdict(text: &str, name: &KnownName, key: &KeyData) -> KeyVerdict {
-    let mut known = KnownHosts::default();
+    let mut known = KnownKeys::new(name.clone());
     known.add_file(Path::new("known_hosts"), text);
     assert!(known.warnings.iter().all(|w| !w.contains('\n')));
-    known.keys_of(name).judge_key(key, None, 1 << 31)
+    known.judge_key(key, None, 1 << 31)
 }

@@ -15,7 +15,7 @@ use russh::keys::{Algorithm, Certificate, HashAlg, PublicKeyOrCertificate};
 use russh::{Preferred, client};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::known_hosts::{KeyVerdict, KnownHosts, KnownKeys};
+use super::known_hosts::{KeyVerdict, KnownKeys};
 use super::route::RouteHop;
 
 /// The types of keys we take, the best first; RSA never with SHA-1.
@@ -41,7 +41,7 @@ const TYPES: [Algorithm; 6] = [
 /// Checks the key that one host shows.
 pub(super) struct HostKeyVerifier {
     hop: RouteHop,
-    known: KnownHosts,
+    known: KnownKeys,
     accept_new: bool,
     /// The connection has this as long as it lasts.
     over: DropGuard,
@@ -72,13 +72,12 @@ impl HostKeyVerifier {
     /// the one that is known (as OpenSSH's `order_hostkeyalgs` does), and certificates where an
     /// authority is known.
     pub(super) fn preferred_algorithms(&self) -> Preferred {
-        let known = self.known.keys_of(&self.hop.known_as);
         let mut types = TYPES.to_vec();
         let mut certificates = Vec::new();
         // a pinned fingerprint does not say of which type its key is
         if self.hop.pinned.is_none() {
-            types.sort_by_key(|t| !known.has_type(t));
-            if known.has_authority() {
+            types.sort_by_key(|t| !self.known.has_type(t));
+            if self.known.has_authority() {
                 certificates = TYPES.to_vec();
             }
         }
@@ -90,11 +89,10 @@ impl HostKeyVerifier {
     }
 
     fn check_key(&self, key: &KeyData, certificate: Option<&Certificate>) -> Result<()> {
-        let RouteHop { name, known_as, .. } = &self.hop;
+        let name = &self.hop.name;
         let shown = ShownKey { name, key };
-        let known = self.known.keys_of(known_as);
         if let Some(pin) = &self.hop.pinned {
-            return match known.revoked_at(key) {
+            return match self.known.revoked_at(key) {
                 Some(place) => Err(shown.revoked_error(&place.to_string())),
                 None if key.fingerprint(HashAlg::Sha256).to_string() == pin.as_str() => Ok(()),
                 None => Err(Error::refused(format!(
@@ -108,7 +106,7 @@ impl HostKeyVerifier {
                 )),
             };
         }
-        match shown.judge_key(&known, certificate)? {
+        match shown.judge_key(&self.known, certificate)? {
             KeyVerdict::Unknown {
                 first_use: true, ..
             } if self.accept_new => self.accept_new_key(&shown),
@@ -186,7 +184,7 @@ impl HostKeyVerifier {
             hash_names,
             ..
         } = &self.hop;
-        let verdict = shown.judge_key(&read_known_hosts(&self.hop)?.keys_of(known_as), None)?;
+        let verdict = shown.judge_key(&read_known_hosts(&self.hop)?, None)?;
         if !matches!(verdict, KeyVerdict::Unknown { .. }) {
             return self.answer_verdict(shown, verdict);
         }
@@ -246,7 +244,7 @@ impl ShownKey<'_> {
 
     fn judge_key(
         &self,
-        known: &KnownKeys<'_>,
+        known: &KnownKeys,
         certificate: Option<&Certificate>,
     ) -> Result<KeyVerdict> {
         let now = SystemTime::now()
@@ -269,8 +267,8 @@ impl ShownKey<'_> {
     }
 }
 
-fn read_known_hosts(hop: &RouteHop) -> Result<KnownHosts> {
-    let mut known = KnownHosts::default();
+fn read_known_hosts(hop: &RouteHop) -> Result<KnownKeys> {
+    let mut known = KnownKeys::new(hop.known_as.clone());
     for file in &hop.known_hosts {
         match fs::read(file) {
             Ok(bytes) => known.add_file(file, &String::from_utf8_lossy(&bytes)),
@@ -292,7 +290,6 @@ fn read_known_hosts(hop: &RouteHop) -> Result<KnownHosts> {
         ))?;
         known.add_file(file, &revoked_lines(file, &list)?);
     }
-    known.retain_host(&hop.known_as);
     Ok(known)
 }
 

@@ -155,11 +155,10 @@ impl NamePatterns {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct KnownLine {
     place: LinePlace,
     marker: LineMarker,
-    names: NamePatterns,
     key: KeyData,
 }
 
@@ -199,19 +198,34 @@ fn is_of(key: &KeyData, algorithm: &Algorithm) -> bool {
     }
 }
 
-/// All that the `known_hosts` files say.
-#[derive(Debug, Default)]
-pub(super) struct KnownHosts {
+/// Keys that the `known_hosts` files know of one host, and its revoked ones. Lines of other hosts
+/// are not kept: each connection has one of these for as long as it lasts.
+#[derive(Debug)]
+pub(super) struct KnownKeys {
+    name: KnownName,
     lines: Vec<KnownLine>,
+    /// Lines that name the host without its port, where that is not 22.
+    without_port: Vec<KnownLine>,
     /// Warnings about what could not be read, for the user: one sentence each.
     pub(super) warnings: Vec<String>,
 }
 
-impl KnownHosts {
-    /// Adds what a file says. A line that cannot be read is skipped, and said in
+impl KnownKeys {
+    /// Keys of a host of which no file has been read yet.
+    pub(super) fn new(name: KnownName) -> Self {
+        Self {
+            name,
+            lines: Vec::new(),
+            without_port: Vec::new(),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Adds what a file says of the host. A line that cannot be read is skipped, and said in
     /// [`Self::warnings`].
     pub(super) fn add_file(&mut self, file: &Path, text: &str) {
         let file = Arc::new(file.to_owned());
+        let (full, bare) = (self.name.to_string(), self.name.without_port());
         for (n, line) in text.lines().enumerate() {
             let place = LinePlace {
                 file: file.clone(),
@@ -219,57 +233,22 @@ impl KnownHosts {
             };
             match parse_line(line) {
                 Ok(None) => {}
-                Ok(Some((marker, names, key))) => self.lines.push(KnownLine {
-                    place,
-                    marker,
-                    names,
-                    key,
-                }),
+                Ok(Some((marker, names, key))) => {
+                    let line = KnownLine { place, marker, key };
+                    if bare.is_some_and(|bare| names.include(bare)) {
+                        self.without_port.push(line.clone());
+                    }
+                    if names.include(&full) {
+                        self.lines.push(line);
+                    }
+                }
                 Err(why) => self.warnings.push(format!("{place} is skipped: {why}")),
             }
         }
     }
 
-    /// Drops the lines of other hosts: each connection keeps what is left for as long as it lasts.
-    pub(super) fn retain_host(&mut self, name: &KnownName) {
-        let (full, bare) = (name.to_string(), name.without_port());
-        self.lines
-            .retain(|l| l.names.include(&full) || bare.is_some_and(|bare| l.names.include(bare)));
-        self.lines.shrink_to_fit();
-    }
-
-    /// Keys that are known of one host.
-    pub(super) fn keys_of<'a>(&'a self, name: &'a KnownName) -> KnownKeys<'a> {
-        KnownKeys {
-            name,
-            lines: self.lines_naming(&name.to_string()),
-            without_port: name
-                .without_port()
-                .map(|bare| self.lines_naming(bare))
-                .unwrap_or_default(),
-        }
-    }
-
-    /// The lines whose patterns include this name.
-    fn lines_naming(&self, name: &str) -> Vec<&KnownLine> {
-        self.lines
-            .iter()
-            .filter(|l| l.names.include(name))
-            .collect()
-    }
-}
-
-/// Keys that are known of one host, and its revoked ones.
-#[derive(Debug)]
-pub(super) struct KnownKeys<'a> {
-    name: &'a KnownName,
-    lines: Vec<&'a KnownLine>,
-    without_port: Vec<&'a KnownLine>,
-}
-
-impl KnownKeys<'_> {
     fn matching_lines(&self) -> impl Iterator<Item = &KnownLine> {
-        self.lines.iter().chain(&self.without_port).copied()
+        self.lines.iter().chain(&self.without_port)
     }
 
     /// True if an authority is known for it: then its certificate is worth asking for.
@@ -398,7 +377,7 @@ impl KnownKeys<'_> {
 }
 
 /// Compares a key with each line that has no marker: true if it is the same, and the place.
-fn compare_plain_keys(lines: &[&KnownLine], key: &KeyData) -> Vec<(bool, LinePlace)> {
+fn compare_plain_keys(lines: &[KnownLine], key: &KeyData) -> Vec<(bool, LinePlace)> {
     lines
         .iter()
         .filter(|l| l.marker == LineMarker::None)
@@ -424,18 +403,14 @@ mod tests {
         key.public_key().to_openssh().unwrap()
     }
 
-    fn known(text: &str) -> KnownHosts {
-        let mut known = KnownHosts::default();
+    fn known(text: &str, name: &KnownName) -> KnownKeys {
+        let mut known = KnownKeys::new(name.clone());
         known.add_file(Path::new("known_hosts"), text);
         known
     }
 
     fn judge(text: &str, name: &KnownName, key: &PrivateKey) -> KeyVerdict {
-        let mut known = known(text);
-        known.retain_host(name);
-        known
-            .keys_of(name)
-            .judge_key(key.public_key().key_data(), None, NOW)
+        known(text, name).judge_key(key.public_key().key_data(), None, NOW)
     }
 
     fn places(lines: &[usize]) -> Vec<LinePlace> {
@@ -465,7 +440,9 @@ mod tests {
             judge(&text, &KnownName::of_host("h1", 22), &key),
             KeyVerdict::Trusted
         );
-        let warnings = known(&text).warnings.join("\n");
+        let warnings = known(&text, &KnownName::of_host("h1", 22))
+            .warnings
+            .join("\n");
         insta::assert_snapshot!(warnings, @"
         known_hosts:4 is skipped: no key
         known_hosts:5 is skipped: no host
@@ -479,27 +456,26 @@ mod tests {
     #[test]
     fn the_lines_of_other_hosts_are_not_kept() {
         let key = public(&key());
-        let mut known = known(&format!(
-            "h1 {key}\nh2 {key}\n[h1]:2222 {key}\n[h1]:23 {key}\n@revoked * {key}\n"
-        ));
-        known.retain_host(&KnownName::of_host("h1", 2222));
-        let kept: Vec<_> = known.lines.into_iter().map(|l| l.place).collect();
-        assert_eq!(kept, places(&[1, 3, 5]));
+        let text =
+            format!("h1 {key}\nh2 {key}\n[h1]:2222 {key}\n[h1]:23 {key}\n@revoked * {key}\n");
+        let known = known(&text, &KnownName::of_host("h1", 2222));
+        let with_port: Vec<_> = known.lines.into_iter().map(|l| l.place).collect();
+        let without_port: Vec<_> = known.without_port.into_iter().map(|l| l.place).collect();
+        assert_eq!(with_port, places(&[3, 5]));
+        assert_eq!(without_port, places(&[1, 5]));
     }
 
     #[test]
     fn several_files_count_as_one() {
         let (right, old) = (key(), key());
-        let mut known = known(&format!("h1 {}\n", public(&old)));
+        let name = KnownName::of_host("H1", 22);
+        let mut known = known(&format!("h1 {}\n", public(&old)), &name);
         known.add_file(
             Path::new("/etc/ssh/ssh_known_hosts"),
             &format!("h1 {}\n", public(&right)),
         );
-        let name = KnownName::of_host("H1", 22);
         assert_eq!(
-            known
-                .keys_of(&name)
-                .judge_key(right.public_key().key_data(), None, NOW),
+            known.judge_key(right.public_key().key_data(), None, NOW),
             KeyVerdict::Trusted
         );
         known.add_file(
@@ -511,9 +487,7 @@ mod tests {
             line: 1,
         };
         assert_eq!(
-            known
-                .keys_of(&name)
-                .judge_key(right.public_key().key_data(), None, NOW),
+            known.judge_key(right.public_key().key_data(), None, NOW),
             KeyVerdict::Revoked(place)
         );
     }
@@ -532,19 +506,11 @@ mod tests {
     fn the_known_types_are_known() {
         let name = KnownName::of_host("h1", 2222);
         let text = format!("[h1]:2222 {0}\n@cert-authority h2 {0}\n", public(&key()));
-        let known = known(&text);
-        assert!(
-            known.keys_of(&name).has_type(&Algorithm::Ed25519)
-                && !known
-                    .keys_of(&name)
-                    .has_type(&Algorithm::Rsa { hash: None })
-        );
-        assert!(
-            !known.keys_of(&name).has_authority()
-                && known
-                    .keys_of(&KnownName::of_host("h2", 2222))
-                    .has_authority()
-        );
+        let of_h1 = known(&text, &name);
+        assert!(of_h1.has_type(&Algorithm::Ed25519));
+        assert!(!of_h1.has_type(&Algorithm::Rsa { hash: None }));
+        assert!(!of_h1.has_authority());
+        assert!(known(&text, &KnownName::of_host("h2", 2222)).has_authority());
     }
 
     #[test]
@@ -558,11 +524,7 @@ mod tests {
         let good = builder.sign(&authority).unwrap();
         let text = format!("@cert-authority *.example,h? {}\n", public(&authority));
         let judge = |certificate: &Certificate, name: &KnownName| {
-            known(&text).keys_of(name).judge_key(
-                host.public_key().key_data(),
-                Some(certificate),
-                NOW,
-            )
+            known(&text, name).judge_key(host.public_key().key_data(), Some(certificate), NOW)
         };
         assert_eq!(
             judge(&good, &KnownName::of_host("h1", 22)),
