@@ -1155,11 +1155,9 @@ async fn a_jump_host_that_is_lost_leaves_nobody_waiting() {
 
 #[tokio::test]
 async fn a_jump_host_that_cannot_reach_or_forbids_is_told_apart() {
-    let closed = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
+    let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+    not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed = not_listening.local_addr().unwrap().port();
     for (config, said) in [
         ("", "the jump host cannot reach it"),
         ("AllowTcpForwarding no", "the jump host forbids it"),

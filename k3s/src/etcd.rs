@@ -869,6 +869,7 @@ mod tests {
     use rcgen::{
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     };
+    use tokio::net::TcpSocket;
 
     use super::*;
 
@@ -995,14 +996,13 @@ mod tests {
         }
     }
 
-    fn free_url() -> String {
-        format!(
-            "https://{}",
-            TcpListener::bind("127.0.0.1:0")
-                .unwrap()
-                .local_addr()
-                .unwrap()
-        )
+    /// A port that the kernel gives to nobody else while the socket lives. etcd can listen there,
+    /// since both set `SO_REUSEADDR`; until it does, connections are refused.
+    fn reserve_port() -> TcpSocket {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket
     }
 
     /// A real etcd, which ends with this value.
@@ -1013,16 +1013,19 @@ mod tests {
         /// Whether it refuses changes of the membership that could cost the quorum, as k3s's does.
         strict: bool,
         child: Option<Child>,
+        _ports: [TcpSocket; 2],
     }
 
     impl Process {
         fn new(name: &'static str) -> Self {
+            let (client, peer) = (reserve_port(), reserve_port());
             Self {
                 name,
-                client: free_url(),
-                peer: free_url(),
+                client: format!("https://{}", client.local_addr().unwrap()),
+                peer: format!("https://{}", peer.local_addr().unwrap()),
                 strict: false,
                 child: None,
+                _ports: [client, peer],
             }
         }
 
@@ -1319,6 +1322,11 @@ mod tests {
             .collect();
         assert_eq!(left, ["a"]);
 
+        // c may have been the leader: what a forwards to it until the election is lost
+        until("a leads again", async || {
+            first.members_health().await.ok().filter(|m| m[0].leader)
+        })
+        .await;
         let id = add_learner(&first, &Process::new("d")).await;
         assert_eq!(
             first.remove_member(id).await.unwrap(),
@@ -1347,13 +1355,8 @@ mod tests {
         );
 
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-        let hung = Process {
-            name: "hung",
-            client: format!("https://{}", silent.local_addr().unwrap()),
-            peer: String::new(),
-            strict: false,
-            child: None,
-        };
+        let mut hung = Process::new("hung");
+        hung.client = format!("https://{}", silent.local_addr().unwrap());
         let began = Instant::now();
         assert!(matches!(
             trust.client(&hung, &[]).list_members().await,

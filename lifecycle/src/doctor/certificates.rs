@@ -338,10 +338,9 @@ mod tests {
     #[test]
     fn who_shows_nothing_is_unknown() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let free = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap();
+        let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+        not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let free = not_listening.local_addr().unwrap();
         let found = check_api_certificate(
             Authority::new().pem.path(),
             free,

@@ -335,9 +335,11 @@ mod tests {
             let config = files.path().join("alertmanager.yml");
             let text = "route: {receiver: nobody}\nreceivers: [{name: nobody}]\n";
             std::fs::write(&config, text).unwrap();
-            let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let address = free.local_addr().unwrap();
-            drop(free);
+            // held until Alertmanager listens there, so that no other test is given the port
+            let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+            reserved.set_reuseaddr(true).unwrap();
+            reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let address = reserved.local_addr().unwrap();
             let process = Command::new("prometheus-alertmanager")
                 .arg(format!("--config.file={}", config.display()))
                 .arg(format!("--storage.path={}", files.path().display()))

@@ -383,10 +383,9 @@ mod tests {
     #[tokio::test]
     async fn nobody_answers() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let gone = std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap();
+        let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+        not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let gone = not_listening.local_addr().unwrap();
         let route = ApiRoute {
             config: Config::new(format!("http://{gone}").parse().unwrap()),
             tunnel: None,
