@@ -2,7 +2,7 @@
 STATIC := x86_64-unknown-linux-gnu
 BINARY := target/$(STATIC)/release/smartup
 
-.PHONY: all setup packages programs build test lint unit test-sign test-alerts site test-site lab-test long-test demo verify bench soak fuzz deny advisories dist clean-lab
+.PHONY: all setup packages programs lab-smartup build test lint unit test-sign test-alerts site test-site lab-test long-test demo verify bench soak fuzz deny advisories dist clean-lab
 
 all: $(BINARY)
 
@@ -18,9 +18,12 @@ setup:
 packages:
 	integration/setup packages
 
-# the lab, and what its hosts run; smartup static, or it could not be an image, and with the tests' tokio
-programs:
+# the lab, and what its hosts run
+programs: lab-smartup
 	cargo build --workspace --bin k3s --bin lab
+
+# static, or it could not be an image, and with the tests' tokio
+lab-smartup:
 	cargo rustc -p smartup --bin smartup --features tokio/test-util -- -C target-feature=+crt-static -C strip=symbols
 
 # those, and what tests and benchmarks run beside them
@@ -58,8 +61,11 @@ lab-test: build
 long-test: setup build
 	integration/run-tests --long
 
-# with a released k3s if it can be had within seconds, so neither Go nor the lab's Kubernetes is made before it is missed
-demo: packages programs
+# With a released k3s if it can be had within seconds, so neither Go nor the lab's k3s is made before it is missed.
+# Nothing flows through the pipe: its two sides run at once, and Ctrl-C ends both.
+demo: packages
+	cargo build --workspace --bin lab
+	target/debug/lab cache full images | $(MAKE) --no-print-directory lab-smartup
 	integration/demo $(if $(KEEP),--keep)
 
 # K3S=PATH|VERSION: the lab's tests that hold on any k3s, run on this one; a line in docs/development/verified.md says so

@@ -123,7 +123,8 @@ pub fn k3s() -> anyhow::Result<std::path::PathBuf> {
         .context("there is no k3s")
 }
 
-/// Makes all that labs are made of and is not in the cache yet.
-pub fn fill_cache() -> anyhow::Result<()> {
-    recipe::trees(&recipe::ALL).map(drop)
+/// Makes the trees of these names that are not in the cache yet; without names, all that every
+/// machine's labs are made of.
+pub fn fill_cache(names: &[String]) -> anyhow::Result<()> {
+    recipe::trees(&recipe::select(names)?).map(drop)
 }

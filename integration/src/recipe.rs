@@ -98,7 +98,23 @@ pub(crate) const fn k3s_release<'a>(arguments: &'a [&'a str]) -> Recipe<'a> {
 }
 
 /// What every machine's labs are made of.
-pub(crate) const ALL: [Recipe<'static>; 6] = [KUBERNETES, KINE, FULL, PLAIN, MANAGERS, IMAGES];
+const ALL: [Recipe<'static>; 6] = [KUBERNETES, KINE, FULL, PLAIN, MANAGERS, IMAGES];
+
+/// The recipes of these names among [`ALL`]; without names, all of them.
+pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
+    if names.is_empty() {
+        return Ok(ALL.to_vec());
+    }
+    let known = ALL.map(|recipe| recipe.name).join(", ");
+    names
+        .iter()
+        .map(|name| {
+            ALL.into_iter()
+                .find(|recipe| recipe.name == name)
+                .with_context(|| format!("no tree is called '{name}'; there are {known}"))
+        })
+        .collect()
+}
 
 /// The trees of these recipes, in their order. Those that are not in the cache yet are made beside
 /// each other: only Kubernetes keeps more than one processor busy.
@@ -249,6 +265,16 @@ mod tests {
             .chain([recipe.folder()])
             .collect();
         assert_eq!(folders.len(), 5);
+    }
+
+    #[test]
+    fn trees_are_selected_by_name() {
+        let selected = select(&["images".into(), "full".into()]).unwrap();
+        let names: Vec<_> = selected.iter().map(|recipe| recipe.name).collect();
+        assert_eq!(names, ["images", "full"]);
+        assert_eq!(select(&[]).unwrap().len(), ALL.len());
+        let refused = select(&["ful".into()]).unwrap_err().to_string();
+        assert!(refused.contains("there are kubernetes, "), "{refused}");
     }
 
     #[test]

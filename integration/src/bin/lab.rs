@@ -96,8 +96,11 @@ enum Cmd {
     Down,
     /// Remove labs whose owner is gone.
     Gc,
-    /// Make all that labs are made of and is not in the cache yet.
-    Cache,
+    /// Make what labs are made of and is not in the cache yet.
+    Cache {
+        /// Only these trees, such as `full` or `kubernetes`.
+        trees: Vec<String>,
+    },
     /// Print where the k3s is that hosts get; a release (`SMARTUP_LAB_K3S=v1.37.2+k3s1`) is
     /// downloaded.
     K3s,
@@ -208,7 +211,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Cmd::Status => status(&lab()?)?,
         Cmd::Down => lab()?.down()?,
         Cmd::Gc => gc::collect()?.iter().for_each(|id| println!("{id}")),
-        Cmd::Cache => integration::fill_cache()?,
+        Cmd::Cache { trees } => integration::fill_cache(&trees)?,
         Cmd::K3s => println!("{}", integration::k3s()?.display()),
         Cmd::KeepHost { folder, host } => reboot_supervisor::keep(&folder, &host)?,
         Cmd::Reap { folder } => gc::reap(&folder)?,
