@@ -8,7 +8,7 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -191,20 +191,11 @@ impl Drop for Sshd {
 }
 
 fn start(dir: &Path, types: &[String], config: &str) -> (Child, u16) {
-    loop {
-        // Another program may take the port in between: then sshd ends, and another one is tried.
-        let port = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
-        if let Some(child) = start_on(dir, port, types, config) {
-            return (child, port);
-        }
-    }
-}
-
-fn start_on(dir: &Path, port: u16, types: &[String], config: &str) -> Option<Child> {
+    // held until sshd listens there, so that no other test is given the port
+    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = reserved.local_addr().unwrap().port();
     let d = dir.display();
     let keys = types
         .iter()
@@ -232,13 +223,12 @@ fn start_on(dir: &Path, port: u16, types: &[String], config: &str) -> Option<Chi
     loop {
         if child.try_wait().unwrap().is_some() {
             let log = fs::read_to_string(dir.join("sshd.log")).unwrap_or_default();
-            assert!(log.contains("Address already in use"), "sshd ended: {log}");
-            return None;
+            panic!("sshd ended: {log}");
         }
         if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) {
             let mut greeting = [0; 4];
             if stream.read_exact(&mut greeting).is_ok() && greeting == *b"SSH-" {
-                return Some(child);
+                return (child, port);
             }
         }
         assert!(Instant::now() < deadline, "sshd does not answer");
