@@ -18,6 +18,8 @@ use crate::settings::paths;
 const LIMIT: Duration = Duration::from_secs(2);
 /// The same for one member among several, so that a dead one does not hold up the others' report.
 const HEALTH_LIMIT: Duration = Duration::from_secs(1);
+/// The same before a member is called dead: on a busy host a sound one has missed 1 s.
+const PATIENT_LIMIT: Duration = Duration::from_secs(4);
 /// Time after which another member is asked as well, while this one has not answered.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// A change of the membership has to reach a majority's disks first.
@@ -384,10 +386,14 @@ impl EtcdClient {
     /// # Errors
     /// When the members cannot be told; one that does not answer is no error but in the report.
     pub async fn members_health(&self) -> Result<Vec<MemberState>, EtcdError> {
+        self.members_health_within(HEALTH_LIMIT).await
+    }
+
+    async fn members_health_within(&self, limit: Duration) -> Result<Vec<MemberState>, EtcdError> {
         let members = self.list_members().await?;
         let states = members.into_iter().map(async |member| {
             let answer = match member.client_urls.first() {
-                Some(url) => self.member_status(url, HEALTH_LIMIT).await,
+                Some(url) => self.member_status(url, limit).await,
                 None => Err(EtcdError::Unreachable {
                     url: member.peer_urls.join(","),
                     why: "it has not started yet".into(),
@@ -642,6 +648,15 @@ impl EtcdClient {
 /// When the host is no server of a cluster yet, or the members cannot be told.
 pub async fn etcd_members() -> engine::Result<Vec<MemberState>> {
     Ok(EtcdClient::connect_here()?.members_health().await?)
+}
+
+/// As [`etcd_members`], but each member has 4 s to answer, not 1 s: for a verdict on it.
+///
+/// # Errors
+/// As [`etcd_members`].
+pub async fn etcd_members_patiently() -> engine::Result<Vec<MemberState>> {
+    let client = EtcdClient::connect_here()?;
+    Ok(client.members_health_within(PATIENT_LIMIT).await?)
 }
 
 fn client_tls(ca: &str, certificate: &str, key: &str) -> ClientTlsConfig {

@@ -76,7 +76,8 @@ pub use drain::{
 };
 pub use env_file::EnvFile;
 pub use etcd::{
-    EtcdClient, EtcdError, Member, MemberHealth, MemberId, MemberRemoval, MemberState, etcd_members,
+    EtcdClient, EtcdError, Member, MemberHealth, MemberId, MemberRemoval, MemberState,
+    etcd_members, etcd_members_patiently,
 };
 pub use etcd_timing_probe::measure_etcd_timing;
 pub use flags::K3sFlags;

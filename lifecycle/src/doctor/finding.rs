@@ -234,8 +234,8 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "etcd-members",
         scope: CheckScope::Cluster,
-        fine_when: "every member is a voter and healthy; a member that is not is a failure, with \
-            the sum; a learner is a warning (servers)",
+        fine_when: "every member is a voter and healthy; a member that is not, or is silent for \
+            4 s, is a failure, with the sum; a learner is a warning (servers)",
     },
     DoctorCheck {
         name: "etcd-space",

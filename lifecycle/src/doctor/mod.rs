@@ -258,7 +258,7 @@ impl DoctorProbe {
                 ))
             }
             Self::Etcd => Ok(etcd::check_etcd(
-                &k3s::etcd_members().await?,
+                &k3s::etcd_members_patiently().await?,
                 etcd::etcd_quota(&k3s::EnvFile::of_unit(Role::Server).flags()),
             )),
         }
