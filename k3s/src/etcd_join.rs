@@ -1,15 +1,22 @@
 //! A server's way into etcd: after those that join just now, and until it has a vote.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use cluster::Role;
-use engine::{ErrorKind, Host, ProbeResult, Result, Step, StepState};
+use engine::{Error, ErrorKind, Host, ProbeResult, Result, Step, StepState, last_lines};
 
 use crate::JoinTarget;
 use crate::etcd::{EtcdClient, EtcdError};
 use crate::settings::paths;
 use crate::startup_watch::StartupWatch;
+
+/// Time for which etcd may refuse a joiner as "unhealthy cluster". After another one's promotion it
+/// does for 5 s; while a member is down it does for ever.
+const UNHEALTHY_LIMIT: Duration = Duration::from_secs(30);
+/// Age up to which a refusal in k3s's log counts; k3s asks again after some seconds.
+const REFUSAL_AGE: Duration = Duration::from_secs(15);
 
 /// Waits until no other server is a learner of etcd, which takes one at a time; not at all on a
 /// server that has etcd's data already. `step` is told beside what is waited for.
@@ -63,6 +70,7 @@ impl Step for EtcdVoteStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         let watch = StartupWatch::new(host, Role::Server);
         let promote = async || EtcdClient::connect_here()?.promote_here().await;
+        let mut refusal = JoinRefusal::default();
         watch
             .wait_for(
                 &self.name(),
@@ -75,12 +83,94 @@ impl Step for EtcdVoteStep {
                     Err(EtcdError::NoCertificate { .. }) => Ok(ProbeResult::still_missing(
                         "k3s has not been let in by the cluster yet",
                     )),
-                    Err(EtcdError::Unreachable { .. }) => {
-                        Ok(ProbeResult::still_missing("etcd does not answer yet"))
-                    }
+                    Err(EtcdError::Unreachable { .. }) => refusal
+                        .explain_silence(&recent_log().await, Instant::now())
+                        .map(ProbeResult::still_missing),
                     Err(e) => Ok(ProbeResult::still_missing(e.to_string())),
                 },
             )
             .await
+    }
+}
+
+/// What k3s has logged within [`REFUSAL_AGE`].
+async fn recent_log() -> Vec<String> {
+    let since = jiff::Timestamp::now().checked_sub(REFUSAL_AGE).ok();
+    last_lines(&paths::unit(Role::Server), 200, since).await
+}
+
+/// etcd's refusal to take this server as a member while its cluster is not healthy.
+#[derive(Debug, Default)]
+struct JoinRefusal {
+    /// Time since which it has been refused so, without a break.
+    since: Option<Instant>,
+}
+
+impl JoinRefusal {
+    /// Says why this server's etcd does not answer, by the recent lines of k3s's log.
+    ///
+    /// # Errors
+    /// Refused when etcd has not let it in for [`UNHEALTHY_LIMIT`].
+    fn explain_silence(&mut self, log: &[String], now: Instant) -> Result<&'static str> {
+        let newest = log
+            .iter()
+            .rfind(|line| line.contains("finish joining etcd cluster"));
+        if !newest.is_some_and(|line| line.contains("unhealthy cluster")) {
+            self.since = None;
+            return Ok("etcd does not answer yet");
+        }
+        if now.duration_since(*self.since.get_or_insert(now)) < UNHEALTHY_LIMIT {
+            return Ok("etcd takes it when its members have been connected for 5 s");
+        }
+        Err(Error::refused(format!(
+            "etcd takes no new server while one of its members is down: it has said \"unhealthy \
+             cluster\" for {} s",
+            UNHEALTHY_LIMIT.as_secs()
+        ))
+        .hint(
+            "smartup status on a server names that member. Bring it back, or take it out if it is \
+             gone for ever: smartup remove HOST. k3s here keeps asking; run this again then",
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UNHEALTHY: &str = "level=info msg=\"Waiting for other members to finish joining etcd \
+                             cluster: etcdserver: unhealthy cluster\"";
+    const LEARNER: &str = "level=info msg=\"Waiting for other members to finish joining etcd \
+                           cluster: etcdserver: too many learner members in cluster\"";
+    const OTHER: &str = "level=info msg=\"Waiting for API server to become available\"";
+
+    /// The first of these looks, each with its second and its log, that ends the wait.
+    fn refused_at(looks: &[(u64, &[&str])]) -> Option<u64> {
+        let (mut refusal, start) = (JoinRefusal::default(), Instant::now());
+        looks.iter().find_map(|(second, log)| {
+            let log: Vec<String> = log.iter().map(ToString::to_string).collect();
+            let now = start + Duration::from_secs(*second);
+            refusal.explain_silence(&log, now).err().map(|_| *second)
+        })
+    }
+
+    #[test]
+    fn a_refusal_that_lasts_ends_the_wait() {
+        let log: &[&str] = &[LEARNER, UNHEALTHY, OTHER];
+        assert_eq!(refused_at(&[(5, log), (34, log), (35, log)]), Some(35));
+    }
+
+    #[test]
+    fn refusals_between_the_joins_of_others_do_not_add_up() {
+        let unhealthy: &[&str] = &[UNHEALTHY];
+        for between in [&[UNHEALTHY, LEARNER][..], &[OTHER], &[]] {
+            let looks = [
+                (0, unhealthy),
+                (20, between),
+                (40, unhealthy),
+                (60, unhealthy),
+            ];
+            assert_eq!(refused_at(&looks), None, "{between:?}");
+        }
     }
 }
