@@ -236,6 +236,14 @@ pub fn restart_servers(servers: &[&Host]) -> Result<()> {
     for server in servers.iter().chain(servers) {
         server.sh("systemctl restart k3s-server || { journalctl -u k3s-server -n 20; exit 1; }")?;
     }
+    // the unit is active before the API has run its start hooks
+    for server in servers {
+        until(
+            &format!("{}: the API is ready", server.name()),
+            LONG,
+            || server.sh("k3s kubectl get --raw /readyz").map(Some),
+        )?;
+    }
     Ok(())
 }
 
