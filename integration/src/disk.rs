@@ -72,9 +72,27 @@ pub(crate) fn mount(layout: &LabLayout, host: &HostPlan) -> Result<()> {
                 &format!("size={size}m,mode=755"),
             ])
             .arg(&k3s))?;
-        bring_images(layout, host)?;
+        fill_data_folder(layout, host)?;
     }
     Ok(())
+}
+
+/// Puts into k3s's data folder what its pods need in the lab.
+fn fill_data_folder(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    if host.real_k3s {
+        restrict_oom_score(layout, host)?;
+    }
+    bring_images(layout, host)
+}
+
+/// Tells a real k3s's containerd what the lab's own tells its own: without `CAP_SYS_RESOURCE`,
+/// which a machine may lack, no OOM score can be lowered, and no pod would start.
+fn restrict_oom_score(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    let folder = "k3s/agent/etc/containerd/config-v3.toml.d";
+    let folder = direct(layout, &host.name(), "rancher").join(folder);
+    fs::create_dir_all(&folder)?;
+    let drop_in = "[plugins.'io.containerd.cri.v1.runtime']\nrestrict_oom_score_adj = true\n";
+    fs::write(folder.join("lab.toml"), drop_in).context("cannot write containerd's drop-in")
 }
 
 /// Puts the images of the lab's pods where any k3s imports them from at its start: the hosts reach
@@ -145,7 +163,7 @@ fn make(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     for part in DIRECT {
         fs::create_dir_all(direct(layout, &name, part))?;
     }
-    bring_images(layout, host)?;
+    fill_data_folder(layout, host)?;
     put(&upper, "etc/hostname", 0o644, &format!("{name}\n"))?;
     put(
         &upper,

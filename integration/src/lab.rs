@@ -375,7 +375,8 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
     if spec.k3s != K3s::None {
         recipes.push(recipe::IMAGES);
     }
-    if spec.k3s != K3s::None && programs::want_kubernetes(k3s)? {
+    let real_k3s = spec.k3s != K3s::None && !programs::want_kubernetes(k3s)?;
+    if spec.k3s != K3s::None && !real_k3s {
         recipes.push(recipe::KUBERNETES);
         if spec.k3s != K3s::EtcdOnly {
             recipes.push(recipe::KINE);
@@ -392,6 +393,7 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
         number,
         layers: [shared.clone(), vec![base]].concat(),
         k3s_disk: spec.k3s_disk,
+        real_k3s,
     };
     Ok(Plan {
         kept: false,

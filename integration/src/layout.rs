@@ -67,6 +67,8 @@ pub(crate) struct HostPlan {
     pub(crate) layers: Vec<PathBuf>,
     /// The size of a disk for k3s alone, MiB; without one k3s has the machine's.
     pub(crate) k3s_disk: Option<u32>,
+    /// True if its k3s is not the lab's own, and brings its containerd along.
+    pub(crate) real_k3s: bool,
 }
 
 impl HostPlan {

@@ -60,7 +60,8 @@ pub fn k3s_flags() -> &'static [&'static str] {
     }
 }
 
-/// What this server's etcd answers to etcdctl with these words; a shell reads them.
+/// What this server's etcd answers to etcdctl with these words; a shell reads them. Only with the
+/// lab's own k3s.
 ///
 /// # Errors
 /// When etcd does not answer.
@@ -72,14 +73,31 @@ pub fn etcdctl(host: &Host, words: &str) -> anyhow::Result<String> {
     ))
 }
 
-/// What etcd holds of a Secret, as far as it is text.
+/// What etcd holds of a Secret, as far as it is text. Asked with curl, since hosts with a real k3s
+/// have no etcdctl.
 ///
 /// # Errors
-/// When etcd does not answer.
+/// When etcd does not answer, or has no such Secret.
 pub fn stored_secret(host: &Host, name: &str) -> anyhow::Result<String> {
-    let get =
-        format!("get --print-value-only /registry/secrets/default/{name} | tr -cd '[:print:]'");
-    etcdctl(host, &get)
+    let key = format!("/registry/secrets/default/{name}");
+    let length = key.len();
+    anyhow::ensure!(length < 128, "{key} is too long for a length of one byte");
+    // a gRPC frame (not compressed, its length), and in it a RangeRequest with its field 1
+    let request = format!(r"\0\0\0\0\{:03o}\n\{length:03o}{key}", length + 2);
+    let answer = host.sh(&format!(
+        "cd /var/lib/rancher/k3s/server/tls/etcd
+         printf '{request}' | curl -sS --http2 --cacert server-ca.crt --cert client.crt \\
+             --key client.key -H 'content-type: application/grpc' --data-binary @- \\
+             https://127.0.0.1:2379/etcdserverpb.KV/Range | tr -cd '[:print:]'"
+    ))?;
+    // Kubernetes begins each value so, encrypted or not
+    let value = answer
+        .split_once(&key)
+        .and_then(|(_, rest)| rest.split_once("k8s"));
+    match value {
+        Some((_, value)) => Ok(format!("k8s{value}")),
+        None => anyhow::bail!("{}: etcd does not tell {key}: {answer:?}", host.name()),
+    }
 }
 
 /// A host's line in a cluster.yaml: `host` is what stands in its braces first, such as

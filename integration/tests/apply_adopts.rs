@@ -9,7 +9,11 @@ use common::{
     Before, Control, LONG, VIP, answered, create_secret, etcd_timing, holders, is_one_cluster,
     longest_silence, outcomes, reads_secret, smartup, status, writes, yaml,
 };
-use integration::{Host, Lab, LabSpec, etcdctl, k3s_flags, stored_secret, until};
+use integration::{Host, Lab, LabSpec, k3s_flags, stored_secret, until};
+
+/// Prints etcd's members as JSON, as k3s tells them to a server that joins.
+const ETCD_MEMBERS: &str = "token=$(cat /var/lib/rancher/k3s/server/token); \
+    curl -fsSk -u \"server:${token##*:}\" https://127.0.0.1:9443/db/info";
 
 /// The k3s package's unit.
 const UNIT: &str = "[Unit]\nDescription=k3s, packaged\n[Service]\nType=notify\nEnvironmentFile=-/etc/k3s/k3s-server.env\n\
@@ -67,9 +71,11 @@ fn made_by_hand() -> Result<()> {
             Ok((host.exec(get)?.stdout == "True").then_some(()))
         })?;
         // etcd would refuse the next one, and dial it for ever when it is started again
-        let learner = "member list | grep 'true$' || true";
         until("it votes", LONG, || {
-            Ok(etcdctl(h1, learner)?.is_empty().then_some(()))
+            let members = h1.sh(ETCD_MEMBERS)?;
+            let votes = members.contains(&format!("\"{}-", host.name()))
+                && !members.contains("\"isLearner\":true");
+            Ok(votes.then_some(()))
         })?;
     }
     until("one holder", LONG, || {
