@@ -12,6 +12,9 @@ use crate::remote::{RemoteHosts, parse_answer};
 
 /// Time that nodes may take to be Ready: a kubelet on a busy host may miss its turn.
 const READY: Duration = Duration::from_secs(60);
+/// Time for which no API may answer after a server's death: with k3s's own timing etcd has a new
+/// leader after 5 to 10 s, and a request that was under way fails after 15 s.
+const ELECTION: Duration = Duration::from_secs(20);
 /// Pause between two looks at them.
 const PAUSE: Duration = Duration::from_secs(3);
 
@@ -33,13 +36,51 @@ pub struct SeenNode {
 /// # Errors
 /// When no server of the file can tell.
 pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<SeenNode>> {
+    Ok(find_working_server(remote).await?.1)
+}
+
+/// The first server of the file whose API lists the nodes, with these. Servers before it may be
+/// dead, broken or still to join.
+///
+/// # Errors
+/// When no server can be reached, or none lists them within [`ELECTION`].
+pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec<SeenNode>)> {
+    let begun = Instant::now();
+    loop {
+        let (mut failures, mut any_reached) = (Vec::new(), false);
+        for server in remote.cluster.api_servers() {
+            let reached = remote.check_reachable(server).await;
+            any_reached |= reached.is_ok();
+            let nodes = match reached {
+                Ok(()) => list_nodes_on(remote, server).await,
+                Err(e) => Err(e),
+            };
+            match nodes {
+                Ok(nodes) => return Ok((server, nodes)),
+                Err(e) => failures.push(format!("{}: {}", server.host, e.chain_with_hint())),
+            }
+        }
+        if !any_reached || begun.elapsed() > ELECTION {
+            let failures = failures.join("\n  ");
+            return Err(
+                Error::failed(format!("the nodes cannot be listed:\n  {failures}"))
+                    .hint("smartup doctor -f FILE looks for the causes"),
+            );
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Lists the nodes as this server's API has them.
+///
+/// # Errors
+/// When it is no server of a cluster, or its API does not answer.
+pub async fn list_nodes_on(remote: &RemoteHosts, server: &HostSpec) -> Result<Vec<SeenNode>> {
     let quiet = EventReporter::default();
-    let answer = remote.run_job_on_a_server(|_| NodeJob::Status, &quiet);
-    let status: HostStatus = parse_answer(answer.await)?;
+    let status: HostStatus = parse_answer(remote.run_job(server, NodeJob::Status, &quiet).await)?;
     let nodes = &status.report["nodes"];
     if let Some(why) = nodes["unknown"].as_str() {
-        return Err(Error::failed(format!("the nodes cannot be listed: {why}"))
-            .hint("smartup doctor -f FILE looks for the causes"));
+        return Err(Error::failed(why));
     }
     Vec::deserialize(nodes).context("the host's answer is not understood")
 }

@@ -4,7 +4,7 @@ use cluster::{HostSpec, Role};
 use engine::{Error, EventReporter, Result};
 use fleet::protocol::{HostIdentity, LeaveOptions, NodeJob, RemovalPart};
 
-use crate::cluster_nodes::identify_host;
+use crate::cluster_nodes::{identify_host, list_nodes_on};
 use crate::remote::{RemoteHosts, UNREACHABLE_HINT, parse_answer};
 
 /// A host that is to go.
@@ -99,7 +99,7 @@ fn names_of_node(called: &[String], identity: &HostIdentity) -> Vec<String> {
     called.iter().cloned().chain(addresses).collect()
 }
 
-/// Has the first other server of the file that can be reached do a part of the removal.
+/// Has another server of the file do a part of the removal.
 async fn remove_by_a_server(
     remote: &RemoteHosts,
     host: &DepartingHost,
@@ -108,20 +108,28 @@ async fn remove_by_a_server(
     part: RemovalPart,
     reporter: &EventReporter,
 ) -> Result<Vec<String>> {
-    let mut silent = Vec::new();
-    let others = remote.cluster.servers();
-    for server in others.filter(|s| s.host.as_str() != host.name) {
+    let job = NodeJob::Remove {
+        called: called.to_vec(),
+        how,
+        part,
+    };
+    let server = find_other_server(remote, &host.name).await?;
+    parse_answer(remote.run_job(server, job, reporter).await)
+}
+
+/// The first other server of the file whose API works; else the first that can be reached, which
+/// can say what is wrong.
+async fn find_other_server<'a>(remote: &'a RemoteHosts, name: &str) -> Result<&'a HostSpec> {
+    let (mut silent, mut reached) = (Vec::new(), None);
+    for server in remote.cluster.servers().filter(|s| s.host.as_str() != name) {
         match remote.check_reachable(server).await {
-            Ok(()) => {
-                let job = NodeJob::Remove {
-                    called: called.to_vec(),
-                    how,
-                    part,
-                };
-                return parse_answer(remote.run_job(server, job, reporter).await);
-            }
+            Ok(()) if list_nodes_on(remote, server).await.is_ok() => return Ok(server),
+            Ok(()) => reached = reached.or(Some(server)),
             Err(e) => silent.push(format!("{}: {}", server.host, e.chain_with_hint())),
         }
+    }
+    if let Some(server) = reached {
+        return Ok(server);
     }
     Err(Error::failed(format!(
         "no other server of the file can be reached:\n  {}",

@@ -5,6 +5,7 @@ mod certificate_renewal;
 mod clock;
 mod cluster_nodes;
 mod commands;
+mod dead_members;
 mod doctor;
 mod drill;
 mod exit;

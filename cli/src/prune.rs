@@ -7,7 +7,6 @@ use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
 use fleet::apply::HostNews;
 use fleet::orchestrator::{HostEnd, HostId, ListedHost, Orchestrator};
 use fleet::protocol::{ClusterNode, LeaveOptions, NodeJob, RemovalForecast};
-use tokio::sync::mpsc::unbounded_channel;
 
 use crate::cluster_nodes::{SeenNode, ask_node_name, is_node_ready, list_nodes, wait_until_ready};
 use crate::host_removal::{DepartingHost, remove_host};
@@ -19,7 +18,7 @@ use crate::signals::stop_twice;
 const STEP: &str = "removal from the cluster";
 
 /// Options as `smartup remove` has them by default: budgets and volumes are respected.
-const HOW: LeaveOptions = LeaveOptions {
+pub const HOW: LeaveOptions = LeaveOptions {
     force: false,
     timeout_s: 600,
     packages: false,
@@ -224,9 +223,7 @@ async fn remove_node(
     host: HostId,
     hosts: &mut MultiHostProgress,
 ) -> HostEnd {
-    let (sender, mut events) = unbounded_channel();
-    let reporter = EventReporter::new(move |event| drop(sender.send(event)));
-    let removal = async {
+    let removal = async |reporter: &EventReporter| {
         let reached = find_host(remote, node).await;
         if let Err(why) = &reached {
             refuse_live_node(&list_nodes(remote).await?, &node.name, why)?;
@@ -237,16 +234,9 @@ async fn remove_node(
             called: vec![node.name.clone()],
             reached,
         };
-        remove_host(remote, &departing, HOW, &reporter).await
+        remove_host(remote, &departing, HOW, reporter).await
     };
-    let mut removal = std::pin::pin!(removal);
-    let done = loop {
-        tokio::select! {
-            done = &mut removal => break done,
-            Some(event) = events.recv() => hosts.handle_news(host, &HostNews::Event(&event)),
-        }
-    };
-    match done {
+    match output::relay_events(removal, |news| hosts.handle_news(host, news)).await {
         Ok(done) => HostEnd::Removed(done),
         Err(error) => failed_removal(node, error),
     }

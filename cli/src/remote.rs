@@ -11,7 +11,7 @@ use cluster::{AuthPass, HostOptions, JoinToken, K3sSource, RegistriesConfig, Rol
 use engine::{Context as _, Error, EventReporter, Result};
 use fleet::apply::HostWork;
 use fleet::orchestrator::ListedHost;
-use fleet::protocol::{FromNode, ImageArchiveWire, NodeJob, SetupJob, WireSecret};
+use fleet::protocol::{FromNode, ImageArchiveWire, LeaveOptions, NodeJob, SetupJob, WireSecret};
 use fleet::session::{SessionContext, SessionInput, run_session};
 use fleet::snapshot::ScheduleWire;
 use fleet::ssh::{self, PassphraseStore};
@@ -101,6 +101,8 @@ pub struct RemoteHosts {
     pub adopts: bool,
     /// True if nodes that the file does not list leave the cluster.
     pub prunes: bool,
+    /// The node that a new host takes the place of, with the options of its removal.
+    pub replaces: Option<(String, LeaveOptions)>,
 }
 
 impl RemoteHosts {
@@ -153,6 +155,7 @@ impl RemoteHosts {
             snapshot_schedule: None,
             adopts: false,
             prunes: false,
+            replaces: None,
         })
     }
 

@@ -490,6 +490,33 @@ impl Orchestrator {
         )
     }
 
+    /// A server that is still to join, if no server that is a node is changed before it. Only then
+    /// may a dead member go first: two voters that remain bear no restart.
+    pub fn joiner_without_restarts(&self) -> Option<HostId> {
+        let pending = self.listed_servers().filter(|(_, s)| s.is_pending());
+        let (nodes, joiners): (Vec<_>, Vec<_>) = pending.partition(|(_, s)| {
+            let state = s.state.as_ref();
+            state.is_some_and(|state| self.cluster_node(&state.name).is_some())
+        });
+        let (joiner, _) = joiners.first()?;
+        nodes.is_empty().then_some(*joiner)
+    }
+
+    /// The servers that are pruned, and cannot be one of the listed hosts: none while one of these
+    /// has failed, and none at a member's address, which may have been renamed.
+    pub fn servers_certain_to_go(&self) -> Vec<&ClusterNode> {
+        if !self.prunes || self.progress.iter().any(HostProgress::has_failed) {
+            return Vec::new();
+        }
+        let members = self.progress.iter().filter(|s| s.cluster_ca().is_some());
+        let addresses: Vec<String> = members
+            .filter_map(|s| Some(s.state.as_ref()?.address?.to_string()))
+            .collect();
+        let mut nodes = self.unlisted_nodes().unwrap_or_default();
+        nodes.retain(|node| node.role == Role::Server && !addresses.contains(&node.address));
+        nodes
+    }
+
     /// True if a node of the cluster is one of the listed hosts.
     fn is_listed(&self, node: &ClusterNode) -> bool {
         self.progress.iter().any(|s| {
@@ -1633,6 +1660,68 @@ mod tests {
         assert_eq!(refusal(2, 2), (true, "h1: stop, h2: stop".into()));
         // nobody knows whose node h2 is: it goes on, and none is removed in the end
         assert_eq!(refusal(1, 3), (false, "h1: go".into()));
+    }
+
+    /// A run with `--prune` whose file has the members h1 and h2, and h3 in the place of the node
+    /// `old`. `changes`: the steps that h1 needs.
+    fn replacing(changes: usize, h3: HostState) -> Orchestrator {
+        let mut c = Orchestrator::new(listed(3, 0), 8, false).pruning(true);
+        let node = |(name, address): (&str, &str)| ClusterNode {
+            name: name.into(),
+            role: Role::Server,
+            address: address.into(),
+            has_attributes: false,
+        };
+        let nodes = [("h1", "10.0.0.1"), ("h2", "10.0.0.2"), ("old", "10.0.0.3")].map(node);
+        c.handle_message(0, &FromNode::State(member_at("h1", "10.0.0.1")));
+        c.handle_message(1, &FromNode::State(member_at("h2", "10.0.0.2")));
+        c.handle_message(2, &FromNode::State(h3));
+        for (host, changed) in [(0, changes), (1, 0)] {
+            let survey = SetupSurvey {
+                changed,
+                nodes: nodes.to_vec(),
+                ..SetupSurvey::default()
+            };
+            c.handle_message(host, &FromNode::Surveyed(survey));
+        }
+        c.handle_message(2, &surveyed(9, true));
+        c
+    }
+
+    fn member_at(name: &str, address: &str) -> HostState {
+        let FromNode::State(state) = member(Some("ca"), false) else {
+            unreachable!()
+        };
+        HostState {
+            name: name.into(),
+            address: address.parse().ok(),
+            ..state
+        }
+    }
+
+    fn newcomer() -> HostState {
+        HostState {
+            member: None,
+            ..member_at("h3", "10.0.0.3")
+        }
+    }
+
+    #[test]
+    fn no_member_goes_early_where_the_others_may_restart() {
+        assert_eq!(replacing(0, newcomer()).joiner_without_restarts(), Some(2));
+        assert_eq!(replacing(1, newcomer()).joiner_without_restarts(), None);
+    }
+
+    #[test]
+    fn a_node_that_may_be_a_listed_hosts_does_not_go_early() {
+        let mut c = replacing(0, newcomer());
+        let names: Vec<_> = c.servers_certain_to_go().iter().map(|n| &n.name).collect();
+        assert_eq!(names, ["old"]);
+        c.handle_loss(2, Error::failed("no route to host"));
+        assert!(c.servers_certain_to_go().is_empty());
+
+        let renamed = replacing(0, member_at("h3", "10.0.0.3"));
+        assert!(renamed.servers_certain_to_go().is_empty());
     }
 
     #[test]

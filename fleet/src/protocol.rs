@@ -245,6 +245,8 @@ pub enum RemovalPart {
     Drain,
     /// The rest: its member of etcd, and the node.
     Node,
+    /// Its member of etcd alone, and only if that is dead: etcd takes no new server beside it.
+    DeadMember,
 }
 
 /// Identity of a host, as it says itself.

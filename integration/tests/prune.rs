@@ -130,3 +130,42 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
     );
     is_one_cluster(&[h1, h2, h3], &[])
 }
+
+#[test]
+fn a_dead_server_makes_room_in_etcd_for_a_new_one() -> Result<()> {
+    let lab = cluster()?;
+    let [h1, h2, h3, h4, _] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    let control = Control::on(&lab, "h5", &yaml("", &CLUSTER[..3]))?;
+    control.applied(&["--prune"])?;
+    // its host lives, its k3s does not; and the new one stands first in the file
+    h3.run(["systemctl", "stop", "k3s-server"])?;
+    control.says(&yaml("", &["h4, role: server", CLUSTER[0], CLUSTER[1]]))?;
+
+    let refused = control.apply(&[])?;
+    ensure!(
+        refused.code == 4
+            && refused.stdout.contains("while one of its members is down")
+            && refused.stdout.contains("smartup remove HOST"),
+        "{refused:?}"
+    );
+    ensure!(
+        common::members(h1)?.len() == 3,
+        "nobody goes without --prune"
+    );
+
+    // a host that is still to join is not asked to remove anybody
+    let nobody = control.run("remove", &["nobody", "--yes"])?.checked()?;
+    ensure!(nobody.contains("nobody is not in the cluster"), "{nobody}");
+
+    let said = control.applied(&["--prune"])?;
+    ensure!(
+        said.contains("a dead server was taken out of etcd: h3-"),
+        "{said}"
+    );
+    is_one_cluster(&[h1, h2, h4], &[])?;
+    let left = h3.sh("ls /var/lib/smartup 2> /dev/null || true")?;
+    ensure!(!left.contains("journal"), "{left}{said}");
+    control.is_settled()
+}

@@ -66,23 +66,37 @@ fn a_new_host_comes_before_the_old_one_goes() -> Result<()> {
 #[test]
 fn a_dead_server_is_replaced() -> Result<()> {
     let lab = cluster()?;
-    let [h1, _, h3, _, h5] = lab.hosts() else {
+    let [h1, h2, _, _, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER[..3]))?;
     control.applied(&["--prune"])?;
-    h3.power_cut()?;
-    let replaced = smartup(h5, &["replace", "h3", "h4", "-f", FILE, "--yes"])?.checked()?;
+    let replace = |new: &str| smartup(h5, &["replace", "h1", new, "-f", FILE, "--yes"]);
+
+    // at once, while the others may be electing a leader; and for a host that is not there
+    h1.power_cut()?;
+    let mistyped = replace("10.79.0.99")?;
     ensure!(
-        replaced.contains("h3 itself was not touched: "),
-        "{replaced}"
+        mistyped.code == 1 && mistyped.stderr.contains("error: 10.79.0.99: "),
+        "{mistyped:?}"
+    );
+    ensure!(common::members(h2)?.len() == 3, "h1 has gone in vain");
+
+    let replaced = replace("h4")?;
+    ensure!(
+        replaced.ok()
+            && replaced
+                .stderr
+                .contains("a dead server was taken out of etcd: h1-")
+            && replaced.stdout.contains("h1 itself was not touched: "),
+        "{replaced:?}"
     );
     ensure!(
-        nodes(h1)? == ["h1 server", "h2 server", "h4 server"],
+        nodes(h2)? == ["h2 server", "h3 server", "h4 server"],
         "{:?}",
-        nodes(h1)?
+        nodes(h2)?
     );
-    let etcd = common::members(h1)?;
+    let etcd = common::members(h2)?;
     let healthy = etcd.iter().all(|m| m["trouble"].is_null());
     ensure!(etcd.len() == 3 && healthy, "{etcd:#?}");
     control.is_settled()

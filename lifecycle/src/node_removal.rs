@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::Role;
-use engine::{Error, Host, HostLock, Result, RunEvent, UndoneChange};
+use engine::{Error, Host, HostLock, ProbeResult, Result, RunEvent, UndoneChange};
 use fleet::protocol::{LeaveOptions, RemovalForecast, RemovalPart};
 use k3s::{
     ClusterLease, DrainOptions, DrainRules, EtcdClient, LeaseHolder, MemberState, NodeInfo, Quorum,
@@ -18,6 +18,10 @@ use crate::reset::undo_changes;
 
 /// Time for what comes after the drain.
 pub const SLACK: Duration = Duration::from_secs(120);
+
+/// Time after which Kubernetes has missed a dead node: 50 s (`node-monitor-grace-period`), which
+/// begin anew when another controller manager takes the lead.
+const NODE_MISSED: Duration = Duration::from_secs(120);
 
 /// Options for the removal of a node.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +56,9 @@ pub async fn remove_node(
     part: RemovalPart,
 ) -> Result<Vec<String>> {
     let client = admin_client(None).await?;
+    if part == RemovalPart::DeadMember && !is_dead_server(host, &client, called).await? {
+        return Ok(Vec::new());
+    }
     let (node, member) = find_node(&client, called).await?;
     let name = match (&node, &member) {
         (Some(node), _) => node.name.clone(),
@@ -74,12 +81,8 @@ pub async fn remove_node(
         let mut done = Vec::new();
         if let Some(node) = node.filter(|_| part != RemovalPart::Node) {
             refuse_local_volumes(&client, name, options.force).await?;
-            if node.ready == "True" {
-                done.push(drain_node(host, &client, name, options).await?);
-            } else {
-                done.push(format!(
-                    "{name} is not Ready, so its pods were not waited for"
-                ));
+            if part != RemovalPart::DeadMember {
+                done.push(drain_if_ready(host, &client, &node, options).await?);
             }
         }
         if part == RemovalPart::Drain {
@@ -90,7 +93,9 @@ pub async fn remove_node(
             EtcdClient::connect_here()?.remove_member(member.id).await?;
             done.push(format!("taken out of etcd: {}", member.name));
         }
-        if k3s::delete_node_with_password(host, &client, name).await? {
+        if part != RemovalPart::DeadMember
+            && k3s::delete_node_with_password(host, &client, name).await?
+        {
             done.push(format!("node {name} removed, with its password"));
         }
         Ok(done)
@@ -98,6 +103,34 @@ pub async fn remove_node(
     let done = done.await;
     lease.release().await;
     done
+}
+
+/// True if the server that is called so is a dead member of etcd. While its member is silent and
+/// its node still Ready, that is not known, and is waited for up to [`NODE_MISSED`].
+async fn is_dead_server(host: &Host, client: &Client, called: &[String]) -> Result<bool> {
+    let began = Instant::now();
+    host.wait_for("etcd", "a verdict on a silent server", async || {
+        let (members, nodes) = (
+            k3s::etcd_members_patiently().await?,
+            k3s::list_nodes(client).await?,
+        );
+        let (node, member) = node_and_member(called, &nodes, &members);
+        Ok(match is_dead(node.as_ref(), member.as_ref()) {
+            None if began.elapsed() < NODE_MISSED => ProbeResult::still_missing(format!(
+                "{} does not answer, but its node still counts as Ready",
+                called.join(", ")
+            )),
+            verdict => ProbeResult::Done(verdict == Some(true)),
+        })
+    })
+    .await
+}
+
+/// True if neither etcd nor Kubernetes hears of a server; None while only etcd misses it.
+fn is_dead(node: Option<&NodeInfo>, member: Option<&MemberState>) -> Option<bool> {
+    let is_silent = member.is_some_and(|member| member.answer.is_none());
+    let is_ready = node.is_some_and(|node| node.ready == "True");
+    (!(is_silent && is_ready)).then_some(is_silent)
 }
 
 /// Says what would come of the removal of nodes, one after the other, from a server that stays.
@@ -346,6 +379,21 @@ async fn refuse_stuck_pods(client: &Client, name: &str) -> Result<()> {
     .hint("move or delete them"))
 }
 
+async fn drain_if_ready(
+    host: &Host,
+    client: &Client,
+    node: &NodeInfo,
+    options: RemovalOptions,
+) -> Result<String> {
+    let name = &node.name;
+    if node.ready != "True" {
+        return Ok(format!(
+            "{name} is not Ready, so its pods were not waited for"
+        ));
+    }
+    drain_node(host, client, name, options).await
+}
+
 async fn drain_node(
     host: &Host,
     client: &Client,
@@ -411,6 +459,41 @@ mod tests {
             cordoned: false,
             has_file_attributes: false,
         }
+    }
+
+    fn member(answers: bool, trouble: &str) -> MemberState {
+        let id = k3s::MemberId(3);
+        let answer = k3s::MemberHealth {
+            id,
+            version: String::new(),
+            db_size: 0,
+            db_size_in_use: 0,
+            leader: None,
+            raft_index: 0,
+            learner: false,
+            errors: Vec::new(),
+        };
+        MemberState {
+            id,
+            name: "h3-0a1b2c3d".into(),
+            address: "10.0.0.3".into(),
+            learner: false,
+            leader: false,
+            answer: answers.then_some(answer),
+            trouble: Some(trouble.into()),
+        }
+    }
+
+    #[test]
+    fn a_server_is_dead_only_when_etcd_and_kubernetes_miss_it() {
+        let [ready, missed] = ["True", "Unknown"].map(|ready| node("h3", ready, "10.0.0.3"));
+        let (silent, ill) = (member(false, "no answer"), member(true, "NOSPACE"));
+        assert_eq!(is_dead(Some(&missed), Some(&silent)), Some(true));
+        assert_eq!(is_dead(None, Some(&silent)), Some(true));
+        assert_eq!(is_dead(Some(&ready), Some(&silent)), None);
+        assert_eq!(is_dead(Some(&missed), Some(&ill)), Some(false));
+        // an agent, or a server whose member has gone already
+        assert_eq!(is_dead(Some(&missed), None), Some(false));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::apply_watch::apply_changes;
 use super::args::parse_duration;
 use super::plan_markdown::plan_as_markdown;
+use crate::dead_members::remove_dead_members;
 use crate::output::{
     self, MultiHostProgress, OutputArgs, OutputFormat, PlanFormat, end_word, shorten_names,
 };
@@ -72,7 +73,8 @@ struct ApplyArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     /// Change these hosts only, called as in the file; servers are still asked what they are
     #[arg(long, value_name = "HOST", num_args = 1..)]
     only: Vec<String>,
-    /// Take the nodes that the file does not list out of the cluster, when all else is done
+    /// Take the nodes that the file does not list out of the cluster, when all else is done; a dead
+    /// server leaves etcd before a new one joins
     #[arg(long, conflicts_with = "only")]
     prune: bool,
     #[command(flatten)]
@@ -264,22 +266,24 @@ pub async fn conduct_hosts(
 ) -> Result<(Orchestrator, MultiHostProgress)> {
     let names = list_hosts(&work).into_iter().map(|l| l.name).collect();
     let hosts = std::cell::RefCell::new(MultiHostProgress::new(names, output.events, verbose > 0));
-    let agree = async |orchestrator: &Orchestrator| {
-        let mut hosts = hosts.borrow_mut();
-        hosts.print_warnings();
-        // there is nothing to agree to where nothing will begin
-        agreed == Some(true)
-            || orchestrator.has_to_stop()
-            || output::suspend_live_lines(|| {
-                output::ask_yes_no(&summary_before(orchestrator, &hosts, in_full)).unwrap_or(false)
-            })
-    };
     let stop = stop_twice()?;
+    let agree = async |orchestrator: &Orchestrator| {
+        hosts.borrow_mut().print_warnings();
+        // there is nothing to agree to where nothing will begin
+        if orchestrator.has_to_stop() {
+            return true;
+        }
+        if agreed != Some(true) && !ask_to_begin(orchestrator, &hosts.borrow(), in_full) {
+            return false;
+        }
+        let removal = remove_dead_members(remote, orchestrator, &hosts);
+        stop.run_until_cancelled(removal).await.is_some()
+    };
     let orchestrator = fleet::apply::apply_hosts(
         remote.common.clone(),
         work,
         orchestrator,
-        stop,
+        stop.clone(),
         agree,
         |host, news| {
             hosts.borrow_mut().handle_news(host, &news);
@@ -289,6 +293,12 @@ pub async fn conduct_hosts(
     let mut hosts = hosts.into_inner();
     hosts.finish();
     Ok((orchestrator, hosts))
+}
+
+/// Shows what is about to happen, and asks whether it may.
+fn ask_to_begin(orchestrator: &Orchestrator, hosts: &MultiHostProgress, in_full: &str) -> bool {
+    let question = summary_before(orchestrator, hosts, in_full);
+    output::suspend_live_lines(|| output::ask_yes_no(&question).unwrap_or(false))
 }
 
 /// Summary of what is about to happen, for the question.

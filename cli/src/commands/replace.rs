@@ -70,6 +70,7 @@ impl ReplaceCommand {
         let node = find_node(&remote, &replacement.old).await?;
         if let Some(node) = &node {
             replacement.old.role = node.role;
+            remote.replaces = Some((node.name.clone(), self.how.removal_options()));
         }
         let tells_old = has_to_know_new(&remote, &replacement).await?;
         if !self.how.yes {

@@ -7,7 +7,7 @@ mod progress;
 
 pub use args::{EventFormat, OutputArgs, OutputFormat, PlanFormat};
 pub use log_format::PlainLogFormat;
-pub use multi_host_progress::{MultiHostProgress, end_word, shorten_names};
+pub use multi_host_progress::{MultiHostProgress, end_word, relay_events, shorten_names};
 pub use progress::ProgressDisplay;
 
 use std::io::{IsTerminal as _, Write as _};

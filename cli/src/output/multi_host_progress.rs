@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::time::Duration;
 
-use engine::{RunEvent, StateChange, StepOutcome};
+use engine::{EventReporter, RunEvent, StateChange, StepOutcome};
 use fleet::apply::HostNews;
 use fleet::orchestrator::{HostEnd, HostId, Orchestrator};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
@@ -237,6 +237,26 @@ impl MultiHostProgress {
         // a reader that has gone away is no reason to stop half-way
         let _ = writeln!(out, "{value}").and_then(|()| out.flush());
     }
+}
+
+/// Does some work, and has `show` tell what it reports meanwhile, as news of a host.
+pub async fn relay_events<T>(
+    work: impl AsyncFnOnce(&EventReporter) -> T,
+    mut show: impl FnMut(&HostNews<'_>),
+) -> T {
+    let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+    let reporter = EventReporter::new(move |event| drop(sender.send(event)));
+    let mut work = std::pin::pin!(work(&reporter));
+    let done = loop {
+        tokio::select! {
+            done = &mut work => break done,
+            Some(event) = events.recv() => show(&HostNews::Event(&event)),
+        }
+    };
+    while let Ok(event) = events.try_recv() {
+        show(&HostNews::Event(&event));
+    }
+    done
 }
 
 /// Word for how a host ended, as `-o` and `--events` have it.
