@@ -199,9 +199,10 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
     let new = cluster_secret(h1)?;
     ensure!(new != old);
     for server in [h1, h2, h3] {
-        ensure!(cluster_secret(server)? == new, "{}", server.name());
-        ensure!(!doctor_warns(server)?, "{}", server.name());
-        ensure!(!finds(server, &old)?, "{}", server.name());
+        let name = server.name();
+        ensure!(cluster_secret(server)? == new, "{name} has another secret");
+        ensure!(!doctor_warns(server)?, "doctor still warns on {name}");
+        ensure!(!finds(server, &old)?, "the old secret is still on {name}");
         server.run(["test", "!", "-e", "/var/lib/smartup/token-rotation"])?;
     }
     restart_servers(&[h1, h2, h3])?;
