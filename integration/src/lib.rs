@@ -60,6 +60,17 @@ pub fn k3s_flags() -> &'static [&'static str] {
     }
 }
 
+/// Waits until this server's own API says that it is ready.
+///
+/// # Errors
+/// When it does not within 180 s.
+pub fn wait_for_readyz(server: &Host) -> anyhow::Result<()> {
+    let what = format!("{}: /readyz is ok", server.name());
+    until(&what, std::time::Duration::from_secs(180), || {
+        Ok((server.sh("k3s kubectl get --raw /readyz")? == "ok").then_some(()))
+    })
+}
+
 /// What this server's etcd answers to etcdctl with these words; a shell reads them. Only with the
 /// lab's own k3s.
 ///

@@ -310,9 +310,7 @@ fn as_the_page_says() -> Result<()> {
     let lab = common::cluster()?;
     // a drill refuses a cluster in which a server is still starting
     for server in &lab.hosts()[..3] {
-        integration::until("its API is ready", common::LONG, || {
-            server.sh("k3s kubectl get --raw /readyz").map(Some)
-        })?;
+        integration::wait_for_readyz(server)?;
     }
     common::reader::PageReader::on(&lab, lab.host("h5")?)
         .follows(include_str!("../../docs/usage/drill.md"))

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Host, Lab, LabSpec, Outcome, etcdctl, k3s_flags, stored_secret, until};
+use integration::{
+    Host, Lab, LabSpec, Outcome, etcdctl, k3s_flags, stored_secret, until, wait_for_readyz,
+};
 
 const SECRET: &str = "a-lab-secret";
 const LONG: Duration = Duration::from_secs(180);
@@ -96,12 +98,6 @@ fn joiner(host: &Host, server: &Host, role: &str) -> Result<()> {
 
 fn kubectl(host: &Host, line: &str) -> Result<String> {
     host.sh(&format!("k3s kubectl {line}"))
-}
-
-fn readyz(host: &Host) -> Result<()> {
-    until("/readyz is ok", LONG, || {
-        Ok((kubectl(host, "get --raw /readyz")? == "ok").then_some(()))
-    })
 }
 
 fn ready(server: &Host, node: &str) -> Result<()> {
@@ -201,7 +197,7 @@ fn three_servers_and_an_agent() -> Result<()> {
     )?;
 
     first(h1)?;
-    readyz(h1)?;
+    wait_for_readyz(h1)?;
     assert_eq!(http(&lab, h1, "/ping", &[])?, "200");
     assert_eq!(http(&lab, h1, "/cacerts", &[])?, "200");
     for path in ["/readyz", "/livez", "/api"] {
@@ -351,7 +347,7 @@ fn three_servers_and_an_agent() -> Result<()> {
                 .ok())
             .then_some(()))
         })?;
-        readyz(host)?;
+        wait_for_readyz(host)?;
     }
     // those that come at the same time wait for each other
     let waited = "journalctl --no-pager -o cat -u k3s-server | grep 'Waiting for other members to finish joining' || true";
@@ -477,12 +473,12 @@ fn faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
             .ok()
             .then_some(()))
     })?;
-    readyz(h3)?;
+    wait_for_readyz(h3)?;
 
     // A restart needs no other server's address, and a dead one does no harm.
     h3.sh("sed -i 's#^K3S_URL=.*#K3S_URL=https://10.79.0.99:9443#' /etc/k3s/k3s-server.env; systemctl stop k3s-server")?;
     start(h3, "server")?;
-    readyz(h3)?;
+    wait_for_readyz(h3)?;
     assert_eq!(members(h3)?.len(), 3);
 
     // A snapshot, and a node that is deleted.
@@ -529,7 +525,7 @@ fn a_url_without_a_token_makes_a_cluster_of_its_own() -> Result<()> {
     first(h2)?;
     install(h1, "server", &format!("K3S_URL={}", url(h2)), SERVER)?;
     start(h1, "server")?;
-    readyz(h1)?;
+    wait_for_readyz(h1)?;
     h1.run(["test", "-e", "/var/lib/rancher/k3s/server/db/state.db"])?;
     assert!(
         !h1.exec(["test", "-e", "/var/lib/rancher/k3s/server/db/etcd"])?
@@ -571,7 +567,7 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
     let lab = lab(2)?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     first(h1)?;
-    readyz(h1)?;
+    wait_for_readyz(h1)?;
 
     // A ticket lets an agent in, no server, and an agent that is in needs it no more.
     let ticket = h1
@@ -691,7 +687,7 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
         "{outcome:?}"
     );
     start(h1, "server")?;
-    readyz(h1)?;
+    wait_for_readyz(h1)?;
     let names = kubectl(h1, "get namespaces -o name")?;
     assert!(
         names.contains("namespace/before") && !names.contains("namespace/after"),
@@ -709,7 +705,7 @@ fn encrypted(lab: &Lab) -> Result<&Host> {
         &format!("--cluster-init --secrets-encryption {SERVER}"),
     )?;
     start(h1, "server")?;
-    readyz(h1)?;
+    wait_for_readyz(h1)?;
     kubectl(
         h1,
         "create secret generic known --from-literal=word=plain-text",
@@ -747,7 +743,7 @@ fn secrets_are_encrypted_and_certificates_renewed() -> Result<()> {
     h1.run(["systemctl", "stop", "k3s-server"])?;
     h1.run(["k3s", "certificate", "rotate"])?;
     start(h1, "server")?;
-    readyz(h1)?;
+    wait_for_readyz(h1)?;
     let (before, after) = (before.lines().collect::<Vec<_>>(), serials()?);
     assert!(
         after.starts_with(before[0]) && !after.ends_with(&format!("{}\n", before[1])),

@@ -1,12 +1,8 @@
 //! A real API server takes the definitions of smart updates, and refuses what they do not allow.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
-use integration::{Host, Lab, LabSpec, k3s_flags, until};
+use integration::{Host, Lab, LabSpec, k3s_flags, wait_for_readyz};
 use serde_json::{Value, json};
-
-const LONG: Duration = Duration::from_secs(180);
 
 fn server(lab: &Lab) -> Result<&Host> {
     let host = lab.host("h1")?;
@@ -17,9 +13,7 @@ fn server(lab: &Lab) -> Result<&Host> {
     );
     host.write("/etc/systemd/system/k3s-server.service", 0o644, unit)?;
     host.sh("systemctl daemon-reload; timeout 120 systemctl start k3s-server")?;
-    until("/readyz is ok", LONG, || {
-        Ok((host.sh("k3s kubectl get --raw /readyz")? == "ok").then_some(()))
-    })?;
+    wait_for_readyz(host)?;
     Ok(host)
 }
 

@@ -238,11 +238,7 @@ pub fn restart_servers(servers: &[&Host]) -> Result<()> {
     }
     // the unit is active before the API has run its start hooks
     for server in servers {
-        until(
-            &format!("{}: the API is ready", server.name()),
-            LONG,
-            || server.sh("k3s kubectl get --raw /readyz").map(Some),
-        )?;
+        integration::wait_for_readyz(server)?;
     }
     Ok(())
 }
