@@ -1,9 +1,10 @@
 //! Settings and paths of keepalived on a server.
 
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use cluster::{InterfaceName, TcpPort, VrrpPriority, VrrpSettings, VrrpVersion};
-use engine::{Error, Result};
+use engine::{Error, Result, write_atomically};
 use ipnet::IpNet;
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
@@ -15,6 +16,8 @@ pub mod paths {
     pub const CONFIG: &str = "/etc/keepalived/keepalived.conf";
     /// The health check.
     pub const CHECK: &str = "/etc/keepalived/check_apiserver.sh";
+    /// Registers the protocol number with which keepalived labels the VIP.
+    pub const ADDRESS_PROTOCOL: &str = "/etc/iproute2/rt_addrprotos.d/keepalived.conf";
     /// keepalived's unit.
     pub const UNIT: &str = "keepalived.service";
     /// Drop-in with what that unit lacks.
@@ -45,8 +48,39 @@ pub struct KeepalivedSettings {
 }
 
 impl KeepalivedSettings {
-    /// keepalived's configuration, for a release of it.
+    /// Renders `keepalived.conf` in the syntax of `release`.
     pub(crate) fn render_config(&self, release: KeepalivedRelease) -> Result<String> {
+        self.render_config_with_paths(release, paths::CHECK, paths::STATE)
+    }
+
+    /// Writes the configuration and the health check into `directory` for
+    /// `keepalived --config-test`, and returns the path of the configuration.
+    ///
+    /// The copy refers to no path outside `directory`, because validation runs before smartup has
+    /// changed the host. keepalived 2.2.8 and later reject a track file in a missing directory.
+    pub(crate) fn write_validation_copy(
+        &self,
+        release: KeepalivedRelease,
+        directory: &Path,
+    ) -> Result<PathBuf> {
+        let [config, check, state] =
+            ["keepalived.conf", "check", "state"].map(|name| directory.join(name));
+        let text = self.render_config_with_paths(
+            release,
+            &check.to_string_lossy(),
+            &state.to_string_lossy(),
+        )?;
+        write_atomically(&check, self.check_script()?.as_bytes(), 0o755)?;
+        write_atomically(&config, text.as_bytes(), 0o600)?;
+        Ok(config)
+    }
+
+    fn render_config_with_paths(
+        &self,
+        release: KeepalivedRelease,
+        check_script: &str,
+        state_file: &str,
+    ) -> Result<String> {
         let peers: Vec<String> = self
             .vrrp
             .unicast
@@ -57,8 +91,8 @@ impl KeepalivedSettings {
         KeepalivedConfig {
             track_file: release.track_file(),
             realtime_limit: release.realtime_limit(),
-            state_file: paths::STATE,
-            check_script: paths::CHECK,
+            state_file,
+            check_script,
             interface: self.interface.as_str(),
             router_id: self.vrrp.router_id.get(),
             priority: VrrpPriority::for_node(self.node).get(),
@@ -177,5 +211,23 @@ pub(crate) mod tests {
                 .unwrap()
                 .contains("RuntimeDirectory=keepalived-smartup\n")
         );
+    }
+
+    #[test]
+    fn the_validation_copy_refers_only_to_its_own_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = settings(false, None, &[])
+            .write_validation_copy(KeepalivedRelease::NEWEST, directory.path())
+            .unwrap();
+        let text = std::fs::read_to_string(config).unwrap();
+        let paths: Vec<_> = text
+            .split(['"', ' '])
+            .filter(|word| word.starts_with('/'))
+            .map(Path::new)
+            .collect();
+        assert_eq!(paths.len(), 3, "two scripts and the track file: {text}");
+        for path in paths {
+            assert_eq!(path.parent(), Some(directory.path()), "{text}");
+        }
     }
 }

@@ -16,6 +16,11 @@ use crate::config::{drop_in, k3s_drop_in, paths};
 use crate::preflight::check_replaceable;
 use crate::version::{self, KeepalivedRelease};
 
+/// The entry that keepalived 2.3.3 writes at its first start; 18 is the kernel's
+/// `RTPROT_KEEPALIVED`. smartup writes the entry first, so that `reset` can remove it, and because
+/// keepalived would create `/etc/iproute2` with mode 0600, which only root can read.
+const ADDRESS_PROTOCOL: &str = "18\tkeepalived\t# added by keepalived\n";
+
 /// The steps that make this host a holder of the VIP: what is put in place, and the start.
 /// keepalived must be installed by then. k3s is to be started after the first part, since its
 /// unit's drop-in tells keepalived when the API is up; and before the second, since it is what
@@ -28,6 +33,7 @@ pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     plan.push(FileStep::new(paths::CHECK, settings.check_script()?).with_mode(0o755));
     plan.push(FileStep::new(paths::K3S_DROP_IN, k3s_drop_in()?));
     plan.push(FileStep::new(paths::DROP_IN, drop_in()?));
+    plan.push(FileStep::new(paths::ADDRESS_PROTOCOL, ADDRESS_PROTOCOL));
     plan.push(ConfigStep {
         settings: settings.clone(),
     });
@@ -48,51 +54,42 @@ struct ConfigStep {
 }
 
 impl ConfigStep {
-    /// Without keepalived (a dry run before it is installed) the newest one's syntax.
-    async fn config_file(&self) -> Result<(FileStep, String)> {
-        let text = self.settings.render_config(
-            version::installed_release()
-                .await?
-                .unwrap_or(KeepalivedRelease::NEWEST),
-        )?;
+    /// Returns the installed release. A dry run on a host without keepalived assumes the newest.
+    async fn release() -> Result<KeepalivedRelease> {
+        let installed = version::installed_release().await?;
+        Ok(installed.unwrap_or(KeepalivedRelease::NEWEST))
+    }
+
+    fn config_file(&self, release: KeepalivedRelease) -> Result<FileStep> {
         // keepalived skips a configuration that is executable
         let mode = if self.settings.has_password() {
             0o600
         } else {
             0o644
         };
-        Ok((
-            FileStep::new(paths::CONFIG, text.as_str())
+        Ok(
+            FileStep::new(paths::CONFIG, self.settings.render_config(release)?)
                 .with_mode(mode)
                 .with_mask(mask_password)
                 .read_by(paths::UNIT),
-            text,
-        ))
+        )
     }
 
-    /// Asks keepalived itself. It does not see everything (an empty file, one that is executable, a
-    /// source address that is not here, a script that may not be run): all that is settled by type
-    /// or by the other steps.
-    async fn test_config(&self, text: &str) -> Result<()> {
+    /// Validates a copy of the configuration with `keepalived --config-test`. That command accepts
+    /// an empty or executable file, a source address that is not local, and a script that is not
+    /// executable. The types and the other steps rule out those mistakes.
+    async fn test_config(&self, release: KeepalivedRelease) -> Result<()> {
         let Some(program) = version::find_program() else {
             return Ok(());
         };
-        // a script in a folder that others may write to would be complained of
-        let folder = tempfile::Builder::new()
+        // keepalived rejects a script below a world-writable directory such as /tmp.
+        let directory = tempfile::Builder::new()
             .prefix("smartup-keepalived-")
             .tempdir_in("/run")
-            .context("cannot make a folder in /run")?;
-        let (config, check) = (
-            folder.path().join("keepalived.conf"),
-            folder.path().join("check"),
-        );
-        write_atomically(&check, self.settings.check_script()?.as_bytes(), 0o755)?;
-        write_atomically(
-            &config,
-            text.replace(paths::CHECK, &check.to_string_lossy())
-                .as_bytes(),
-            0o600,
-        )?;
+            .context("cannot create a directory in /run")?;
+        let config = self
+            .settings
+            .write_validation_copy(release, directory.path())?;
         let config = config.to_string_lossy();
         let out = run_command(
             &program.to_string_lossy(),
@@ -121,23 +118,17 @@ impl Step for ConfigStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let (file, text) = self.config_file().await?;
-        check_replaceable(
-            host,
-            &self.settings,
-            version::installed_release()
-                .await?
-                .unwrap_or(KeepalivedRelease::NEWEST),
-        )?;
-        let state = file.check(host).await?;
+        let release = Self::release().await?;
+        check_replaceable(host, &self.settings, release)?;
+        let state = self.config_file(release)?.check(host).await?;
         if state != StepState::InSync {
-            self.test_config(&text).await?;
+            self.test_config(release).await?;
         }
         Ok(state)
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        self.config_file().await?.0.apply(host).await
+        self.config_file(Self::release().await?)?.apply(host).await
     }
 }
 
