@@ -14,6 +14,7 @@ mod metrics;
 mod observed;
 mod plan_watch;
 mod reconcile;
+mod shutdown;
 mod standing_publisher;
 mod status_page;
 mod status_patch;
@@ -122,12 +123,11 @@ pub async fn run_controller(
     let plans = plans
         .map(|namespace| PlanWatch::start(&clients.watching, namespace, &leader.changed, WATCH));
     let ended = tokio::select! {
-        () = leader.reconcile_loop(&lease, &mut executor, plans) => Ok(()),
+        () = leader.reconcile_loop(&lease, &mut executor, plans, stop) => Ok(()),
         never = status_page::serve_page(&clients, || leader.watched_cluster()) => match never {},
         () = lease.until_lost() => Err(Error::failed(
             "another controller leads, or may soon: the lease could not be renewed",
         )),
-        () = stop.cancelled() => Ok(()),
     };
     heartbeat.set_stopping();
     // the next one need not wait until it has expired
@@ -238,13 +238,14 @@ impl LeadingController {
         }
     }
 
-    /// Compares and writes whenever something has changed; and as time goes by, since windows open
-    /// and delays pass.
+    /// Reconciles after each change, and periodically because windows open and delays expire.
+    /// Returns after `stop` is cancelled.
     async fn reconcile_loop(
         &self,
         lease: &ClusterLease,
         executor: &mut Executor,
         mut plans: Option<PlanWatch>,
+        stop: &CancellationToken,
     ) {
         let (mut pause, mut throttle) = (HEARTBEAT_INTERVAL, StatusThrottle::default());
         let mut channels = ChannelWatch::new(&self.changed);
@@ -252,23 +253,24 @@ impl LeadingController {
         let mut publisher = StandingPublisher::default();
         loop {
             tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
                 () = self.changed.notified() => tokio::time::sleep(DEBOUNCE).await,
                 () = tokio::time::sleep(pause) => {}
             }
             self.heartbeat.beat();
             let cluster = self.observed_cluster(plans.as_mut(), &mut earlier);
-            pause = match self
-                .reconcile_once(
-                    cluster,
-                    lease,
-                    executor,
-                    (&mut channels, &mut publisher),
-                    &mut throttle,
-                )
-                .await
-            {
-                Ok(pause) => pause,
-                Err(e) => {
+            let pass = self.reconcile_once(
+                cluster,
+                lease,
+                executor,
+                (&mut channels, &mut publisher),
+                &mut throttle,
+            );
+            pause = match shutdown::finish_pass(pass, stop).await {
+                None => return,
+                Some(Ok(pause)) => pause,
+                Some(Err(e)) => {
                     tracing::warn!("{}", e.chain());
                     RETRY
                 }
