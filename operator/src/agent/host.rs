@@ -108,6 +108,8 @@ impl HostHandle {
                     return Ok(());
                 }
             }
+            // A task that was stopped counts as failed, which would leave systemd degraded.
+            self.systemd.forget_failure(unit.unit_name()).await?;
         }
         self.state_dir.clear()
     }
