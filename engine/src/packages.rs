@@ -106,7 +106,7 @@ impl PackageInstaller {
         match self {
             // conffiles that someone put there are kept; a running dpkg is waited for
             Self::Apt => {
-                let mut args = vec!["-q", "-y", "--no-install-recommends"];
+                let mut args = vec!["-q", "-y", "--no-install-recommends", "--no-remove"];
                 args.extend([
                     "-o",
                     "Dpkg::Options::=--force-confdef",
@@ -149,6 +149,31 @@ impl PackageInstaller {
         }
     }
 
+    /// Refuses an installation that would remove other packages. For example, firewalld conflicts
+    /// with cloud-init on Debian 13. Only apt resolves such a conflict without being asked to.
+    ///
+    /// Without package lists, apt cannot simulate the installation, and this check passes.
+    async fn refuse_removals(self, package: &str) -> Result<()> {
+        if self != Self::Apt {
+            return Ok(());
+        }
+        let args = ["--simulate", "--no-install-recommends", "install", package];
+        let simulation = run_command(self.program(), &args, LIMIT).await?;
+        let removed = simulation
+            .stdout
+            .lines()
+            .filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next());
+        let removed = removed.collect::<Vec<_>>().join(", ");
+        if removed.is_empty() {
+            return Ok(());
+        }
+        Err(
+            Error::refused(format!("installing {package} would remove {removed}")).hint(format!(
+                "remove {removed} first if the host does not need it"
+            )),
+        )
+    }
+
     /// Tries once to install a package; the output says whether it went well.
     async fn install_package(self, package: &str) -> Result<CommandOutput> {
         run_command(
@@ -189,14 +214,17 @@ impl Step for PackageStep {
         format!("package {}", self.package)
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
+    async fn check(&self, host: &Host) -> Result<StepState> {
         if is_installed(self.program) {
             return Ok(StepState::InSync);
         }
-        match ImageTool::detect(Path::new("/")) {
-            Some(tool) => Err(tool.lacks_package(self.package)),
-            None => Ok(StepState::drifted(format!("install {}", self.package))),
+        if let Some(tool) = ImageTool::detect(Path::new("/")) {
+            return Err(tool.lacks_package(self.package));
         }
+        if let Some(manager) = host.facts.manager {
+            manager.refuse_removals(self.package).await?;
+        }
+        Ok(StepState::drifted(format!("install {}", self.package)))
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
@@ -236,6 +264,7 @@ impl Step for PackageStep {
                 ))
                 .hint(hint));
             }
+            manager.refuse_removals(self.package).await?;
             out = manager.install_package(self.package).await?;
         }
         if !out.success() {

@@ -102,7 +102,7 @@ impl Step for InstallStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        self.0.check(host).await
+        self.0.check(host).await.map_err(suggest_no_firewall)
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
@@ -112,8 +112,18 @@ impl Step for InstallStep {
             // whoever installs it by hand must be able to start it
             host.systemd.unmask_unit(UNIT).await?;
         }
-        done
+        done.map_err(suggest_no_firewall)
     }
+}
+
+/// Adds the alternative to the hint of an error that prevents the installation of firewalld.
+fn suggest_no_firewall(error: Error) -> Error {
+    let alternative = "to continue without firewalld, set `firewall: false` in cluster.yaml or pass --no-firewall to init or join";
+    let hint = match &error.hint {
+        Some(hint) => format!("{hint}; {alternative}"),
+        None => alternative.to_owned(),
+    };
+    error.hint(hint)
 }
 
 /// firewalld runs, with ssh let in from its first moment on.
