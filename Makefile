@@ -1,103 +1,105 @@
-# What there is to do; each target installs what it needs from Debian's packages.
+# Each target installs the packages and tools that it needs. docs/development/README.md describes the test levels.
 STATIC := x86_64-unknown-linux-gnu
 BINARY := target/$(STATIC)/release/smartup
+TOOLS := target/tools/bin
+export PATH := $(CURDIR)/$(TOOLS):$(PATH)
+# The tests poll with fallible probes, and a backtrace for each error would be slow and long.
+export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all setup packages programs lab-smartup build test lint unit test-sign test-alerts site test-site lab-test long-test demo verify bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint unit core e2e e2e-list e2e-setup e2e-durations demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+# The recipes share cargo's lock and the machine's cores.
+.NOTPARALLEL:
 
 all: $(BINARY)
 
-# glibc linked in: the binary runs on any distribution; names are resolved without glibc's NSS
+# glibc is linked statically, so the binary does not depend on the host's libraries. Names are resolved without glibc's NSS.
 $(BINARY): FORCE
 	RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target $(STATIC) -p smartup
 FORCE:
 
-setup:
-	integration/setup
-
-# of that only what the lab runs on
-packages:
-	integration/setup packages
-
-# the lab, and what its hosts run
-programs: lab-smartup
-	cargo build --workspace --bin k3s --bin lab
-
-# static, or it could not be an image, and with the tests' tokio
-lab-smartup:
-	cargo rustc -p smartup --bin smartup --features tokio/test-util -- -C target-feature=+crt-static -C strip=symbols
-
-# those, and what tests and benchmarks run beside them
-build: programs target/tools/bin/nfpm target/tools/bin/helm
-	cargo build --workspace --lib --bin manager --bin bench --bin soak
-
-test: setup lint unit test-sign test-alerts test-site lab-test
+test: lint unit core
 
 lint:
 	cargo fmt --all --check
 	.ci/check-features
 	cargo clippy --workspace --all-targets -- -D warnings
+	cargo clippy --workspace --test '*' -- -D warnings
 
 unit:
-	cargo test --workspace --exclude integration
+	cargo test
 
-# signatures of releases
-test-sign:
-	.ci/test-sign
+core: lab
+	integration/prepare-lab debian13 images $(if $(SMARTUP_LAB_K3S),,fastest)
+	cargo test --test core_suite -- --nocapture
 
-test-alerts:
-	promtool test rules deploy/monitoring/alerts-test.yaml
+# FILTER=WORD selects the tests whose names contain WORD, and EXPR=FILTERSET takes a nextest filterset. SHARD=1/4 runs the first quarter.
+# With SMARTUP_LAB_K3S, only the tests that support a real k3s run.
+PROFILE ?= $(if $(SMARTUP_LAB_K3S),real-k3s,e2e)
+E2E_TESTS = --profile $(PROFILE) --run-ignored all --lib --bins --test e2e --test ssh
+e2e: e2e-setup
+	cargo nextest run $(E2E_TESTS) $(if $(SHARD),--partition slice:$(SHARD)) $(if $(EXPR),--filterset '$(EXPR)') $(FILTER)
 
-# the documentation as a site, in target/site; a link that leads nowhere fails it
-site: target/tools/bin/mdbook target/tools/bin/lychee
+e2e-list: $(TOOLS)/cargo-nextest
+	cargo nextest list $(E2E_TESTS) --message-format oneline | cut -d ' ' -f 2
+
+e2e-setup: lab
+	integration/setup go e2e
+	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
+	integration/prepare-lab debian13 plain debian12 testing images $(if $(SMARTUP_LAB_K3S),,kubernetes kine)
+
+# Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
+e2e-durations:
+	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
+
+demo: lab
+	@integration/demo $(if $(KEEP),--keep)
+
+# K3S=PATH|VERSION UPGRADE=PATH|VERSION runs the core suite with a real k3s, and records the run in docs/development/verified.md.
+verify:
+	integration/verify "$(K3S)" "$(UPGRADE)"
+
+# Installs the lab's packages and builds the `lab` command.
+lab:
+	@integration/setup lab
+	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
+
+# Builds the binaries for the lab hosts. smartup must be static to become the operator's image. The tokio feature matches the tests' build.
+lab-binaries:
+	cargo rustc -p smartup --bin smartup --features tokio/test-util -- -C target-feature=+crt-static -C strip=symbols
+	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
+
+# Builds the documentation in target/site. A broken link fails the build.
+site: $(TOOLS)/mdbook $(TOOLS)/lychee
 	.ci/site
 
-test-site: site
-	node integration/browser/site.js target/site
-
-lab-test: build
-	integration/run-tests
-
-# what takes many minutes by itself
-long-test: setup build
-	integration/run-tests --long
-
-# With a released k3s if it can be had within seconds, so neither Go nor the lab's k3s is made before it is missed.
-# Nothing flows through the pipe: its two sides run at once, and Ctrl-C ends both.
-demo: packages
-	cargo build --workspace --bin lab
-	target/debug/lab cache full images | $(MAKE) --no-print-directory lab-smartup
-	integration/demo $(if $(KEEP),--keep)
-
-# K3S=PATH|VERSION: the lab's tests that hold on any k3s, run on this one; a line in docs/development/verified.md says so
-verify: packages build
-	integration/verify "$(K3S)"
-
-bench: setup build $(BINARY)
+bench: lab lab-binaries $(BINARY)
+	cargo build --workspace --bin bench
 	target/debug/bench
 
 # ARGS="--seed 7 --minutes 60 --faults power,cut"
-soak: setup build
+soak: lab lab-binaries
+	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
 
 # MINUTES=10 TARGET=cluster: hostile input for the parsers; all of them unless one is named
 fuzz:
 	fuzz/run $(or $(MINUTES),10) $(TARGET)
 
-deny: target/tools/bin/cargo-deny
+deny: $(TOOLS)/cargo-deny
 	$< check bans licenses sources
 
 # known holes in dependencies, where their database can be fetched
-advisories: target/tools/bin/cargo-deny
+advisories: $(TOOLS)/cargo-deny
 	@if timeout 60 $< fetch db; then $< --offline check advisories; \
 	else echo "KNOWN HOLES WERE NOT LOOKED FOR: their database cannot be fetched from here" >&2; fi
 
-target/tools/bin/%:
+$(TOOLS)/%:
 	.ci/install-tool $*
 
 # SIGNING_KEY=FILE ARCHES="x86_64 aarch64" IMAGE=REF: what is published, in target/dist
-dist: target/tools/bin/nfpm
+dist: $(TOOLS)/nfpm
 	cargo install --quiet --locked --root target/tools cargo-auditable@0.7.7 cargo-cyclonedx@0.5.10
 	.ci/dist
 
-clean-lab: build
+clean-lab: lab
 	target/debug/lab gc

@@ -1,10 +1,7 @@
 #!/bin/bash
-# base.sh OUT full|plain|managers|new-managers
+# base.sh OUT debian13|plain|debian12|testing
 #
-# Makes the root file system that all lab hosts share, in the folder OUT. `plain` has neither keepalived nor firewalld,
-# but a package repository that holds them, Ansible, cloud-init and git (and what they need) as its only source of packages. `managers` is `full` with
-# the package managers of other distributions, and what makes packages and repositories for each; `new-managers` has those,
-# apt itself and the libraries they need out of Debian's newest suite, but keeps its own systemd.
+# Builds the root file system of a host variant in the directory OUT. `Variant` in src/recipe.rs describes the variants.
 set -euo pipefail
 out=$1 kind=$2
 
@@ -22,11 +19,6 @@ managers=(
 )
 repository=/usr/share/lab-packages
 
-case $kind in
-  full | plain | managers | new-managers) ;;
-  *) echo "base.sh: the kind is full, plain, managers or new-managers, not '$kind'" >&2; exit 2 ;;
-esac
-
 hooks=$(mktemp -d)
 trap 'rm -rf "$hooks"' EXIT
 
@@ -35,7 +27,9 @@ cat > "$hooks/repository" <<HOOK
 #!/bin/sh -e
 mkdir -p "\$1$repository"
 chroot "\$1" apt-get clean
-chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${later[*]} ${provisioners[*]}
+# cloud-init conflicts with firewalld, so apt cannot download both at once.
+chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${later[*]}
+chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${provisioners[*]}
 mv "\$1"/var/cache/apt/archives/*.deb "\$1$repository/"
 cd "\$1$repository"
 apt-ftparchive packages . > Packages
@@ -51,16 +45,18 @@ rm -f "$1"/etc/ssh/ssh_host_* "$1"/etc/apt/sources.list.d/* "$1"/etc/resolv.conf
 : > "$1"/etc/apt/sources.list
 HOOK
 
-# A mirror of the newest suite may be some weeks behind, and its list of packages out of date then. systemd boots with version 1 of control
-# groups up to 257 only. Libraries that were renamed take those along that need them.
-cat > "$hooks/newest" <<HOOK
+# A mirror of testing can be some weeks behind, so its release file may have expired. systemd stays at 257, the last version that
+# boots on cgroup v1. Debian installs sudo-rs under its own name, so a link makes sudo-rs the `sudo` in PATH.
+cat > "$hooks/testing" <<HOOK
 #!/bin/sh -e
-sed -n 's/^deb \(\[[^]]*\] \)\?\([^ ]*\) bookworm .*/deb [check-valid-until=no] \2 sid main/p' "\$1"/etc/apt/sources.list > "\$1"/etc/apt/sources.list.d/newest.list
-printf 'Package: src:systemd\nPin: release n=sid\nPin-Priority: -1\n' > "\$1"/etc/apt/preferences.d/newest
+sed -n 's/^deb \(\[[^]]*\] \)\?\([^ ]*\) trixie .*/deb [check-valid-until=no] \2 testing main/p' "\$1"/etc/apt/sources.list > "\$1"/etc/apt/sources.list.d/testing.list
+printf 'Package: src:systemd\nPin: release a=testing\nPin-Priority: -1\n' > "\$1"/etc/apt/preferences.d/testing
 chroot "\$1" apt-get -qq update
-DEBIAN_FRONTEND=noninteractive chroot "\$1" apt-get -qq -y --no-install-recommends -t sid install apt dnf5 ${later[*]} ${managers[*]}
+DEBIAN_FRONTEND=noninteractive chroot "\$1" apt-get -qq -y --no-install-recommends -t testing install \\
+  apt dnf5 nftables openssh-server openssh-client sudo-rs ${later[*]} ${managers[*]}
 chroot "\$1" apt-get clean
-rm "\$1"/etc/apt/preferences.d/newest
+ln -s /usr/bin/sudo-rs "\$1"/usr/local/bin/sudo
+rm "\$1"/etc/apt/preferences.d/testing
 HOOK
 
 cat > "$hooks/source" <<HOOK
@@ -69,16 +65,14 @@ echo 'deb [trusted=yes] file:$repository ./' > "\$1"/etc/apt/sources.list
 HOOK
 chmod +x "$hooks"/*
 
+suite=trixie
+extra=(--customize-hook="$hooks/quiet")
 case $kind in
-  full | managers)
-    packages+=("${later[@]}")
-    [ "$kind" = full ] || packages+=("${managers[@]}")
-    extra=(--customize-hook="$hooks/quiet") ;;
-  new-managers)
-    packages+=("${later[@]}")
-    extra=(--customize-hook="$hooks/newest" --customize-hook="$hooks/quiet") ;;
-  plain)
-    extra=(--customize-hook="$hooks/repository" --customize-hook="$hooks/quiet" --customize-hook="$hooks/source") ;;
+  debian13) packages+=("${later[@]}") ;;
+  debian12) packages+=("${later[@]}" "${managers[@]}") suite=bookworm ;;
+  testing) extra=(--customize-hook="$hooks/testing" "${extra[@]}") ;;
+  plain) extra=(--customize-hook="$hooks/repository" "${extra[@]}" --customize-hook="$hooks/source") ;;
+  *) echo "base.sh: unknown variant '$kind'" >&2; exit 2 ;;
 esac
 
 mmdebstrap --quiet --mode=root --variant=minbase --format=directory \
@@ -86,4 +80,4 @@ mmdebstrap --quiet --mode=root --variant=minbase --format=directory \
   --dpkgopt='path-exclude=/usr/share/man/*' \
   --dpkgopt='path-exclude=/usr/share/doc/*' \
   --dpkgopt='path-exclude=/usr/share/locale/*' \
-  "${extra[@]}" bookworm "$out"
+  "${extra[@]}" "$suite" "$out"

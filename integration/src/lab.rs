@@ -12,7 +12,7 @@ use crate::cgroup::{Hierarchies, runs_in_lab};
 use crate::host::{Host, Probe};
 use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Plan};
 use crate::lock::Lock;
-use crate::recipe::{self, Recipe};
+use crate::recipe::{self, Variant};
 use crate::run::until;
 use crate::template::{Preparation, Template};
 use crate::{disk, gc, limits, net, paths, programs, random};
@@ -25,8 +25,8 @@ const FREE_LIMIT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum K3s {
     None,
-    /// Without kine: servers keep their data in etcd.
-    EtcdOnly,
+    /// The Kubernetes that is fastest to obtain, without kine.
+    Fastest,
     Current,
     /// With Kubernetes and etcd of the minor version before, too.
     CurrentAndBefore,
@@ -35,10 +35,7 @@ enum K3s {
 /// What a lab is to be like.
 #[derive(Debug, Clone)]
 pub struct LabSpec {
-    full: u8,
-    plain: u8,
-    managers: u8,
-    new_managers: u8,
+    hosts: Vec<Variant>,
     k3s: K3s,
     smartup: bool,
     k3s_disk: Option<u32>,
@@ -48,13 +45,10 @@ pub struct LabSpec {
 }
 
 impl LabSpec {
-    /// This many hosts (h1, h2, …) with keepalived and firewalld, k3s and smartup.
+    /// Describes `count` hosts (h1, h2, …) of [`Variant::Debian13`] with k3s and smartup.
     pub fn hosts(count: u8) -> Self {
         Self {
-            full: count,
-            plain: 0,
-            managers: 0,
-            new_managers: 0,
+            hosts: vec![Variant::Debian13; count.into()],
             k3s: K3s::Current,
             smartup: true,
             k3s_disk: None,
@@ -64,27 +58,11 @@ impl LabSpec {
         }
     }
 
-    /// Further hosts, numbered after the others, without keepalived and firewalld; their apt can
-    /// install both.
+    /// Adds `count` hosts of `variant`, which are numbered after the existing hosts.
     #[must_use]
-    pub fn plain_hosts(mut self, count: u8) -> Self {
-        self.plain = count;
-        self
-    }
-
-    /// Further hosts, numbered after those, which have dnf, zypper and pacman beside apt, and what
-    /// makes packages for each.
-    #[must_use]
-    pub fn manager_hosts(mut self, count: u8) -> Self {
-        self.managers = count;
-        self
-    }
-
-    /// Further hosts, numbered after those, with the newest of the same package managers, and dnf 5.
-    /// For long tests.
-    #[must_use]
-    pub fn new_manager_hosts(mut self, count: u8) -> Self {
-        self.new_managers = count;
+    pub fn and(mut self, count: u8, variant: Variant) -> Self {
+        self.hosts
+            .extend(std::iter::repeat_n(variant, count.into()));
         self
     }
 
@@ -95,10 +73,11 @@ impl LabSpec {
         self
     }
 
-    /// No kine, which takes minutes to build and serves only a k3s that keeps its data in sqlite.
+    /// Avoids long builds: the k3s stand-in gets no kine, and runs the prebuilt Kubernetes if
+    /// micromamba is installed. The prebuilt containerd requires Debian 13 hosts.
     #[must_use]
-    pub fn without_kine(mut self) -> Self {
-        self.k3s = K3s::EtcdOnly;
+    pub fn with_fastest_kubernetes(mut self) -> Self {
+        self.k3s = K3s::Fastest;
         self
     }
 
@@ -147,17 +126,6 @@ impl LabSpec {
         self.preparation = Some(Preparation { name, prepare });
         self
     }
-
-    fn bases(&self) -> impl Iterator<Item = Recipe<'static>> {
-        let full = std::iter::repeat_n(recipe::FULL, self.full.into());
-        let plain = std::iter::repeat_n(recipe::PLAIN, self.plain.into());
-        full.chain(plain)
-            .chain(std::iter::repeat_n(recipe::MANAGERS, self.managers.into()))
-            .chain(std::iter::repeat_n(
-                recipe::NEW_MANAGERS,
-                self.new_managers.into(),
-            ))
-    }
 }
 
 /// A running lab. It ends with this value, unless it is a kept one; also when the process ends in
@@ -179,7 +147,7 @@ impl Lab {
             "the lab needs root: it makes namespaces, mounts and control groups"
         );
         ensure!(
-            spec.full + spec.plain + spec.managers + spec.new_managers <= MOST_HOSTS,
+            spec.hosts.len() <= MOST_HOSTS.into(),
             "a lab has at most {MOST_HOSTS} hosts"
         );
         let groups = Hierarchies::of_machine()?;
@@ -377,16 +345,17 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
     }
     let real_k3s = spec.k3s != K3s::None && !programs::want_kubernetes(k3s)?;
     if spec.k3s != K3s::None && !real_k3s {
-        recipes.push(recipe::KUBERNETES);
-        if spec.k3s != K3s::EtcdOnly {
-            recipes.push(recipe::KINE);
+        if spec.k3s == K3s::Fastest {
+            recipes.push(recipe::fastest_kubernetes());
+        } else {
+            recipes.extend([recipe::KUBERNETES, recipe::KINE]);
         }
     }
     if spec.k3s == K3s::CurrentAndBefore {
         recipes.push(recipe::KUBERNETES_BEFORE);
     }
     let count = recipes.len();
-    recipes.extend(spec.bases());
+    recipes.extend(spec.hosts.iter().map(|variant| variant.recipe()));
     let mut shared = recipe::trees(&recipes)?;
     let bases = shared.split_off(count);
     let host = |(number, base)| HostPlan {

@@ -32,6 +32,7 @@ mod random;
 pub mod reboot_supervisor;
 mod recipe;
 pub mod report;
+pub mod requests;
 mod run;
 mod seeded_rng;
 pub mod snapshot;
@@ -43,6 +44,7 @@ use anyhow::Context as _;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::{NETWORK, NETWORK6, PREFIX, PREFIX6};
+pub use recipe::Variant;
 pub use run::until;
 pub use seeded_rng::SeededRng;
 
@@ -145,15 +147,32 @@ pub fn smartup() -> anyhow::Result<std::path::PathBuf> {
 /// The k3s that new labs' hosts get: `$SMARTUP_LAB_K3S`, downloaded if it is a release, else the
 /// lab's own.
 pub fn k3s() -> anyhow::Result<std::path::PathBuf> {
-    let programs = programs::k3s()?;
+    k3s_among(programs::k3s()?)
+}
+
+/// Returns the k3s binary that a lab with a real k3s is upgraded to: `$SMARTUP_LAB_K3S_UPGRADE`,
+/// which is a path or a release. Returns `None` if the lab runs the stand-in.
+///
+/// # Errors
+/// Fails if the lab runs a real k3s and the variable is unset, or if the download fails.
+pub fn k3s_upgrade_target() -> anyhow::Result<Option<std::path::PathBuf>> {
+    if programs::want_kubernetes(&programs::k3s()?)? {
+        return Ok(None);
+    }
+    let programs = programs::k3s_from("SMARTUP_LAB_K3S_UPGRADE")?.context(
+        "a real k3s needs a newer k3s to upgrade to; set SMARTUP_LAB_K3S_UPGRADE to a release or a path",
+    )?;
+    k3s_among(programs).map(Some)
+}
+
+fn k3s_among(programs: Vec<(String, std::path::PathBuf)>) -> anyhow::Result<std::path::PathBuf> {
     programs
         .into_iter()
         .find_map(|(name, path)| (name == "k3s").then_some(path))
         .context("there is no k3s")
 }
 
-/// Makes the trees of these names that are not in the cache yet; without names, all that every
-/// machine's labs are made of.
+/// Builds the named trees that are not cached yet.
 pub fn fill_cache(names: &[String]) -> anyhow::Result<()> {
     recipe::trees(&recipe::select(names)?).map(drop)
 }

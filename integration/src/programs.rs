@@ -37,8 +37,17 @@ pub(crate) fn lab() -> Result<PathBuf> {
 /// What goes to a host's `/usr/local/bin` as k3s: `$SMARTUP_LAB_K3S`, which is a release, a file or
 /// a folder with several, else the lab's own.
 pub(crate) fn k3s() -> Result<Vec<(String, PathBuf)>> {
-    let Some(given) = std::env::var_os("SMARTUP_LAB_K3S").filter(|value| !value.is_empty()) else {
-        return Ok(vec![("k3s".to_owned(), built("k3s", "lab-k3s")?)]);
+    match k3s_from("SMARTUP_LAB_K3S")? {
+        Some(programs) => Ok(programs),
+        None => Ok(vec![("k3s".to_owned(), built("k3s", "lab-k3s")?)]),
+    }
+}
+
+/// Resolves an environment variable that names a k3s release, file or directory. Returns `None` if
+/// the variable is unset or empty.
+pub(crate) fn k3s_from(variable: &str) -> Result<Option<Vec<(String, PathBuf)>>> {
+    let Some(given) = std::env::var_os(variable).filter(|value| !value.is_empty()) else {
+        return Ok(None);
     };
     // a file that is called like a release is written `./v1.37.2+k3s1`
     if let Some(version) = given
@@ -46,12 +55,15 @@ pub(crate) fn k3s() -> Result<Vec<(String, PathBuf)>> {
         .and_then(|given| given.parse::<K3sVersion>().ok())
     {
         let tree = recipe::k3s_release(&[version.as_str()]).tree()?;
-        return Ok(vec![("k3s".to_owned(), tree.join("usr/local/bin/k3s"))]);
+        return Ok(Some(vec![(
+            "k3s".to_owned(),
+            tree.join("usr/local/bin/k3s"),
+        )]));
     }
     let given =
-        fs::canonicalize(&given).with_context(|| format!("SMARTUP_LAB_K3S={}", given.display()))?;
+        fs::canonicalize(&given).with_context(|| format!("{variable}={}", given.display()))?;
     if given.is_file() {
-        return Ok(vec![("k3s".to_owned(), given)]);
+        return Ok(Some(vec![("k3s".to_owned(), given)]));
     }
     let mut programs = Vec::new();
     for entry in fs::read_dir(&given).with_context(|| format!("cannot list {}", given.display()))? {
@@ -68,7 +80,7 @@ pub(crate) fn k3s() -> Result<Vec<(String, PathBuf)>> {
         "there is no k3s in {}",
         given.display()
     );
-    Ok(programs)
+    Ok(Some(programs))
 }
 
 /// Whether these programs run the lab's build of Kubernetes; a real k3s has its own inside.

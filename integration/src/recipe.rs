@@ -21,27 +21,38 @@ pub(crate) struct Recipe<'a> {
     files: &'static [(&'static str, &'static str)],
 }
 
-const fn base(name: &'static str, arguments: &'static [&'static str]) -> Recipe<'static> {
-    Recipe {
-        name,
-        script: include_str!("../recipes/base.sh"),
-        arguments,
-        files: &[],
-    }
+/// The root file system of a lab host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Variant {
+    /// Debian 13 with keepalived and firewalld. This variant is the default.
+    Debian13,
+    /// Debian 13 without keepalived and firewalld. A local apt repository offers both, and also
+    /// Ansible, cloud-init and git.
+    Plain,
+    /// Debian 12 with keepalived and firewalld. dnf, zypper and pacman are installed next to apt,
+    /// with the tools that build packages for each.
+    Debian12,
+    /// keepalived, firewalld, nftables, OpenSSH, sudo-rs and the package managers (including dnf 5)
+    /// from Debian testing. systemd is that of Debian 13, the last that boots on cgroup v1.
+    Testing,
 }
 
-/// The root file system with keepalived and firewalld.
-pub(crate) const FULL: Recipe<'static> = base("full", &["full"]);
-
-/// The root file system without them, but with a repository of their packages.
-pub(crate) const PLAIN: Recipe<'static> = base("plain", &["plain"]);
-
-/// The first of them with the package managers of other distributions.
-pub(crate) const MANAGERS: Recipe<'static> = base("managers", &["managers"]);
-
-/// The same with the newest package managers. Debian's newest suite cannot be had whole at any time:
-/// only long tests need it.
-pub(crate) const NEW_MANAGERS: Recipe<'static> = base("new-managers", &["new-managers"]);
+impl Variant {
+    pub(crate) const fn recipe(self) -> Recipe<'static> {
+        let arguments: &[&str] = match self {
+            Self::Debian13 => &["debian13"],
+            Self::Plain => &["plain"],
+            Self::Debian12 => &["debian12"],
+            Self::Testing => &["testing"],
+        };
+        Recipe {
+            name: arguments[0],
+            script: include_str!("../recipes/base.sh"),
+            arguments,
+            files: &[],
+        }
+    }
+}
 
 /// The images of the lab's pods.
 pub(crate) const IMAGES: Recipe<'static> = Recipe {
@@ -62,6 +73,28 @@ pub(crate) const KUBERNETES: Recipe<'static> = Recipe {
         ("go.sum", include_str!("../kubernetes/go.sum")),
     ],
 };
+
+/// Prebuilt Kubernetes, containerd, runc and CNI plugins for [`Variant::Debian13`], and the etcd
+/// of [`KUBERNETES`].
+const PREBUILT_KUBERNETES: Recipe<'static> = Recipe {
+    name: "prebuilt",
+    script: include_str!("../recipes/kubernetes-prebuilt.sh"),
+    arguments: &[],
+    files: &[
+        ("go.mod", include_str!("../kubernetes/go.mod")),
+        ("go.sum", include_str!("../kubernetes/go.sum")),
+    ],
+};
+
+/// Returns the prebuilt Kubernetes if micromamba is available to download it, and otherwise the
+/// build from source.
+pub(crate) fn fastest_kubernetes() -> Recipe<'static> {
+    if which::which("micromamba").is_ok() {
+        PREBUILT_KUBERNETES
+    } else {
+        KUBERNETES
+    }
+}
 
 /// kine, by which a k3s keeps its data in sqlite, for hosts that have [`KUBERNETES`], too.
 pub(crate) const KINE: Recipe<'static> = Recipe {
@@ -97,23 +130,28 @@ pub(crate) const fn k3s_release<'a>(arguments: &'a [&'a str]) -> Recipe<'a> {
     }
 }
 
-/// What every machine's labs are made of.
-const ALL: [Recipe<'static>; 6] = [KUBERNETES, KINE, FULL, PLAIN, MANAGERS, IMAGES];
-
-/// The recipes of these names among [`ALL`]; without names, all of them.
+/// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`].
 pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
-    if names.is_empty() {
-        return Ok(ALL.to_vec());
-    }
-    let known = ALL.map(|recipe| recipe.name).join(", ");
-    names
-        .iter()
-        .map(|name| {
-            ALL.into_iter()
-                .find(|recipe| recipe.name == name)
-                .with_context(|| format!("no tree is called '{name}'; there are {known}"))
+    let variants = [
+        Variant::Debian13,
+        Variant::Plain,
+        Variant::Debian12,
+        Variant::Testing,
+    ];
+    let known: Vec<_> = [KUBERNETES, KINE, KUBERNETES_BEFORE, IMAGES]
+        .into_iter()
+        .chain(variants.map(Variant::recipe))
+        .map(|recipe| (recipe.name, recipe))
+        .chain([("fastest", fastest_kubernetes())])
+        .collect();
+    let find = |name: &String| {
+        let found = known.iter().find(|(known, _)| known == name);
+        found.map(|(_, recipe)| *recipe).with_context(|| {
+            let names: Vec<_> = known.iter().map(|(name, _)| *name).collect();
+            format!("unknown tree '{name}'; the trees are {}", names.join(", "))
         })
-        .collect()
+    };
+    names.iter().map(find).collect()
 }
 
 /// The trees of these recipes, in their order. Those that are not in the cache yet are made beside
@@ -173,7 +211,7 @@ impl Recipe<'_> {
 
     fn make(&self, cache: &Path, tree: &Path) -> Result<()> {
         eprintln!(
-            "lab: making the {} tree (once; it is kept in {})",
+            "lab: building the {} tree, which is then cached in {}",
             self.name,
             cache.display()
         );
@@ -269,15 +307,26 @@ mod tests {
 
     #[test]
     fn trees_are_selected_by_name() {
-        let selected = select(&["images".into(), "full".into()]).unwrap();
+        let selected = select(&["images".into(), "debian13".into()]).unwrap();
         let names: Vec<_> = selected.iter().map(|recipe| recipe.name).collect();
-        assert_eq!(names, ["images", "full"]);
-        assert_eq!(select(&[]).unwrap().len(), ALL.len());
-        let refused = select(&["ful".into()]).unwrap_err().to_string();
-        assert!(refused.contains("there are kubernetes, "), "{refused}");
+        assert_eq!(names, ["images", "debian13"]);
+        let refused = select(&["debian".into()]).unwrap_err().to_string();
+        assert!(refused.contains("the trees are kubernetes, "), "{refused}");
     }
 
     #[test]
+    fn tail_takes_the_end() {
+        assert_eq!(tail("a\nb\nc\n", 2), "b\nc");
+        assert_eq!(tail("a", 5), "a");
+    }
+}
+
+#[cfg(test)]
+mod external {
+    use super::*;
+
+    #[test]
+    #[ignore = "requires bash and curl; `make e2e` runs this test"]
     fn a_release_is_taken_only_with_its_checksum() {
         let mirror = tempfile::tempdir().unwrap();
         let release = mirror.path().join("v1.37.2+k3s1");
@@ -307,11 +356,5 @@ mod tests {
             make(&in_hex(&Sha256::digest("a program"))).unwrap(),
             "a program"
         );
-    }
-
-    #[test]
-    fn tail_takes_the_end() {
-        assert_eq!(tail("a\nb\nc\n", 2), "b\nc");
-        assert_eq!(tail("a", 5), "a");
     }
 }

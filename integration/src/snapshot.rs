@@ -57,6 +57,19 @@ impl Snapshot {
         self
     }
 
+    /// Removes the process IDs from a snapshot of units, because a reboot changes them.
+    #[must_use]
+    pub fn without_pids(mut self) -> Self {
+        for state in self.0.values_mut() {
+            let parts: Vec<_> = state
+                .split(", ")
+                .filter(|part| !part.starts_with("pid "))
+                .collect();
+            *state = parts.join(", ");
+        }
+        self
+    }
+
     /// What is different later.
     pub fn diff(&self, later: &Snapshot) -> Diff {
         let names: BTreeSet<&String> = self.0.keys().chain(later.0.keys()).collect();

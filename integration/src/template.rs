@@ -122,11 +122,12 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+mod external {
     use super::*;
     use std::os::unix::fs::MetadataExt as _;
 
     #[test]
+    #[ignore = "requires bash and GNU cp; `make e2e` runs this test"]
     fn what_may_change_in_place_is_copied_and_the_rest_linked() {
         let folder = tempfile::tempdir().unwrap();
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));

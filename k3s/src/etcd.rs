@@ -877,15 +877,6 @@ pub(crate) mod proto {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-    use std::process::{Child, Command, Stdio};
-    use std::time::Instant;
-
-    use rcgen::{
-        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    };
-    use tokio::net::TcpSocket;
-
     use super::*;
 
     #[test]
@@ -959,6 +950,20 @@ mod tests {
             EtcdError::Unreachable { .. }
         ));
     }
+}
+
+#[cfg(test)]
+mod external {
+    use std::net::TcpListener;
+    use std::process::{Child, Command, Stdio};
+    use std::time::Instant;
+
+    use rcgen::{
+        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    };
+    use tokio::net::TcpSocket;
+
+    use super::*;
 
     /// A CA, and a certificate that serves as everyone's.
     struct Trust {
@@ -1150,6 +1155,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires etcd; `make e2e` runs this test"]
     async fn a_learner_gets_its_vote_through_another_server() {
         let trust = Trust::new();
         let (mut a, mut b, mut c) = (Process::new("a"), Process::new("b"), Process::new("c"));
@@ -1271,6 +1277,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires etcd; `make e2e` runs this test"]
     async fn a_member_is_taken_out_dead_or_alive_but_not_the_last_one() {
         let trust = Trust::new();
         let (mut a, mut b, mut c) = (Process::new("a"), Process::new("b"), Process::new("c"));
@@ -1351,6 +1358,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires etcd; `make e2e` runs this test"]
     async fn who_does_not_answer_is_given_up_and_who_is_not_trusted_is_not_believed() {
         let trust = Trust::new();
         let mut a = Process::new("a");

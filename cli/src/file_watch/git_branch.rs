@@ -184,7 +184,7 @@ impl fmt::Display for GitBranch {
 }
 
 #[cfg(test)]
-mod tests {
+mod external {
     use std::process::Command;
 
     use tempfile::TempDir;
@@ -253,6 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
     async fn commits_come_one_after_the_other_and_merges_as_one() {
         let all = Repositories::new();
         let branch = all.branch().await.unwrap();
@@ -282,6 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
     async fn nothing_of_others_is_lost() {
         let all = Repositories::new();
         let branch = all.branch().await.unwrap();
@@ -319,6 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
     async fn a_secret_beside_the_file_is_not_overwritten() {
         let all = Repositories::new();
         all.commit(".gitignore", "token");
@@ -340,6 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
     async fn who_wants_signatures_gets_no_commit_without() {
         let all = Repositories::new();
         let branch = all.branch().await.unwrap();
@@ -354,6 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
     async fn a_file_that_no_branch_brings_is_not_followed_there() {
         let all = Repositories::new();
         let own = all.file().with_file_name("own.yaml");

@@ -360,9 +360,7 @@ fn split_values(values: &str) -> Result<Vec<String>, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::path::Path;
-    use std::process::{Command, Stdio};
 
     use proptest::prelude::*;
 
@@ -555,86 +553,94 @@ mod tests {
         }
     }
 
-    /// What `ssh -G` prints of the same configuration.
-    fn openssh(text: &str, host: &str) -> BTreeMap<String, String> {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), text).unwrap();
-        let output = Command::new("ssh")
-            .arg("-G")
-            .arg("-F")
-            .arg(file.path())
-            .arg(host)
-            .stdin(Stdio::null())
-            .output()
-            .unwrap();
-        assert!(
-            output.status.success(),
-            "{text}\n{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        let said = String::from_utf8(output.stdout).unwrap();
-        said.lines()
-            .filter_map(|l| l.split_once(' '))
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .collect()
-    }
+    mod external {
+        use std::collections::BTreeMap;
+        use std::process::{Command, Stdio};
 
-    const BLOCKS: [&str; 12] = [
-        "Host h1",
-        "Host *.in",
-        "Host h? !h2",
-        "Match host h1.in",
-        "Match originalhost h1,h2",
-        "Match user a host h1*",
-        "Match !user a",
-        "Match final all",
-        "Match final host *.in",
-        "Match !final user b",
-        "Match exec \"test %h = h1.in\"",
-        "Match all",
-    ];
+        use super::*;
 
-    const VALUES: [&str; 12] = [
-        "User a",
-        "User b",
-        "Port 1",
-        "Port 2",
-        "HostName %h.in",
-        "HostName h2",
-        "HostKeyAlias k",
-        "ProxyJump j",
-        "ProxyJump none",
-        "ProxyCommand c \"%h\" # d",
-        "ProxyCommand none",
-        "IdentityAgent s",
-    ];
+        /// What `ssh -G` prints of the same configuration.
+        fn openssh(text: &str, host: &str) -> BTreeMap<String, String> {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), text).unwrap();
+            let output = Command::new("ssh")
+                .arg("-G")
+                .arg("-F")
+                .arg(file.path())
+                .arg(host)
+                .stdin(Stdio::null())
+                .output()
+                .unwrap();
+            assert!(
+                output.status.success(),
+                "{text}\n{}",
+                String::from_utf8_lossy(&output.stderr)
+            );
+            let said = String::from_utf8(output.stdout).unwrap();
+            said.lines()
+                .filter_map(|l| l.split_once(' '))
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect()
+        }
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(150))]
-        #[test]
-        fn agrees_with_openssh(
-            lines in prop::collection::vec(prop_oneof![prop::sample::select(&BLOCKS[..]), prop::sample::select(&VALUES[..])], 0..12),
-            host in prop::sample::select(&["h1", "h2"][..]),
-        ) {
-            let text = lines.join("\n");
-            let local = LocalUser { home: Path::new("/root"), name: "root", uid: 0, host_name: "desk", env: &|_| None };
-            let succeeds = |command: &str| Ok(command == "test h1.in = h1.in");
-            let request = ConfigRequest { alias: host, user: None, port: None, local: &local, succeeds: &succeeds };
-            let ours = read_settings(&[(source("config", &text), &nothing)], &request).unwrap();
-            let theirs = openssh(&text, host);
-            let theirs = |key: &str| theirs.get(key).filter(|v| *v != "none").cloned();
-            prop_assert_eq!(Some(ours.resolved_host(host)), theirs("hostname"), "{}", text);
-            prop_assert_eq!(Some(ours.user.clone().unwrap_or("root".into())), theirs("user"), "{}", text);
-            prop_assert_eq!(Some(ours.port.unwrap_or(22).to_string()), theirs("port"), "{}", text);
-            prop_assert_eq!(&ours.host_key_alias, &theirs("hostkeyalias"), "{}", text);
-            prop_assert_eq!(&ours.identity_agent, &theirs("identityagent"), "{}", text);
-            let (jump, command) = match ours.proxy {
-                Some(ProxySetting::Jump(jump)) => (Some(jump).filter(|j| j != "none"), None),
-                Some(ProxySetting::Command(command)) => (None, Some(command).filter(|c| c != "none")),
-                None => (None, None),
-            };
-            prop_assert_eq!(jump, theirs("proxyjump"), "{}", text);
-            prop_assert_eq!(command, theirs("proxycommand"), "{}", text);
+        const BLOCKS: [&str; 12] = [
+            "Host h1",
+            "Host *.in",
+            "Host h? !h2",
+            "Match host h1.in",
+            "Match originalhost h1,h2",
+            "Match user a host h1*",
+            "Match !user a",
+            "Match final all",
+            "Match final host *.in",
+            "Match !final user b",
+            "Match exec \"test %h = h1.in\"",
+            "Match all",
+        ];
+
+        const VALUES: [&str; 12] = [
+            "User a",
+            "User b",
+            "Port 1",
+            "Port 2",
+            "HostName %h.in",
+            "HostName h2",
+            "HostKeyAlias k",
+            "ProxyJump j",
+            "ProxyJump none",
+            "ProxyCommand c \"%h\" # d",
+            "ProxyCommand none",
+            "IdentityAgent s",
+        ];
+
+        proptest! {
+            #![proptest_config(ProptestConfig::with_cases(150))]
+            #[test]
+            #[ignore = "requires OpenSSH; `make e2e` runs this test"]
+            fn agrees_with_openssh(
+                lines in prop::collection::vec(prop_oneof![prop::sample::select(&BLOCKS[..]), prop::sample::select(&VALUES[..])], 0..12),
+                host in prop::sample::select(&["h1", "h2"][..]),
+            ) {
+                let text = lines.join("\n");
+                let local = LocalUser { home: Path::new("/root"), name: "root", uid: 0, host_name: "desk", env: &|_| None };
+                let succeeds = |command: &str| Ok(command == "test h1.in = h1.in");
+                let request = ConfigRequest { alias: host, user: None, port: None, local: &local, succeeds: &succeeds };
+                let ours = read_settings(&[(source("config", &text), &nothing)], &request).unwrap();
+                let theirs = openssh(&text, host);
+                let theirs = |key: &str| theirs.get(key).filter(|v| *v != "none").cloned();
+                prop_assert_eq!(Some(ours.resolved_host(host)), theirs("hostname"), "{}", text);
+                prop_assert_eq!(Some(ours.user.clone().unwrap_or("root".into())), theirs("user"), "{}", text);
+                prop_assert_eq!(Some(ours.port.unwrap_or(22).to_string()), theirs("port"), "{}", text);
+                prop_assert_eq!(&ours.host_key_alias, &theirs("hostkeyalias"), "{}", text);
+                prop_assert_eq!(&ours.identity_agent, &theirs("identityagent"), "{}", text);
+                let (jump, command) = match ours.proxy {
+                    Some(ProxySetting::Jump(jump)) => (Some(jump).filter(|j| j != "none"), None),
+                    Some(ProxySetting::Command(command)) => (None, Some(command).filter(|c| c != "none")),
+                    None => (None, None),
+                };
+                prop_assert_eq!(jump, theirs("proxyjump"), "{}", text);
+                prop_assert_eq!(command, theirs("proxycommand"), "{}", text);
+            }
         }
     }
 

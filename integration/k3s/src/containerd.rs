@@ -102,10 +102,11 @@ async fn import(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// Renders the configuration in version 2, which both containerd 1.7 (Debian 13) and 2.x read.
 fn toml(node: &Node) -> String {
     let programs = kubernetes("");
     format!(
-        r#"version = 3
+        r#"version = 2
 
 [plugins.'io.containerd.internal.v1.opt']
   path = "{opt}"
@@ -113,29 +114,25 @@ fn toml(node: &Node) -> String {
 [plugins.'io.containerd.grpc.v1.cri']
   stream_server_address = "127.0.0.1"
   stream_server_port = "10010"
-
-[plugins.'io.containerd.cri.v1.runtime']
   enable_selinux = {selinux}
   disable_apparmor = true
   # The lab's hosts have no CAP_SYS_RESOURCE.
   restrict_oom_score_adj = true
+  sandbox_image = "{PAUSE}"
 
-[plugins.'io.containerd.cri.v1.runtime'.cni]
-  bin_dirs = ["{programs}"]
+[plugins.'io.containerd.grpc.v1.cri'.cni]
+  bin_dir = "{programs}"
   conf_dir = "{cni}"
 
-[plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.runc]
-  runtime_type = "io.containerd.runc.v2"
-
-[plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.runc.options]
-  BinaryName = "{runc}"
-  SystemdCgroup = false
-
-[plugins.'io.containerd.cri.v1.images']
+[plugins.'io.containerd.grpc.v1.cri'.containerd]
   snapshotter = "{snapshotter}"
 
-[plugins.'io.containerd.cri.v1.images'.pinned_images]
-  sandbox = "{PAUSE}"
+[plugins.'io.containerd.grpc.v1.cri'.containerd.runtimes.runc]
+  runtime_type = "io.containerd.runc.v2"
+
+[plugins.'io.containerd.grpc.v1.cri'.containerd.runtimes.runc.options]
+  BinaryName = "{runc}"
+  SystemdCgroup = false
 "#,
         opt = node.layout.agent("containerd").display(),
         selinux = node.selinux,

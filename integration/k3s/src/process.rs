@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// Where the lab keeps the programs that a real k3s carries (`integration/recipes/kubernetes.sh`).
-const KUBERNETES: &str = "/usr/libexec/lab-kubernetes";
+pub const KUBERNETES: &str = "/usr/libexec/lab-kubernetes";
 
 /// The path of a program that a real k3s carries: Kubernetes' own, etcd, containerd, runc, the CNI
 /// plugins. A host may have those of an earlier minor version, too, in a folder that is called like
@@ -92,7 +92,10 @@ pub async fn kubernetes_component(
         .collect();
     crate::info!("Running {name} {}", args.join(" "));
     let mut command = command(kubernetes(name));
-    command.args(args).env(release::VARIABLE, release::name());
+    command
+        .args(args)
+        .args(release::version_flag())
+        .env(release::VARIABLE, release::name());
     component(name, command, None)
 }
 

@@ -1,7 +1,10 @@
-//! The release that this k3s, its nodes and its API report. The one it has is that of
-//! `integration/kubernetes/go.mod`; another one is a copy of this program with a line at its end:
-//! `cp k3s other; printf '\nlab-k3s-release=v1.37.3+k3s1\n' >> other`. It is another one in name
-//! only, but for that of `integration/kubernetes/before/go.mod` where the host has it.
+//! The release that the stand-in, its nodes and its API report.
+//!
+//! By default, the release has the version of the host's Kubernetes and the revision `k3s1`. To
+//! simulate another release, append a line to a copy of the binary:
+//! `cp k3s other; printf '\nlab-k3s-release=v1.37.3+k3s1\n' >> other`. The copy runs the same
+//! Kubernetes, unless the host has the release of `integration/kubernetes/before/go.mod`. The
+//! prebuilt Kubernetes accepts only another revision, such as `k3s2`.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -42,11 +45,26 @@ pub fn refuses_cgroup_v1() -> bool {
         .is_none_or(|minor| minor >= 35)
 }
 
-/// The release of the Kubernetes that the lab's hosts have.
+/// Returns the flag that sets the version which a prebuilt Kubernetes component reports. The build
+/// from source reads [`VARIABLE`] instead.
+pub fn version_flag() -> Option<String> {
+    prebuilt_version().map(|_| format!("--version={}", name()))
+}
+
+/// Returns the version of the host's Kubernetes if `recipes/kubernetes-prebuilt.sh` provided it.
+fn prebuilt_version() -> Option<String> {
+    let file = Path::new(crate::process::KUBERNETES).join("prebuilt-version");
+    Some(std::fs::read_to_string(file).ok()?.trim().to_owned())
+}
+
+/// Returns the default release.
 fn built() -> String {
-    let version = MODULE
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("k8s.io/kubernetes "));
+    let prebuilt = prebuilt_version();
+    let version = prebuilt.as_deref().or_else(|| {
+        MODULE
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("k8s.io/kubernetes "))
+    });
     format!("{}+k3s1", version.unwrap_or("v0.0.0"))
 }
 

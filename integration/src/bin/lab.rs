@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
-use integration::{Lab, LabSpec, gc, reboot_supervisor};
+use integration::{Lab, LabSpec, Variant, gc, reboot_supervisor};
 
 /// Real hosts on one machine: systemd, ssh, firewalld, keepalived and a network of their own.
 #[derive(Debug, Parser)]
@@ -98,7 +98,8 @@ enum Cmd {
     Gc,
     /// Make what labs are made of and is not in the cache yet.
     Cache {
-        /// Only these trees, such as `full` or `kubernetes`.
+        /// The names of the trees, such as `debian13` or `kubernetes`.
+        #[arg(required = true)]
         trees: Vec<String>,
     },
     /// Print where the k3s is that hosts get; a release (`SMARTUP_LAB_K3S=v1.37.2+k3s1`) is
@@ -117,9 +118,15 @@ struct Up {
     /// Further hosts without them, which can install them with apt.
     #[arg(long, default_value_t = 0)]
     plain: u8,
-    /// No kine in the hosts: k3s runs with etcd only, as smartup sets it up.
-    #[arg(long)]
-    no_kine: bool,
+    /// Additional hosts with Debian 12.
+    #[arg(long, default_value_t = 0)]
+    debian12: u8,
+    /// Additional hosts with packages from Debian testing.
+    #[arg(long, default_value_t = 0)]
+    testing: u8,
+    /// Avoid long builds: omit kine, and use the prebuilt Kubernetes if micromamba is installed.
+    #[arg(long, conflicts_with = "debian12")]
+    fastest: bool,
     /// No k3s in the hosts, and nothing that it needs.
     #[arg(long)]
     no_k3s: bool,
@@ -130,9 +137,12 @@ struct Up {
 
 impl Up {
     fn spec(&self) -> LabSpec {
-        let mut spec = LabSpec::hosts(self.hosts).plain_hosts(self.plain);
-        if self.no_kine {
-            spec = spec.without_kine();
+        let mut spec = LabSpec::hosts(self.hosts)
+            .and(self.plain, Variant::Plain)
+            .and(self.debian12, Variant::Debian12)
+            .and(self.testing, Variant::Testing);
+        if self.fastest {
+            spec = spec.with_fastest_kubernetes();
         }
         if self.no_k3s || self.bare {
             spec = spec.without_k3s();

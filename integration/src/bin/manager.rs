@@ -12,8 +12,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use updates::PackageName;
 
-/// Without any progress for so long, an installation hangs. Only here so short.
-const HANG: Duration = Duration::from_secs(20);
+/// Returns how long an installation may make no progress: `$MANAGER_HANG_SECONDS`, or 20 s. The
+/// default tolerates a slow disk. A test that expects a hang sets a shorter time.
+fn hang_timeout() -> Duration {
+    let seconds = std::env::var("MANAGER_HANG_SECONDS").ok();
+    Duration::from_secs(seconds.and_then(|text| text.parse().ok()).unwrap_or(20))
+}
 
 #[derive(Deserialize)]
 struct Wanted {
@@ -95,7 +99,7 @@ async fn watched(host: &HostAccess, work: impl Future<Output = Result<()>>) -> R
     let mut work = std::pin::pin!(work);
     let mut mark = host.progress_mark();
     loop {
-        match tokio::time::timeout(HANG, &mut work).await {
+        match tokio::time::timeout(hang_timeout(), &mut work).await {
             Ok(done) => return done,
             Err(_) if !host.progress_mark().is_beyond(&mark) => {
                 return Err(Error::failed("it hangs"));

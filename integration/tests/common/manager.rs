@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Host, Lab, LabSpec, Outcome, until};
+use integration::{Host, Lab, LabSpec, Outcome, Variant, until};
 use serde_json::{Value, json};
 
 use super::LONG;
@@ -91,22 +91,10 @@ impl Tried<'_> {
     }
 }
 
-/// Age of the package managers that a host has.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Age {
-    /// Those of the lab's own suite.
-    Old,
-    /// Those of Debian's newest suite.
-    New,
-}
-
-/// Lab whose only host, h1, has all package managers and the program `manager`.
-pub fn manager_lab(age: Age) -> Result<Lab> {
-    let spec = LabSpec::hosts(0).without_k3s().without_smartup();
-    let lab = Lab::up(&match age {
-        Age::Old => spec.manager_hosts(1),
-        Age::New => spec.new_manager_hosts(1),
-    })?;
+/// Boots a lab with one host of `variant`, and installs the binary `manager` there.
+pub fn manager_lab(variant: Variant) -> Result<Lab> {
+    let spec = LabSpec::hosts(0).and(1, variant);
+    let lab = Lab::up(&spec.without_k3s().without_smartup())?;
     let host = lab.host("h1")?;
     host.write(
         "/usr/local/bin/manager",

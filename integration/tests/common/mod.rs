@@ -3,6 +3,7 @@
 
 mod control;
 pub mod driven;
+mod failover;
 pub mod manager;
 pub mod reader;
 pub mod release;
@@ -25,6 +26,7 @@ use serde_json::Value;
 pub use control::{
     Control, FILE, events, follow, host_at, is_away, is_one_cluster, outcomes, rest, yaml,
 };
+pub use failover::failover;
 pub use updaters::Updater;
 pub use watch::{arguments, longest_silence};
 
@@ -41,21 +43,37 @@ pub const CLUSTER: [&str; 4] = [
     "h4, role: agent",
 ];
 
-/// A lab whose h5 has made a cluster of the others, [`CLUSTER`]; all of it is well.
+/// The hosts of [`small_cluster`], for a cluster.yaml.
+pub const SMALL_CLUSTER: [&str; 2] = ["h1, role: server", "h2, role: agent"];
+
+/// Boots the healthy cluster [`CLUSTER`] from cached disks. h5 is the workstation.
 pub fn cluster() -> Result<Lab> {
-    fn prepare(lab: &Lab) -> Result<()> {
-        Control::on(lab, "h5", &yaml("", &CLUSTER))?.applied(&[])?;
-        is_whole(lab)
-    }
-    fn is_whole(lab: &Lab) -> Result<()> {
-        let [h1, h2, h3, h4, _] = lab.hosts() else {
-            anyhow::bail!("there are five hosts")
-        };
-        is_one_cluster(&[h1, h2, h3], &[h4])
-    }
+    let prepare = |lab: &Lab| build_cluster(lab, &CLUSTER);
     let lab = Lab::up(&LabSpec::hosts(5).prepared("cluster", prepare))?;
-    is_whole(&lab)?;
+    wait_for_cluster(&lab)?;
     Ok(lab)
+}
+
+/// Boots the healthy cluster [`SMALL_CLUSTER`] from cached disks. h3 is the workstation. Prefer
+/// this cluster if a test needs no quorum, because API servers use most of the lab's CPU time.
+pub fn small_cluster() -> Result<Lab> {
+    let prepare = |lab: &Lab| build_cluster(lab, &SMALL_CLUSTER);
+    let lab = Lab::up(&LabSpec::hosts(3).prepared("small", prepare))?;
+    wait_for_cluster(&lab)?;
+    Ok(lab)
+}
+
+fn build_cluster(lab: &Lab, hosts: &[&str]) -> Result<()> {
+    let workstation = lab.hosts().last().context("the lab has no hosts")?;
+    Control::on(lab, workstation.name(), &yaml("", hosts))?.applied(&[])?;
+    wait_for_cluster(lab)
+}
+
+fn wait_for_cluster(lab: &Lab) -> Result<()> {
+    let [servers @ .., agent, _workstation] = lab.hosts() else {
+        anyhow::bail!("the lab has too few hosts")
+    };
+    is_one_cluster(&servers.iter().collect::<Vec<_>>(), &[agent])
 }
 
 /// Does all of it at the same time, to the end of each; fails with all that failed.
@@ -296,7 +314,17 @@ impl Before {
 
     /// Fails, naming each difference, when the host is not as it was.
     pub fn unchanged(&self, host: &Host) -> Result<()> {
-        let now = Self::of(host)?;
+        self.compare(host, Self::of(host)?)
+    }
+
+    /// Like [`Before::unchanged`], but ignores the process IDs of services.
+    pub fn unchanged_after_reboot(mut self, host: &Host) -> Result<()> {
+        let mut now = Self::of(host)?;
+        (self.units, now.units) = (self.units.without_pids(), now.units.without_pids());
+        self.compare(host, now)
+    }
+
+    fn compare(&self, host: &Host, now: Self) -> Result<()> {
         let counts = |name: &str| !self.left_out.iter().any(|out| name.starts_with(out));
         let differ =
             |was: &Snapshot, is: Snapshot| was.clone().filter(counts).diff(&is.filter(counts));

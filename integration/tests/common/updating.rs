@@ -16,34 +16,6 @@ pub const KERNEL: &str = "linux-image-lab";
 pub const WANTS_REBOOT: &str =
     "touch /run/reboot-required; echo linux-image-lab >> /run/reboot-required.pkgs";
 
-/// A repository on the host, and what puts packages into it. Version 1 of all is installed, and in
-/// no repository.
-const REPOSITORY: &str = r#"set -e
-cat > /root/release << 'END'
-#!/bin/sh
-set -e
-folder=$(mktemp -d)
-mkdir -p "$folder/DEBIAN" /srv/repo
-printf 'Package: %s\nVersion: %s\nArchitecture: all\nMaintainer: nobody <nobody@example.com>\nDescription: for a test\n' "$1" "$2" > "$folder/DEBIAN/control"
-printf '#!/bin/sh\n[ "$1" = configure ] || exit 0\n%s\n' "$3" > "$folder/DEBIAN/postinst"
-printf '#!/bin/sh\n%s\n' "${4:-true}" > "$folder/DEBIAN/preinst"
-chmod 755 "$folder/DEBIAN/postinst" "$folder/DEBIAN/preinst"
-cd /srv/repo
-dpkg-deb --root-owner-group --build "$folder" "$1_$2.deb" >&2
-for deb in *.deb; do
-    dpkg-deb -f "$deb"
-    printf 'Filename: ./%s\nSize: %s\nSHA256: %s\n\n' "$deb" "$(stat -c %s "$deb")" "$(sha256sum "$deb" | cut -d ' ' -f 1)"
-done > /root/Packages
-mv /root/Packages /srv/repo/Packages
-END
-chmod 755 /root/release
-for name in linux-image-lab other risky; do /root/release $name 1 true; done
-dpkg -i /srv/repo/*.deb >&2
-mv /srv/repo/*.deb /root/
-: > /srv/repo/Packages
-echo 'deb [trusted=yes] file:/srv/repo ./' > /etc/apt/sources.list
-"#;
-
 /// Puts a command on a host, for an `UpdateManager` to name.
 pub fn put_command(host: &Host, name: &str, script: &str) -> Result<()> {
     host.run(["mkdir", "-p", "/etc/smartup/commands"])?;
@@ -71,7 +43,8 @@ spec:
 
 /// Gives the host a repository of its own, with nothing in it.
 pub fn repository(host: &Host) -> Result<()> {
-    host.sh(REPOSITORY).map(drop)
+    host.sh(include_str!("../../fixtures/apt-repository.sh"))
+        .map(drop)
 }
 
 /// A new version of a package in the host's repository, whose script does this.
@@ -133,9 +106,13 @@ pub struct Admin<'a> {
 }
 
 impl<'a> Admin<'a> {
-    /// Enables smart updates of a cluster that is there, with updates due at once, and lets pods
-    /// run on all nodes.
+    /// Enables smart updates without delays, and runs idle pods on all nodes.
     pub fn enables(control: Control<'a>) -> Result<Self> {
+        Self::enable_with_workload(control, WORKLOAD)
+    }
+
+    /// Enables smart updates without delays, and waits for the Deployment `web` of `workload`.
+    pub fn enable_with_workload(control: Control<'a>, workload: &str) -> Result<Self> {
         control
             .run("enable-updates", &["--yes", "--timeout", "5m"])?
             .checked()?;
@@ -151,7 +128,7 @@ impl<'a> Admin<'a> {
         admin
             .control
             .host
-            .write("/root/workload.yaml", 0o600, WORKLOAD)?;
+            .write("/root/workload.yaml", 0o600, workload)?;
         admin.kubectl("apply -n default -f /root/workload.yaml")?;
         admin.kubectl("rollout status -n default deployment web --timeout=120s")?;
         Ok(admin)

@@ -307,6 +307,24 @@ impl<'a> AlertmanagerApi<'a> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn people_hear_of_a_node_that_does_not_come_back() {
+        let silent = [Phase::Draining, Phase::Rebooting, Phase::Verifying];
+        assert!(silent.into_iter().all(is_disturbed));
+        let heard = [
+            Phase::Checking,
+            Phase::Downloading,
+            Phase::Broken,
+            Phase::Releasing,
+        ];
+        assert!(!heard.into_iter().any(is_disturbed));
+    }
+}
+
+#[cfg(test)]
+mod external {
     use std::process::{Child, Command, Stdio};
 
     use serde_json::{Value, json};
@@ -347,7 +365,7 @@ mod tests {
                 .arg("--cluster.listen-address=")
                 .stderr(Stdio::null())
                 .spawn()
-                .expect("make setup installs it");
+                .expect("`make e2e` installs Alertmanager");
             let started = Self {
                 process,
                 url: format!("http://{address}"),
@@ -386,6 +404,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "requires Alertmanager; `make e2e` runs this test"]
     async fn alerts_about_the_node_alone_are_silent_and_only_while_it_is_updated() {
         let manager = Alertmanager::start().await;
         let alert = |name: &str, label: &str, value: &str, cluster: &str| json!({ "labels": { "alertname": name, label: value, "cluster": cluster } });
@@ -441,18 +460,5 @@ mod tests {
             "those that it lost"
         );
         assert!(kept.silences.is_empty());
-    }
-
-    #[test]
-    fn people_hear_of_a_node_that_does_not_come_back() {
-        let silent = [Phase::Draining, Phase::Rebooting, Phase::Verifying];
-        assert!(silent.into_iter().all(is_disturbed));
-        let heard = [
-            Phase::Checking,
-            Phase::Downloading,
-            Phase::Broken,
-            Phase::Releasing,
-        ];
-        assert!(!heard.into_iter().any(is_disturbed));
     }
 }

@@ -79,12 +79,12 @@ fn lives_that_went_wrong_once() {
     }
 }
 
-/// Many more lives than a test has time for, of each kind:
-/// `LIVES=0..250 cargo test --config profile.dev.package.updates.opt-level=2 -p updates --lib -- many_lives --ignored --nocapture`
+/// Simulates every combination of features with the seeds in `LIVES` (default `1..2`). To search
+/// for rare failures, run
+/// `LIVES=0..250 cargo test --config profile.dev.package.updates.opt-level=2 -p updates --lib -- many_lives --nocapture`.
 #[test]
-#[ignore = "takes long"]
 fn many_lives() {
-    let lives = std::env::var("LIVES").unwrap_or_else(|_| "0..50".into());
+    let lives = std::env::var("LIVES").unwrap_or_else(|_| "1..2".into());
     let (first, end) = lives.split_once("..").expect("LIVES=0..50");
     let (first, end): (u64, u64) = (first.parse().unwrap(), end.parse().unwrap());
     let kinds = std::array::from_fn::<_, 16, _>(|n| Kind {

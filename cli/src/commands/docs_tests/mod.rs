@@ -99,7 +99,7 @@ fn commands_and_options_exist() {
 
 #[test]
 fn each_page_with_commands_is_followed() {
-    let tests = texts_in("integration/tests", ".rs");
+    let tests = texts_in("integration/tests/e2e", ".rs");
     for (path, page) in ["docs", "docs/usage", "docs/explanation"]
         .iter()
         .flat_map(|folder| texts_in(folder, ".md"))
@@ -117,4 +117,51 @@ fn each_page_with_commands_is_followed() {
             "no lab test types the commands of {path}"
         );
     }
+}
+
+/// Returns the names of the tests in a module of `compared.md`: `apply` is a lab test module, and
+/// `updates/schedule` is a module of a crate.
+fn tests_in(module: &str) -> Vec<String> {
+    let paths = match module.split_once('/') {
+        None => [
+            format!("integration/tests/e2e/{module}.rs"),
+            format!("integration/tests/{module}/main.rs"),
+        ],
+        Some((name, rest)) => {
+            ["src", "tests"].map(|directory| format!("{name}/{directory}/{rest}.rs"))
+        }
+    };
+    let sources: String = paths
+        .iter()
+        .filter_map(|path| fs::read_to_string(in_repository(path)).ok())
+        .collect();
+    let functions = sources.split("test]\n").skip(1);
+    functions
+        .filter_map(|after| after.split_once("fn ")?.1.split(['(', '<']).next())
+        .map(str::to_owned)
+        .collect()
+}
+
+#[test]
+fn every_feature_in_the_comparison_names_an_existing_test() {
+    let page = fs::read_to_string(in_repository("docs/usage/compared.md")).unwrap();
+    let named = page.split('`').filter_map(|code| code.split_once("::"));
+    let is_missing = |(module, test): &(&str, &str)| {
+        let matches = |name: &&String| match test.strip_suffix('…') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == test,
+        };
+        tests_in(module).iter().filter(matches).count() != 1
+    };
+    let missing: Vec<_> = named.filter(is_missing).collect();
+    assert!(missing.is_empty(), "no such test, or several: {missing:?}");
+
+    let rows = page.lines().filter(|line| line.starts_with("| "));
+    let untested: Vec<&str> = rows
+        .filter(|row| {
+            let cells: Vec<&str> = row.split('|').map(str::trim).rev().collect();
+            cells[2].starts_with("yes") && cells[1].is_empty()
+        })
+        .collect();
+    assert!(untested.is_empty(), "yes, but no test: {untested:#?}");
 }

@@ -33,7 +33,7 @@ pub struct Stability {
 
 /// Makes a cluster of three servers, and watches it for an hour.
 pub fn measure(program: &Program) -> Result<Stability> {
-    let lab = Lab::up(&LabSpec::hosts(3).without_smartup().without_kine())?;
+    let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
     let control = Control::new(&lab)?;
     control.apply(program, &control.cluster_file(&Crew::of(&lab), "")?)?;
     settle(lab.hosts())?;

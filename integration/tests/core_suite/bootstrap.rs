@@ -1,0 +1,114 @@
+//! Builds the cluster: two servers and the agent node host by host, and the third server with
+//! `apply`.
+
+use anyhow::{Result, ensure};
+use integration::{Host, Lab, smartup_command, until};
+use serde_json::Value;
+
+use crate::Nodes;
+use crate::common::{
+    Before, Control, LONG, VIP, etcd_timing, init, join, outcomes, processes, side_by_side,
+    smartup, status, ticket,
+};
+
+/// Runs `init`, with a dry run before and after.
+pub fn init_first_server(host: &Host) -> Result<()> {
+    let dry_run = || smartup(host, &["init", "--vip", VIP, "--dry-run", "--exit-code"]);
+    let before = Before::of(host)?;
+    let planned = dry_run()?;
+    ensure!(planned.code == 3, "{planned:?}");
+    before.unchanged(host)?;
+
+    let output = init(host)?;
+    ensure!(
+        output.contains("smartup ticket --role server") && !output.contains("K10"),
+        "init must explain how to create a join token, without printing a token: {output}"
+    );
+    dry_run()?.checked().map(drop)
+}
+
+/// Joins h2 and h4, and checks that repeating `init` and `join` changes nothing.
+pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
+    let ([h1, h2, _], h4) = (nodes.servers, nodes.agent);
+    let server_token = ticket(h1, "server")?;
+    join(h2, "server", &server_token)?.checked()?;
+    ensure!(
+        etcd_timing(h2)? == etcd_timing(h1)?,
+        "the join token must carry the etcd timing"
+    );
+    let agent_token = ticket(h2, "agent")?;
+    join(h4, "agent", &agent_token)?.checked()?;
+
+    let join_args = |role| vec!["join", "--role", role, "--ticket", "-", "-o", "json"];
+    for (host, args, input) in [
+        (h1, vec!["init", "--vip", VIP, "-o", "json"], ""),
+        (h2, join_args("server"), &server_token),
+        (h4, join_args("agent"), &agent_token),
+    ] {
+        let before = processes(host)?;
+        let output = host.exec_with(smartup_command(&args), input.as_bytes())?;
+        let report: Value = serde_json::from_str(&output.checked()?)?;
+        ensure!(report["changed"] == 0, "{}: {report}", host.name());
+        ensure!(
+            processes(host)? == before,
+            "{}: a service was restarted",
+            host.name()
+        );
+    }
+    Ok(())
+}
+
+/// Adds h3 with `apply`, and checks the status and the firewall of the complete cluster.
+pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> {
+    let results = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
+    ensure!(results["h3"] == "changed", "{results:?}");
+    nodes.wait_until_healthy()?;
+    nodes.servers.into_iter().try_for_each(check_status)?;
+
+    // The node filter opens the kubelet's port to nodes only.
+    let connect = "exec 3<>/dev/tcp/10.79.0.11/10250";
+    for host in nodes.all() {
+        until("the node filter lists all nodes", LONG, || {
+            let set = host.sh("nft list set inet smartup_nodes nodes4")?;
+            let listed = |node: &&Host| set.contains(&node.ipv4().to_string());
+            Ok(nodes.all().iter().all(listed).then_some(()))
+        })?;
+        host.run(["timeout", "5", "bash", "-c", connect])?;
+    }
+    let outsider = lab.probe().exec(["timeout", "2", "bash", "-c", connect])?;
+    ensure!(outsider.code == 124, "expected a timeout: {outsider:?}");
+    Ok(())
+}
+
+fn check_status(server: &Host) -> Result<()> {
+    let report = status(server)?;
+    let all = |list: &Value, check: &dyn Fn(&Value) -> bool| {
+        list.as_array()
+            .is_some_and(|items| !items.is_empty() && items.iter().all(check))
+    };
+    ensure!(
+        all(&report["host"]["files"], &|file| file["stands"]
+            == "as_expected")
+            && all(&report["host"]["firewall"], &|rule| rule["runtime"] == true
+                && rule["permanent"] == true)
+            && all(&report["nodes"], &|node| node["address"] != VIP)
+            && report["vip"]["node"].is_string(),
+        "{}: {report:#}",
+        server.name()
+    );
+    Ok(())
+}
+
+/// Checks that a second `apply` changes and restarts nothing.
+pub fn apply_again(control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> {
+    let services = || side_by_side(nodes.all().map(|host| move || processes(host)));
+    let before = services()?;
+    control.is_settled()?;
+    let results = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
+    ensure!(
+        results.len() == 4 && results.values().all(|outcome| outcome == "unchanged"),
+        "{results:?}"
+    );
+    ensure!(services()? == before, "a service was restarted");
+    Ok(())
+}

@@ -1,0 +1,86 @@
+//! Upgrades k3s, restores a snapshot and disables smart updates.
+
+use anyhow::{Context as _, Result, ensure};
+use integration::{Host, Lab, until};
+use serde_json::Value;
+
+use crate::Nodes;
+use crate::common::updating::{Admin, NAMESPACE, name, text};
+use crate::common::{FILE, LONG, answered, done};
+use crate::rolling_update::wait_for_application;
+
+/// The path of the newer k3s binary on the workstation.
+const NEWER_K3S: &str = "/root/k3s-newer";
+
+fn k3s_version(host: &Host, binary: &str) -> Result<String> {
+    let output = host.run([binary, "--version"])?;
+    let version = output.split_whitespace().nth(2);
+    Ok(version.context("k3s printed no version")?.to_owned())
+}
+
+/// Upgrades all nodes. The stand-in's next release is the same binary with the revision `k3s2`.
+pub fn upgrade(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
+    let workstation = admin.control.host;
+    let old = k3s_version(workstation, "k3s")?;
+    if let Some(binary) = integration::k3s_upgrade_target()? {
+        workstation.write(NEWER_K3S, 0o755, std::fs::read(binary)?)?;
+    } else {
+        let release = old.replace("+k3s1", "+k3s2");
+        workstation.sh(&format!(
+            "cp /usr/local/bin/k3s {NEWER_K3S}; printf '\\nlab-k3s-release={release}\\n' >> {NEWER_K3S}"
+        ))?;
+    }
+    let new = k3s_version(workstation, NEWER_K3S)?;
+    ensure!(new != old, "both binaries are k3s {old}");
+
+    let args = ["--yes", "--k3s", NEWER_K3S];
+    admin.control.run("upgrade", &args)?.checked()?;
+    for node in admin.items("nodes")? {
+        let version = text(&node["status"]["nodeInfo"]["kubeletVersion"]);
+        ensure!(version == new, "{} runs {version}, not {new}", name(&node));
+    }
+    for host in nodes.all() {
+        ensure!(k3s_version(host, "k3s")? == new, "{}", host.name());
+    }
+    nodes.wait_until_healthy()
+}
+
+/// Checks that a restore brings back a deleted object and removes a later object.
+pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
+    let snapshot = |args: &[&str]| {
+        done(
+            admin.control.host,
+            &[&["snapshot"], args, &["-f", FILE]].concat(),
+        )
+    };
+    admin.kubectl("-n default create configmap saved")?;
+    let saved: Value = serde_json::from_str(&snapshot(&["save", "-o", "json"])?)?;
+    admin.kubectl("-n default delete configmap saved")?;
+    admin.kubectl("-n default create configmap later")?;
+
+    snapshot(&["restore", "--yes", text(&saved[0]["name"])])?;
+    answered(lab)?;
+    nodes.wait_until_healthy()?;
+    let maps = admin.items("-n default configmaps")?;
+    let names: Vec<_> = maps.iter().map(name).collect();
+    ensure!(
+        names.contains(&"saved") && !names.contains(&"later"),
+        "{names:?}"
+    );
+    wait_for_application(lab)?;
+    admin.control.is_settled()
+}
+
+/// Checks that `disable` removes the operator and leaves the application running.
+pub fn disable(admin: &Admin<'_>) -> Result<()> {
+    admin.control.run("disable", &["--yes"])?.checked()?;
+    let left = admin.kubectl("get namespaces,customresourcedefinitions -o name")?;
+    ensure!(
+        !left.contains(NAMESPACE) && !left.contains("maintenance.virtuozzo.io"),
+        "{left}"
+    );
+    until("the application has three ready pods", LONG, || {
+        let deployment = admin.get("-n default deployment web")?;
+        Ok((deployment["status"]["readyReplicas"] == 3).then_some(()))
+    })
+}

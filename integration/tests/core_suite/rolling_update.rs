@@ -1,0 +1,271 @@
+//! Installs a kernel on every node, with drains and reboots, while clients use the API and an
+//! application through the VIP.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::clock::now;
+use integration::outage::{Get, longest, taken};
+use integration::watch::Watch;
+use integration::writes::{GAP, Writes};
+use integration::{Host, Lab, requests, until};
+use serde_json::Value;
+
+use crate::Nodes;
+use crate::common::updating::{
+    Admin, KERNEL, WANTS_REBOOT, is_ready, name, release, text, version,
+};
+use crate::common::{self, LONG, VIP};
+
+/// The timeout for updating all four nodes on a busy machine.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest permitted outage of the VIP: twice the 3 s that VRRP needs with its default
+/// advertisement interval.
+const MAX_VIP_OUTAGE: Duration = Duration::from_secs(6);
+/// The longest permitted time without writes. With the slowest timing that smartup sets, an etcd
+/// election takes up to 10 s, and a split vote requires a second election.
+const MAX_WRITE_OUTAGE: Duration = Duration::from_secs(20);
+/// The application's `NodePort` in `fixtures/web.yaml`.
+const NODE_PORT: u16 = 30080;
+/// A request can fail when the VIP moves while its connection is open. Losing one of the three
+/// pods without a drain would fail a third of the requests until the pod is replaced.
+const MAX_FAILED_PERCENT: usize = 1;
+
+/// The observed update of one node.
+#[derive(Debug)]
+struct NodeRun {
+    node: String,
+    /// Whether the node held the VIP at the start. `None` if the start was not observed.
+    held_vip: Option<bool>,
+    phases: Vec<String>,
+}
+
+/// Records the rollout and the invariants that it violated.
+#[derive(Default)]
+struct Observer {
+    runs: Vec<NodeRun>,
+    violations: Vec<String>,
+}
+
+impl Observer {
+    fn require(&mut self, holds: bool, message: impl FnOnce() -> String) {
+        if !holds {
+            self.violations.push(message());
+        }
+    }
+
+    /// Records the phase of a `NodeUpdate`, and returns whether the phase is new.
+    fn record_phase(&mut self, update: &Value) -> bool {
+        let (node, phase) = (name(update), text(&update["spec"]["transaction"]["phase"]));
+        if self.runs.last().is_none_or(|run| run.node != node) {
+            let held_vip = ["Checking", "Downloading"]
+                .contains(&phase)
+                .then(|| update["status"]["hasVip"] == true);
+            self.runs.push(NodeRun {
+                node: node.to_owned(),
+                held_vip,
+                phases: Vec::new(),
+            });
+        }
+        let Some(NodeRun { phases, .. }) = self.runs.last_mut() else {
+            return false;
+        };
+        let is_new = phases.last().is_none_or(|last| last != phase);
+        if is_new {
+            phases.push(phase.to_owned());
+        }
+        is_new
+    }
+
+    /// Checks the invariants once, and returns whether all nodes are updated.
+    fn observe(&mut self, admin: &Admin<'_>, watch: &Watch) -> Result<bool> {
+        // kubectl lists the kinds in this order. The next node takes longer than one listing to
+        // acquire its Lease and to be cordoned, so the listing cannot mix two updates.
+        let objects = admin.items("-A nodeupdates,leases,nodes,poddisruptionbudgets")?;
+        let of_kind = |kind: &'static str| objects.iter().filter(move |o| o["kind"] == kind);
+
+        let mut disrupted = BTreeMap::<&str, Vec<&str>>::new();
+        for node in of_kind("Node") {
+            if node["spec"]["unschedulable"] == true || !is_ready(node) {
+                disrupted
+                    .entry(name(node))
+                    .or_default()
+                    .push("cordoned or not Ready");
+            }
+        }
+        for update in of_kind("NodeUpdate") {
+            let (node, phase) = (name(update), text(&update["spec"]["transaction"]["phase"]));
+            self.require(update["spec"]["retry"].is_null(), || {
+                format!("deferred: {update:#}")
+            });
+            if phase.is_empty() {
+                continue;
+            }
+            disrupted.entry(node).or_default().push(phase);
+            let entered = self.record_phase(update);
+            if ["Draining", "Installing", "Rebooting"].contains(&phase) {
+                let holds_vip = watch.holders().iter().any(|holder| holder == node);
+                self.require(!holds_vip, || format!("{node} holds the VIP in {phase}"));
+            }
+            if entered && phase == "Installing" {
+                let pods = admin.kubectl(&format!(
+                    "get pods -n default --field-selector spec.nodeName={node},status.phase=Running -o name"
+                ))?;
+                self.require(pods.trim().is_empty(), || {
+                    format!("{node} still runs {pods}")
+                });
+            }
+        }
+        let slots = of_kind("Lease").filter(|lease| name(lease).starts_with("smartup-update-"));
+        let slots = slots.count();
+        self.require(disrupted.len() <= 1 && slots <= 1, || {
+            format!("several nodes at a time: {disrupted:?}, {slots} update slots")
+        });
+        let budget = of_kind("PodDisruptionBudget").find(|budget| name(budget) == "web");
+        let status = &budget.context("the application has no PDB")?["status"];
+        self.require(status["currentHealthy"].as_u64() >= Some(2), || {
+            format!("the PDB is violated: {status}")
+        });
+
+        let finished = of_kind("NodeUpdate").filter(|update| {
+            update["spec"]["transaction"].is_null() && !update["status"]["lastUpdate"].is_null()
+        });
+        Ok(finished.count() == 4)
+    }
+
+    /// Checks that each node was updated once, and that the server with the VIP was the last
+    /// server. On a starved machine, the VIP can move by itself, which changes that server.
+    fn check_order(&self, agent: &Host, vip_moves: usize) -> Result<()> {
+        let nodes: BTreeSet<_> = self.runs.iter().map(|run| &run.node).collect();
+        ensure!(self.runs.len() == 4 && nodes.len() == 4, "{:#?}", self.runs);
+        let servers: Vec<_> = self
+            .runs
+            .iter()
+            .filter(|run| run.node != agent.name())
+            .collect();
+        let [first @ .., last] = &servers[..] else {
+            bail!("no server was updated")
+        };
+        ensure!(
+            first.iter().all(|run| run.held_vip != Some(true))
+                && (last.held_vip != Some(false) || vip_moves > 1),
+            "the VIP moved {vip_moves} times: {:#?}",
+            self.runs
+        );
+        Ok(())
+    }
+}
+
+/// Waits until the application responds to ten consecutive requests through the VIP.
+pub fn wait_for_application(lab: &Lab) -> Result<()> {
+    let urls = format!("http://{VIP}:{NODE_PORT}/?[1-10]");
+    until("the application responds", LONG, || {
+        let curl = ["curl", "-fsS", "--fail-early", "--max-time", "2", &urls];
+        lab.probe().exec(curl)?.checked().map(|_| Some(()))
+    })
+}
+
+/// Publishes a kernel, and checks the rollout and its effect on clients.
+pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
+    let hosts = nodes.all();
+    let boot_ids = hosts
+        .iter()
+        .map(|host| host.boot_id())
+        .collect::<Result<Vec<_>>>()?;
+    // Updates are suspended until all nodes have found the kernel. Otherwise, the first node to
+    // find the kernel would start, even if that node holds the VIP.
+    admin.updates(&["suspend"])?;
+    for host in hosts {
+        let script = format!("{WANTS_REBOOT}; echo >> /var/lib/dpkg/{KERNEL}");
+        release(host, KERNEL, 2, &script)?;
+    }
+    admin.updates(&["check"])?;
+    for host in hosts {
+        admin.lists(host, &[&format!("{KERNEL}=2")])?;
+    }
+    wait_for_application(lab)?;
+    let writes = common::writes(lab, hosts[0])?;
+    let watch = Watch::start(&nodes.servers.map(Clone::clone), VIP.parse()?);
+    wait_for_writes(&writes, Duration::ZERO)?;
+
+    let (start, mut observer) = (now(), Observer::default());
+    let application = SocketAddr::new(VIP.parse()?, NODE_PORT);
+    let ((), requests) = requests::during(lab.probe(), application, || {
+        admin.updates(&["resume"])?;
+        until("all nodes are updated", ROLLOUT_TIMEOUT, || {
+            let finished = observer.observe(admin, &watch)?;
+            Ok((finished || !observer.violations.is_empty()).then_some(()))
+        })
+        .with_context(|| format!("{:#?}", observer.runs))
+    })?;
+    ensure!(
+        observer.violations.is_empty(),
+        "{:#?}\n{:#?}",
+        observer.violations,
+        observer.runs
+    );
+    wait_for_writes(&writes, now())?;
+    observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
+    check_downtime(&writes, &requests, start)?;
+    writes.are_kept(hosts[0])?;
+
+    for (host, boot_id) in hosts.iter().zip(boot_ids) {
+        let (state, installs) = (
+            version(host, KERNEL)?,
+            host.read(&format!("/var/lib/dpkg/{KERNEL}"))?,
+        );
+        ensure!(
+            state == "2 installed" && installs.lines().count() == 1,
+            "{}: the kernel is '{state}', after {} installations",
+            host.name(),
+            installs.lines().count()
+        );
+        ensure!(host.boot_id()? != boot_id, "{} did not reboot", host.name());
+    }
+    admin.is_at_rest()?;
+    check_history(admin)?;
+    nodes.wait_until_healthy()?;
+    admin.control.is_settled()
+}
+
+fn wait_for_writes(writes: &Writes, since: Duration) -> Result<()> {
+    until("writes succeed", LONG, || {
+        Ok(writes
+            .go_well_for(Duration::from_secs(1), since)
+            .then_some(()))
+    })
+}
+
+fn check_downtime(writes: &Writes, requests: &[Get], start: Duration) -> Result<()> {
+    let [api_outage, write_outage] =
+        [writes.questions(), writes.gets()].map(|gets| longest(&gets, GAP, start, now()));
+    let failed = requests.iter().filter(|request| !request.answered).count();
+    let summary = format!(
+        "{failed} of {} application requests failed; the API was unreachable for at most \
+         {api_outage:.1?} and rejected writes for at most {write_outage:.1?} ({:?})",
+        requests.len(),
+        writes.why_not(start)
+    );
+    ensure!(
+        !requests.is_empty()
+            && failed * 100 <= requests.len() * MAX_FAILED_PERCENT
+            && api_outage < MAX_VIP_OUTAGE
+            && write_outage < MAX_WRITE_OUTAGE,
+        "{summary}"
+    );
+    eprintln!("        {summary}");
+    Ok(())
+}
+
+fn check_history(admin: &Admin<'_>) -> Result<()> {
+    let runs: Vec<Value> = serde_json::from_str(&admin.updates(&["history", "-o", "json"])?)?;
+    let rebooted: BTreeSet<_> = runs
+        .iter()
+        .filter(|run| run["failure"].is_null() && run["rebooted"] == true && run["packages"] == 1)
+        .map(|run| text(&run["node"]))
+        .collect();
+    ensure!(runs.len() == 4 && rebooted.len() == 4, "{runs:#?}");
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! `smartup apply --watch` on a machine that is none of the hosts: what is pushed to a repository
+//! comes to the cluster, one commit after the other.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use integration::page::follow;
+use integration::{Host, Lab, LabSpec, Running, k3s_flags, until, yaml_host};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common;
+use crate::common::{Control, LONG, VIP, is_one_cluster};
+
+const FROM_WKP: &str = include_str!("../../../docs/usage/from-wkp.md");
+/// Lock of a run on a host.
+const LOCK: &str = "/run/smartup.lock";
+
+/// The machine, with a home, a repository, its author's clone, and the clone that is followed.
+struct Machine<'a> {
+    lab: &'a Lab,
+    home: TempDir,
+}
+
+impl<'a> Machine<'a> {
+    fn new(lab: &'a Lab) -> Result<Self> {
+        let machine = Self {
+            lab,
+            home: tempfile::tempdir()?,
+        };
+        let mut known = String::new();
+        for host in lab.hosts() {
+            let key = host.read("/etc/ssh/ssh_host_ed25519_key.pub")?;
+            known.extend([&host.ipv4().to_string(), " ", &key]);
+        }
+        std::fs::create_dir(machine.path(".ssh"))?;
+        std::fs::write(machine.path(".ssh/known_hosts"), known)?;
+        let config = "[user]\nname = a\nemail = a@example.org\n[init]\ndefaultBranch = main\n";
+        std::fs::write(machine.path(".gitconfig"), config)?;
+        machine.git(".", &["init", "-q", "--bare", "upstream"])?;
+        machine.git(".", &["clone", "-q", "upstream", "author"])?;
+        Ok(machine)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// What runs here, in the lab's network and with the home of its own.
+    fn command(&self, words: &[&str]) -> Vec<String> {
+        let home = format!("HOME={}", self.home.path().display());
+        let own = ["env", "-u", "SSH_AUTH_SOCK", &home];
+        own.iter().chain(words).map(ToString::to_string).collect()
+    }
+
+    fn git(&self, folder: &str, words: &[&str]) -> Result<String> {
+        let folder = self.path(folder).display().to_string();
+        let git = [&["git", "-C", &folder], words].concat();
+        let said = self.lab.probe().exec(self.command(&git))?.checked()?;
+        Ok(said.trim().to_owned())
+    }
+
+    /// Commits a cluster.yaml in which the agent has more to it; answers the commit.
+    fn commit(&self, subject: &str, agent: &str) -> Result<String> {
+        let [server, other] = self.lab.hosts() else {
+            anyhow::bail!("there are two hosts")
+        };
+        let text = format!(
+            "vip: {VIP}\ntokenFile: token\nssh: {{user: root, identityFiles: [{}]}}\nhosts:\n{}{}",
+            self.lab.ssh_key().display(),
+            yaml_host(&format!("{}, role: server", server.ipv4())),
+            yaml_host(&format!("{}, role: agent{agent}", other.ipv4())),
+        );
+        std::fs::write(self.path("author/cluster.yaml"), text)?;
+        self.git("author", &["add", "-A"])?;
+        self.git("author", &["commit", "-q", "-m", subject])?;
+        self.git("author", &["rev-parse", "HEAD"])
+    }
+
+    fn push(&self) -> Result<()> {
+        self.git("author", &["push", "-q", "origin", "HEAD"])
+            .map(drop)
+    }
+
+    /// smartup with the file that is followed; the process says in a file which one it is.
+    fn smartup(&self, words: &[&str]) -> Result<Vec<String>> {
+        let smartup = integration::smartup()?.display().to_string();
+        let file = self.path("followed/cluster.yaml").display().to_string();
+        let pid = self.path("pid").display().to_string();
+        let script = "echo $$ > \"$0\"; exec \"$@\"";
+        let start = ["sh", "-c", script, &pid, &smartup];
+        Ok(self.command(&[&start, words, &["-f", &file]].concat()))
+    }
+
+    fn watch(&self) -> Result<Running> {
+        let watch = self.smartup(&["apply", "--watch", "--yes"])?;
+        self.lab.probe().spawn(watch)
+    }
+}
+
+/// Waits until the cluster says this of a commit; answers the error that it has with it.
+fn arrives(server: &Host, commit: &str, state: &str) -> Result<String> {
+    let get = "k3s kubectl -n kube-system get configmap smartup-apply -o json";
+    until(&format!("{commit} is {state}"), LONG, || {
+        let object: Value = serde_json::from_str(&server.sh(get)?)?;
+        let data = &object["data"];
+        ensure!(
+            data["revision"] == commit && data["state"] == state,
+            "{data:#}"
+        );
+        Ok(Some(data["error"].as_str().unwrap_or_default().to_owned()))
+    })
+}
+
+#[test]
+fn what_is_pushed_comes_to_the_cluster() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
+    let attributes = || -> Result<String> {
+        let node: Value = serde_json::from_str(&h1.sh("k3s kubectl get node h2 -o json")?)?;
+        let (labels, taints) = (&node["metadata"]["labels"], &node["spec"]["taints"]);
+        Ok(format!("{} {taints}", labels["disk"]))
+    };
+    let machine = Machine::new(&lab)?;
+    let first = machine.commit("two hosts", "")?;
+    machine.push()?;
+    machine.git(".", &["clone", "-q", "upstream", "followed"])?;
+
+    // a secret lies beside the file, in no commit, and is in nothing that others read
+    let secret = "s3cret-t0ken-of-the-lab";
+    std::fs::write(machine.path("followed/token"), secret)?;
+    let plan = machine.smartup(&["plan", "--exit-code", "-o", "markdown"])?;
+    let plan = lab.probe().exec(plan)?;
+    let begin = "2 hosts: 2 would be changed.\n\n| host | role | outcome |\n|---|---|---|\n";
+    ensure!(
+        plan.code == 3
+            && plan.stdout.starts_with(begin)
+            && plan.stdout.contains("+++ /etc/keepalived/keepalived.conf")
+            && !plan.stdout.contains(secret),
+        "{plan:?}"
+    );
+
+    // the first run makes the cluster, which can be told of it only then
+    let mut watch = machine.watch()?;
+    arrives(h1, &first, "applied")?;
+    is_one_cluster(&[h1], &[h2])?;
+
+    // two at once: the second one is not valid, and changes nothing
+    machine.commit("a label", ", labels: {disk: ssd}")?;
+    let invalid = machine.commit("no file", ", lables: {disk: hdd}")?;
+    machine.push()?;
+    let error = arrives(h1, &invalid, "failed")?;
+    ensure!(error.contains("unknown key 'lables'"), "{error}");
+    ensure!(attributes()? == "\"ssd\" null", "{}", attributes()?);
+
+    let taint = ", labels: {disk: ssd}, taints: ['gpu:NoSchedule']";
+    let mended = machine.commit("a taint", taint)?;
+    machine.push()?;
+    arrives(h1, &mended, "applied")?;
+    let tainted = "\"ssd\" [{\"effect\":\"NoSchedule\",\"key\":\"gpu\"}]";
+    ensure!(attributes()? == tainted, "{}", attributes()?);
+    let status = common::done(h1, &["status"])?;
+    let line = format!("FILE    {} (a taint) applied, since ", &mended[..12]);
+    ensure!(status.contains(&line), "{status}");
+
+    // killed with all that it runs, and started again, it goes on with what came meanwhile
+    watch.kill()?;
+    let last = machine.commit("no taint", ", labels: {disk: hdd}")?;
+    machine.push()?;
+    let mut watch = machine.watch()?;
+    arrives(h1, &last, "applied")?;
+    ensure!(attributes()? == "\"hdd\" null", "{}", attributes()?);
+    let moves = machine.git("followed", &["log", "-g", "--format=%s"])?;
+    let all = "no taint\na taint\nno file\na label\ntwo hosts";
+    ensure!(moves == all, "one after the other:\n{moves}");
+
+    // a host on which somebody else is at work is tried again
+    let mut other = h2.spawn(["flock", LOCK, "sleep", "infinity"])?;
+    until("somebody else has the lock", LONG, || {
+        let free = h2.exec(["flock", "-n", LOCK, "true"])?.ok();
+        Ok((!free).then_some(()))
+    })?;
+    let late = machine.commit("another disk", ", labels: {disk: nvme}")?;
+    machine.push()?;
+    let error = arrives(h1, &late, "failed")?;
+    ensure!(
+        error.contains("another smartup run is under way"),
+        "{error}"
+    );
+    other.kill()?;
+    arrives(h1, &late, "applied")?;
+    ensure!(attributes()? == "\"nvme\" null", "{}", attributes()?);
+
+    let pid = std::fs::read_to_string(machine.path("pid"))?;
+    lab.probe().exec(["kill", pid.trim()])?.checked()?;
+    ensure!(watch.wait()? == 0, "a signal is no failure");
+    Ok(())
+}
+
+/// Weave's WKP, as its page in the documentation has it. The hosts have no git, so that the file is
+/// followed as it is on the disk.
+#[test]
+fn from_wkp() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(4))?;
+    let laptop = lab.host("h4")?;
+    let control = Control::on(&lab, laptop.name(), "")?;
+    control.has_kubectl()?;
+    let arguments = format!("k3sArgs: [{}]\nhosts:\n", k3s_flags().join(", "));
+    let names = [
+        ("git clone -q git@git.example.org:ops/cluster.git", "mkdir"),
+        ("git -C cluster", "true"),
+        ("10.0.0.10", VIP),
+        ("hosts:\n", &arguments),
+        ("node1", "h1"),
+        ("node2", "h2"),
+        ("node3", "h3"),
+    ];
+    let followed = follow(&lab, laptop, FROM_WKP, &names);
+    followed.with_context(|| {
+        let log = laptop.sh("journalctl -u follow-cluster -n 60 --no-pager");
+        log.unwrap_or_else(|e| format!("{e:#}"))
+    })?;
+    lab.down()
+}

@@ -1,0 +1,123 @@
+//! A package that crashes its host is banned until an administrator removes the ban.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::Host;
+use serde_json::{Value, json};
+
+use crate::common::updating::{Admin, release, repository, text, version};
+use crate::common::{Control, SMALL_CLUSTER, small_cluster, yaml};
+
+#[test]
+fn a_package_that_crashes_its_host_is_banned_until_the_ban_is_removed() -> Result<()> {
+    let lab = small_cluster()?;
+    let agent = lab.host("h2")?;
+    repository(agent)?;
+    let admin = Admin::enables(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?;
+    banned(&admin, agent).with_context(|| admin.state())?;
+    goes_on(&admin, agent).with_context(|| admin.state())?;
+    installed_after_all(&admin, agent).with_context(|| admin.state())?;
+    lab.down()
+}
+
+/// A package whose script reboots the host, unless it may not: it is banned, and the node is given
+/// back.
+fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    let before = admin.last_run(host)?;
+    let script = "[ -e /root/risky-may ] || { echo >> /root/crashed; systemctl --no-block reboot; sleep infinity; }";
+    release(host, "risky", 2, script)?;
+    admin.updates(&["check"])?;
+    let run = admin.ended(host, &before)?;
+    ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
+
+    // what, who, where, when and why
+    let manager = admin.get("updatemanager default")?;
+    ensure!(
+        manager["spec"]["bannedPackages"] == json!(["risky=2"]),
+        "{manager:#}"
+    );
+    let notes: Value = serde_json::from_str(text(
+        &manager["metadata"]["annotations"]["maintenance.virtuozzo.io/bans"],
+    ))?;
+    let note = &notes["risky=2"];
+    let at: jiff::Timestamp = text(&note["at"]).parse()?;
+    ensure!(
+        note["by"] == "smartup"
+            && note["node"] == host.name()
+            && text(&note["why"]).contains("rebooted"),
+        "{note:#}"
+    );
+    ensure!(
+        text(&run["startedAt"]).parse::<jiff::Timestamp>()? <= at,
+        "{note:#} {run:#}"
+    );
+    let events = admin.items("events --field-selector reason=ItemsBanned")?;
+    let [event] = &events[..] else {
+        bail!("one event: {events:#?}")
+    };
+    ensure!(
+        text(&event["message"]).contains(&format!("banned after {}: risky=2", host.name())),
+        "{event:#}"
+    );
+    let shown = admin.updates(&["bans"])?;
+    ensure!(
+        shown.lines().any(|l| l.starts_with("risky=2 ")
+            && l.contains(&format!("{}: the host rebooted", host.name()))),
+        "{shown}"
+    );
+
+    // mending it has rebooted the host once more, and no more than that; now it is as it was, but
+    // for the package
+    ensure!(
+        host.read("/root/crashed")?.lines().count() == 2,
+        "{}",
+        host.read("/root/crashed")?
+    );
+    ensure!(
+        admin.locks()?.is_empty()
+            && admin.get(&format!("node {}", host.name()))?["spec"]["unschedulable"] != true
+    );
+    ensure!(
+        version(host, "risky")? == "2 half-configured",
+        "{}",
+        version(host, "risky")?
+    );
+    Ok(())
+}
+
+/// Somebody has mended the package. Another one is installed, and the banned one is not.
+fn goes_on(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    host.run(["dpkg", "-i", "/root/risky_1.deb"])?;
+    // nothing starts but what is asked for
+    admin.spec(
+        &json!({ "maintenanceWindows": [{ "schedule": "0 3 29 2 *", "duration": "0h01m" }] }),
+    )?;
+    release(host, "other", 2, "echo >> /root/other-began")?;
+    admin.updates(&["check"])?;
+    admin.lists(host, &["other=2", "risky=2"])?;
+    let before = admin.last_run(host)?;
+    admin.updates(&["run", host.name(), "--now"])?;
+    let run = admin.ended(host, &before)?;
+    ensure!(run["failure"].is_null() && run["packages"] == 1, "{run:#}");
+    ensure!(host.read("/root/other-began")?.lines().count() == 1, "once");
+    ensure!(version(host, "other")? == "2 installed" && version(host, "risky")? == "1 installed");
+    admin.is_at_rest()
+}
+
+/// Somebody takes the ban back.
+fn installed_after_all(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    admin.lists(host, &["risky=2"])?;
+    host.write("/root/risky-may", 0o600, "")?;
+    let before = admin.last_run(host)?;
+    admin.updates(&["unban", "risky=2"])?;
+    admin.updates(&["run", host.name(), "--now"])?;
+    let run = admin.ended(host, &before)?;
+    ensure!(run["failure"].is_null() && run["packages"] == 1, "{run:#}");
+    ensure!(
+        version(host, "risky")? == "2 installed",
+        "{}",
+        version(host, "risky")?
+    );
+    ensure!(host.read("/root/crashed")?.lines().count() == 2);
+    ensure!(admin.updates(&["bans"])?.trim() == "Nothing is banned.");
+    admin.is_at_rest()
+}

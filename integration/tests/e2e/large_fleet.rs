@@ -1,0 +1,236 @@
+//! Twenty nodes get a kernel while a database has a budget, a pod never starts, and a repository is
+//! dead: nothing stays cordoned, and no budget is broken. The next kernel comes to one group of them
+//! after the other, and fails on a node of the first.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use integration::clock::now;
+use integration::{Host, Lab, LabSpec, until};
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::common::updating::{
+    Admin, KERNEL, WANTS_REBOOT, is_ready, name, release, release_that_waits_for, repository, text,
+    version,
+};
+use crate::common::{Control, is_one_cluster, side_by_side, yaml};
+
+const NODES: u8 = 20;
+/// All nodes, four at a time, on a busy machine.
+const ROLLING: Duration = Duration::from_secs(2400);
+
+/// Three that two of them have to be there of, on nodes of their own; and one whose image nobody has.
+const WORKLOAD: &str = r"
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: db}
+spec:
+  replicas: 3
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: db}}}
+      containers:
+      - {name: db, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sh, -c, 'trap exit TERM; sleep 36000 & wait']}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: db}
+spec: {minAvailable: 2, selector: {matchLabels: {app: db}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: stuck}
+spec:
+  replicas: 1
+  selector: {matchLabels: {app: stuck}}
+  template:
+    metadata: {labels: {app: stuck}}
+    spec:
+      containers:
+      - {name: stuck, image: 'docker.io/library/nobody-has-this:1', imagePullPolicy: Never}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: stuck}
+spec: {minAvailable: 1, selector: {matchLabels: {app: stuck}}}
+";
+
+#[test]
+fn twenty_nodes_with_a_budget_a_pod_that_never_starts_and_a_dead_repository() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(NODES + 1))?;
+    let (control_host, hosts) = lab.hosts().split_last().context("there are hosts")?;
+    side_by_side(hosts.iter().map(|host| move || published(host)))?;
+    let role = |host: &Host| {
+        let role = if host.name() == "h1" {
+            "server"
+        } else {
+            "agent"
+        };
+        let (group, rack) = place(host);
+        let labels = format!("labels: {{tier: {group}, rack: {rack}}}");
+        format!("{}, role: {role}, {labels}", host.name())
+    };
+    let roles: Vec<String> = hosts.iter().map(role).collect();
+    let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
+    let control = Control::on(&lab, control_host.name(), &yaml("", &roles))?;
+    control.applied(&[])?;
+    let (h1, agents) = hosts.split_first().context("there are hosts")?;
+    is_one_cluster(&[h1], &agents.iter().collect::<Vec<_>>())?;
+    let admin = Admin::enables(control)?;
+    rolled_out(&admin, hosts).with_context(|| admin.state())?;
+    rolled_out_in_groups(&admin, hosts).with_context(|| admin.state())?;
+    lab.down()
+}
+
+/// Group and rack of a host, by its number.
+fn place(host: &Host) -> (&'static str, &'static str) {
+    let number = host.name().trim_start_matches('h').parse().unwrap_or(0);
+    let group = match number {
+        2..=5 => "dev",
+        6..=11 => "test",
+        _ => "prod",
+    };
+    (group, if number % 2 == 0 { "r0" } else { "r1" })
+}
+
+/// The host's own repository, and one that was switched off.
+fn published(host: &Host) -> Result<()> {
+    repository(host)?;
+    host.sh("echo 'deb [trusted=yes] http://127.0.0.1:9/ gone main' > /etc/apt/sources.list.d/gone.list")
+        .map(drop)
+}
+
+fn rolled_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
+    admin
+        .control
+        .host
+        .write("/root/fleet.yaml", 0o600, WORKLOAD)?;
+    admin.kubectl("apply -n default -f /root/fleet.yaml")?;
+    admin.kubectl("rollout status -n default deployment db --timeout=180s")?;
+    admin.spec(&json!({ "maxUnavailable": "20%" }))?;
+    let begun = now();
+    for host in hosts {
+        release(host, KERNEL, 2, WANTS_REBOOT)?;
+    }
+    admin.updates(&["check"])?;
+    let mut most = 0;
+    until("all nodes are updated", ROLLING, || {
+        let budgets = admin.items("pdb -n default")?;
+        for budget in budgets.iter().filter(|budget| name(budget) == "db") {
+            let status = &budget["status"];
+            ensure!(
+                status["currentHealthy"].as_u64() >= status["desiredHealthy"].as_u64(),
+                "the budget is broken: {status:#}"
+            );
+        }
+        let updates = admin.items("nodeupdates")?;
+        let busy = updates
+            .iter()
+            .filter(|update| !update["spec"]["transaction"].is_null());
+        most = most.max(busy.count());
+        ensure!(most <= usize::from(NODES / 5), "{most} at once");
+        let done = updates
+            .iter()
+            .filter(|update| !update["status"]["lastUpdate"].is_null());
+        Ok((done.count() == hosts.len()).then_some(()))
+    })?;
+    eprintln!(
+        "{} nodes in {:.0?}, up to {most} at once",
+        hosts.len(),
+        now().saturating_sub(begun)
+    );
+    admin.is_free()?;
+    for node in admin.items("nodes")? {
+        ensure!(is_ready(&node), "{node:#}");
+    }
+    for host in hosts {
+        ensure!(
+            version(host, KERNEL)? == "2 installed",
+            "{}: {}",
+            host.name(),
+            version(host, KERNEL)?
+        );
+    }
+    let shown = admin.updates(&["status"])?;
+    ensure!(
+        shown.contains("127.0.0.1:9"),
+        "the dead repository is named: {shown}"
+    );
+    let stuck = admin.kubectl("get pods -n default -l app=stuck -o name")?;
+    ensure!(stuck.lines().count() == 1, "{stuck}");
+    Ok(())
+}
+
+/// Later groups wait for a node on which the update fails, until it is mended; and of a rack there is
+/// never more than one node under way.
+fn rolled_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
+    let group = |name: &str| json!({ "name": name, "nodeSelector": { "tier": name } });
+    admin.spec(&json!({
+        "groups": [group("dev"), group("test"), group("prod")], "topologyKeys": ["rack"],
+        // one that fails would hold later stages of its own group, too
+        "haltWhenFailed": "100%",
+    }))?;
+    let failing = hosts.get(2).context("there is a third host")?;
+    for host in hosts.iter().filter(|host| host.name() != failing.name()) {
+        release(host, KERNEL, 3, WANTS_REBOOT)?;
+    }
+    release_that_waits_for(failing, KERNEL, 3, "test -e /root/mended")?;
+    admin.updates(&["check"])?;
+    let in_group = |host: &&Host, name: &str| place(host).0 == name;
+    until("the first group has tried it", ROLLING, || {
+        let dev = hosts.iter().filter(|host| in_group(host, "dev"));
+        let is_over = |host: &Host| -> Result<bool> {
+            let new = version(host, KERNEL)? == "3 installed";
+            Ok(new || !admin.update_of(host)?["spec"]["retry"].is_null())
+        };
+        let over = dev.map(is_over).collect::<Result<Vec<_>>>()?;
+        Ok(over.into_iter().all(|is_over| is_over).then_some(()))
+    })?;
+    admin.is_free()?;
+    let status = admin.get("updatemanager default")?;
+    let nodes = status["status"]["nodes"].as_array().cloned();
+    for node in nodes.unwrap_or_default() {
+        let waits = node["rpmPackages"]["reason"] == "EarlierGroupUnwell";
+        ensure!(node["group"] == "dev" || waits, "{node:#}");
+    }
+    for host in hosts.iter().filter(|host| !in_group(host, "dev")) {
+        ensure!(version(host, KERNEL)? == "2 installed", "{}", host.name());
+    }
+
+    failing.run(["touch", "/root/mended"])?;
+    admin.updates(&["run", failing.name(), "--now"])?;
+    until("all nodes are updated", ROLLING, || {
+        let versions = hosts.iter().map(|host| version(host, KERNEL));
+        let versions = versions.collect::<Result<Vec<_>>>().unwrap_or_default();
+        let new = versions.iter().filter(|version| *version == "3 installed");
+        Ok((new.count() == hosts.len()).then_some(()))
+    })?;
+    admin.is_free()?;
+    let mut runs = Vec::new();
+    for host in hosts {
+        let run = admin.last_run(host)?;
+        let time = |key: &str| text(&run[key]).parse::<Timestamp>();
+        runs.push((place(host), time("startedAt")?, time("finishedAt")?));
+    }
+    runs.sort_by_key(|(_, started, _)| *started);
+    for (nth, ((group, rack), started, _)) in runs.iter().enumerate() {
+        for ((before, other_rack), _, finished) in runs.iter().take(nth) {
+            let is_alone = finished <= started;
+            ensure!(is_alone || group == before, "{group} began beside {before}");
+            ensure!(is_alone || rack != other_rack, "two of {rack} at once");
+        }
+    }
+    let order: Vec<_> = runs.iter().map(|((group, _), ..)| *group).collect();
+    ensure!(
+        order.is_sorted_by_key(|group| ["dev", "test", "prod"].iter().position(|g| g == group)),
+        "{order:?}"
+    );
+    Ok(())
+}

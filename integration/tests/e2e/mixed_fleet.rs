@@ -1,0 +1,181 @@
+//! One fleet of all package managers, old and new: each node's way from "an update is published" to
+//! "it takes pods again, in the new version", by real agents and a real controller.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use integration::clock::now;
+use integration::{Host, Lab, LabSpec, Variant, until};
+use serde_json::{Value, json};
+
+use crate::common::repository::packages;
+use crate::common::updating::{
+    Admin, KERNEL, WANTS_REBOOT, is_ready, name, release, repository, text,
+};
+use crate::common::{Control, is_one_cluster, side_by_side, yaml};
+
+/// All nodes, three at a time, on a busy machine.
+const ROLLING: Duration = Duration::from_secs(1200);
+
+const DEBIAN: &str = "NAME=Debian\nID=debian\n";
+const FEDORA: &str = "NAME=Fedora\nID=fedora\nVERSION_ID=43\n";
+const ROCKY: &str = "NAME=Rocky\nID=rocky\nID_LIKE=\"rhel centos fedora\"\nVERSION_ID=9\n";
+const SUSE: &str = "NAME=openSUSE\nID=opensuse-leap\nID_LIKE=\"suse opensuse\"\n";
+const ARCH: &str = "NAME=Arch\nID=arch\n";
+
+/// A node whose own package manager this is.
+struct Managed<'a> {
+    host: &'a Host,
+    /// As `repository.sh` calls it.
+    kind: &'static str,
+    /// For people.
+    manager: &'static str,
+}
+
+impl Managed<'_> {
+    /// Name of the kernel's second version.
+    fn update(&self) -> String {
+        match self.kind {
+            "apt" => format!("{KERNEL}=2-1"),
+            "pacman" => format!("{KERNEL}-2-1.any"),
+            _ => format!("{KERNEL}-2-1.noarch"),
+        }
+    }
+
+    /// Version that is installed.
+    fn version(&self) -> Result<String> {
+        let ask = match self.kind {
+            "apt" => format!("dpkg-query -W -f '${{Version}}' {KERNEL}"),
+            "pacman" => format!("pacman -Q {KERNEL} | cut -d ' ' -f 2"),
+            _ => format!("rpm -q --qf '%{{VERSION}}-%{{RELEASE}}' {KERNEL}"),
+        };
+        Ok(self.host.sh(&ask)?.trim().to_owned())
+    }
+}
+
+#[test]
+fn every_manager_from_published_to_well_again() -> Result<()> {
+    let lab = Lab::up(
+        &LabSpec::hosts(2)
+            .and(3, Variant::Debian12)
+            .and(4, Variant::Testing),
+    )?;
+    let kinds = [
+        ("h3", "dnf", "dnf 4", ROCKY),
+        ("h4", "zypper", "zypper", SUSE),
+        ("h5", "pacman", "pacman", ARCH),
+        ("h6", "apt", "newest apt", DEBIAN),
+        ("h7", "dnf", "dnf 5", FEDORA),
+        ("h8", "zypper", "newest zypper", SUSE),
+        ("h9", "pacman", "newest pacman", ARCH),
+    ];
+    let first = format!("lab-shell|1||\n{KERNEL}|1||\n");
+    let managed = side_by_side(kinds.map(|(host, kind, manager, os_release)| {
+        let (host, first) = (lab.host(host), &first);
+        move || {
+            let host = host?;
+            host.write("/etc/os-release", 0o644, os_release)?;
+            packages(host, kind, first)?;
+            Ok(Managed {
+                host,
+                kind,
+                manager,
+            })
+        }
+    }))?;
+    let h1 = lab.host("h1")?;
+    repository(h1)?;
+    let roles: Vec<String> = std::iter::once("h1, role: server".to_owned())
+        .chain(kinds.map(|(host, ..)| format!("{host}, role: agent")))
+        .collect();
+    let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
+    let control = Control::on(&lab, "h2", &yaml("", &roles))?;
+    control.applied(&[])?;
+    let agents: Vec<&Host> = managed.iter().map(|node| node.host).collect();
+    is_one_cluster(&[h1], &agents)?;
+    let admin = Admin::enables(control)?;
+    rolled_out(&admin, h1, &managed).with_context(|| admin.state())?;
+    lab.down()
+}
+
+/// A kernel comes out for all of them, and asks for a reboot.
+fn rolled_out(admin: &Admin<'_>, h1: &Host, managed: &[Managed<'_>]) -> Result<()> {
+    let boots: BTreeMap<&str, String> = managed
+        .iter()
+        .map(|node| Ok((node.host.name(), node.host.boot_id()?)))
+        .collect::<Result<_>>()?;
+    admin.updates(&["suspend"])?;
+    release(h1, KERNEL, 2, WANTS_REBOOT)?;
+    let second = format!("{KERNEL}|2||touch /run/reboot-required\n");
+    side_by_side(managed.iter().map(|node| {
+        let second = &second;
+        move || packages(node.host, node.kind, second)
+    }))?;
+    let published = now();
+    admin.updates(&["check"])?;
+    admin.lists(h1, &[&format!("{KERNEL}=2")])?;
+    for node in managed {
+        admin
+            .lists(node.host, &[&node.update()])
+            .with_context(|| node.manager)?;
+    }
+    let listed = now().saturating_sub(published);
+    let shown = admin.updates(&["status"])?;
+    eprintln!("{shown}");
+    for node in managed {
+        let name = node.host.name();
+        let line = shown.lines().find(|line| line.starts_with(name));
+        let line = line.with_context(|| format!("{name} is not shown:\n{shown}"))?;
+        ensure!(line.contains("suspended"), "{line}");
+    }
+
+    admin.spec(&json!({ "maxUnavailable": 3 }))?;
+    let begun = now();
+    admin.updates(&["resume"])?;
+    let mut well = BTreeMap::new();
+    until("all nodes are updated", ROLLING, || {
+        let (updates, nodes) = (admin.items("nodeupdates")?, admin.items("nodes")?);
+        for update in &updates {
+            let node = nodes.iter().find(|node| name(node) == name(update));
+            let takes_pods =
+                node.is_some_and(|node| is_ready(node) && node["spec"]["unschedulable"] != true);
+            let run = &update["status"]["history"][0];
+            ensure!(run["failure"].is_null(), "{}: {run:#}", name(update));
+            if takes_pods && update["spec"]["transaction"].is_null() && run["rebooted"] == true {
+                well.entry(name(update).to_owned())
+                    .or_insert_with(|| (took(run), now().saturating_sub(begun)));
+            }
+        }
+        Ok((well.len() == managed.len() + 1).then_some(()))
+    })?;
+    eprintln!("all of them list the update {listed:.0?} after it was published;");
+    for node in managed {
+        let (took, after) = well.get(node.host.name()).copied().unwrap_or_default();
+        eprintln!("{}: {took} s, well after {after:.0?}", node.manager);
+        ensure!(
+            node.version()? == "2-1",
+            "{}: {}",
+            node.manager,
+            node.version()?
+        );
+        ensure!(
+            Some(&node.host.boot_id()?) != boots.get(node.host.name()),
+            "{} did not reboot",
+            node.manager
+        );
+    }
+    let shown = admin.updates(&["status"])?;
+    ensure!(
+        shown.matches("up to date").count() > managed.len(),
+        "{shown}"
+    );
+    admin.is_at_rest()
+}
+
+/// Seconds from the decision to the end.
+fn took(run: &Value) -> i64 {
+    let at = |key: &str| text(&run[key]).parse::<jiff::Timestamp>().ok();
+    let both = at("finishedAt").zip(at("startedAt"));
+    both.map_or(0, |(end, start)| end.duration_since(start).as_secs())
+}

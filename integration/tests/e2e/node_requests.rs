@@ -1,0 +1,152 @@
+//! Commands, drains and reboots of nodes by hand, with the care of an update.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::{Lab, Outcome, smartup_command, until};
+use serde_json::Value;
+
+use crate::common::updating::{Admin, name, put_command, text};
+use crate::common::{CLUSTER, Control, FILE, LONG, VIP, cluster, smartup, yaml};
+
+fn json(outcome: &Outcome) -> Result<Value> {
+    serde_json::from_str(&outcome.stdout).with_context(|| format!("{outcome:?}"))
+}
+
+/// The node of each pod of the workload, by the pod's name.
+fn pods(admin: &Admin<'_>) -> Result<BTreeSet<(String, String)>> {
+    let pods = admin.items("pods -n default -l app=web")?;
+    let there = pods
+        .iter()
+        .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+    Ok(there
+        .map(|pod| {
+            (
+                name(pod).to_owned(),
+                text(&pod["spec"]["nodeName"]).to_owned(),
+            )
+        })
+        .collect())
+}
+
+#[test]
+fn nodes_are_worked_on_one_after_the_other() -> Result<()> {
+    let lab = cluster()?;
+    let [h1, h2, h3, h4, h5] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    let run = |args: &[&str]| smartup(h5, args);
+
+    // on all at once; each exit code counts
+    let script = "hostname; test $(hostname) != h3";
+    let outcome = run(&["run", "-f", FILE, "-o", "json", "--", script])?;
+    let hosts = json(&outcome)?;
+    ensure!(outcome.code == 1, "{outcome:?}");
+    for (at, (host, code)) in [("h1", 0), ("h2", 0), ("h3", 1), ("h4", 0)]
+        .iter()
+        .enumerate()
+    {
+        let said = &hosts[at];
+        ensure!(
+            said["host"] == *host && said["output"] == *host && said["exit_code"] == *code,
+            "{hosts:#}"
+        );
+    }
+
+    // a command of the hosts' own; after it no pod is where it was
+    for host in [h1, h2, h3, h4] {
+        put_command(host, "tidy", "cat /proc/uptime >> /root/tidy")?;
+    }
+    let before = pods(&admin)?;
+    run(&["run", "-f", FILE, "--in-turn", "tidy", "--drain"])?.checked()?;
+    let mut times = Vec::new();
+    for host in [h1, h2, h3, h4] {
+        ensure!(
+            host.read("/root/tidy")?.lines().count() == 1,
+            "{}",
+            host.name()
+        );
+        let run = admin.last_run(host)?;
+        ensure!(run["order"] == "the command tidy", "{run:#}");
+        times.push((
+            text(&run["startedAt"]).to_owned(),
+            text(&run["finishedAt"]).to_owned(),
+        ));
+    }
+    times.sort();
+    let in_turn = times.windows(2).all(|pair| pair[0].1 <= pair[1].0);
+    ensure!(in_turn, "{times:?}");
+    let after = pods(&admin)?;
+    ensure!(before.is_disjoint(&after), "{before:?}\n{after:?}");
+    admin.is_at_rest()?;
+
+    // where it fails, no other node is touched; whose turn is first depends on the last time
+    for host in [h1, h2] {
+        put_command(host, "tidy", "exit 7")?;
+    }
+    let outcome = run(&["run", "-f", FILE, "--in-turn", "tidy", "--only", "h1,h2"])?;
+    ensure!(outcome.code == 1, "{outcome:?}");
+    for words in [": CommandFailed", ": not begun"] {
+        ensure!(outcome.stdout.matches(words).count() == 1, "{outcome:?}");
+    }
+
+    // by hand
+    run(&["drain", "h4", "-f", FILE])?.checked()?;
+    let on_h4 = |pods: &BTreeSet<(String, String)>| pods.iter().any(|(_, node)| node == "h4");
+    ensure!(!on_h4(&pods(&admin)?));
+    ensure!(admin.get("node h4")?["spec"]["unschedulable"] == true);
+    run(&["uncordon", "h4", "-f", FILE])?.checked()?;
+    admin.kubectl("rollout restart -n default deployment web")?;
+    until("pods come back to h4", LONG, || {
+        Ok(on_h4(&pods(&admin)?).then_some(()))
+    })?;
+
+    // a server, and the agent after it
+    let boots = [h1.boot_id()?, h4.boot_id()?];
+    run(&["reboot", "h1", "h4", "-f", FILE, "--yes"])?.checked()?;
+    ensure!(h1.boot_id()? != boots[0] && h4.boot_id()? != boots[1]);
+    ensure!(admin.last_run(h4)?["rebooted"] == true);
+    admin.is_at_rest()?;
+    let history = admin.updates(&["history", "h4"])?;
+    ensure!(
+        history.contains("a reboot that was asked for: done"),
+        "{history}"
+    );
+    through_a_bastion(&lab, &admin.control)
+}
+
+/// Where the agent alone leads to the servers, the API is spoken to through them, also while the one
+/// that was asked for access reboots.
+fn through_a_bastion(lab: &Lab, control: &Control<'_>) -> Result<()> {
+    let [h1, h2, h3, _, h5] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    for server in [h1, h2, h3] {
+        h5.cut(server)?;
+    }
+    let url = format!("https://{VIP}:9443/ping");
+    let direct = h5.exec(["curl", "-sk", "--max-time", "2", &url])?;
+    ensure!(!direct.ok(), "the API is reached directly: {direct:?}");
+    let servers = ["h1", "h2", "h3"].map(|h| format!("{h}, role: server, ssh: {{jump: h4}}"));
+    let hosts = servers.iter().map(String::as_str).chain([CLUSTER[3]]);
+    control.says(&yaml("", &hosts.collect::<Vec<_>>()))?;
+
+    let mut watch = h5.spawn(smartup_command(&[
+        "updates", "status", "--watch", "-o", "json", "-f", FILE,
+    ]))?;
+    let mut until_it_shows = |words: &str| -> Result<()> {
+        while let Some(line) = watch.line()? {
+            if line.contains(words) {
+                return Ok(());
+            }
+        }
+        bail!("the watch ended before it showed {words}")
+    };
+    until_it_shows("\"kind\"")?;
+    let boot = h1.boot_id()?;
+    smartup(h5, &["reboot", "h1", "-f", FILE, "--yes"])?.checked()?;
+    ensure!(h1.boot_id()? != boot);
+    smartup(h5, &["updates", "halt", "-f", FILE])?.checked()?;
+    until_it_shows("\"halted\": true")
+}

@@ -1,0 +1,296 @@
+//! A cluster in the middle of its updates, seen in a browser, by Prometheus and by Alertmanager.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::page::steps;
+use integration::{Host, Lab, Running, until};
+use jiff::{Timestamp, ToSpan as _};
+use serde_json::{Value, json};
+
+use crate::common::reader::PageReader;
+use crate::common::release::root;
+use crate::common::snapshot_store::{RECIPIENT, make_store, run_schedule};
+use crate::common::updating::{Admin, KUBECONFIG, put_command, release, repository, text};
+use crate::common::{CLUSTER, Control, FILE, LONG, cluster, holders, side_by_side, smartup, yaml};
+
+const ALERTS: &str = include_str!("../../../deploy/monitoring/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../../deploy/monitoring/dashboard.json");
+
+/// Makes a host's repository one of security fixes.
+const MARK_AS_SECURITY: &str = r#"cd /srv/repo
+printf 'Label: Debian-Security\nDate: %s\nSHA256:\n %.64s %s Packages\n' "$(date -Ru)" "$(sha256sum Packages)" $(stat -c %s Packages) > Release"#;
+
+/// A command line of the machine's own programs, in a host's network.
+fn in_network_of(host: &Host, line: &str) -> Result<[String; 3]> {
+    let process = host.leader().context("the host is down")?;
+    Ok([
+        "sh".into(),
+        "-c".into(),
+        format!("exec nsenter --net --target {process} {line}"),
+    ])
+}
+
+/// h3 is updated, h4 does not get past its gate, and the others wait for a window with a security fix.
+fn begin_updates(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
+    let [.., h3, h4] = nodes;
+    let hour = (Timestamp::now() + 3.hours()).strftime("%-H");
+    admin.spec(&json!({
+        "maintenanceWindows": [{ "schedule": format!("0 {hour} * * 1-5"), "duration": "4h" }],
+        "host": { "gateCommand": "database-is-well" },
+        "timeouts": { "verify": "0h1m" },
+    }))?;
+    side_by_side(nodes.map(|host| {
+        move || {
+            put_command(host, "database-is-well", "! cat /run/unwell")?;
+            let harm = if host.name() == "h4" {
+                "echo no connections > /run/unwell"
+            } else {
+                ""
+            };
+            repository(host)?;
+            release(host, "risky", 2, harm)?;
+            host.sh(MARK_AS_SECURITY)
+        }
+    }))?;
+    admin.updates(&["policy", "h3", "h4", "fast"])?;
+    admin.updates(&["policy", "h1", "h2", "slow"])?;
+    admin.updates(&["check"])?;
+    for host in nodes {
+        admin.lists(host, &["risky=2"])?;
+    }
+    admin.updates(&["run", "h3", "--now"])?;
+    admin.ended(h3, &Value::Null)?;
+    admin.updates(&["run", "h4", "--now"])?;
+    until("h4 is broken", LONG, || {
+        Ok((admin.update_of(h4)?["spec"]["transaction"]["phase"] == "Broken").then_some(()))
+    })
+}
+
+/// `smartup ui` while it runs.
+struct OpenPage<'a> {
+    host: &'a Host,
+    url: String,
+    _process: Running,
+}
+
+impl<'a> OpenPage<'a> {
+    fn by(host: &'a Host, command: &str) -> Result<Self> {
+        let mut process = host.spawn(["sh", "-c", &format!("cd; exec {command} 2>&1")])?;
+        let url = process.line()?.unwrap_or_default();
+        ensure!(url.starts_with("http://127.0.0.1:"), "{url}");
+        Ok(Self {
+            host,
+            url,
+            _process: process,
+        })
+    }
+
+    fn shows(&self, words: &[&str]) -> Result<()> {
+        until(&format!("the page shows {words:?}"), LONG, || {
+            let html = self.host.run(["curl", "-sS", &self.url])?;
+            ensure!(words.iter().all(|word| html.contains(word)), "{html}");
+            Ok(Some(()))
+        })
+    }
+}
+
+fn browser_sees_it(lab: &Lab, page: &OpenPage<'_>, scratch: &Path) -> Result<()> {
+    let pictures = match std::env::var_os("SMARTUP_UPDATE_DOCS") {
+        Some(_) => root().join("docs/images"),
+        None => scratch.into(),
+    };
+    let script = root().join("integration/browser/status-page.js");
+    let line = format!(
+        "node '{}' {} '{}'",
+        script.display(),
+        page.url,
+        pictures.display()
+    );
+    let heard = lab
+        .probe()
+        .exec(in_network_of(page.host, &line)?)?
+        .checked()?;
+    for words in [
+        "heading \"Updates problem\"",
+        "heading \"Certificates ok\"",
+        "row \"h4 Broken",
+        "row \"h1, h2 ",
+        "Closed. Next:",
+        "row \"risky=2",
+        "row \"fast v1.",
+        "1 package Done\"",
+    ] {
+        ensure!(heard.contains(words), "no {words} in\n{heard}");
+    }
+    Ok(())
+}
+
+fn pod_addresses(admin: &Admin<'_>) -> Result<Vec<String>> {
+    let pods = admin.items("pods")?;
+    let scraped = pods
+        .iter()
+        .filter(|pod| pod["metadata"]["annotations"]["prometheus.io/scrape"] == "true");
+    Ok(scraped
+        .map(|pod| text(&pod["status"]["podIP"]).to_owned())
+        .collect())
+}
+
+/// Nobody gets the page but whom the cluster lets; `grant` is how the documentation lets somebody.
+fn is_private(lab: &Lab, admin: &Admin<'_>, page: &OpenPage<'_>, grant: &str) -> Result<()> {
+    let (laptop, node) = (page.host, lab.host("h1")?);
+    for pod in pod_addresses(admin)? {
+        node.sh(&format!(
+            "curl -f http://{pod}:8080/healthz && ! nc -z {pod} 8081"
+        ))?;
+    }
+    ensure!(
+        laptop
+            .run(["curl", "-s", &format!("{}../", page.url)])?
+            .contains("the whole address")
+    );
+    laptop.sh(&format!("kubectl --kubeconfig {KUBECONFIG} config view --raw -o json | jq '.users[0].user.as = \"alice\"' > /root/alice"))?;
+    let refused = OpenPage::by(laptop, "smartup ui --kubeconfig alice")
+        .err()
+        .context("a stranger got the page")?;
+    ensure!(refused.to_string().contains("forbidden"), "{refused}");
+    PageReader::on(lab, laptop).follows(grant)?;
+    until("she is let in", LONG, || {
+        OpenPage::by(laptop, "smartup ui --kubeconfig alice").map(Some)
+    })?
+    .shows(&["4 of 4 ready"])
+}
+
+/// Starts Prometheus and Alertmanager in a node's network. The rules do not wait: for how long they
+/// do, `make test-alerts` tries.
+fn start_monitoring(
+    lab: &Lab,
+    node: &Host,
+    pods: &[String],
+    folder: &Path,
+) -> Result<[Running; 2]> {
+    let rules = ALERTS
+        .split_inclusive('\n')
+        .filter(|line| !line.trim_start().starts_with("for:"));
+    fs::write(folder.join("alerts.yaml"), rules.collect::<String>())?;
+    let targets: Vec<_> = pods.iter().map(|pod| format!("{pod}:8080")).collect();
+    let prometheus = json!({
+        "global": { "scrape_interval": "3s", "evaluation_interval": "3s" },
+        "rule_files": ["alerts.yaml"],
+        "scrape_configs": [{ "job_name": "pods", "static_configs": [{ "targets": targets }] }],
+        "alerting": { "alertmanagers": [{ "static_configs": [{ "targets": ["127.0.0.1:9093"] }] }] },
+    });
+    fs::write(folder.join("prometheus.yaml"), prometheus.to_string())?;
+    fs::write(
+        folder.join("alertmanager.yaml"),
+        "route: {receiver: nobody}\nreceivers: [{name: nobody}]\n",
+    )?;
+    let [prometheus, alertmanager] = [
+        "prometheus --config.file=prometheus.yaml --storage.tsdb.path=series",
+        "prometheus-alertmanager --config.file=alertmanager.yaml --storage.path=alerts --cluster.listen-address=",
+    ]
+    .map(|line| lab.probe().spawn(in_network_of(node, &format!("--wd='{}' {line} --log.level=error", folder.display()))?));
+    Ok([prometheus?, alertmanager?])
+}
+
+fn has_data(node: &Host, query: &str) -> Result<()> {
+    until(query, LONG, || {
+        let answer = node.run([
+            "curl",
+            "-sS",
+            "127.0.0.1:9090/api/v1/query",
+            "--data-urlencode",
+            &format!("query={query}"),
+        ])?;
+        ensure!(
+            serde_json::from_str::<Value>(&answer)?["data"]["result"][0].is_object(),
+            "{answer}"
+        );
+        Ok(Some(()))
+    })
+}
+
+/// Each query of the dashboard has an answer, and each metric of the rules is there.
+fn queries_have_data(node: &Host) -> Result<()> {
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    for panel in dashboard["panels"].as_array().context("no panels")? {
+        for target in panel["targets"].as_array().context("no queries")? {
+            has_data(node, text(&target["expr"]))?;
+        }
+    }
+    let words = ALERTS.split(|c: char| !c.is_ascii_lowercase() && c != '_');
+    words
+        .filter(|word| word.starts_with("smartup_"))
+        .try_for_each(|metric| has_data(node, metric))
+}
+
+/// Waits until Alertmanager has these alerts, and no others.
+fn are_firing(node: &Host, wanted: &[&str]) -> Result<()> {
+    until(&format!("{wanted:?} fire"), LONG, || {
+        let names =
+            node.sh("curl -sS 127.0.0.1:9093/api/v2/alerts | jq -r '.[].labels.alertname'")?;
+        ensure!(
+            names.lines().collect::<BTreeSet<_>>() == wanted.iter().copied().collect(),
+            "{names}"
+        );
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn in_a_browser_and_in_prometheus() -> Result<()> {
+    let [open, grant] = steps(include_str!("../../../docs/usage/ui.md"))?;
+    let scratch = tempfile::tempdir()?;
+    let lab = cluster()?;
+    let [h1, h2, h3, h4, laptop] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    let schedule = format!(
+        "snapshots: {{recipients: [{RECIPIENT}], stores: [{}]}}",
+        make_store(laptop)?
+    );
+    let control = Control::on(&lab, "h5", &yaml(&schedule, &CLUSTER))?;
+    control.applied(&[])?;
+    control.has_kubectl()?;
+    run_schedule(&[h1, h2, h3])?;
+    let too_early = smartup(laptop, &["ui", "-f", FILE])?;
+    ensure!(
+        too_early.stderr.contains("smartup enable-updates"),
+        "{too_early:?}"
+    );
+    let admin = Admin::enables(control)?;
+    begin_updates(&admin, [h1, h2, h3, h4])?;
+    let _monitoring = start_monitoring(&lab, h4, &pod_addresses(&admin)?, scratch.path())?;
+
+    let page = OpenPage::by(laptop, open.trim_matches(['`', '$', '\n']))?;
+    let holder = format!("Held by {}<", holders(&[h1, h2, h3])?.concat());
+    page.shows(&[&holder, "3 of 3 members healthy", "Stored "])?;
+    browser_sees_it(&lab, &page, scratch.path())?;
+    is_private(&lab, &admin, &page, &grant)?;
+    are_firing(h4, &["SmartupNodeBroken"])?;
+
+    // the store has been away for a week, and a host wants a reboot
+    for server in [h1, h2, h3] {
+        server.sh("systemctl stop smartup-snapshot.timer smartup-snapshot; printf $(date -u -d '-7 days' +%FT%TZ) > /run/smartup-snapshot.newest")?;
+    }
+    h1.sh("touch /run/reboot-required")?;
+    admin.updates(&["check"])?;
+    are_firing(
+        h4,
+        &[
+            "SmartupNodeBroken",
+            "SmartupRebootOverdue",
+            "SmartupSnapshotsOverdue",
+        ],
+    )?;
+    page.shows(&["Stored 7 d ago"])?;
+    queries_have_data(h4)?;
+
+    // the page outlives the server of the controller that makes it
+    let lease = admin.get("lease smartup-controller")?;
+    let leader = admin.get(&format!("pod {}", text(&lease["spec"]["holderIdentity"])))?;
+    lab.host(text(&leader["spec"]["nodeName"]))?.power_cut()?;
+    page.shows(&["2 of 3 members healthy"])
+}

@@ -1,0 +1,213 @@
+//! What a release has, made of the program under test: installed as the documentation says, used,
+//! and removed without a trace.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use integration::page::follow;
+use integration::{Host, Lab, LabSpec, Variant, until};
+use serde_json::Value;
+
+use crate::common::release::{pack, root};
+use crate::common::{Before, Control, LONG, done, init, smartup, yaml};
+
+const INSTALL: &str = include_str!("../../../docs/usage/install.md");
+const OPERATOR_PAGE: &str = include_str!("../../../docs/usage/operator.md");
+const OPERATOR: &str = "vz-maintenance-operator";
+
+/// Section of the page on installing.
+fn section(heading: &str) -> Result<&'static str> {
+    let (_, after) = INSTALL
+        .split_once(&format!("\n## {heading}\n"))
+        .with_context(|| format!("install.md has no heading '{heading}'"))?;
+    Ok(after.split("\n## ").next().unwrap_or(after))
+}
+
+/// Puts the files of a release on a host, whose state before the installation is returned.
+fn downloaded(host: &Host, folder: &Path) -> Result<Before> {
+    for file in fs::read_dir(folder)? {
+        let file = file?;
+        let to = format!("/root/{}", file.file_name().to_string_lossy());
+        host.write(&to, 0o644, fs::read(file.path())?)?;
+    }
+    // folders that those distributions have, with files of other packages
+    host.sh(
+        "for folder in doc fish/vendor_completions.d licenses man/man1 zsh/site-functions; do
+             install -D /dev/null /usr/share/$folder/other
+         done",
+    )?;
+    // where package managers write down what they did
+    let records = [
+        "/var/lib/dpkg",
+        "/var/lib/rpm",
+        "/var/lib/pacman",
+        "/var/log",
+        "/var/cache",
+        // what is downloaded
+        "/root",
+    ];
+    Ok(Before::of(host)?.but(&records))
+}
+
+/// Installs smartup by a section of the page, looks at all that the package has, and removes it.
+fn installs(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
+    let section = section(heading)?;
+    ensure!(
+        section.contains(remove),
+        "the page says how to remove it: {section}"
+    );
+    follow(lab, host, section, &[])?;
+    let version = env!("CARGO_PKG_VERSION");
+    ensure!(done(host, &["--version"])?.trim() == format!("smartup {version}"));
+    ensure!(
+        host.run(["kubectl-smartup", "--version"])?
+            .contains(version)
+    );
+    host.run([
+        "systemd-analyze",
+        "--man=no",
+        "verify",
+        "smartup-apply@root.service",
+    ])?;
+    let completed = ". /usr/share/bash-completion/completions/smartup && complete -p smartup";
+    host.run(["bash", "-c", completed])?;
+    if heading == "Debian and Ubuntu" {
+        is_used(lab, host)?;
+    }
+    host.sh(&format!("{remove} </dev/null"))?;
+    ensure!(!host.exec(["which", "smartup"])?.ok());
+    Ok(())
+}
+
+/// A cluster is made by the unit that the package brings, and unmade.
+fn is_used(lab: &Lab, host: &Host) -> Result<()> {
+    Control::on(lab, host.name(), &yaml("", &["h1, role: server"]))?;
+    host.sh("install -D /root/cluster.yaml /root/cluster/cluster.yaml")?;
+    host.run(["systemctl", "start", "smartup-apply@root"])?;
+    until("the file is applied", LONG, || {
+        let status = smartup(host, &["status"])?;
+        let applied = |line: &str| line.starts_with("FILE") && line.contains(" applied");
+        Ok(status.stdout.lines().any(applied).then_some(()))
+    })?;
+    host.run(["systemctl", "stop", "smartup-apply@root"])?;
+    done(host, &["reset", "--yes"]).map(drop)
+}
+
+#[test]
+fn installed_used_and_removed_without_a_trace() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    pack("pack", &["x86_64"], folder.path())?;
+    let lab = Lab::up(
+        &LabSpec::hosts(1)
+            .and(1, Variant::Debian12)
+            .without_smartup(),
+    )?;
+    for (host, heading, remove) in [
+        ("h1", "Debian and Ubuntu", "dpkg --purge smartup"),
+        (
+            "h2",
+            "Fedora, RHEL, openSUSE and their kin",
+            "rpm --erase smartup",
+        ),
+        ("h2", "Arch Linux", "pacman --remove --noconfirm smartup"),
+    ] {
+        let host = lab.host(host)?;
+        let before = downloaded(host, folder.path())?;
+        installs(&lab, host, heading, remove)?;
+        before.unchanged(host).with_context(|| heading.to_owned())?;
+    }
+    let h1 = lab.host("h1")?;
+    follow(&lab, h1, section("From the tarball")?, &[])?;
+    done(h1, &["--version"]).map(drop)
+}
+
+/// The documents of a manifest, without what only Helm needs.
+fn documents(text: &str) -> Result<Vec<Value>> {
+    let mut all: Vec<Value> = serde_saphyr::from_multiple(text)?;
+    all.retain(|document| !document.is_null());
+    for document in &mut all {
+        if document["kind"] == "Job"
+            && let Some(metadata) = document["metadata"].as_object_mut()
+        {
+            metadata.remove("annotations");
+        }
+    }
+    all.sort_by_key(|d| {
+        format!(
+            "{} {} {}",
+            d["kind"], d["metadata"]["namespace"], d["metadata"]["name"]
+        )
+    });
+    Ok(all)
+}
+
+#[test]
+fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    pack("pack-operator", &[], folder.path())?;
+    let version = env!("CARGO_PKG_VERSION");
+    let lab = Lab::up(&LabSpec::hosts(1))?;
+    let h1 = lab.host("h1")?;
+    let helm = fs::read(root().join("target/tools/bin/helm"))?;
+    h1.write("/usr/local/bin/helm", 0o755, helm)?;
+    for kind in ["tgz", "yaml"] {
+        let name = format!("smartup-operator-{version}.{kind}");
+        let file = fs::read(folder.path().join(&name))?;
+        h1.write(&format!("/root/operator.{kind}"), 0o644, file)?;
+    }
+    init(h1)?;
+    let helm = |arguments: &str| {
+        h1.sh(&format!(
+            "KUBECONFIG=/etc/rancher/k3s/k3s.yaml helm {arguments}"
+        ))
+    };
+
+    let rendered = helm(
+        "template x /root/operator.tgz --api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy",
+    )?;
+    ensure!(
+        documents(&rendered)? == documents(&h1.read("/root/operator.yaml")?)?,
+        "the chart and the manifest are the same"
+    );
+    let typo = helm("template x /root/operator.tgz --set jobhooks=true");
+    ensure!(typo.is_err(), "a value that nobody reads is refused");
+
+    let names = [
+        (" --image registry.example.com/operator:0.1.0", ""),
+        ("$ helm", "$ KUBECONFIG=/etc/rancher/k3s/k3s.yaml helm"),
+    ];
+    follow(&lab, h1, OPERATOR_PAGE, &names)?;
+    let notes = helm("get notes smartup-operator")?;
+    let (_, manager) = notes
+        .split_once("<<EOF")
+        .context("the notes say how to begin")?;
+    let manager = manager.split_once("EOF").context("and to where")?.0;
+    h1.write("/root/manager.yaml", 0o600, manager)?;
+    h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")?;
+    until("the node has a status", LONG, || {
+        let said = done(h1, &["updates", "status", "-o", "json"])?;
+        let said: Value = serde_json::from_str(&said)?;
+        Ok(said["status"]["nodes"]
+            .as_array()
+            .is_some_and(|n| n.len() == 1)
+            .then_some(()))
+    })?;
+
+    helm("uninstall smartup-operator --wait")?;
+    until("all of it is gone", LONG, || {
+        let left = h1.exec(["k3s", "kubectl", "get", "namespace", OPERATOR])?;
+        Ok((!left.ok()).then_some(()))
+    })
+}
+
+#[test]
+fn the_page_names_the_files_of_this_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    assert!(INSTALL.contains(&format!("smartup_{version}-1_amd64.deb")));
+    let changes = include_str!("../../../CHANGELOG.md");
+    assert!(
+        changes.contains(&format!("\n## {version},")),
+        "CHANGELOG.md"
+    );
+}

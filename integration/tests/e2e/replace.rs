@@ -1,0 +1,118 @@
+//! New hosts take the place of old ones.
+
+use anyhow::{Result, bail, ensure};
+use integration::{Host, Lab, LabSpec, smartup_command, until};
+
+use crate::common;
+use crate::common::{CLUSTER, Control, FILE, LONG, answered, cluster, smartup, status, yaml};
+
+/// The names and the roles of the nodes.
+fn nodes(server: &Host) -> Result<Vec<String>> {
+    let report = status(server)?;
+    let nodes = report["nodes"].as_array().cloned().unwrap_or_default();
+    let mut nodes: Vec<String> = nodes
+        .iter()
+        .map(|n| format!("{} {}", n["name"], n["role"]).replace('"', ""))
+        .collect();
+    nodes.sort();
+    Ok(nodes)
+}
+
+#[test]
+fn a_new_host_comes_before_the_old_one_goes() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(5))?;
+    let [h1, _, _, h4, h5] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    let agent = "h2, role: agent, labels: {disk: ssd}";
+    let file = yaml("# h2 and h1 are old", &["h1, role: server", agent]);
+    let control = Control::on(&lab, "h5", &file)?;
+    control.applied(&[])?;
+
+    // an agent, with its labels; of the file nothing but the name changes
+    let replace = |old: &str, new: &str| smartup(h5, &["replace", old, new, "-f", FILE, "--yes"]);
+    replace("h2", "h3")?.checked()?;
+    ensure!(nodes(h1)? == ["h1 server", "h3 agent"], "{:?}", nodes(h1)?);
+    let labels = h1.sh("k3s kubectl get node h3 -o jsonpath='{.metadata.labels.disk}'")?;
+    ensure!(labels == "ssd", "{labels}");
+    let file = file.replace("host: h2", "host: h3");
+    ensure!(h5.read(FILE)? == file, "{}", h5.read(FILE)?);
+    control.is_settled()?;
+
+    // the only server: killed when the new one is in the file, and run again
+    let command = ["replace", "h1", "h4", "-f", FILE, "--yes"];
+    let mut run = h5.spawn(smartup_command(&command))?;
+    let file = file.replace("host: h1", "host: h4");
+    until("the file has h4", LONG * 2, || {
+        Ok((h5.read(FILE)? == file).then_some(()))
+    })?;
+    run.kill()?;
+    ensure!(nodes(h4)?.contains(&"h4 server".into()), "{:?}", nodes(h4)?);
+    // what it began on h1 ends its step first
+    until("it goes on", LONG * 2, || {
+        let again = replace("h1", "h4")?;
+        let busy = again.stderr.contains("another");
+        ensure!(again.ok() || busy, "{again:?}");
+        Ok(again.ok().then_some(()))
+    })?;
+    answered(&lab)?;
+    ensure!(nodes(h4)? == ["h3 agent", "h4 server"], "{:?}", nodes(h4)?);
+    let left = h1.sh("ls /var/lib/smartup 2> /dev/null || true")?;
+    ensure!(!left.contains("journal"), "{left}");
+    ensure!(h5.read(FILE)? == file);
+    control.is_settled()
+}
+
+#[test]
+fn a_dead_server_is_replaced() -> Result<()> {
+    let lab = cluster()?;
+    let [h1, h2, _, _, h5] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    let control = Control::on(&lab, "h5", &yaml("", &CLUSTER[..3]))?;
+    control.applied(&["--prune"])?;
+    let replace = |new: &str| smartup(h5, &["replace", "h1", new, "-f", FILE, "--yes"]);
+
+    // at once, while the others may be electing a leader; and for a host that is not there
+    h1.power_cut()?;
+    let mistyped = replace("10.79.0.99")?;
+    ensure!(
+        mistyped.code == 1 && mistyped.stderr.contains("error: 10.79.0.99: "),
+        "{mistyped:?}"
+    );
+    ensure!(common::members(h2)?.len() == 3, "h1 has gone in vain");
+
+    let replaced = replace("h4")?;
+    ensure!(
+        replaced.ok()
+            && replaced
+                .stderr
+                .contains("a dead server was taken out of etcd: h1-")
+            && replaced.stdout.contains("h1 itself was not touched: "),
+        "{replaced:?}"
+    );
+    ensure!(
+        nodes(h2)? == ["h2 server", "h3 server", "h4 server"],
+        "{:?}",
+        nodes(h2)?
+    );
+    let etcd = common::members(h2)?;
+    let healthy = etcd.iter().all(|m| m["trouble"].is_null());
+    ensure!(etcd.len() == 3 && healthy, "{etcd:#?}");
+    control.is_settled()
+}
+
+#[test]
+fn an_old_server_hears_of_the_new_one_where_vrrp_is_unicast() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(3))?;
+    let [_, h2, h3] = lab.hosts() else {
+        bail!("there are three hosts")
+    };
+    let file = yaml("vrrp: {unicast: true}", &["10.79.0.11, role: server"]);
+    let control = Control::on(&lab, "h3", &file)?;
+    control.applied(&[])?;
+    let command = ["replace", "10.79.0.11", "10.79.0.12", "-f", FILE, "--yes"];
+    smartup(h3, &command)?.checked()?;
+    ensure!(nodes(h2)? == ["h2 server"], "{:?}", nodes(h2)?);
+    answered(&lab)
+}

@@ -1,0 +1,56 @@
+//! `reset` on a single server.
+
+use anyhow::{Result, ensure};
+use integration::{Lab, LabSpec};
+
+use crate::common::{Before, done, init, smartup, status};
+
+#[test]
+fn reset_gives_back_what_was_and_init_works_again() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(1))?;
+    let h1 = lab.host("h1")?;
+    // the kubelet's folder is on a larger disk, and others have files on network storage
+    h1.sh("mkdir -p /srv/kubelet /srv/network && umount /var/lib/kubelet && rm -rf /var/lib/kubelet && ln -s /srv/kubelet /var/lib/kubelet")?;
+    h1.sh("mount -t tmpfs network /srv/network && echo precious > /srv/network/file")?;
+    let before = Before::of(h1)?;
+    init(h1)?;
+    // a pod has them in a volume; and somebody mounted them where smartup does not look for mounts
+    for folder in ["/srv/kubelet/pods/p/volumes/nfs", "/var/log/pods/p"] {
+        h1.sh(&format!(
+            "mkdir -p {folder} && mount --bind /srv/network {folder}"
+        ))?;
+    }
+    let refused = smartup(h1, &["reset", "--yes"])?;
+    ensure!(
+        refused.code == 4 && refused.stderr.contains("umount /var/log/pods/p"),
+        "{refused:?}"
+    );
+    h1.sh("umount /var/log/pods/p && ! mountpoint -q /srv/kubelet/pods/p/volumes/nfs")?;
+    ensure!(h1.read("/srv/network/file")? == "precious\n");
+    // what somebody edits since is kept and named
+    h1.sh("echo '# mine' >> /etc/sysctl.d/90-smartup.conf")?;
+    let said = done(h1, &["reset", "--yes"])?;
+    ensure!(
+        said.contains("/etc/sysctl.d/90-smartup.conf was edited since and is kept"),
+        "{said}"
+    );
+    h1.sh("rm /etc/sysctl.d/90-smartup.conf")?;
+    ensure!(h1.read("/srv/network/file")? == "precious\n");
+    ensure!(
+        h1.sh("ls /srv/kubelet")?.is_empty(),
+        "nothing is left behind the link"
+    );
+    before.unchanged(h1)?;
+    init(h1)?;
+    ensure!(status(h1)?["api"]["answers"] == true);
+    h1.sh("iptables-save | grep -q KUBE-")?;
+    done(h1, &["reset", "--yes"])?;
+    let left = h1.sh("iptables-save | grep -e KUBE- -e CNI- || true")?;
+    ensure!(left.is_empty(), "{left}");
+    let log = h1.sh("journalctl --sync; journalctl -t smartup -o cat")?;
+    ensure!(
+        log.contains("smartup reset --yes (user root") && log.ends_with("): done\n"),
+        "{log}"
+    );
+    before.unchanged(h1)
+}

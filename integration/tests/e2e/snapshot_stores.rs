@@ -1,0 +1,159 @@
+//! Snapshots that are kept away from the servers, and a cluster made of new hosts from one of them.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use integration::{Host, Lab, LabSpec, until};
+use serde_json::Value;
+
+use crate::common;
+use crate::common::snapshot_store::{IDENTITY, RECIPIENT, make_store, run_schedule, stored};
+use crate::common::{
+    CLUSTER, Control, FILE, cluster, create_secret, done, is_one_cluster, reads_secret,
+    restart_servers, smartup,
+};
+
+#[test]
+fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
+    let lab = cluster()?;
+    let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
+    let (hosts, h5) = ([h1?, h2?, h3?, h4?], h5?);
+    let [h1, h2, h3, h4] = hosts;
+    let servers = [h1, h2, h3];
+    let store = make_store(h5)?;
+    let schedule = format!(
+        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], every: 1h, keep: 2, stores: [{store}]}}"
+    );
+    let control = Control::on(&lab, h5.name(), &common::yaml(&schedule, &CLUSTER))?;
+    control.applied(&[])?;
+    create_secret(h1, "kept")?;
+
+    run_schedule(&servers)?;
+    run_schedule(&servers)?;
+    let first = stored(h5)?;
+    ensure!(first.len() == 1, "one server sends one snapshot: {first:?}");
+    let left = servers
+        .map(|host| host.sh("find /var/lib/rancher/k3s/server/db /var/lib/smartup -maxdepth 2"));
+    for left in left {
+        let left = left?;
+        ensure!(
+            !left.contains("scheduled") && !left.contains("trial"),
+            "{left}"
+        );
+    }
+    for _ in 0..2 {
+        done(h5, &["snapshot", "backup", "-f", FILE])?;
+    }
+    let kept = stored(h5)?;
+    ensure!(
+        kept.len() == 2 && !kept.contains(&first[0]),
+        "{first:?}, then {kept:?}"
+    );
+    let listed: Value =
+        serde_json::from_str(&done(h5, &["snapshot", "list", "-f", FILE, "-o", "json"])?)?;
+    let newest = kept[1].trim_end_matches(".tar.age");
+    ensure!(listed.to_string().contains(newest), "{listed}");
+
+    // all hosts are lost, and others have their places
+    for host in hosts {
+        host.power_cut()?;
+        host.wipe()?;
+        host.power_on()?;
+    }
+    for host in hosts {
+        host.wait_ready()?;
+    }
+    let control = Control::on(&lab, h5.name(), &common::yaml(&schedule, &CLUSTER))?;
+    let refused = smartup(h5, &["snapshot", "restore", "-f", FILE, "--yes", newest])?;
+    ensure!(
+        refused.code == 2 && refused.stderr.contains("--identity"),
+        "{}",
+        refused.stderr
+    );
+    restore(h5, newest)?;
+    until("the cluster is whole", common::LONG, || {
+        Ok(is_one_cluster(&servers, &[h4]).ok())
+    })?;
+    for server in servers {
+        reads_secret(server, "kept")?;
+    }
+    restart_servers(&servers)?;
+    is_one_cluster(&servers, &[h4])?;
+    done(h5, &["doctor", "-f", FILE, "--only", "reach"])?;
+    control.is_settled()
+}
+
+/// Restores a stored snapshot from this host, which has the identity that opens it.
+fn restore(host: &Host, name: &str) -> Result<()> {
+    let identity = "/root/identity";
+    host.write(identity, 0o600, IDENTITY)?;
+    let restore = ["snapshot", "restore", "-f", FILE, "--yes", "--identity"];
+    smartup(host, &[&restore[..], &[identity, name]].concat())?.checked()?;
+    Ok(())
+}
+
+/// A gateway that speaks S3, in front of a folder of this host's.
+fn start_s3(host: &Host) -> Result<String> {
+    let programs = env!("CARGO_TARGET_TMPDIR");
+    let built = Command::new("go")
+        .args([
+            "install",
+            "github.com/versity/versitygw/cmd/versitygw@v1.8.0",
+        ])
+        .env("GOBIN", programs)
+        .status()?;
+    ensure!(built.success(), "the S3 gateway cannot be built");
+    let program = std::fs::read(format!("{programs}/versitygw"))?;
+    host.write("/usr/local/bin/versitygw", 0o755, program)?;
+    host.write("/root/s3.key", 0o600, "lab-access:lab-secret\n")?;
+    host.sh("mkdir -p /srv/s3/backups && firewall-cmd -q --add-port=7070/tcp && systemd-run -q --unit s3 versitygw --access lab-access --secret lab-secret --port :7070 posix /srv/s3")?;
+    let address = host.ipv4();
+    until("the S3 gateway answers", common::LONG, || {
+        Ok((host
+            .exec(["curl", "-s", &format!("http://{address}:7070/")])?
+            .code
+            == 0)
+            .then_some(()))
+    })?;
+    Ok(format!(
+        "{{url: \"s3+http://{address}:7070/backups/office\", keyFile: s3.key}}"
+    ))
+}
+
+#[test]
+fn a_bucket_keeps_snapshots() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
+    let store = start_s3(h2)?;
+    let top = format!(
+        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], keep: 2, stores: [{store}]}}"
+    );
+    let yaml = common::yaml(&top, &["h1, role: server"]);
+    Control::on(&lab, "h2", &yaml)?.applied(&[])?;
+    create_secret(h1, "kept")?;
+    let objects = || h2.sh("ls /srv/s3/backups/office");
+    for _ in 0..3 {
+        done(h2, &["snapshot", "backup", "-f", FILE])?;
+    }
+    let kept = objects()?;
+    ensure!(kept.lines().count() == 2, "{kept}");
+    let newest = kept.lines().last().unwrap_or_default();
+    let listed = done(h2, &["snapshot", "list", "-f", FILE])?;
+    ensure!(
+        listed.contains(newest) && listed.contains("/backups/office"),
+        "{listed}"
+    );
+
+    h2.write("/root/s3.key", 0o600, "lab-access:another\n")?;
+    let refused = smartup(h2, &["snapshot", "list", "-f", FILE])?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("403"),
+        "{}",
+        refused.stderr
+    );
+    h2.write("/root/s3.key", 0o600, "lab-access:lab-secret\n")?;
+
+    h1.sh("k3s kubectl delete secret kept")?;
+    restore(h2, newest)?;
+    reads_secret(h1, "kept")
+}

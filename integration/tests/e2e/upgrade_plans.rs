@@ -1,0 +1,285 @@
+//! Plans of system-upgrade-controller, as its own examples have them, are carried out unchanged. Their
+//! images are made here, under the names that they ask for.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::page::follow;
+use integration::{Host, until};
+use serde_json::Value;
+
+use crate::common::updating::{Admin, KUBECONFIG, text};
+use crate::common::{CLUSTER, Control, LONG, cluster, side_by_side, yaml};
+
+const PAGE: &str = include_str!("../../../docs/usage/from-system-upgrade-controller.md");
+
+/// Makes an image out of the lab's own. Each of its programs notes on the host when it was called, for
+/// which Plan, and with which arguments.
+const IMAGE: &str = r#"set -e
+cd $(mktemp -d)
+tar -xf /usr/share/lab/images.tar
+mkdir root
+tar -xf */layer.tar -C root
+for program in prepare upgrade k3os; do
+    cat > root/bin/$program << 'END'
+#!/bin/sh
+read up _ < /proc/uptime
+echo "$up $SYSTEM_UPGRADE_PLAN_NAME $SYSTEM_UPGRADE_PLAN_LATEST_VERSION ${0##*/} $*" >> /host/root/plans
+END
+    chmod 755 root/bin/$program
+done
+tar -cf layer.tar -C root .
+printf '{"architecture":"amd64","os":"linux","config":{"Env":["PATH=/usr/sbin:/usr/bin:/sbin:/bin"],"Cmd":["/bin/upgrade"]},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' $(sha256sum < layer.tar | cut -d ' ' -f 1) > config.json
+printf '[{"Config":"config.json","RepoTags":["%s","%s","%s","%s"],"Layers":["layer.tar"]}]' \
+    rancher/k3s-upgrade:v1.20.11-k3s1 rancher/k3os:v0.10.0 alpine:3.11 ubuntu:bionic > manifest.json
+tar -cf image.tar config.json layer.tar manifest.json
+k3s ctr images import image.tar
+"#;
+
+/// The two Plans for k3s itself, servers first.
+const K3S: &str = r#"
+apiVersion: upgrade.cattle.io/v1
+kind: Plan
+metadata: {name: k3s-server, namespace: system-upgrade, labels: {k3s-upgrade: server}}
+spec:
+  concurrency: 1
+  version: v1.20.11+k3s1
+  nodeSelector:
+    matchExpressions:
+    - {key: k3s-upgrade, operator: Exists}
+    - {key: k3s-upgrade, operator: NotIn, values: ["disabled", "false"]}
+    - {key: k3os.io/mode, operator: DoesNotExist}
+    - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+  serviceAccountName: system-upgrade
+  cordon: true
+  upgrade: {image: rancher/k3s-upgrade}
+---
+apiVersion: upgrade.cattle.io/v1
+kind: Plan
+metadata: {name: k3s-agent, namespace: system-upgrade, labels: {k3s-upgrade: agent}}
+spec:
+  concurrency: 2
+  version: v1.20.11+k3s1
+  nodeSelector:
+    matchExpressions:
+    - {key: k3s-upgrade, operator: Exists}
+    - {key: k3s-upgrade, operator: NotIn, values: ["disabled", "false"]}
+    - {key: k3os.io/mode, operator: DoesNotExist}
+    - {key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}
+  serviceAccountName: system-upgrade
+  prepare: {image: rancher/k3s-upgrade, args: [prepare, k3s-server]}
+  drain: {force: true, skipWaitForDeleteTimeout: 60}
+  upgrade: {image: rancher/k3s-upgrade}
+"#;
+
+/// A script out of a Secret that runs on the host; only what the script does is other than there.
+const BIONIC: &str = r#"
+apiVersion: v1
+kind: Secret
+metadata: {name: bionic, namespace: system-upgrade}
+type: Opaque
+stringData:
+  curl: 7.58.0-2ubuntu3.14
+  upgrade.sh: |
+    #!/bin/sh
+    set -e
+    secrets=$(dirname $0)
+    cat $secrets/curl >> /root/bionic
+---
+apiVersion: upgrade.cattle.io/v1
+kind: Plan
+metadata: {name: bionic, namespace: system-upgrade}
+spec:
+  concurrency: 2
+  nodeSelector:
+    matchExpressions:
+    - {key: plan.upgrade.cattle.io/bionic, operator: Exists}
+  serviceAccountName: system-upgrade
+  secrets:
+  - {name: bionic, path: /host/run/system-upgrade/secrets/bionic}
+  drain: {force: true}
+  version: bionic
+  upgrade:
+    image: ubuntu
+    command: ["chroot", "/host"]
+    args: ["sh", "/run/system-upgrade/secrets/bionic/upgrade.sh"]
+"#;
+
+/// The README's, in a namespace of its own.
+const K3OS: &str = r#"
+apiVersion: upgrade.cattle.io/v1
+kind: Plan
+metadata: {name: k3os-latest, namespace: k3os-system}
+spec:
+  concurrency: 1
+  channel: https://github.com/rancher/k3os/releases/latest
+  version: v0.10.0
+  nodeSelector:
+    matchExpressions:
+    - {key: plan.upgrade.cattle.io/k3os-latest, operator: Exists}
+    - {key: k3os.io/mode, operator: Exists}
+    - {key: k3os.io/mode, operator: NotIn, values: ["live"]}
+  serviceAccountName: k3os-upgrade
+  tolerations:
+  - {key: kubernetes.io/arch, effect: NoSchedule, operator: Equal, value: amd64}
+  - {key: kubernetes.io/arch, effect: NoSchedule, operator: Equal, value: arm64}
+  - {key: kubernetes.io/arch, effect: NoSchedule, operator: Equal, value: s390x}
+  prepare:
+    image: alpine:3.11
+    command: [sh, -c]
+    args: ["echo '### ENV ###'; env | sort; echo '### RUN ###'; find /run/system-upgrade | sort"]
+  drain: {force: true}
+  cordon: true
+  upgrade:
+    image: rancher/k3os
+    command: [k3os, --debug]
+    args:
+    - upgrade
+    - --kernel
+    - --rootfs
+    - --remount
+    - --sync
+    - --reboot
+    - --lock-file=/host/run/k3os/upgrade.lock
+    - --source=/k3os/system
+    - --destination=/host/k3os/system
+"#;
+
+/// What was called on a host for a Plan, each with the uptime at which it was.
+fn calls(host: &Host, plan: &str) -> Result<Vec<(f64, String)>> {
+    let said = host.sh("cat /root/plans 2> /dev/null || true")?;
+    let call = |line: &str| {
+        let (up, rest) = line.split_once(' ')?;
+        let call = rest.strip_prefix(plan)?.strip_prefix(' ')?;
+        Some((up.parse().ok()?, call.trim().to_owned()))
+    };
+    Ok(said.lines().filter_map(call).collect())
+}
+
+fn apply(admin: &Admin<'_>, objects: &str) -> Result<()> {
+    let file = "/root/plans.yaml";
+    let control = admin.control.host;
+    control.write(file, 0o600, objects)?;
+    // each is in the namespace that it names
+    let apply = format!("KUBECONFIG={KUBECONFIG} k3s kubectl apply -f {file}");
+    control.sh(&apply).map(drop)
+}
+
+/// Waits until a Plan has all its nodes; answers its status.
+fn completes(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result<Value> {
+    let what = format!("plan -n {namespace} {plan}");
+    until(&format!("the Plan {plan} is complete"), LONG, || {
+        let status = admin.get(&what)?["status"].clone();
+        let conditions = status["conditions"].as_array().cloned();
+        let mut conditions = conditions.into_iter().flatten();
+        Ok(conditions
+            .any(|c| c["type"] == "Complete" && c["status"] == "True")
+            .then_some(status))
+    })
+    .with_context(|| {
+        format!(
+            "{:#}\n{}",
+            admin.get(&what).unwrap_or_default(),
+            admin.state()
+        )
+    })
+}
+
+#[test]
+fn plans_run_unchanged() -> Result<()> {
+    let lab = cluster()?;
+    let [h1, h2, h3, h4, _] = lab.hosts() else {
+        bail!("there are five hosts")
+    };
+    let all = [h1, h2, h3, h4];
+    side_by_side(all.map(|host| move || host.sh(IMAGE)))?;
+    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    ensure!(
+        admin.kubectl("get plans -A").is_err(),
+        "nobody asked for them"
+    );
+    let (control, own) = (&admin.control, "system-upgrade");
+    control.has_kubectl()?;
+    let deployment =
+        "create deployment system-upgrade-controller --image docker.io/library/busybox:test";
+    control.host.sh(&format!(
+        "kubectl create namespace {own}; kubectl -n {own} {deployment} -- sleep 36000"
+    ))?;
+    let follow = |page| follow(&lab, control.host, page, &[("node4", "h4")]);
+    let (deploying, example) = PAGE
+        .split_once("## The example")
+        .context("the page has an example")?;
+    follow(deploying)?;
+
+    // servers before agents, one after the other; pods leave the agent
+    admin.kubectl("label nodes --all k3s-upgrade=true")?;
+    apply(&admin, K3S)?;
+    let status = completes(&admin, "system-upgrade", "k3s-server")?;
+    ensure!(status["latestVersion"] == "v1.20.11-k3s1", "{status:#}");
+    completes(&admin, "system-upgrade", "k3s-agent")?;
+    let mut last = 0.0;
+    for server in [h1, h2, h3] {
+        let calls = calls(server, "k3s-server")?;
+        let [(at, call)] = &calls[..] else {
+            bail!("{}: {calls:?}", server.name())
+        };
+        ensure!(call == "v1.20.11-k3s1 upgrade", "{call}");
+        last = at.max(last);
+    }
+    let calls_there = calls(h4, "k3s-agent")?;
+    let [(prepared, prepare), (_, upgrade)] = &calls_there[..] else {
+        bail!("{calls_there:?}")
+    };
+    ensure!(
+        prepare == "v1.20.11-k3s1 prepare k3s-server" && upgrade == "v1.20.11-k3s1 upgrade",
+        "{calls_there:?}"
+    );
+    ensure!(*prepared > last, "the agent came before a server");
+    let node = admin.get("node h4")?;
+    let label = &node["metadata"]["labels"]["plan.upgrade.cattle.io/k3s-server"];
+    ensure!(label.is_null(), "{node:#}");
+    ensure!(!text(&node["metadata"]["labels"]["plan.upgrade.cattle.io/k3s-agent"]).is_empty());
+
+    // a script out of a Secret; changed, it runs again
+    admin.kubectl("label node h4 plan.upgrade.cattle.io/bionic=true")?;
+    apply(&admin, BIONIC)?;
+    let status = completes(&admin, "system-upgrade", "bionic")?;
+    ensure!(h4.read("/root/bionic")? == "7.58.0-2ubuntu3.14");
+    apply(&admin, &BIONIC.replace("ubuntu3.14", "ubuntu3.15"))?;
+    until("the changed Secret is on its way", LONG, || {
+        let now = admin.get("plan -n system-upgrade bionic")?;
+        Ok((now["status"]["latestHash"] != status["latestHash"]).then_some(()))
+    })?;
+    completes(&admin, "system-upgrade", "bionic")?;
+    ensure!(h4.read("/root/bionic")?.ends_with("ubuntu3.15"));
+    admin.is_at_rest()?;
+    // what takes its finalizer off is no administrator
+    admin.kubectl("delete plan -n system-upgrade bionic --cascade=foreground --wait=false")?;
+    until("the Plan is gone", LONG, || {
+        let plans = admin.items("plans -n system-upgrade")?;
+        Ok((plans.len() == 2).then_some(()))
+    })?;
+    // the image of the agents' Plan waits for the servers' by itself
+    let account = "--as=system:serviceaccount:system-upgrade:system-upgrade";
+    admin.kubectl(&format!(
+        "auth can-i get plans.upgrade.cattle.io -n system-upgrade {account}"
+    ))?;
+
+    // the README's, which wants another namespace
+    control.host.write("/root/k3os-latest.yaml", 0o600, K3OS)?;
+    follow(example)?;
+    let calls_there = calls(h4, "k3os-latest")?;
+    ensure!(
+        calls_there.len() == 1 && calls_there[0].1.contains("k3os --debug upgrade --kernel"),
+        "{calls_there:?}"
+    );
+    admin.is_at_rest()?;
+
+    // what people wrote outlives the operator
+    admin.control.run("disable", &["--yes"])?.checked()?;
+    ensure!(admin.items("plans -A")?.len() == 3);
+    ensure!(
+        admin
+            .kubectl("get role -n k3os-system smartup-controller")
+            .is_err()
+    );
+    Ok(())
+}
