@@ -1,0 +1,17 @@
+name: make
+description: Runs make as root, which the lab requires, with the runner's toolchains.
+inputs:
+  arguments:
+    description: The targets and variables for make.
+    required: true
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-go@v6
+      with: {go-version: stable, cache: false}
+    - uses: mamba-org/setup-micromamba@v2
+      with: {init-shell: none}
+    - shell: bash
+      env:
+        ARGUMENTS: ${{ inputs.arguments }}
+      run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" CARGO_INCREMENTAL=0 make $ARGUMENTS
