@@ -26,7 +26,7 @@ pub struct AdoptCommand {
     /// One of the cluster's servers, where there is no file yet
     #[arg(value_name = "SERVER", requires = "vip")]
     server: Option<SshHost>,
-    /// The floating address that the cluster gets: a free one in the servers' subnet
+    /// Virtual IP (VIP) for the API: an unused address in the subnet of all servers and agent nodes
     #[arg(long, value_name = "ADDR", requires = "server")]
     vip: Option<Vip>,
     /// The file that describes the cluster, or will

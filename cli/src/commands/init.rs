@@ -14,9 +14,10 @@ use lifecycle::setup::VrrpChoice;
 
 /// Make this host the first server of a new cluster
 ///
-/// Installs what is missing, writes k3s's and keepalived's configuration, opens the firewall,
-/// starts all of it and waits until the API answers through the floating address. Run again, it
-/// changes only what differs. `smartup reset` undoes it.
+/// Installs missing packages, configures and starts k3s and keepalived, and waits until the API
+/// responds on the virtual IP. If the host has no firewall, installs firewalld, which blocks
+/// services other than SSH and the cluster. A second run changes only what differs. To revert the
+/// changes, run `smartup reset`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     smartup init --vip 10.0.0.10 --dry-run\n  \

@@ -43,8 +43,9 @@ enum OperatorAction {
         #[arg(long, value_name = "NAMESPACE")]
         plans: Option<PlanNamespace>,
     },
-    /// Write a Helm chart of the same into a new folder
+    /// Write the operator's Helm chart to a new directory
     Chart {
+        /// Directory to create for the chart
         folder: PathBuf,
         /// The image that the chart names, in the place of the one that smartup puts on every host
         #[arg(long, value_name = "REF")]

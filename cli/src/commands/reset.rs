@@ -22,12 +22,12 @@ use crate::remote::{RemoteHosts, parse_answer};
 use crate::signals::stop_on_signal;
 use lifecycle::Membership;
 
-/// Undo on this host exactly what smartup did
+/// Revert smartup's changes on this host, or with -f on all hosts
 ///
-/// Stops what it started, restores or removes the files that it wrote, takes back its firewall
-/// rules and kernel settings, and removes k3s's pods and data if smartup had k3s make them. Files
-/// that someone edited since are kept and named. With a file on all its hosts: agents first, the
-/// first server last.
+/// Stops the services that smartup started, restores or removes its files, and reverts its firewall
+/// rules and kernel settings. Removes the pods and data of k3s if smartup set up k3s. Files that
+/// were edited since are kept and listed. Packages remain installed unless you pass --packages.
+/// With -f, agent nodes are reset first and the first server last.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
     smartup reset --yes\n  \

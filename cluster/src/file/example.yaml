@@ -1,7 +1,7 @@
 # A highly available k3s cluster behind one address: smartup apply -f cluster.yaml
 # Only vip and hosts are needed. What is commented out shows another choice, or the default.
 
-# The floating address of the API: free, and in the subnet of the servers. With a prefix if it is not the subnet's.
+# Virtual IP (VIP) of the API, with an optional prefix length. Use an unused address in the subnet of all servers and agent nodes.
 vip: 10.0.0.10
 
 # Port of the API.

@@ -30,8 +30,8 @@ pub fn json_schema() -> Value {
 #[derive(JsonSchema)]
 #[schemars(title = "cluster.yaml", rename_all = "camelCase", deny_unknown_fields)]
 struct FileShape {
-    /// The floating address of the API, free and in the subnet of the servers, with or without a
-    /// prefix.
+    /// Virtual IP (VIP) of the API, with an optional prefix length. Use an unused address in the
+    /// subnet of all servers and agent nodes.
     #[schemars(schema_with = "text_schema")]
     vip: (),
     /// The hosts, at least one of them a server.

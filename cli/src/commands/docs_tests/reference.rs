@@ -21,7 +21,7 @@ fn the_reference_is_what_the_code_says() {
     ] {
         let path = in_repository(&format!("docs/reference/{name}.md"));
         let page = format!(
-            "<!-- Made from the code: {UPDATE}=1 make unit -->\n\n{}\n",
+            "<!-- Made from the code: {UPDATE}=1 cargo test -->\n\n{}\n",
             lines.join("\n").trim_end()
         );
         if std::env::var_os(UPDATE).is_some() {
@@ -29,7 +29,7 @@ fn the_reference_is_what_the_code_says() {
         }
         assert!(
             fs::read_to_string(path).unwrap() == page,
-            "{name}.md is out of date: {UPDATE}=1 make unit"
+            "{name}.md is out of date: {UPDATE}=1 cargo test"
         );
     }
 }
@@ -118,11 +118,14 @@ fn argument_row(arg: &Arg) -> String {
         if !values.is_empty() {
             meaning.push(format!("[one of: {}]", values.join(", ")));
         }
-        meaning.extend(
-            arg.get_default_values()
-                .iter()
-                .map(|value| format!("[default: {}]", value.display())),
-        );
+        let defaults: Vec<_> = arg
+            .get_default_values()
+            .iter()
+            .map(|value| value.display().to_string())
+            .collect();
+        if !defaults.is_empty() {
+            meaning.push(format!("[default: {}]", defaults.join(",")));
+        }
     }
     format!(
         "| {} | {} |",
