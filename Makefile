@@ -72,12 +72,14 @@ lab-binaries:
 site: $(TOOLS)/mdbook $(TOOLS)/lychee
 	.ci/site
 
-bench: lab lab-binaries $(BINARY)
+bench: lab $(BINARY)
+	integration/prepare-lab debian13 images kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench
 
 # ARGS="--seed 7 --minutes 60 --faults power,cut"
-soak: lab lab-binaries
+soak: lab
+	integration/prepare-lab debian13 images kubernetes kine
 	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
 

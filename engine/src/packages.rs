@@ -152,10 +152,10 @@ impl PackageInstaller {
     /// Refuses an installation that would remove other packages. For example, firewalld conflicts
     /// with cloud-init on Debian 13. Only apt resolves such a conflict without being asked to.
     ///
-    /// Without package lists, apt cannot simulate the installation, and this check passes.
-    async fn refuse_removals(self, package: &str) -> Result<()> {
+    /// Returns false if apt cannot simulate the installation, for example without package lists.
+    async fn check_for_removals(self, package: &str) -> Result<bool> {
         if self != Self::Apt {
-            return Ok(());
+            return Ok(true);
         }
         let args = ["--simulate", "--no-install-recommends", "install", package];
         let simulation = run_command(self.program(), &args, LIMIT).await?;
@@ -165,7 +165,7 @@ impl PackageInstaller {
             .filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next());
         let removed = removed.collect::<Vec<_>>().join(", ");
         if removed.is_empty() {
-            return Ok(());
+            return Ok(simulation.success());
         }
         Err(
             Error::refused(format!("installing {package} would remove {removed}")).hint(format!(
@@ -222,7 +222,7 @@ impl Step for PackageStep {
             return Err(tool.lacks_package(self.package));
         }
         if let Some(manager) = host.facts.manager {
-            manager.refuse_removals(self.package).await?;
+            manager.check_for_removals(self.package).await?;
         }
         Ok(StepState::drifted(format!("install {}", self.package)))
     }
@@ -233,6 +233,12 @@ impl Step for PackageStep {
             .facts
             .manager
             .ok_or_else(|| PackageInstaller::not_found_error().hint(hint.clone()))?;
+        // A refusal must precede the journal entries. Otherwise, `reset` would undo a later manual
+        // installation.
+        if !manager.check_for_removals(self.package).await? {
+            update_apt_lists(&hint).await?;
+            manager.check_for_removals(self.package).await?;
+        }
         host.journal.record(UndoRecord::Package {
             package: self.package.into(),
         })?;
@@ -250,21 +256,8 @@ impl Step for PackageStep {
             out = manager.install_package(self.package).await?;
         }
         if !out.success() && manager == PackageInstaller::Apt {
-            // apt does not fetch its lists by itself
-            let lists = run_command(
-                "apt-get",
-                &["-q", "-o", "DPkg::Lock::Timeout=120", "update"],
-                LIMIT,
-            )
-            .await?;
-            if !lists.success() {
-                return Err(Error::failed(format!(
-                    "apt-get update failed: {}",
-                    lists.last_lines(5)
-                ))
-                .hint(hint));
-            }
-            manager.refuse_removals(self.package).await?;
+            // The package lists may be outdated.
+            update_apt_lists(&hint).await?;
             out = manager.install_package(self.package).await?;
         }
         if !out.success() {
@@ -278,6 +271,16 @@ impl Step for PackageStep {
         }
         Ok(())
     }
+}
+
+/// Downloads apt's package lists, which apt does not do by itself. A failure gets `hint`.
+async fn update_apt_lists(hint: &str) -> Result<()> {
+    let args = ["-q", "-o", "DPkg::Lock::Timeout=120", "update"];
+    let output = run_command("apt-get", &args, LIMIT).await?;
+    if output.success() {
+        return Ok(());
+    }
+    Err(Error::failed(format!("apt-get update failed: {}", output.last_lines(5))).hint(hint))
 }
 
 /// True if `PATH` has this program.

@@ -118,9 +118,9 @@ impl Step for InstallStep {
 
 /// Adds the alternative to the hint of an error that prevents the installation of firewalld.
 fn suggest_no_firewall(error: Error) -> Error {
-    let alternative = "to continue without firewalld, set `firewall: false` in cluster.yaml or pass --no-firewall to init or join";
+    let alternative = "To continue without firewalld, set `firewall: false` in cluster.yaml or pass --no-firewall to init or join";
     let hint = match &error.hint {
-        Some(hint) => format!("{hint}; {alternative}"),
+        Some(hint) => format!("{hint}. {alternative}"),
         None => alternative.to_owned(),
     };
     error.hint(hint)

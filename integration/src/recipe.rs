@@ -241,7 +241,7 @@ impl Recipe<'_> {
             .context("cannot run bash")?;
         ensure!(
             status.success(),
-            "its script ended with {status}:\n{}\nhint: integration/setup installs what the scripts need",
+            "its script ended with {status}:\n{}\nhint: `integration/setup lab go` installs what the scripts need",
             tail(&fs::read_to_string(&log_path).unwrap_or_default(), 20)
         );
         // The layers become a host's `/`, which sshd wants to be nobody else's to write.

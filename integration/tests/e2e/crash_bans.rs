@@ -14,13 +14,13 @@ fn a_package_that_crashes_its_host_is_banned_until_the_ban_is_removed() -> Resul
     repository(agent)?;
     let admin = Admin::enables(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?;
     banned(&admin, agent).with_context(|| admin.state())?;
-    goes_on(&admin, agent).with_context(|| admin.state())?;
-    installed_after_all(&admin, agent).with_context(|| admin.state())?;
+    other_updates_continue(&admin, agent).with_context(|| admin.state())?;
+    installed_after_unban(&admin, agent).with_context(|| admin.state())?;
     lab.down()
 }
 
-/// A package whose script reboots the host, unless it may not: it is banned, and the node is given
-/// back.
+/// Publishes a package whose script reboots the host, and checks that the package is banned and the
+/// node is uncordoned.
 fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
     let script = "[ -e /root/risky-may ] || { echo >> /root/crashed; systemctl --no-block reboot; sleep infinity; }";
@@ -29,7 +29,7 @@ fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let run = admin.ended(host, &before)?;
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
 
-    // what, who, where, when and why
+    // The ban records its author, node, time and reason.
     let manager = admin.get("updatemanager default")?;
     ensure!(
         manager["spec"]["bannedPackages"] == json!(["risky=2"]),
@@ -65,8 +65,7 @@ fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
         "{shown}"
     );
 
-    // mending it has rebooted the host once more, and no more than that; now it is as it was, but
-    // for the package
+    // The repair attempt rebooted the host exactly once more.
     ensure!(
         host.read("/root/crashed")?.lines().count() == 2,
         "{}",
@@ -84,10 +83,10 @@ fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Somebody has mended the package. Another one is installed, and the banned one is not.
-fn goes_on(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Repairs the package, and checks that the next update skips only the banned package.
+fn other_updates_continue(admin: &Admin<'_>, host: &Host) -> Result<()> {
     host.run(["dpkg", "-i", "/root/risky_1.deb"])?;
-    // nothing starts but what is asked for
+    // This window never opens during the test, so only requested updates start.
     admin.spec(
         &json!({ "maintenanceWindows": [{ "schedule": "0 3 29 2 *", "duration": "0h01m" }] }),
     )?;
@@ -103,8 +102,8 @@ fn goes_on(admin: &Admin<'_>, host: &Host) -> Result<()> {
     admin.is_at_rest()
 }
 
-/// Somebody takes the ban back.
-fn installed_after_all(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Removes the ban, and checks that the package is then installed.
+fn installed_after_unban(admin: &Admin<'_>, host: &Host) -> Result<()> {
     admin.lists(host, &["risky=2"])?;
     host.write("/root/risky-may", 0o600, "")?;
     let before = admin.last_run(host)?;

@@ -163,8 +163,8 @@ fn is_private(lab: &Lab, admin: &Admin<'_>, page: &OpenPage<'_>, grant: &str) ->
     .shows(&["4 of 4 ready"])
 }
 
-/// Starts Prometheus and Alertmanager in a node's network. The rules do not wait: for how long they
-/// do, `make test-alerts` tries.
+/// Starts Prometheus and Alertmanager in a node's network. The alerts fire without their usual
+/// delay, which `deploy/monitoring/alerts-test.yaml` tests.
 fn start_monitoring(
     lab: &Lab,
     node: &Host,

@@ -29,7 +29,9 @@ fn an_installation_that_would_remove_a_package_is_refused() -> Result<()> {
     is_refused(&["--dry-run"])?;
     // A new cloud image has no package lists.
     h1.sh("rm -r /var/lib/apt/lists/* && apt-get clean")?;
-    is_refused(&[])
+    is_refused(&[])?;
+    h1.sh("! grep -si 'package.*firewalld' /var/lib/smartup/journal.jsonl")
+        .map(drop)
 }
 
 #[test]

@@ -253,10 +253,12 @@ impl LeadingController {
         let mut publisher = StandingPublisher::default();
         loop {
             tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
+                () = stop.cancelled() => {}
                 () = self.changed.notified() => tokio::time::sleep(DEBOUNCE).await,
                 () = tokio::time::sleep(pause) => {}
+            }
+            if stop.is_cancelled() {
+                return;
             }
             self.heartbeat.beat();
             let cluster = self.observed_cluster(plans.as_mut(), &mut earlier);
