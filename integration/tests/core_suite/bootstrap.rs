@@ -39,6 +39,13 @@ pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
     let agent_token = ticket(h2, "agent")?;
     join(h4, "agent", &agent_token)?.checked()?;
 
+    // A real k3s can notify systemd of its readiness after the node is already Ready.
+    for (host, unit) in [(h2, "k3s-server"), (h4, "k3s-agent")] {
+        until("k3s is active", LONG, || {
+            host.run(["systemctl", "is-active", unit]).map(Some)
+        })?;
+    }
+
     let join_args = |role| vec!["join", "--role", role, "--ticket", "-", "-o", "json"];
     for (host, args, input) in [
         (h1, vec!["init", "--vip", VIP, "-o", "json"], ""),
@@ -49,9 +56,10 @@ pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
         let output = host.exec_with(smartup_command(&args), input.as_bytes())?;
         let report: Value = serde_json::from_str(&output.checked()?)?;
         ensure!(report["changed"] == 0, "{}: {report}", host.name());
+        let after = processes(host)?;
         ensure!(
-            processes(host)? == before,
-            "{}: a service was restarted",
+            after == before,
+            "{}: a service was restarted: {before:?} {after:?}",
             host.name()
         );
     }

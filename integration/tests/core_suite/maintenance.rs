@@ -10,7 +10,7 @@ use crate::common::{FILE, LONG, answered, done};
 use crate::rolling_update::wait_for_application;
 
 /// The path of the newer k3s binary on the workstation.
-const NEWER_K3S: &str = "/root/k3s-newer";
+const NEWER_K3S: &str = "/root/k3s";
 
 fn k3s_version(host: &Host, binary: &str) -> Result<String> {
     let output = host.run([binary, "--version"])?;
