@@ -269,7 +269,7 @@ impl LeadingController {
                 (&mut channels, &mut publisher),
                 &mut throttle,
             );
-            pause = match shutdown::finish_pass(pass, stop).await {
+            pause = match shutdown::finish_pass(Box::pin(pass), stop).await {
                 None => return,
                 Some(Ok(pause)) => pause,
                 Some(Err(e)) => {
