@@ -14,7 +14,7 @@ pub fn failover(lab: &Lab, servers: &[&Host], agents: &[&Host]) -> Result<()> {
     let survivor = servers.iter().find(|server| server.is_up());
     let survivor = survivor.context("no server is left")?;
     let write = format!(
-        "k3s kubectl --server https://{}:9443 --request-timeout 2s annotate --overwrite namespace default failed={}",
+        "k3s kubectl --cache-dir /tmp/kubectl --server https://{}:9443 --request-timeout 2s annotate --overwrite namespace default failed={}",
         super::VIP,
         failed.name()
     );
