@@ -35,7 +35,13 @@ fn debian_12_13_and_testing_form_a_cluster_fail_over_and_reset() -> Result<()> {
         "h3, role: server",
     ];
     let control = Control::on(&lab, workstation.name(), &yaml("", &hosts))?;
-    let before = side_by_side(servers.map(|server| move || Before::of(server)))?;
+    let before = side_by_side(servers.map(|server| {
+        move || {
+            // Some units run only at the first boot.
+            server.reboot()?;
+            Before::of(server)
+        }
+    }))?;
 
     // Two servers join at the same time, although etcd admits only one member at a time.
     init(testing)?;
@@ -52,6 +58,7 @@ fn debian_12_13_and_testing_form_a_cluster_fail_over_and_reset() -> Result<()> {
     control.is_settled()?;
     control.run("doctor", &[])?.checked()?;
     control.run("reset", &["--yes"])?.checked()?;
-    std::iter::zip(&before, servers).try_for_each(|(before, server)| before.unchanged(server))?;
+    let hosts = std::iter::zip(before, servers);
+    side_by_side(hosts.map(|(before, server)| move || before.unchanged_after_reboot(server)))?;
     lab.down()
 }
