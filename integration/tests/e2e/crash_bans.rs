@@ -23,8 +23,8 @@ fn a_package_that_crashes_its_host_is_banned_until_the_ban_is_removed() -> Resul
 /// node is uncordoned.
 fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
-    // apt holds an inhibitor lock, which systemd 257 also enforces for root.
-    let script = "[ -e /root/risky-may ] || { echo >> /root/crashed; systemctl --no-block --check-inhibitors=no reboot; sleep infinity; }";
+    // systemd 257 refuses `systemctl reboot` while apt holds its inhibitor lock.
+    let script = "[ -e /root/risky-may ] || { echo >> /root/crashed; systemctl --no-block start reboot.target; sleep infinity; }";
     release(host, "risky", 2, script)?;
     admin.updates(&["check"])?;
     let run = admin.ended(host, &before)?;

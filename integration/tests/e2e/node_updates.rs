@@ -33,7 +33,7 @@ make brandnew 1 true ''
 make clean 2 'date >> /root/clean-installed; sleep 86399 &' "$new"
 make failing 2 'exit 1' ''
 make hanging 2 'sleep infinity' ''
-make rebooting 2 'echo >> /root/rebooted; systemctl --no-block --check-inhibitors=no reboot; sleep infinity' ''
+make rebooting 2 'echo >> /root/rebooted; systemctl --no-block start reboot.target; sleep infinity' ''
 make served 2 true ''
 make slow 2 'echo >> /root/slow-began; while [ ! -e /root/slow-may-end ]; do echo at work; sleep 1; done' ''
 cd /srv/repo
