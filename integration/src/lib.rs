@@ -45,7 +45,7 @@ pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::{NETWORK, NETWORK6, PREFIX, PREFIX6};
 pub use recipe::Variant;
-pub use run::until;
+pub use run::{Violation, until};
 pub use seeded_rng::SeededRng;
 
 /// The flags without which no k3s works on this machine: from 1.35 on a kubelet refuses control

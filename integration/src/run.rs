@@ -61,12 +61,32 @@ fn line(command: &Command) -> String {
     line
 }
 
-/// From one question to the next.
+/// The bounds of the delay between two probes.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_millis(500);
 
-/// Asks `probe` again and again until it gives something; after `limit` it is an error that names
-/// `what` was awaited, and the last error that `probe` gave. Most questions are processes: what is
-/// waited for gets most of the machine.
+/// An error that stops [`until`] immediately. [`invariant!`](crate::invariant) creates this error.
+#[derive(Debug, thiserror::Error)]
+#[error("invariant violated: {0}")]
+pub struct Violation(pub String);
+
+/// Like `ensure!`, for a condition that must hold during the whole wait of [`until`].
+///
+/// [`until`] retries after a failed `ensure!`, so `ensure!` cannot detect a temporary violation.
+#[macro_export]
+macro_rules! invariant {
+    ($condition:expr, $($message:tt)+) => {
+        if !$condition {
+            return Err($crate::Violation(format!($($message)+)).into());
+        }
+    };
+}
+
+/// Calls `probe` until it returns a value, and retries after errors. The delay between two calls is
+/// seven times the duration of the last call, within 10 to 500 ms, so that probes use little CPU.
+///
+/// # Errors
+/// Returns a [`Violation`] immediately. After `limit`, returns a timeout error that names `what`
+/// and the last error of `probe`.
 pub fn until<T>(
     what: &str,
     limit: Duration,
@@ -78,6 +98,7 @@ pub fn until<T>(
         let last = match probe() {
             Ok(Some(found)) => return Ok(found),
             Ok(None) => None,
+            Err(error) if error.is::<Violation>() => return Err(error.context(what.to_owned())),
             Err(error) => Some(error),
         };
         if start.elapsed() >= limit {
@@ -87,6 +108,35 @@ pub fn until<T>(
                 None => anyhow::anyhow!(awaited),
             });
         }
-        std::thread::sleep((asked.elapsed() * 3).clamp(*PAUSE.start(), *PAUSE.end()));
+        std::thread::sleep((asked.elapsed() * 7).clamp(*PAUSE.start(), *PAUSE.end()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn until_retries_after_an_error() {
+        let mut calls = 0;
+        let result = until("the second call", TIMEOUT, || {
+            calls += 1;
+            anyhow::ensure!(calls > 1, "not yet");
+            Ok(Some(calls))
+        });
+        assert_eq!(result.unwrap(), 2);
+    }
+
+    #[test]
+    fn until_stops_at_a_temporary_violation() {
+        let mut calls = 0;
+        let result = until("the second call", TIMEOUT, || {
+            calls += 1;
+            invariant!(calls > 1, "call {calls}");
+            Ok(Some(()))
+        });
+        assert!(result.unwrap_err().is::<Violation>());
     }
 }

@@ -270,8 +270,6 @@ pub enum Command {
     Token,
     /// `k3s certificate …`
     Certificate,
-    /// `k3s secrets-encrypt …`
-    Encryption,
 }
 
 impl Command {
@@ -283,7 +281,6 @@ impl Command {
             Self::Snapshot => "etcd-snapshot",
             Self::Token => "token",
             Self::Certificate => "certificate",
-            Self::Encryption => "secrets-encrypt",
         }
     }
 
@@ -304,7 +301,6 @@ impl Command {
             Self::Snapshot => (SNAPSHOT, &[]),
             Self::Token => (ASKING, TOKEN),
             Self::Certificate => (CERTIFICATE, &[]),
-            Self::Encryption => (ASKING, &[]),
         };
         a.iter().chain(b)
     }

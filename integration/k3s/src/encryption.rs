@@ -1,8 +1,7 @@
-//! Secrets encrypted in etcd: the configuration that kube-apiserver reads, which all servers share,
-//! and `k3s secrets-encrypt`.
+//! Secrets encryption: the `EncryptionConfiguration` that all servers share, and the supervisor
+//! endpoint that enables encryption.
 
 use crate::cli::Parsed;
-use crate::client::server;
 use crate::layout::{Layout, write};
 use crate::supervisor::Supervisor;
 use crate::token::hash;
@@ -17,71 +16,6 @@ use std::time::Duration;
 
 /// On a server's Node: how far it is, and the hash of its configuration.
 const ANNOTATION: &str = "k3s.io/encryption-config-hash";
-/// kube-apiserver looks at its file once a minute.
-const RELOAD: Duration = Duration::from_secs(120);
-const RELOADED: &str =
-    "apiserver_encryption_config_controller_automatic_reload_last_timestamp_seconds";
-
-/// Runs `k3s secrets-encrypt <verb>`.
-///
-/// # Errors
-/// The server's own; a verb that is none.
-pub async fn command(verb: &str, flags: &Parsed) -> Result<()> {
-    let (request, done) = match verb {
-        "status" => (Value::Null, ""),
-        "enable" => (json!({"enable": true}), "secrets-encryption enabled"),
-        "disable" => (json!({"enable": false}), "secrets-encryption disabled"),
-        "rotate-keys" => (
-            json!({"stage": "rotate_keys"}),
-            "keys rotated, reencryption finished",
-        ),
-        other => bail!("No help topic for '{other}'"),
-    };
-    let layout = Layout::new(flags.one("data-dir").unwrap_or_default());
-    let remote = server(
-        &layout,
-        flags.one("server").unwrap_or_default(),
-        flags.one("token"),
-    )
-    .await?;
-    if request.is_null() {
-        let status: Value =
-            serde_json::from_slice(&remote.get("/v1-k3s/encrypt/status", &[]).await?)?;
-        if flags.one("output") == Some("json") {
-            println!("{status:#}");
-        } else {
-            print!("{}", shown(&status));
-        }
-        return Ok(());
-    }
-    remote
-        .put("/v1-k3s/encrypt/config", &request, RELOAD)
-        .await
-        .context("see server log for details")?;
-    println!("{done}");
-    Ok(())
-}
-
-fn shown(status: &Value) -> String {
-    let Some(enabled) = status["enable"].as_bool() else {
-        return "Encryption Status: Disabled, no configuration file found\n".to_owned();
-    };
-    let text = |key: &str| status[key].as_str().unwrap_or_default();
-    let hashes = if status["hashmatch"] == true {
-        "All hashes match"
-    } else {
-        text("hasherror")
-    };
-    let key = text("activekey").split_once(' ').map(|(kind, name)| {
-        format!("\nActive  Key Type  Name\n------  --------  ----\n *      {kind}   {name}\n")
-    });
-    format!(
-        "Encryption Status: {}\nCurrent Rotation Stage: {}\nServer Encryption Hashes: {hashes}\n{}",
-        if enabled { "Enabled" } else { "Disabled" },
-        text("stage"),
-        key.unwrap_or_default()
-    )
-}
 
 /// Keys of one kind; the first one encrypts, if any does.
 #[derive(Debug, PartialEq, Eq)]
@@ -203,70 +137,16 @@ async fn annotate(layout: &Layout, client: &Client, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// What `k3s secrets-encrypt status` shows.
+/// Handles `PUT /v1-k3s/encrypt/config`. The other servers load the change at their next start.
 ///
 /// # Errors
-/// The API's own; a configuration that cannot be read.
-pub async fn status(supervisor: &Supervisor) -> Result<Value> {
-    let Some(config) = Config::read(&supervisor.layout, &supervisor.encryption)? else {
-        return Ok(json!({"stage": "", "activekey": ""}));
-    };
-    let servers = ListParams::default().labels("node-role.kubernetes.io/control-plane=true");
-    let mut known = Vec::new();
-    for node in Api::<Node>::all(supervisor.kube.clone())
-        .list(&servers)
-        .await?
-    {
-        let name = node.metadata.name.unwrap_or_default();
-        known.extend(
-            node.metadata
-                .annotations
-                .and_then(|mut all| all.remove(ANNOTATION))
-                .map(|state| (name, state)),
-        );
-    }
-    let own = known
-        .iter()
-        .find(|(name, _)| *name == supervisor.node)
-        .with_context(|| format!("missing annotation on node {}", supervisor.node))?;
-    let other = known.iter().find(|(_, state)| *state != own.1);
-    let kind = if config.provider == "aescbc" {
-        "AES-CBC"
-    } else {
-        "XSalsa20-POLY1305"
-    };
-    let names: Vec<String> = config
-        .keys
-        .iter()
-        .map(|key| format!("{kind} {}", key["name"].as_str().unwrap_or_default()))
-        .collect();
-    let (active, inactive) = names.split_at(usize::from(config.enabled).min(names.len()));
-    let mut status = json!({
-        "stage": own.1.split('-').next(),
-        "activekey": active.first().cloned().unwrap_or_default(),
-        "enable": config.enabled,
-        "hashmatch": other.is_none(),
-        "inactivekeys": inactive,
-    });
-    if let Some((name, _)) = other {
-        status["hasherror"] = format!("hash does not match between {} and {name}", own.0).into();
-    }
-    Ok(status)
-}
-
-/// Does what `k3s secrets-encrypt` asks for, on this server; the others follow at their next start.
-///
-/// # Errors
-/// The API's and etcd's own; a change of keys where there are none.
+/// Fails if the request has no `enable` field, if there is no key, or if the API or etcd fails.
 pub async fn change(supervisor: &Supervisor, request: &Value) -> Result<()> {
     let layout = &supervisor.layout;
     let config = Config::read(layout, &supervisor.encryption)?;
-    match (
-        request["enable"].as_bool(),
-        request["stage"].as_str(),
-        config,
-    ) {
-        (Some(true), _, None) => {
+    let enable = request["enable"].as_bool();
+    match (enable.context("key rotation is not supported")?, config) {
+        (true, None) => {
             info!(
                 "Enabling secrets encryption with identity provider, restart with secrets-encryption"
             );
@@ -278,14 +158,14 @@ pub async fn change(supervisor: &Supervisor, request: &Value) -> Result<()> {
             .write(layout, "start")?;
             save(supervisor).await
         }
-        (Some(enable), _, Some(config)) if enable == config.enabled => Ok(()),
-        (Some(true), _, Some(config)) if config.keys.is_empty() => {
+        (enable, Some(config)) if enable == config.enabled => Ok(()),
+        (true, Some(config)) if config.keys.is_empty() => {
             bail!(
                 "cannot enable secrets encryption with {} key type, no keys found",
                 config.provider
             )
         }
-        (Some(enable), _, Some(mut config)) => {
+        (enable, Some(mut config)) => {
             config.enabled = enable;
             config.write(layout, "start")?;
             save(supervisor).await?;
@@ -293,32 +173,7 @@ pub async fn change(supervisor: &Supervisor, request: &Value) -> Result<()> {
             encrypt_again(&supervisor.kube).await?;
             annotate(layout, &supervisor.kube, &supervisor.node).await
         }
-        (None, Some("rotate_keys"), Some(mut config)) => {
-            let status = status(supervisor).await?;
-            if status["hashmatch"] != true {
-                bail!("{}", status["hasherror"].as_str().unwrap_or_default());
-            }
-            let before = last_reload(&supervisor.kube).await?;
-            config.new_key(&format!(
-                "{}key-{}",
-                config.provider,
-                jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ")
-            ))?;
-            config.enabled = true;
-            config.write(layout, "reencrypt_active")?;
-            save(supervisor).await?;
-            reloaded(&supervisor.kube, before).await?;
-            encrypt_again(&supervisor.kube).await?;
-            config.keys.truncate(1);
-            config.write(layout, "reencrypt_finished")?;
-            annotate(layout, &supervisor.kube, &supervisor.node).await?;
-            save(supervisor).await
-        }
-        (_, stage, None) => bail!(
-            "{}: no encryption configuration",
-            stage.unwrap_or("disable")
-        ),
-        (None, stage, Some(_)) => bail!("unknown stage {} requested", stage.unwrap_or_default()),
+        (false, None) => bail!("disable: no encryption configuration"),
     }
 }
 
@@ -357,30 +212,6 @@ async fn encrypt_again(client: &Client) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// When kube-apiserver last took a changed configuration; empty if it never did.
-async fn last_reload(client: &Client) -> Result<String> {
-    let metrics = client
-        .request_text(hyper::Request::get("/metrics").body(Vec::new())?)
-        .await?;
-    let line = metrics.lines().find(|line| line.starts_with(RELOADED));
-    Ok(line
-        .and_then(|line| line.rsplit(' ').next())
-        .unwrap_or_default()
-        .to_owned())
-}
-
-async fn reloaded(client: &Client, before: String) -> Result<()> {
-    let waited = async {
-        while last_reload(client).await? == before {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-        anyhow::Ok(())
-    };
-    tokio::time::timeout(RELOAD, waited)
-        .await
-        .context("apiserver has not reloaded encryption configuration")?
 }
 
 #[cfg(test)]

@@ -53,7 +53,6 @@ COMMANDS:
    ctr              Run ctr
    token            Manage tokens
    etcd-snapshot    Trigger an immediate etcd snapshot
-   secrets-encrypt  Control secrets encryption and keys rotation
    certificate      Manage K3s certificates
 
 GLOBAL OPTIONS:
@@ -96,7 +95,6 @@ fn dispatch() -> Result<()> {
         "etcd-snapshot" => run(Command::Snapshot, rest),
         "token" => run(Command::Token, rest),
         "certificate" => run(Command::Certificate, rest),
-        "secrets-encrypt" => run(Command::Encryption, rest),
         "kubectl" => kubectl(&rest),
         "ctr" => ctr(&rest),
         "--version" | "-v" => {
@@ -187,7 +185,6 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
             Command::Snapshot => snapshot::command(&verb, &flags).await,
             Command::Token => tokens::command(&verb, &flags).await,
             Command::Certificate => certificates::command(&verb, &flags),
-            Command::Encryption => encryption::command(&verb, &flags).await,
         }
     };
     // On a worker: children end with the thread that started them, and workers last.

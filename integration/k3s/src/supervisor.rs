@@ -54,7 +54,6 @@ const SERVERS_PATHS: &[&str] = &[
     "/v1-k3s/server-bootstrap",
     "/db/info",
     "/v1-k3s/token",
-    "/v1-k3s/encrypt/status",
     "/v1-k3s/encrypt/config",
 ];
 
@@ -185,10 +184,6 @@ impl Supervisor {
                     error!("{e:#}");
                     status(StatusCode::BAD_REQUEST, "BadRequest", &format!("{e:#}"))
                 }
-            },
-            "/v1-k3s/encrypt/status" => match encryption::status(self).await {
-                Ok(status) => json(&status),
-                Err(e) => internal(&format!("{e:#}")),
             },
             "/v1-k3s/config" => json(&self.config),
             "/v1-k3s/client-ca.crt" => self.file(&["tls/client-ca.crt"]),

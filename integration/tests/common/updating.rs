@@ -100,6 +100,21 @@ pub fn is_ready(node: &Value) -> bool {
         .any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
 
+/// Returns the API path for `RESOURCE [NAME]`, if tests poll the resource.
+fn polled_path(what: &str) -> Option<String> {
+    let (resource, name) = what.split_once(' ').unwrap_or((what, ""));
+    let namespaced = |group, plural| format!("/apis/{group}/v1/namespaces/{NAMESPACE}/{plural}");
+    let collection = match resource.trim_end_matches('s') {
+        _ if name.contains(' ') => return None,
+        "node" => "/api/v1/nodes".to_owned(),
+        "lease" => namespaced("coordination.k8s.io", "leases"),
+        "nodeupdate" => namespaced("maintenance.virtuozzo.io", "nodeupdates"),
+        "updatemanager" => namespaced("maintenance.virtuozzo.io", "updatemanagers"),
+        _ => return None,
+    };
+    Some(format!("{collection}/{name}"))
+}
+
 /// What somebody sees and does who is on none of the cluster's hosts.
 pub struct Admin<'a> {
     pub control: Control<'a>,
@@ -140,10 +155,18 @@ impl<'a> Admin<'a> {
         ))
     }
 
+    /// Returns the result of `kubectl get WHAT`.
+    ///
+    /// Tests poll a few resources continuously. These resources are read with curl, because
+    /// starting kubectl for each poll used an eighth of the machine's CPU time. If curl fails,
+    /// kubectl retries the request and explains the error.
     pub fn get(&self, what: &str) -> Result<Value> {
-        Ok(serde_json::from_str(
-            &self.kubectl(&format!("get -o json {what}"))?,
-        )?)
+        let direct = polled_path(what).and_then(|path| {
+            let command = ["sh", "-ec", include_str!("api-get.sh"), KUBECONFIG, &path];
+            self.control.host.run(command).ok()
+        });
+        let json = direct.map_or_else(|| self.kubectl(&format!("get -o json {what}")), Ok)?;
+        Ok(serde_json::from_str(&json)?)
     }
 
     pub fn items(&self, what: &str) -> Result<Vec<Value>> {

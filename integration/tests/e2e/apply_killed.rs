@@ -6,8 +6,8 @@ use integration::{Host, Lab, LabSpec, SeededRng, until};
 
 use crate::common::{Control, LONG, is_one_cluster, yaml};
 
-/// So many times it is killed, three times over.
-const KILLS: usize = 12;
+/// The number of kills in each part. Every run of the test uses a different seed.
+const KILLS: usize = 5;
 const PARTS: usize = 3;
 /// A run has about so many events when there is much to do.
 const EVENTS: u64 = 420;

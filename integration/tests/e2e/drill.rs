@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, Outcome, Running, until};
 use serde_json::Value;
 
-use crate::common;
+use crate::common::reader::PageReader;
 use crate::common::{CLUSTER, Control, LONG, cluster, holders, is_one_cluster, yaml};
 
 /// Soon after this the host itself has undone what was done to it, whoever is gone.
@@ -297,18 +297,6 @@ fn what_was_done_is_undone_whoever_dies() -> Result<()> {
             until("nothing is left", LONG, || Ok(is_clean(host).ok()))?;
         }
     }
-    // and the next one can begin
-    ensure!(scene.drilled("keepalived")?.len() == 1);
-    Ok(())
-}
-
-#[test]
-fn as_the_page_says() -> Result<()> {
-    let lab = common::cluster()?;
-    // a drill refuses a cluster in which a server is still starting
-    for server in &lab.hosts()[..3] {
-        integration::wait_for_readyz(server)?;
-    }
-    common::reader::PageReader::on(&lab, lab.host("h5")?)
-        .follows(include_str!("../../../docs/usage/drill.md"))
+    // The commands in the documentation show that the next drill can start.
+    PageReader::on(&lab, scene.control.host).follows(include_str!("../../../docs/usage/drill.md"))
 }

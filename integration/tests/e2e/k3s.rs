@@ -3,9 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{
-    Host, Lab, LabSpec, Outcome, etcdctl, k3s_flags, stored_secret, until, wait_for_readyz,
-};
+use integration::{Host, Lab, LabSpec, Outcome, etcdctl, k3s_flags, until, wait_for_readyz};
 
 const SECRET: &str = "a-lab-secret";
 const LONG: Duration = Duration::from_secs(180);
@@ -690,90 +688,6 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
         names.contains("namespace/before") && !names.contains("namespace/after"),
         "{names}"
     );
-    lab.down()
-}
-
-fn encrypted(lab: &Lab) -> Result<&Host> {
-    let h1 = lab.host("h1")?;
-    install(
-        h1,
-        "server",
-        &format!("K3S_TOKEN={SECRET}"),
-        &format!("--cluster-init --secrets-encryption {SERVER}"),
-    )?;
-    start(h1, "server")?;
-    wait_for_readyz(h1)?;
-    kubectl(
-        h1,
-        "create secret generic known --from-literal=word=plain-text",
-    )?;
-    assert!(stored_secret(h1, "known")?.starts_with("k8s:enc:aescbc:v1:aescbckey:"));
-    Ok(h1)
-}
-
-#[test]
-fn secrets_are_encrypted_and_certificates_renewed() -> Result<()> {
-    let lab = lab(1)?;
-    let h1 = encrypted(&lab)?;
-    let status = || h1.run([&["k3s", "secrets-encrypt", "status"][..], &ASK].concat());
-    until("the server's Node tells its keys", LONG, || {
-        Ok(status()
-            .is_ok_and(|s| s.contains("Server Encryption Hashes: All hashes match"))
-            .then_some(()))
-    })?;
-    assert!(
-        status()?.starts_with("Encryption Status: Enabled\nCurrent Rotation Stage: start\n"),
-        "{}",
-        status()?
-    );
-
-    let checked = h1.run(["k3s", "certificate", "check", "--output", "json"])?;
-    assert!(
-        checked.contains("serving-kube-apiserver.crt") && !checked.contains("WARNING"),
-        "{checked}"
-    );
-    let serials = || {
-        h1.sh("cd /var/lib/rancher/k3s/server/tls; for f in client-ca client-admin; do openssl x509 -noout -serial -in $f.crt; done")
-    };
-    let before = serials()?;
-    h1.run(["systemctl", "stop", "k3s-server"])?;
-    h1.run(["k3s", "certificate", "rotate"])?;
-    start(h1, "server")?;
-    wait_for_readyz(h1)?;
-    let (before, after) = (before.lines().collect::<Vec<_>>(), serials()?);
-    assert!(
-        after.starts_with(before[0]) && !after.ends_with(&format!("{}\n", before[1])),
-        "{before:?} {after}"
-    );
-    assert!(kubectl(h1, "get secret known -o jsonpath='{.data.word}'")?.starts_with("cGxhaW4"));
-    lab.down()
-}
-
-/// By itself: kube-apiserver looks at its keys once a minute.
-#[test]
-fn keys_of_secrets_are_rotated() -> Result<()> {
-    let lab = lab(1)?;
-    let h1 = encrypted(&lab)?;
-    // a server is refused that has not said yet which keys it has
-    until("h1 has said which keys it has", LONG, || {
-        let node = kubectl(h1, "get node h1 -o yaml")?;
-        Ok(node.contains("k3s.io/encryption-config-hash").then_some(()))
-    })?;
-    h1.run([&["k3s", "secrets-encrypt", "rotate-keys"][..], &ASK].concat())?;
-    let now = stored_secret(h1, "known")?;
-    assert!(now.starts_with("k8s:enc:aescbc:v1:aescbckey-2"), "{now}");
-    h1.run([&["k3s", "secrets-encrypt", "disable"][..], &ASK].concat())?;
-    // kube-apiserver reads its configuration again within a minute, and writes with it from then on
-    let mut writes = 0;
-    until("a Secret is written in the clear", LONG, || {
-        writes += 1;
-        kubectl(
-            h1,
-            &format!("label --overwrite secret known write={writes}"),
-        )?;
-        let is_plain = stored_secret(h1, "known")?.contains("plain-text");
-        Ok(is_plain.then_some(()))
-    })?;
     lab.down()
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use integration::clock::now;
 use integration::outage::longest;
 use integration::writes::GAP;
-use integration::{Host, Lab, LabSpec, until};
+use integration::{Host, Lab, LabSpec, invariant, until};
 use serde_json::{Value, json};
 
 use crate::common::updating::{Admin, name, put_command, release, repository, text, version};
@@ -133,12 +133,22 @@ fn versions(admin: &Admin<'_>) -> Result<BTreeMap<String, String>> {
 }
 
 #[test]
-fn servers_first_one_at_a_time_beside_packages() -> Result<()> {
+fn certificate_renewal_rolling_upgrade_and_rollback() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
     };
-    let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
+    let all = [h1, h2, h3, h4];
+    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    renews_certificates_without_a_drain(&admin, all).context("certificate renewal")?;
+    upgrades_servers_before_agents(&lab, &admin, all).context("rolling upgrade")?;
+    rolls_back_and_bans_a_broken_release(&admin, all).context("rollback")
+}
+
+fn upgrades_servers_before_agents(lab: &Lab, admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
+    let [h1, h2, h3, h4] = all;
+    let servers = [h1, h2, h3];
+    allow_jobs(admin)?;
     for server in servers {
         publish(server, NEW)?;
     }
@@ -152,15 +162,17 @@ fn servers_first_one_at_a_time_beside_packages() -> Result<()> {
             release(host, "other", 2, "true")
         }
     }))?;
-    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
-    allow_jobs(&admin)?;
-    let writes = writes(&lab, h1)?;
+    admin.updates(&["check"])?;
+    for host in all {
+        admin.lists(host, &["other=2"])?;
+    }
+    let writes = writes(lab, h1)?;
     let began = now();
     let host = json!({ "drainCommand": "before", "releaseCommand": "after" });
     admin.spec(&json!({ "k3sVersion": NEW, "host": host, "suspend": false }))?;
     until("all run the new k3s", ROLLING, || {
-        let now = versions(&admin)?;
-        ensure!(
+        let now = versions(admin)?;
+        invariant!(
             now["h4"] == OLD || servers.iter().all(|server| now[server.name()] == NEW),
             "an agent came before a server: {now:?}"
         );
@@ -184,7 +196,7 @@ fn servers_first_one_at_a_time_beside_packages() -> Result<()> {
             told.contains("before\nafter\n") && told.ends_with("after\n"),
             "{told}"
         );
-        conditions_are_over(&admin, host)?;
+        conditions_are_over(admin, host)?;
     }
     let status = admin.get("updatemanager default")?["status"]["k3s"].clone();
     ensure!(
@@ -194,17 +206,12 @@ fn servers_first_one_at_a_time_beside_packages() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn what_does_not_run_is_taken_back_and_banned() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4, _] = lab.hosts() else {
-        bail!("there are five hosts")
-    };
-    let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
+fn rolls_back_and_bans_a_broken_release(admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
+    let [h1, h2, h3, h4] = all;
+    let servers = [h1, h2, h3];
     for host in all {
         put_broken(host)?;
     }
-    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
     admin.spec(&json!({ "k3sVersion": BROKEN }))?;
     let banned = until("it is banned", ROLLING, || {
         let spec = admin.get("updatemanager default")?["spec"].clone();
@@ -215,19 +222,14 @@ fn what_does_not_run_is_taken_back_and_banned() -> Result<()> {
     .with_context(|| admin.state())?;
     ensure!(banned == "k3s=1.37.4+k3s1", "{banned}");
     admin.is_free()?;
-    ensure!(versions(&admin)?.values().all(|v| v == OLD));
+    ensure!(versions(admin)?.values().all(|v| v == NEW));
     is_one_cluster(&servers, &[h4])?;
     ensure!(holders(&servers)?.len() == 1);
     Ok(())
 }
 
-#[test]
-fn certificates_are_renewed_without_a_drain() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4, _] = lab.hosts() else {
-        bail!("there are five hosts")
-    };
-    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+fn renews_certificates_without_a_drain(admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
+    let [h1, h2, h3, h4] = all;
     let before = admin.last_run(h1)?;
     h1.write(SCHEDULER, 0o644, ENDED)?;
     admin.updates(&["check"])?;

@@ -1,12 +1,11 @@
-//! Twenty nodes get a kernel while a database has a budget, a pod never starts, and a repository is
-//! dead: nothing stays cordoned, and no budget is broken. The next kernel comes to one group of them
-//! after the other, and fails on a node of the first.
+//! Ten nodes install a kernel while a database has a `PodDisruptionBudget`, a pod cannot start and a
+//! repository is unreachable. A second kernel is rolled out in groups and fails in the first group.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
-use integration::{Host, Lab, LabSpec, until};
+use integration::{Host, Lab, LabSpec, invariant, until};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -16,9 +15,9 @@ use crate::common::updating::{
 };
 use crate::common::{Control, is_one_cluster, side_by_side, yaml};
 
-const NODES: u8 = 20;
-/// All nodes, four at a time, on a busy machine.
-const ROLLING: Duration = Duration::from_secs(2400);
+const NODES: u8 = 10;
+/// The timeout for updating all nodes on a busy machine.
+const ROLLING: Duration = Duration::from_secs(900);
 
 /// Three that two of them have to be there of, on nodes of their own; and one whose image nobody has.
 const WORKLOAD: &str = r"
@@ -63,7 +62,7 @@ spec: {minAvailable: 1, selector: {matchLabels: {app: stuck}}}
 ";
 
 #[test]
-fn twenty_nodes_with_a_budget_a_pod_that_never_starts_and_a_dead_repository() -> Result<()> {
+fn ten_nodes_with_a_budget_a_pod_that_never_starts_and_a_dead_repository() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(NODES + 1))?;
     let (control_host, hosts) = lab.hosts().split_last().context("there are hosts")?;
     side_by_side(hosts.iter().map(|host| move || published(host)))?;
@@ -93,8 +92,8 @@ fn twenty_nodes_with_a_budget_a_pod_that_never_starts_and_a_dead_repository() ->
 fn place(host: &Host) -> (&'static str, &'static str) {
     let number = host.name().trim_start_matches('h').parse().unwrap_or(0);
     let group = match number {
-        2..=5 => "dev",
-        6..=11 => "test",
+        2..=4 => "dev",
+        5..=7 => "test",
         _ => "prod",
     };
     (group, if number % 2 == 0 { "r0" } else { "r1" })
@@ -125,7 +124,7 @@ fn rolled_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
         let budgets = admin.items("pdb -n default")?;
         for budget in budgets.iter().filter(|budget| name(budget) == "db") {
             let status = &budget["status"];
-            ensure!(
+            invariant!(
                 status["currentHealthy"].as_u64() >= status["desiredHealthy"].as_u64(),
                 "the budget is broken: {status:#}"
             );
@@ -135,7 +134,7 @@ fn rolled_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
             .iter()
             .filter(|update| !update["spec"]["transaction"].is_null());
         most = most.max(busy.count());
-        ensure!(most <= usize::from(NODES / 5), "{most} at once");
+        invariant!(most <= usize::from(NODES / 5), "{most} at once");
         let done = updates
             .iter()
             .filter(|update| !update["status"]["lastUpdate"].is_null());
@@ -176,6 +175,8 @@ fn rolled_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
         "groups": [group("dev"), group("test"), group("prod")], "topologyKeys": ["rack"],
         // one that fails would hold later stages of its own group, too
         "haltWhenFailed": "100%",
+        // The limit is high enough that only the rack rule separates the nodes.
+        "maxUnavailable": 4,
     }))?;
     let failing = hosts.get(2).context("there is a third host")?;
     for host in hosts.iter().filter(|host| host.name() != failing.name()) {

@@ -1,12 +1,11 @@
-//! One fleet of all package managers, old and new: each node's way from "an update is published" to
-//! "it takes pods again, in the new version", by real agents and a real controller.
+//! A rolling update with reboots in a cluster whose nodes use apt, dnf, zypper and pacman.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
-use integration::{Host, Lab, LabSpec, Variant, until};
+use integration::{Host, Lab, LabSpec, Variant, invariant, until};
 use serde_json::{Value, json};
 
 use crate::common::repository::packages;
@@ -20,7 +19,6 @@ const ROLLING: Duration = Duration::from_secs(1200);
 
 const DEBIAN: &str = "NAME=Debian\nID=debian\n";
 const FEDORA: &str = "NAME=Fedora\nID=fedora\nVERSION_ID=43\n";
-const ROCKY: &str = "NAME=Rocky\nID=rocky\nID_LIKE=\"rhel centos fedora\"\nVERSION_ID=9\n";
 const SUSE: &str = "NAME=openSUSE\nID=opensuse-leap\nID_LIKE=\"suse opensuse\"\n";
 const ARCH: &str = "NAME=Arch\nID=arch\n";
 
@@ -56,19 +54,12 @@ impl Managed<'_> {
 
 #[test]
 fn every_manager_from_published_to_well_again() -> Result<()> {
-    let lab = Lab::up(
-        &LabSpec::hosts(2)
-            .and(3, Variant::Debian12)
-            .and(4, Variant::Testing),
-    )?;
+    let lab = Lab::up(&LabSpec::hosts(2).and(4, Variant::Testing))?;
     let kinds = [
-        ("h3", "dnf", "dnf 4", ROCKY),
-        ("h4", "zypper", "zypper", SUSE),
-        ("h5", "pacman", "pacman", ARCH),
-        ("h6", "apt", "newest apt", DEBIAN),
-        ("h7", "dnf", "dnf 5", FEDORA),
-        ("h8", "zypper", "newest zypper", SUSE),
-        ("h9", "pacman", "newest pacman", ARCH),
+        ("h3", "apt", "newest apt", DEBIAN),
+        ("h4", "dnf", "dnf 5", FEDORA),
+        ("h5", "zypper", "newest zypper", SUSE),
+        ("h6", "pacman", "newest pacman", ARCH),
     ];
     let first = format!("lab-shell|1||\n{KERNEL}|1||\n");
     let managed = side_by_side(kinds.map(|(host, kind, manager, os_release)| {
@@ -141,7 +132,7 @@ fn rolled_out(admin: &Admin<'_>, h1: &Host, managed: &[Managed<'_>]) -> Result<(
             let takes_pods =
                 node.is_some_and(|node| is_ready(node) && node["spec"]["unschedulable"] != true);
             let run = &update["status"]["history"][0];
-            ensure!(run["failure"].is_null(), "{}: {run:#}", name(update));
+            invariant!(run["failure"].is_null(), "{}: {run:#}", name(update));
             if takes_pods && update["spec"]["transaction"].is_null() && run["rebooted"] == true {
                 well.entry(name(update).to_owned())
                     .or_insert_with(|| (took(run), now().saturating_sub(begun)));

@@ -515,6 +515,11 @@ fn apt() -> Result<()> {
 }
 
 #[test]
+fn debian13_apt() -> Result<()> {
+    course("apt", "apt", Variant::Debian13)
+}
+
+#[test]
 fn dnf() -> Result<()> {
     course("dnf", "dnf4", Variant::Debian12)
 }

@@ -1,7 +1,7 @@
 //! New hosts take the place of old ones.
 
 use anyhow::{Result, bail, ensure};
-use integration::{Host, Lab, LabSpec, smartup_command, until};
+use integration::{Host, Lab, LabSpec, invariant, smartup_command, until};
 
 use crate::common;
 use crate::common::{CLUSTER, Control, FILE, LONG, answered, cluster, smartup, status, yaml};
@@ -52,7 +52,7 @@ fn a_new_host_comes_before_the_old_one_goes() -> Result<()> {
     until("it goes on", LONG * 2, || {
         let again = replace("h1", "h4")?;
         let busy = again.stderr.contains("another");
-        ensure!(again.ok() || busy, "{again:?}");
+        invariant!(again.ok() || busy, "{again:?}");
         Ok(again.ok().then_some(()))
     })?;
     answered(&lab)?;

@@ -103,7 +103,7 @@ fn an_agent_has_no_secret_that_opens_more_than_its_own() -> Result<()> {
         "a server has it, or the search is blind"
     );
     ensure!(!finds(h4, &secret)?, "the agent has the cluster's secret");
-    for path in ["/v1-k3s/server-bootstrap", "/v1-k3s/encrypt/status"] {
+    for path in ["/v1-k3s/server-bootstrap", "/v1-k3s/encrypt/config"] {
         let said = answer(h4, path)?;
         ensure!(
             !said.contains("200") && said.trim().len() == 11,

@@ -2,7 +2,7 @@
 //! on a small cluster.
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Host, Lab, LabSpec, until};
+use integration::{Host, Lab, LabSpec, invariant, until};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
@@ -80,7 +80,7 @@ fn rebooted_as_others_say(admin: &Admin<'_>, h2: &Host, h3: &Host) -> Result<()>
     until("both wait for the window", LONG, || {
         let closed = |host: &Host| -> Result<bool> {
             let update = admin.update_of(host)?;
-            ensure!(update["spec"]["transaction"].is_null(), "{update:#}");
+            invariant!(update["spec"]["transaction"].is_null(), "{update:#}");
             Ok(update["status"]["reboot"]["needed"] == "yes")
         };
         let shown = admin.updates(&["status"])?;
@@ -94,7 +94,7 @@ fn rebooted_as_others_say(admin: &Admin<'_>, h2: &Host, h3: &Host) -> Result<()>
             .iter()
             .filter(|u| !u["spec"]["transaction"].is_null())
             .count();
-        ensure!(busy <= 1, "{updates:#?}");
+        invariant!(busy <= 1, "{updates:#?}");
         let done = |host: &Host| {
             updates.iter().any(|u| {
                 common::updating::name(u) == host.name()
