@@ -437,9 +437,36 @@ mod tests {
                 Some(false)
             ]
         );
-        for user in ["system:k3s-controller", "system:node:n1"] {
-            assert_eq!(asked(user, [&plain, &others]), Some(true));
+        assert_eq!(asked("system:node:n1", [&plain, &others]), Some(true));
+    }
+
+    #[test]
+    fn the_credential_that_all_nodes_share_cannot_change_any_label() {
+        let request = json!({ "name": "n1", "userInfo": { "username": "system:k3s-controller" } });
+        let is_admitted = |before: &Value, after: &Value| {
+            admitted("smartup-node", &request, [before, after]) == Some(true)
+        };
+        let unlabeled = json!({ "metadata": { "labels": { "kubernetes.io/os": "linux" } } });
+        for label in [
+            "node-role.kubernetes.io/control-plane",
+            "node-role.kubernetes.io/etcd",
+            "kubernetes.io/hostname",
+            "plan.upgrade.cattle.io/k3s-server",
+            "disk",
+        ] {
+            let [first, second] = ["a", "b"].map(|value| {
+                let mut node = unlabeled.clone();
+                node["metadata"]["labels"][label] = json!(value);
+                node
+            });
+            assert!(!is_admitted(&unlabeled, &first), "added {label}");
+            assert!(!is_admitted(&first, &second), "changed {label}");
+            assert!(!is_admitted(&first, &unlabeled), "removed {label}");
         }
+        // Flannel writes its annotations with this credential.
+        let mut annotated = unlabeled.clone();
+        annotated["metadata"]["annotations"] = json!({ "flannel.alpha.coreos.com/x": "" });
+        assert!(is_admitted(&unlabeled, &annotated));
     }
 
     #[test]

@@ -132,10 +132,12 @@ fn a_node_puts_no_marks_on_nodes(agent: &Host) -> Result<()> {
     let suspend = r#"{"labels":{"maintenance.virtuozzo.io/suspend":""}}"#;
     let run =
         r#"{"annotations":{"maintenance.virtuozzo.io/run-requested-at":"2026-01-01T00:00:00Z"}}"#;
+    let label = r#"{"labels":{"example.com/disk":"ssd"}}"#;
     let others = r#"{"labels":{"mine":"1"}}"#;
     for (credential, node, metadata, refused) in [
         ("k3s-controller", "h1", suspend, true),
         ("k3s-controller", "h1", run, true),
+        ("k3s-controller", own, label, true),
         ("kubelet", own, run, true),
         ("k3s-controller", own, others, false),
         ("kubelet", own, others, false),
