@@ -14,8 +14,8 @@ use super::{PlanBackoff, PlanDrain, PlanRun, UpgradePlanSpec, UpgradePlanStatus,
 use crate::api::DrainSettings;
 use crate::{LabelValue, MarkName};
 
-/// Label by which Jobs find their node. A node without it has no Plans.
-pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
+/// A Plan never selects a node without this label.
+const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Value of a node's label with which a Plan leaves it alone.
 const DISABLED: &str = "disabled";
 

@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::due::HOSTNAME;
 use super::{GROUP, ObservedPlan, PlanContainer, PlanRun, PlanSecret, PlanVolume, node_label};
 
 /// Seconds that a Job may take unless the Plan says otherwise; and for which it is kept when it has
@@ -43,13 +42,13 @@ impl PlanStage {
     }
 }
 
-/// Job that runs one of a Plan's containers on a node with these labels; None: the Plan has no such
-/// container any more.
+/// Returns the Job that runs one of a Plan's containers on `node`, or `None` if the Plan no longer
+/// has that container.
 pub fn plan_job(
     plan: &ObservedPlan,
     run: &PlanRun,
     stage: PlanStage,
-    (node, node_labels): (&str, &BTreeMap<String, String>),
+    node: &str,
     name: &str,
 ) -> Option<Job> {
     let spec = plan.spec.as_ref().ok()?;
@@ -86,7 +85,7 @@ pub fn plan_job(
         host_network: Some(true),
         dns_policy: Some("ClusterFirstWithHostNet".into()),
         restart_policy: Some("Never".into()),
-        affinity: Some(on_host(node_labels.get(HOSTNAME)?)),
+        affinity: Some(on_node(node)),
         tolerations: Some([vec![unschedulable], spec.tolerations.clone()].concat()),
         service_account_name: filled(&spec.service_account_name),
         priority_class_name: filled(&spec.priority_class_name),
@@ -135,16 +134,18 @@ fn own_metadata(plan: &ObservedPlan, kind: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-fn on_host(hostname: &str) -> Affinity {
-    let is_there = NodeSelectorRequirement {
-        key: HOSTNAME.into(),
+/// Pins a pod to a node by name. A label is not safe for this purpose, because any kubelet can give
+/// its own node the hostname label of another node.
+fn on_node(node: &str) -> Affinity {
+    let has_name = NodeSelectorRequirement {
+        key: "metadata.name".into(),
         operator: "In".into(),
-        values: Some(vec![hostname.to_owned()]),
+        values: Some(vec![node.to_owned()]),
     };
     let terms = NodeSelector {
         node_selector_terms: vec![NodeSelectorTerm {
-            match_expressions: Some(vec![is_there]),
-            match_fields: None,
+            match_expressions: None,
+            match_fields: Some(vec![has_name]),
         }],
     };
     Affinity {
@@ -334,7 +335,7 @@ fn field_variable(name: &str, path: &str) -> EnvVar {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::due::tests::{labels, plan};
+    use super::super::due::tests::plan;
     use super::*;
 
     fn job(more: &Value, stage: PlanStage) -> Option<Value> {
@@ -346,7 +347,7 @@ mod tests {
             hash: "abc".into(),
             ..PlanRun::default()
         };
-        let job = plan_job(&plan, &run, stage, ("n1", &labels(&[])), "j")?;
+        let job = plan_job(&plan, &run, stage, "n1", "j")?;
         Some(serde_json::to_value(job).unwrap())
     }
 
@@ -377,8 +378,16 @@ mod tests {
             ]
         );
         assert_eq!(pod["volumes"][2]["secret"]["secretName"], "a.b");
-        let expression = "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms/0/matchExpressions/0";
-        assert_eq!(pod.pointer(expression).unwrap()["values"], json!(["h1"]));
+    }
+
+    #[test]
+    fn a_job_selects_its_node_by_name_and_not_by_label() {
+        let job = job(&json!({}), PlanStage::Upgrade).unwrap();
+        let affinity = &job["spec"]["template"]["spec"]["affinity"]["nodeAffinity"];
+        assert_eq!(
+            affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"],
+            json!([{ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": ["n1"] }] }])
+        );
     }
 
     #[test]

@@ -505,7 +505,6 @@ impl Executor {
                 },
                 action,
                 spec,
-                labels: &node.labels,
                 plans: &cluster.plans,
                 request: node.request.as_ref(),
                 now,
@@ -653,7 +652,6 @@ struct NodeTransition<'a> {
     node: api_writes::DecidedNode<'a>,
     action: &'a PlanAction,
     spec: &'a UpdateManagerSpec,
-    labels: &'a BTreeMap<String, String>,
     plans: &'a BTreeMap<String, ReleasedPlan>,
     /// Request that the node has now: another one may have come since.
     request: Option<&'a NodeRequest>,
@@ -699,14 +697,14 @@ impl NodeTransition<'_> {
         let Some(run) = &transaction.plan else {
             return Ok(None);
         };
-        let node = (self.node.node, self.labels);
+        let node = self.node.node;
         let plan = self.plans.get(&run.name).map(|(plan, _)| plan.as_ref());
         let seen = plan_jobs::run_plan_job(client, node, (transaction, run), plan).await;
         seen.map(Some).map_err(|e| {
             Error::failed(format!(
                 "cannot look at the Job of the Plan {} for {}: {}",
                 run.name,
-                node.0,
+                node,
                 k3s::describe_api_error(&e)
             ))
         })

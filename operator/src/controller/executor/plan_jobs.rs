@@ -1,7 +1,5 @@
 //! The Jobs of Plans, in the Plans' own namespace.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use kube::Client;
@@ -16,14 +14,13 @@ use super::hook_jobs::{ensure_job, job_state};
 /// as a label.
 const LONGEST: usize = 46;
 
-/// Makes the Job that this phase of a Plan waits for, unless it is there, and looks at it. `node`:
-/// its name and labels.
+/// Creates the Job for the current phase of a Plan if the Job does not exist, and returns its state.
 ///
 /// # Errors
 /// When the API does not answer. What it refuses is a failure of the Job.
 pub(super) async fn run_plan_job(
     client: &Client,
-    node: (&str, &BTreeMap<String, String>),
+    node: &str,
     (transaction, run): (&UpdateTransaction, &PlanRun),
     plan: Option<&ObservedPlan>,
 ) -> kube::Result<JobObservation> {
@@ -33,7 +30,7 @@ pub(super) async fn run_plan_job(
     } else {
         PlanStage::Upgrade
     };
-    let name = job_name(transaction, run, stage, node.0);
+    let name = job_name(transaction, run, stage, node);
     let jobs = Api::<Job>::namespaced(client.clone(), &run.namespace);
     let build = async || Ok(plan.and_then(|plan| plan_job(plan, run, stage, node, &name)));
     let came_to = match ensure_job(&jobs, &name, build).await {
@@ -90,11 +87,10 @@ mod tests {
             "metadata": { "name": "k3s-server" },
             "spec": { "concurrency": 1, "version": "v1", "upgrade": { "image": "a/b" } },
         }));
-        let labels = [("kubernetes.io/hostname".to_owned(), "h1".to_owned())].into();
         let installing = transaction("Installing");
         let run = installing.plan.as_ref().unwrap();
         let look = async |transaction: &UpdateTransaction, plan: Option<&ObservedPlan>| {
-            let node = ("h1.example.com", &labels);
+            let node = "h1.example.com";
             let seen = run_plan_job(&api.client(), node, (transaction, run), plan).await;
             seen.unwrap().state
         };
