@@ -227,6 +227,7 @@ mod tests {
           poddisruptionbudgets: list
         kube-system:
           leases: get (smartup only)
+          leases: get (k3s-etcd only)
         default:
           events: create
           endpoints: get (kubernetes only)

@@ -6,6 +6,7 @@
 //! is not ready counts as one that is not, which is on the safe side. A witness has no API server.
 
 use futures::StreamExt as _;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::api::Api;
 use updates::planner::{EtcdState, EtcdVoter};
@@ -15,6 +16,9 @@ use crate::client::ClusterClients;
 
 /// Number of servers that are asked at the same time.
 const ASKED: usize = 8;
+/// Lease in `kube-system` that k3s creates only if it runs embedded etcd. Agent nodes cannot write
+/// Leases in that namespace.
+const ETCD_LEASE: &str = "k3s-etcd";
 
 /// State of etcd's members. `nodes` are all nodes, by name.
 pub(in super::super) async fn etcd_state<'n>(
@@ -23,7 +27,7 @@ pub(in super::super) async fn etcd_state<'n>(
 ) -> EtcdState {
     let servers: Vec<_> = nodes.filter(|(_, node)| node.etcd).collect();
     if servers.is_empty() {
-        return EtcdState::Elsewhere;
+        return state_without_labels(&clients.asking).await;
     }
     let port = match api_port(clients).await {
         Ok(Some(port)) => port,
@@ -45,6 +49,29 @@ pub(in super::super) async fn etcd_state<'n>(
         .await;
     voters.sort_by(|a, b| a.node.cmp(&b.node));
     EtcdState::Voters(voters)
+}
+
+/// Returns the state if no node has the etcd label. Either the cluster uses another datastore, or
+/// the labels were removed. Missing labels must not disable the quorum check.
+async fn state_without_labels(client: &kube::Client) -> EtcdState {
+    let leases = Api::<Lease>::namespaced(client.clone(), "kube-system");
+    match leases.get_opt(ETCD_LEASE).await {
+        Ok(None) => EtcdState::Elsewhere,
+        Ok(Some(_)) => {
+            tracing::warn!(
+                "cannot check the quorum: the cluster uses embedded etcd, but no node has the \
+                 label node-role.kubernetes.io/etcd; restore the label on the etcd members"
+            );
+            EtcdState::Unknown
+        }
+        Err(e) => {
+            tracing::warn!(
+                "cannot check the quorum: cannot read the Lease kube-system/{ETCD_LEASE}: {}",
+                k3s::describe_api_error(&e)
+            );
+            EtcdState::Unknown
+        }
+    }
 }
 
 /// A server's member of etcd, healthy if its API server says that it is ready.
@@ -96,4 +123,30 @@ async fn is_ready(clients: &ClusterClients, address: &str, port: u16) -> Result<
         .await
         .map(drop)
         .map_err(|e| k3s::describe_api_error(&e))
+}
+
+#[cfg(test)]
+mod tests {
+    use fake_api::FakeApi;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn missing_etcd_labels_disable_the_quorum_check_only_without_embedded_etcd() {
+        let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/k3s-etcd";
+        let api = FakeApi::default();
+        let clients = ClusterClients::of_test(api.client());
+        let state = etcd_state(&clients, std::iter::empty()).await;
+        assert_eq!(state, EtcdState::Elsewhere);
+
+        api.put(lease, json!({}));
+        let state = etcd_state(&clients, std::iter::empty()).await;
+        assert_eq!(state, EtcdState::Unknown);
+
+        api.remove(lease);
+        api.fail("GET", lease, 403);
+        let state = etcd_state(&clients, std::iter::empty()).await;
+        assert_eq!(state, EtcdState::Unknown);
+    }
 }

@@ -135,7 +135,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
         EtcdState::Voters(voters) => voters,
         EtcdState::Elsewhere => return unknown("The cluster keeps its data elsewhere."),
         EtcdState::Unknown => {
-            return unknown("The API does not answer: run smartup status on a server.");
+            return unknown("The etcd members cannot be checked. Run smartup status on a server.");
         }
     };
     let down: Vec<_> = voters
