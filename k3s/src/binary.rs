@@ -12,6 +12,7 @@ use engine::{
     Context as _, Error, Host, Result, Step, StepState, has_content, install_file, run_command,
     same_content,
 };
+use reqwest::{Certificate, Client, ClientBuilder, Response, Url};
 use sha2::{Digest as _, Sha256};
 
 use crate::settings::paths;
@@ -229,8 +230,8 @@ fn release_files(arch: &str) -> Option<(&'static str, &'static str)> {
     }
 }
 
-/// The checksum of a file in a list as `sha256sum` writes it.
-pub(crate) fn checksum_of(list: &str, name: &str) -> Option<String> {
+/// Returns the checksum of `name` from a list in the output format of `sha256sum`.
+pub fn checksum_of(list: &str, name: &str) -> Option<String> {
     list.lines().find_map(|l| {
         let (sum, file) = l.split_once(char::is_whitespace)?;
         (file.trim().trim_start_matches('*') == name && sum.len() == 64)
@@ -238,12 +239,11 @@ pub(crate) fn checksum_of(list: &str, name: &str) -> Option<String> {
     })
 }
 
-/// Certificate authorities that this host's cluster trusts: its servers may have releases for the
-/// others (`/static/`), and could do anything here anyway.
-fn cluster_authorities() -> Vec<reqwest::Certificate> {
+/// Returns the CA certificates of this host's cluster.
+fn cluster_cas() -> Vec<Certificate> {
     let found = [paths::SERVER_CA, paths::AGENT_CA].map(fs::read);
     let bundles = found.iter().flatten();
-    let certificates = bundles.filter_map(|pem| reqwest::Certificate::from_pem_bundle(pem).ok());
+    let certificates = bundles.filter_map(|pem| Certificate::from_pem_bundle(pem).ok());
     certificates.flatten().collect()
 }
 
@@ -276,16 +276,17 @@ async fn download_release(
         mirror.trim_end_matches('/'),
         version.replace('+', "%2B")
     );
-    let client = reqwest::Client::builder()
-        .connect_timeout(Duration::from_secs(10))
-        .read_timeout(Duration::from_secs(30))
-        .tls_certs_merge(cluster_authorities())
-        .build()
-        .context("cannot make an HTTPS client")?;
+    let client = ReleaseClient {
+        base: &base,
+        cluster_cas: cluster_cas(),
+        default_base: OWN_RELEASES,
+        https_only: pinned.sha256().is_none(),
+    };
     let (wanted, said_by) = if let Some(sum) = pinned.sha256() {
         (sum.to_owned(), "the pinned one is")
     } else {
-        let list = request_download(&client, &base, list_name)
+        let list = client
+            .request(list_name)
             .await?
             .text()
             .await
@@ -297,7 +298,7 @@ async fn download_release(
         })?;
         (sum, "the release's list says")
     };
-    let mut body = request_download(&client, &base, name).await?;
+    let mut body = client.request(name).await?;
     let total = body.content_length();
     let what = format!("cannot write {}", target.display());
     if let Some(folder) = target.parent() {
@@ -347,26 +348,171 @@ async fn download_release(
     Ok(())
 }
 
-/// Asks for one file of the release at `base`; its content is still to be read.
-async fn request_download(
-    client: &reqwest::Client,
-    base: &str,
-    file: &str,
-) -> Result<reqwest::Response> {
-    let url = format!("{base}/{file}");
-    let answer = client.get(&url).send().await;
-    answer
-        .and_then(reqwest::Response::error_for_status)
-        .map_err(|e| {
+/// Requests the files of one release.
+///
+/// The servers can act as a mirror (`/static/`), which requires trust in the cluster CA. That CA
+/// also signs certificates for agent nodes, so it is trusted only for the first request to a mirror:
+/// never for the default release host, and never after a redirect.
+struct ReleaseClient<'a> {
+    /// URL of the release's directory.
+    base: &'a str,
+    cluster_cas: Vec<Certificate>,
+    /// URL of the releases if no mirror is configured.
+    default_base: &'a str,
+    /// Refuses redirects to plain HTTP.
+    https_only: bool,
+}
+
+impl ReleaseClient<'_> {
+    /// Sends the request for `file`. The caller reads the body.
+    async fn request(&self, file: &str) -> Result<Response> {
+        let url = format!("{}/{file}", self.base);
+        let response = self.send(&url).await;
+        response.and_then(Response::error_for_status).map_err(|e| {
             Error::failed(format!("cannot download {url}"))
                 .because(e)
-                .hint("is the version right? is there a mirror (--k3s-mirror)?")
+                .hint("check the version and the mirror")
         })
+    }
+
+    async fn send(&self, url: &str) -> reqwest::Result<Response> {
+        if url.starts_with(self.default_base) {
+            return self.builder().build()?.get(url).send().await;
+        }
+        let mirror_client = self
+            .builder()
+            .tls_certs_merge(self.cluster_cas.clone())
+            .redirect(reqwest::redirect::Policy::none())
+            .build()?;
+        let response = mirror_client.get(url).send().await?;
+        match redirect_target(&response) {
+            Some(target) => self.builder().build()?.get(target).send().await,
+            None => Ok(response),
+        }
+    }
+
+    /// Returns a builder for a client that trusts only the system's CAs.
+    fn builder(&self) -> ClientBuilder {
+        Client::builder()
+            .connect_timeout(Duration::from_secs(10))
+            .read_timeout(Duration::from_secs(30))
+            .https_only(self.https_only)
+    }
+}
+
+/// Returns the URL that `response` redirects to, if any.
+fn redirect_target(response: &Response) -> Option<Url> {
+    if !response.status().is_redirection() {
+        return None;
+    }
+    let location = response.headers().get(reqwest::header::LOCATION)?;
+    response.url().join(location.to_str().ok()?).ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+    use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+    use tokio_rustls::{TlsAcceptor, rustls};
+
     use super::*;
+
+    const FOUND: &str = "200 OK";
+
+    /// Returns a CA, and a TLS acceptor with a certificate that the CA has signed.
+    fn test_ca() -> (Certificate, TlsAcceptor) {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca_key = KeyPair::generate().unwrap();
+        let ca = params.self_signed(&ca_key).unwrap().pem();
+        let key = KeyPair::generate().unwrap();
+        let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()])
+            .unwrap()
+            .signed_by(&key, &Issuer::new(params, ca_key))
+            .unwrap();
+        let config = rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(
+                vec![certificate.der().clone()],
+                key.serialize_der().try_into().unwrap(),
+            )
+            .unwrap();
+        let ca = Certificate::from_pem(ca.as_bytes()).unwrap();
+        (ca, TlsAcceptor::from(Arc::new(config)))
+    }
+
+    async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, head: &str) {
+        assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+        let response = format!("HTTP/1.1 {head}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+        stream.write_all(response.as_bytes()).await.unwrap();
+        let _ = stream.shutdown().await;
+    }
+
+    /// Starts a server that sends the status and headers in `head` for every request, and returns
+    /// the server's URL.
+    async fn serve(tls: Option<TlsAcceptor>, head: String) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let url = format!("{scheme}://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                if let Some(tls) = &tls {
+                    if let Ok(stream) = tls.accept(stream).await {
+                        respond(stream, &head).await;
+                    }
+                } else {
+                    respond(stream, &head).await;
+                }
+            }
+        });
+        url
+    }
+
+    fn redirect_to(url: &str) -> String {
+        format!("302 Found\r\nlocation: {url}/k3s")
+    }
+
+    fn client_for<'a>(base: &'a str, ca: &Certificate) -> ReleaseClient<'a> {
+        ReleaseClient {
+            base,
+            cluster_cas: vec![ca.clone()],
+            default_base: OWN_RELEASES,
+            https_only: true,
+        }
+    }
+
+    #[tokio::test]
+    async fn the_cluster_ca_is_trusted_only_for_the_mirror() {
+        let (ca, tls) = test_ca();
+        let server = serve(Some(tls.clone()), FOUND.to_owned()).await;
+        let mut client = client_for(&server, &ca);
+        assert_eq!(client.request("k3s").await.unwrap().status(), 200);
+
+        client.default_base = &server;
+        let error = client.request("k3s").await.unwrap_err().chain();
+        assert!(error.contains("certificate"), "{error}");
+
+        let mirror = serve(Some(tls), redirect_to(&server)).await;
+        let client = client_for(&mirror, &ca);
+        let error = client.request("k3s").await.unwrap_err().chain();
+        assert!(error.contains("certificate"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_redirect_to_plain_http_requires_a_pinned_release() {
+        let (ca, tls) = test_ca();
+        let server = serve(None, FOUND.to_owned()).await;
+        let mirror = serve(Some(tls), redirect_to(&server)).await;
+        let mut client = client_for(&mirror, &ca);
+        assert!(client.request("k3s").await.is_err());
+        client.https_only = false;
+        assert_eq!(client.request("k3s").await.unwrap().status(), 200);
+    }
 
     #[test]
     fn finds_the_checksum_of_the_very_file() {

@@ -57,8 +57,8 @@ mod volumes;
 pub use api::{JoinAnswer, JoinTarget};
 pub use api_error::{describe_api_error, is_transient};
 pub use binary::{
-    download_source, fetched_source, forget_download, host_binary, source_program, source_version,
-    version_of,
+    checksum_of, download_source, fetched_source, forget_download, host_binary, source_program,
+    source_version, version_of,
 };
 pub use bootstrap_token::create_bootstrap_token;
 pub use certificates::{
