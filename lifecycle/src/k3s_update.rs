@@ -2,11 +2,12 @@
 //! a node that the operator has drained, and whose floating address is elsewhere.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::{K3sSource, K3sVersion};
-use engine::{Context as _, EventReporter, Host, Result, RunEvent};
+use engine::{Context as _, Error, EventReporter, Host, Result, RunEvent};
 use operator::K3sTask;
 use tokio_util::sync::CancellationToken;
 use updates::{K3sRelease, K3sUpdate};
@@ -19,6 +20,9 @@ use crate::upgrade::{HostUpgrade, UpgradeRequest, unchanged};
 /// File in which root says from where this host has its releases: a URL, or a folder. An
 /// `UpdateManager` cannot: whoever may edit maintenance windows would be root on every node.
 const MIRROR: &str = "/etc/smartup/k3s-mirror";
+/// File in which root pins the releases that the operator may install on this host. Each line has
+/// the form `SHA256  VERSION`. If the file does not exist, any release is allowed.
+const CHECKSUMS: &str = "/etc/smartup/k3s-checksums";
 /// Time for k3s to be ready in its new version, and again in the old one where it is put back.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -39,7 +43,11 @@ pub async fn change_k3s(task: K3sTask) -> Result<()> {
     let fetched = Path::new(Host::STATE).join(Host::UPDATES).join("k3s");
     match task {
         K3sTask::Download(release) => {
-            let source = source_of(&release, fs::read_to_string(MIRROR).ok().as_deref())?;
+            let source = source_of(
+                &release,
+                fs::read_to_string(MIRROR).ok().as_deref(),
+                fs::read_to_string(CHECKSUMS),
+            )?;
             let upgrade = HostUpgrade::of_this_host(&host, request(&release, source)?).await?;
             upgrade.download(&host, &fetched).await
         }
@@ -48,7 +56,11 @@ pub async fn change_k3s(task: K3sTask) -> Result<()> {
             let source = if is_fetched {
                 k3s::fetched_source(fetched)?
             } else {
-                source_of(&release, fs::read_to_string(MIRROR).ok().as_deref())?
+                source_of(
+                    &release,
+                    fs::read_to_string(MIRROR).ok().as_deref(),
+                    fs::read_to_string(CHECKSUMS),
+                )?
             };
             let upgrade = HostUpgrade::of_this_host(&host, request(&release, source)?);
             let upgrade = upgrade.await.map_err(unchanged)?;
@@ -80,20 +92,54 @@ async fn renew_certificates(host: &Host) -> Result<()> {
     k3s::note_renewal()
 }
 
-/// Source of a release, by what root says in [`MIRROR`].
-fn source_of(release: &K3sRelease, mirror: Option<&str>) -> Result<K3sSource> {
-    let version: K3sVersion = release.as_str().parse().context("no release")?;
-    Ok(
-        match mirror.map(str::trim).filter(|mirror| !mirror.is_empty()) {
-            Some(folder) if folder.starts_with('/') => {
-                K3sSource::File(Path::new(folder).join(version.release()).join("k3s"))
+/// Returns the source of a release, given the contents of [`MIRROR`] and [`CHECKSUMS`].
+///
+/// # Errors
+/// Refused if [`CHECKSUMS`] exists and is unreadable, does not list the release, or does not match
+/// the binary in a mirror directory.
+fn source_of(
+    release: &K3sRelease,
+    mirror: Option<&str>,
+    checksums: io::Result<String>,
+) -> Result<K3sSource> {
+    let release = release.as_str();
+    let version: K3sVersion = match checksums {
+        Ok(list) => k3s::checksum_of(&list, release)
+            .and_then(|sum| format!("{release}@sha256:{sum}").parse::<K3sVersion>().ok())
+            .ok_or_else(|| {
+                Error::refused(format!("{CHECKSUMS} has no checksum for k3s {release}")).hint(
+                    format!("to allow this release, add the line `SHA256  {release}` to the file"),
+                )
+            })?,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => release.parse().context("no release")?,
+        Err(e) => {
+            return Err(Error::refused(format!("cannot read {CHECKSUMS}"))
+                .because(e)
+                .hint("repair the file, or delete it to allow any release"));
+        }
+    };
+    match mirror.map(str::trim).filter(|mirror| !mirror.is_empty()) {
+        Some(directory) if directory.starts_with('/') => {
+            let path = Path::new(directory).join(release).join("k3s");
+            if let Some(pinned) = version.sha256() {
+                let actual = engine::hash(&path).map_err(|e| {
+                    Error::refused(format!("cannot read {}", path.display())).because(e)
+                })?;
+                if actual != pinned {
+                    return Err(Error::refused(format!(
+                        "{} has the SHA-256 {actual}, but {CHECKSUMS} requires {pinned}",
+                        path.display()
+                    ))
+                    .hint("replace the binary, or correct the checksum"));
+                }
             }
-            url => K3sSource::Release {
-                version,
-                mirror: url.map(|url| url.trim_end_matches('/').to_owned()),
-            },
-        },
-    )
+            Ok(K3sSource::File(path))
+        }
+        url => Ok(K3sSource::Release {
+            version,
+            mirror: url.map(|url| url.trim_end_matches('/').to_owned()),
+        }),
+    }
 }
 
 #[cfg(test)]
@@ -102,7 +148,10 @@ mod tests {
 
     #[test]
     fn root_says_where_releases_are() {
-        let of = |mirror| source_of(&"v1.37.3+k3s1".parse().unwrap(), mirror).unwrap();
+        let of = |mirror| {
+            let unpinned = Err(io::ErrorKind::NotFound.into());
+            source_of(&"v1.37.3+k3s1".parse().unwrap(), mirror, unpinned).unwrap()
+        };
         let release = |mirror: Option<&str>| K3sSource::Release {
             version: "v1.37.3+k3s1".parse().unwrap(),
             mirror: mirror.map(str::to_owned),
@@ -117,5 +166,42 @@ mod tests {
             of(Some("/srv/k3s\n")),
             K3sSource::File("/srv/k3s/v1.37.3+k3s1/k3s".into())
         );
+    }
+
+    #[test]
+    fn only_listed_releases_are_allowed_if_checksums_are_pinned() {
+        let release: K3sRelease = "v1.37.3+k3s1".parse().unwrap();
+        let sum = "a".repeat(64);
+        let list = format!("{}  v1.37.2+k3s1\n{sum}  v1.37.3+k3s1\n", "b".repeat(64));
+        assert_eq!(
+            source_of(&release, None, Ok(list)).unwrap(),
+            K3sSource::Release {
+                version: format!("v1.37.3+k3s1@sha256:{sum}").parse().unwrap(),
+                mirror: None,
+            }
+        );
+        for checksums in [
+            Ok(String::new()),
+            Ok(format!("{sum}  v1.37.2+k3s1\n")),
+            Ok(format!("{}  v1.37.3+k3s1\n", "z".repeat(64))),
+            Err(io::ErrorKind::PermissionDenied.into()),
+        ] {
+            let error = source_of(&release, None, checksums).unwrap_err();
+            assert_eq!(error.kind, engine::ErrorKind::Refused, "{error}");
+        }
+    }
+
+    #[test]
+    fn a_binary_in_a_mirror_directory_must_match_the_pinned_checksum() {
+        let release: K3sRelease = "v1.37.3+k3s1".parse().unwrap();
+        let mirror = tempfile::tempdir().unwrap();
+        let binary = mirror.path().join("v1.37.3+k3s1/k3s");
+        fs::create_dir(binary.parent().unwrap()).unwrap();
+        fs::write(&binary, "original").unwrap();
+        let list = format!("{}  v1.37.3+k3s1\n", engine::hash(&binary).unwrap());
+        let source = || source_of(&release, mirror.path().to_str(), Ok(list.clone()));
+        assert_eq!(source().unwrap(), K3sSource::File(binary.clone()));
+        fs::write(&binary, "modified").unwrap();
+        assert_eq!(source().unwrap_err().kind, engine::ErrorKind::Refused);
     }
 }
