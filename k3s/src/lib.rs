@@ -60,7 +60,7 @@ pub use binary::{
     checksum_of, download_source, fetched_source, forget_download, host_binary, source_program,
     source_version, version_of,
 };
-pub use bootstrap_token::create_bootstrap_token;
+pub use bootstrap_token::{create_bootstrap_token, revoke_bootstrap_tokens};
 pub use certificates::{
     NODE_CERTIFICATES, RenewableCertificates, SERVER_CERTIFICATES, StoredCertificate, note_renewal,
     read_certificates, vital_certificates_end,

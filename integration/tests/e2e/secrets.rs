@@ -133,9 +133,8 @@ fn an_agent_has_no_secret_that_opens_more_than_its_own() -> Result<()> {
     ensure!(h2.read("/var/lib/rancher/k3s/server/agent-token")? == agents);
 
     // a ticket can be revoked, and whoever has joined with it does not need it any more
-    let ids = h1.sh("k3s token list | awk 'NR > 1 { print $1 }'")?;
     ensure!(
-        !ids.trim().is_empty(),
+        !bootstrap_token_ids(h1)?.is_empty(),
         "the agents' tickets are the cluster's"
     );
     h1.sh("k3s token delete $(k3s token list | awk 'NR > 1 { print $1 }')")?;
@@ -156,6 +155,16 @@ fn an_agent_has_no_secret_that_opens_more_than_its_own() -> Result<()> {
     );
     common::join(h4, "agent", &ticket(h1, "agent")?)?.checked()?;
     Ok(())
+}
+
+/// Returns the IDs of the cluster's bootstrap tokens.
+fn bootstrap_token_ids(server: &Host) -> Result<Vec<String>> {
+    let list = server.sh("k3s token list")?;
+    let rows = list.lines().skip(1);
+    Ok(rows
+        .filter_map(|row| row.split_whitespace().next())
+        .map(str::to_owned)
+        .collect())
 }
 
 fn doctor_warns(server: &Host) -> Result<bool> {
@@ -179,6 +188,9 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
         "echo 'snapshots: {{recipients: [{RECIPIENT}]}}' >> {FILE}"
     ))?;
     let (old, old_ticket) = (cluster_secret(h1)?, ticket(h1, "server")?);
+    ticket(h1, "agent")?;
+    let old_agent_tokens = bootstrap_token_ids(h1)?;
+    ensure!(!old_agent_tokens.is_empty(), "no join token was created");
     h2.sh("k3s etcd-snapshot save --name=own --etcd-server=https://127.0.0.1:9443")?;
 
     // killed when the cluster has the new secret, and not all hosts know it
@@ -197,6 +209,11 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
 
     let new = cluster_secret(h1)?;
     ensure!(new != old);
+    let agent_tokens = bootstrap_token_ids(h1)?;
+    ensure!(
+        !agent_tokens.iter().any(|id| old_agent_tokens.contains(id)),
+        "a join token from before the rotation is still valid: {agent_tokens:?}"
+    );
     for server in [h1, h2, h3] {
         let name = server.name();
         ensure!(cluster_secret(server)? == new, "{name} has another secret");
