@@ -12,6 +12,7 @@ use engine::{
     Context as _, Error, Host, Result, Step, StepState, has_content, install_file, run_command,
     same_content,
 };
+use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, Response, Url};
 use sha2::{Digest as _, Sha256};
 
@@ -351,8 +352,8 @@ async fn download_release(
 /// Requests the files of one release.
 ///
 /// The servers can act as a mirror (`/static/`), which requires trust in the cluster CA. That CA
-/// also signs certificates for agent nodes, so it is trusted only for the first request to a mirror:
-/// never for the default release host, and never after a redirect.
+/// also signs certificates for agent nodes, so it is trusted only for a configured mirror: never
+/// for the default release host, and never after a redirect away from the mirror.
 struct ReleaseClient<'a> {
     /// URL of the release's directory.
     base: &'a str,
@@ -382,7 +383,7 @@ impl ReleaseClient<'_> {
         let mirror_client = self
             .builder()
             .tls_certs_merge(self.cluster_cas.clone())
-            .redirect(reqwest::redirect::Policy::none())
+            .redirect(same_origin_redirects())
             .build()?;
         let response = mirror_client.get(url).send().await?;
         match redirect_target(&response) {
@@ -398,6 +399,18 @@ impl ReleaseClient<'_> {
             .read_timeout(Duration::from_secs(30))
             .https_only(self.https_only)
     }
+}
+
+/// Returns a policy that follows redirects only within the origin of the first request.
+fn same_origin_redirects() -> Policy {
+    Policy::custom(|attempt| {
+        let first_origin = attempt.previous().first().map(Url::origin);
+        if first_origin == Some(attempt.url().origin()) {
+            Policy::default().redirect(attempt)
+        } else {
+            attempt.stop()
+        }
+    })
 }
 
 /// Returns the URL that `response` redirects to, if any.

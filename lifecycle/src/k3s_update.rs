@@ -111,7 +111,9 @@ fn source_of(
                     format!("to allow this release, add the line `SHA256  {release}` to the file"),
                 )
             })?,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => release.parse().context("no release")?,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            release.parse::<K3sVersion>().context("no release")?
+        }
         Err(e) => {
             return Err(Error::refused(format!("cannot read {CHECKSUMS}"))
                 .because(e)
