@@ -2,13 +2,14 @@
 //! Without smartup: `age -d -i KEY FILE | tar x`.
 
 use std::fs::{self, File};
-use std::io::{BufReader, BufWriter, Cursor, Read, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::{self, BufReader, BufWriter, Cursor, Read};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use cluster::{AgeRecipient, JoinToken};
 use engine::{Context as _, Error, Result};
 use tar::{Archive, Header};
+use tempfile::TempDir;
 
 use crate::age::{self, AgeIdentity};
 
@@ -18,12 +19,14 @@ const TOKEN: &str = ".token";
 /// Size of a block of tar's, in bytes.
 const BLOCK: u64 = 512;
 
-/// Snapshot that was taken out of an archive.
+/// A decrypted snapshot in a private temporary directory. Dropping the value deletes the directory.
+#[derive(Debug)]
 pub struct OpenedSnapshot {
     /// File of the snapshot.
     pub path: PathBuf,
     /// The token that it was taken with.
     pub token: JoinToken,
+    _directory: TempDir,
 }
 
 /// Writes a snapshot and its token, encrypted for the recipients, to `target`.
@@ -43,15 +46,14 @@ pub fn seal_snapshot(
     let text = format!("{}\n", token.expose()).into_bytes();
     let token_size = u64::try_from(text.len()).context(&what)?;
     let token_name = format!("{name}{TOKEN}");
-    let mut archive = archive_entry(&name, size, BufReader::new(file))?
+    let archive = archive_entry(&name, size, BufReader::new(file))?
         .chain(archive_entry(&token_name, token_size, Cursor::new(text))?)
-        .chain(std::io::repeat(0).take(2 * BLOCK));
+        .chain(io::repeat(0).take(2 * BLOCK));
     let what = format!("cannot write {}", target.display());
     let mut options = fs::OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let mut sealed = BufWriter::new(options.open(target).context(&what)?);
-    age::encrypt_stream(&mut archive, &mut sealed, recipients)?;
-    sealed.flush().context(&what)
+    let sealed = BufWriter::new(options.open(target).context(&what)?);
+    age::encrypt_stream(archive, sealed, recipients)
 }
 
 /// A file as it is in an archive: its header, its content, and zeros to the end of a block.
@@ -67,77 +69,125 @@ fn archive_entry(name: &str, size: u64, content: impl Read) -> Result<impl Read>
     let padding = size.next_multiple_of(BLOCK) - size;
     Ok(head
         .chain(content.take(size))
-        .chain(std::io::repeat(0).take(padding)))
+        .chain(io::repeat(0).take(padding)))
 }
 
-/// Takes a snapshot and its token out of an archive, into a folder that only its owner can read.
+/// Decrypts an archive. Only the current user can read the snapshot, and the token stays in memory.
 ///
 /// # Errors
-/// Invalid when it is damaged, is something else, or was encrypted for others.
-pub fn open_snapshot(
-    sealed: &Path,
-    identities: &[AgeIdentity],
-    folder: &Path,
-) -> Result<OpenedSnapshot> {
-    let what = format!("cannot open {}", sealed.display());
-    let archive = folder.join("archive.tar");
-    let mut input = BufReader::new(File::open(sealed).context(&what)?);
-    let mut output = BufWriter::new(File::create(&archive).context(&what)?);
-    age::decrypt_stream(&mut input, &mut output, identities)?;
-    output.flush().context(&what)?;
-    let mut found = None;
+/// Fails if the archive is corrupt, if no identity matches, or if the snapshot cannot be written.
+pub fn open_snapshot(sealed: &Path, identities: &[AgeIdentity]) -> Result<OpenedSnapshot> {
+    const UNPACK_FAILED: &str = "cannot unpack the snapshot archive";
+    let input = File::open(sealed).context(format!("cannot open {}", sealed.display()))?;
+    let mut archive = Archive::new(age::decrypt_stream(BufReader::new(input), identities)?);
+    let directory = tempfile::Builder::new()
+        .permissions(fs::Permissions::from_mode(0o700))
+        .tempdir()
+        .context("cannot create a temporary directory for the snapshot")?;
+    let path = directory.path().join("snapshot");
     let mut token = None;
-    let mut entries = Archive::new(File::open(&archive).context(&what)?);
-    for entry in entries.entries().context(&what)? {
-        let mut entry = entry.context(&what)?;
-        let name = entry.path().context(&what)?.into_owned();
-        // only a name: whoever could write the archive could name any file
-        let name = name.file_name().unwrap_or_default().to_string_lossy();
-        if name.ends_with(TOKEN) {
-            let mut text = String::new();
-            entry.read_to_string(&mut text).context(&what)?;
+    for entry in archive.entries().context(UNPACK_FAILED)? {
+        let mut entry = entry.context(UNPACK_FAILED)?;
+        if entry.path_bytes().ends_with(TOKEN.as_bytes()) {
+            let text = io::read_to_string(&mut entry).context(UNPACK_FAILED)?;
             token = Some(JoinToken::parse(text.trim())?);
         } else {
-            let path = folder.join(&*name);
-            let mut file = File::create(&path).context(&what)?;
-            std::io::copy(&mut entry, &mut file).context(&what)?;
-            found = Some(path);
+            let mut options = fs::OpenOptions::new();
+            options.write(true).create_new(true).mode(0o600);
+            let mut file = options.open(&path).context(UNPACK_FAILED)?;
+            io::copy(&mut entry, &mut file).context(UNPACK_FAILED)?;
         }
     }
-    engine::remove_file(&archive)?;
-    match (found, token) {
-        (Some(path), Some(token)) => Ok(OpenedSnapshot { path, token }),
-        _ => Err(Error::invalid(format!(
-            "{} has no snapshot with its token",
-            sealed.display()
-        ))),
+    // The tar reader stops at the end marker, which can precede the last chunk of the age stream.
+    io::copy(&mut archive.into_inner(), &mut io::sink()).context(UNPACK_FAILED)?;
+    let token = token.filter(|_| path.exists()).ok_or_else(|| {
+        Error::invalid("the archive does not contain both a snapshot and its server token")
+    })?;
+    Ok(OpenedSnapshot {
+        path,
+        token,
+        _directory: directory,
+    })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use tempfile::NamedTempFile;
+
+    use super::*;
+    use crate::age::tests::{IDENTITY, RECIPIENT};
+
+    /// The size of a plaintext chunk in the age format, in bytes.
+    const CHUNK: usize = 64 << 10;
+
+    /// Returns data that spans several age chunks.
+    pub(crate) fn content() -> Vec<u8> {
+        (0..50_001_u32).flat_map(u32::to_le_bytes).collect()
+    }
+
+    /// Returns an archive with a snapshot named `smartup-h1-1797964423` and the token `s3cret`.
+    pub(crate) fn sealed(content: &[u8]) -> NamedTempFile {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshot = directory.path().join("smartup-h1-1797964423");
+        fs::write(&snapshot, content).unwrap();
+        let token = JoinToken::parse("s3cret").unwrap();
+        let archive = NamedTempFile::new().unwrap();
+        let recipients = [RECIPIENT.parse().unwrap()];
+        seal_snapshot(&snapshot, &token, &recipients, archive.path()).unwrap();
+        archive
+    }
+
+    #[test]
+    fn only_the_snapshot_is_written_and_only_the_owner_can_read_it() {
+        let identities = AgeIdentity::parse_all(IDENTITY).unwrap();
+        let opened = open_snapshot(sealed(&content()).path(), &identities).unwrap();
+        assert_eq!(fs::read(&opened.path).unwrap(), content());
+        assert_eq!(opened.token.password(), "s3cret");
+        let directory = opened.path.parent().unwrap().to_owned();
+        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(&directory), mode(&opened.path)), (0o700, 0o600));
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+        drop(opened);
+        assert!(!directory.exists());
+    }
+
+    #[test]
+    fn truncation_after_the_tar_end_marker_is_detected() {
+        // Two headers, the token and the first end marker take four blocks. The last chunk then
+        // contains only the second end marker.
+        let archive = sealed(&vec![7; CHUNK - 4 * 512]);
+        let identities = AgeIdentity::parse_all(IDENTITY).unwrap();
+        open_snapshot(archive.path(), &identities).unwrap();
+        let size = fs::metadata(archive.path()).unwrap().len();
+        archive.as_file().set_len(size - 1).unwrap();
+        assert!(open_snapshot(archive.path(), &identities).is_err());
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
+mod external {
+    use std::fs;
+    use std::process::Command;
 
-    const IDENTITY: &str =
-        "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
-    const RECIPIENT: &str = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
+    use super::tests::{content, sealed};
+    use crate::age::tests::IDENTITY;
 
     #[test]
-    fn a_snapshot_comes_back_with_its_token() {
-        let folder = tempfile::tempdir().unwrap();
-        let snapshot = folder.path().join("smartup-h1-1797964423");
-        let content: Vec<u8> = (0..200_001_u32).flat_map(u32::to_le_bytes).collect();
-        fs::write(&snapshot, &content).unwrap();
-        let token = JoinToken::parse("s3cret").unwrap();
-        let sealed = folder.path().join("sealed");
-        seal_snapshot(&snapshot, &token, &[RECIPIENT.parse().unwrap()], &sealed).unwrap();
-
-        let identities = AgeIdentity::parse_all(IDENTITY).unwrap();
-        let target = tempfile::tempdir().unwrap();
-        let opened = open_snapshot(&sealed, &identities, target.path()).unwrap();
-        assert_eq!(opened.path, target.path().join("smartup-h1-1797964423"));
-        assert_eq!(fs::read(&opened.path).unwrap(), content);
-        assert_eq!(opened.token.password(), "s3cret");
-        assert_eq!(fs::read_dir(target.path()).unwrap().count(), 1);
+    #[ignore = "requires age and tar; `make e2e` runs this test"]
+    fn the_age_binary_opens_a_multi_chunk_archive() {
+        let archive = sealed(&content());
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("key"), IDENTITY).unwrap();
+        let script = "age -d -i key -o archive.tar \"$1\" && tar xf archive.tar";
+        let status = Command::new("sh")
+            .args(["-c", script, "sh"])
+            .arg(archive.path())
+            .current_dir(directory.path())
+            .status()
+            .unwrap();
+        assert!(status.success());
+        let read = |name: &str| fs::read(directory.path().join(name)).unwrap();
+        assert_eq!(read("smartup-h1-1797964423"), content());
+        assert_eq!(read("smartup-h1-1797964423.token"), b"s3cret\n");
     }
 }
