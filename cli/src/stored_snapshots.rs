@@ -2,13 +2,12 @@
 
 use cluster::JoinToken;
 use cluster::file::HostSpec;
-use engine::{Context as _, Error, Result};
+use engine::Result;
 use fleet::ssh;
 use fleet::upload::{FileKind, LocalFile, remove_upload, upload_file};
 use lifecycle::age::AgeIdentity;
-use lifecycle::snapshot::open_snapshot;
-use lifecycle::snapshot::store::{StoredName, StoredSnapshot};
-use tempfile::TempDir;
+use lifecycle::snapshot::OpenedSnapshot;
+use lifecycle::snapshot::store::{OpenStore, StoredName, StoredSnapshot, fetch_snapshot};
 
 use crate::remote::RemoteHosts;
 
@@ -25,50 +24,31 @@ pub async fn list_stores(
 
 /// Snapshot that was fetched from a store and decrypted; gone when this is dropped.
 pub struct FetchedSnapshot {
-    token: JoinToken,
+    opened: OpenedSnapshot,
     file: LocalFile,
-    #[expect(dead_code, reason = "removed with the snapshot")]
-    folder: TempDir,
 }
 
 impl FetchedSnapshot {
-    /// Fetches it from the first store that has it.
+    /// Fetches the snapshot from the first backup location that has an intact copy.
     ///
     /// # Errors
-    /// Invalid when no store has it, or it was encrypted for others.
+    /// Returns `Invalid` if no location has a copy that the identities can decrypt.
     pub async fn fetch(
         remote: &RemoteHosts,
         name: &StoredName,
         identities: &[AgeIdentity],
     ) -> Result<Self> {
-        let folder = TempDir::new().context("cannot make a folder for the snapshot")?;
-        let sealed = folder.path().join("sealed");
-        let mut reasons = Vec::new();
-        for (url, store) in remote.snapshot_stores()? {
-            anstream::eprintln!("fetching {name} from {url}");
-            match store.get(name, &sealed).await {
-                Ok(()) => {
-                    let opened = open_snapshot(&sealed, identities, folder.path())?;
-                    return Ok(Self {
-                        file: LocalFile::read(&opened.path, FileKind::Snapshot)?,
-                        token: opened.token,
-                        folder,
-                    });
-                }
-                Err(e) => reasons.push(e.chain()),
-            }
-        }
-        let why = match reasons.as_slice() {
-            [] => "the file names no store (snapshots.stores)".into(),
-            reasons => reasons.join("\n  "),
-        };
-        Err(Error::invalid(format!("{name} cannot be fetched: {why}"))
-            .hint("smartup snapshot list -f FILE shows those that are there"))
+        let stores = remote.snapshot_stores()?;
+        let stores: Vec<OpenStore> = stores.into_iter().map(|(_, store)| store).collect();
+        let report = |line: &str| anstream::eprintln!("{line}");
+        let opened = fetch_snapshot(&stores, name, identities, report).await?;
+        let file = LocalFile::read(&opened.path, FileKind::Snapshot)?;
+        Ok(Self { opened, file })
     }
 
     /// The token that it was taken with.
     pub fn token(&self) -> &JoinToken {
-        &self.token
+        &self.opened.token
     }
 
     /// Sends it to a server. Answers its path there.

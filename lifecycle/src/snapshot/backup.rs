@@ -10,8 +10,13 @@ use cluster::{JoinToken, SnapshotSchedule, SnapshotStore, StoreUrl};
 use engine::{Context as _, Error, ErrorKind, Host, HostFacts, HostLock, Result};
 use jiff::{SignedDuration, Timestamp};
 use k3s::EtcdSnapshot;
+use k3s::restore::RestoreMarker;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
 
 use super::schedule::{FOLDER, load_schedule};
 use super::sealed_archive::seal_snapshot;
@@ -23,6 +28,11 @@ use crate::membership::Membership;
 const LOCK: &str = "/run/smartup-snapshot.lock";
 /// Prefix of such a snapshot as long as it is on the server.
 const PREFIX: &str = "smartup-scheduled";
+/// The `ConfigMap` in `kube-system` whose UID provides [`StoredName::lineage`].
+const LINEAGE: &str = "smartup-backup-lineage";
+/// The time for which [`start_new_lineage`] retries after transient API errors.
+const LINEAGE_TIMEOUT: Duration = Duration::from_secs(120);
+const LINEAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Result of a snapshot that was kept away from the servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,10 +59,19 @@ struct DueStore<'a> {
 /// enough; None when there is none.
 ///
 /// # Errors
-/// Refused without a schedule; failed when a snapshot cannot be taken or restored, or has reached
-/// no store.
+/// Returns `Refused` without a schedule, or for a manual backup during a restore. Returns `Failed`
+/// if the snapshot cannot be saved, fails the trial restore, or reaches no backup location.
 pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     let membership = server_membership()?;
+    // Until a restore is complete, the restored data can contain the original cluster's lineage.
+    if RestoreMarker::load()?.is_some() {
+        let what = "cannot back up while a restore is in progress on this server";
+        if only_if_due {
+            tracing::warn!("{what}");
+            return Ok(None);
+        }
+        return Err(Error::refused(what).hint("complete the restore first"));
+    }
     let schedule = load_schedule()?.ok_or_else(|| {
         Error::refused("this server has no schedule of snapshots")
             .hint("cluster.yaml has `snapshots: {stores: […]}` for it; then smartup apply")
@@ -63,11 +82,12 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     }
     let _lock = HostLock::acquire(Path::new(LOCK))?;
     let cluster = cluster_digits(&membership)?;
+    let lineage = ensure_lineage(&config_maps().await?).await?;
     let StoreSurvey {
         due,
         mut newest,
         mut failures,
-    } = survey_stores(&schedule, &cluster, only_if_due).await;
+    } = survey_stores(&schedule, &cluster, &lineage, only_if_due).await;
     if due.is_empty() {
         note_newest(&schedule, &newest);
         return join_failures(&failures).map(|()| None);
@@ -75,7 +95,8 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     let name = StoredName {
         cluster,
         taken: Timestamp::now(),
-        node: facts.hostname.clone(),
+        lineage,
+        node: facts.node_name()?.to_string(),
     };
     let snapshot = take_snapshot(&membership).await?;
     let sent = send_snapshot(&snapshot, &schedule, &name, &due, &mut failures).await;
@@ -114,9 +135,11 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
     k3s::save_snapshot(&prefix, membership.port).await
 }
 
-/// Identifier of a snapshot's cluster, as [`StoredName`] has it. A copy of the cluster, made from a
-/// snapshot to try that, has another address.
-fn cluster_digits(membership: &Membership) -> Result<String> {
+/// Returns the value of [`StoredName::cluster`] for this server's cluster.
+///
+/// # Errors
+/// Fails if the server CA certificate cannot be read.
+pub fn cluster_digits(membership: &Membership) -> Result<String> {
     let mut whose = fs::read(k3s::paths::SERVER_CA).context("cannot read the cluster's CA")?;
     whose.extend(membership.vip.addr().to_string().bytes());
     let mut digits = engine::encode_hex(&Sha256::digest(whose));
@@ -124,16 +147,88 @@ fn cluster_digits(membership: &Membership) -> Result<String> {
     Ok(digits)
 }
 
-/// Time of this cluster's newest snapshot in each store of a schedule.
+async fn config_maps() -> Result<Api<ConfigMap>> {
+    let client = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await?;
+    Ok(Api::namespaced(client, "kube-system"))
+}
+
+fn lineage_error(verb: &str, error: &kube::Error) -> Error {
+    let why = k3s::describe_api_error(error);
+    Error::failed(format!(
+        "cannot {verb} ConfigMap kube-system/{LINEAGE}: {why}"
+    ))
+    .hint("check the Kubernetes API with `smartup status`, then run the command again")
+}
+
+fn lineage_of(config_map: &ConfigMap) -> Result<String> {
+    let uid = config_map.metadata.uid.as_deref().unwrap_or_default();
+    let digits = uid.get(..8).map(str::to_owned);
+    digits.ok_or_else(|| Error::failed(format!("ConfigMap kube-system/{LINEAGE} has no UID")))
+}
+
+/// Returns the current lineage, or `None` if no backup has run since the setup or the last restore.
+async fn read_lineage(api: &Api<ConfigMap>) -> Result<Option<String>> {
+    let found = api.get_opt(LINEAGE).await;
+    let found = found.map_err(|e| lineage_error("read", &e))?;
+    found.as_ref().map(lineage_of).transpose()
+}
+
+/// Returns the current lineage, and creates the `ConfigMap` if it is missing.
+async fn ensure_lineage(api: &Api<ConfigMap>) -> Result<String> {
+    if let Some(lineage) = read_lineage(api).await? {
+        return Ok(lineage);
+    }
+    let config_map = ConfigMap {
+        metadata: ObjectMeta {
+            name: Some(LINEAGE.into()),
+            ..ObjectMeta::default()
+        },
+        ..ConfigMap::default()
+    };
+    match api.create(&PostParams::default(), &config_map).await {
+        Ok(created) => lineage_of(&created),
+        // Another server may have created the ConfigMap at the same time.
+        Err(e) => read_lineage(api)
+            .await?
+            .ok_or_else(|| lineage_error("create", &e)),
+    }
+}
+
+/// Deletes the lineage that a restore brought back, so that the next backup starts a new lineage.
+/// Call this function on the restored server before the restore marker is cleared.
 ///
 /// # Errors
-/// When it cannot be told which cluster this is.
+/// Fails if the API rejects the request or remains unavailable for two minutes.
+pub async fn start_new_lineage() -> Result<()> {
+    delete_lineage(&config_maps().await?).await
+}
+
+async fn delete_lineage(api: &Api<ConfigMap>) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        match api.delete(LINEAGE, &DeleteParams::default()).await {
+            Ok(_) => return Ok(()),
+            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(()),
+            Err(e) if k3s::is_transient(&e) && started.elapsed() < LINEAGE_TIMEOUT => {
+                tokio::time::sleep(LINEAGE_RETRY_INTERVAL).await;
+            }
+            Err(e) => return Err(lineage_error("delete", &e)),
+        }
+    }
+}
+
+/// Returns the time of the current lineage's newest snapshot in each backup location. This function
+/// changes nothing.
+///
+/// # Errors
+/// Fails if the cluster or its lineage cannot be determined.
 pub async fn newest_snapshots(
     schedule: &SnapshotSchedule,
 ) -> Result<Vec<(StoreUrl, Result<Option<Timestamp>>)>> {
     let cluster = cluster_digits(&server_membership()?)?;
+    let lineage = read_lineage(&config_maps().await?).await?;
     let asked = schedule.stores.iter().map(async |store| {
-        let (_, listed) = list_own(store, &cluster).await?;
+        let (_, listed) = list_own(store, &cluster, lineage.as_deref()).await?;
         Ok(listed.last().map(|snapshot| snapshot.name.taken))
     });
     let answers = futures::future::join_all(asked).await;
@@ -141,15 +236,21 @@ pub async fn newest_snapshots(
     Ok(urls.zip(answers).collect())
 }
 
-/// A store, and this cluster's snapshots there, the oldest first.
+/// Opens a backup location and lists the snapshots of one lineage, oldest first.
 async fn list_own(
     store: &SnapshotStore,
     cluster: &str,
+    lineage: Option<&str>,
 ) -> Result<(OpenStore, Vec<StoredSnapshot>)> {
     let open = OpenStore::new(store, Path::new(FOLDER))?;
     let mut listed = open.list().await?;
-    listed.retain(|snapshot| snapshot.name.cluster == cluster);
+    listed.retain(|snapshot| is_own(&snapshot.name, cluster, lineage));
     Ok((open, listed))
+}
+
+/// Returns true if a stored snapshot counts for this cluster's retention and schedule.
+fn is_own(name: &StoredName, cluster: &str, lineage: Option<&str>) -> bool {
+    name.cluster == cluster && lineage == Some(name.lineage.as_str())
 }
 
 /// Result of asking all stores.
@@ -167,11 +268,12 @@ struct StoreSurvey<'a> {
 async fn survey_stores<'a>(
     schedule: &'a SnapshotSchedule,
     cluster: &str,
+    lineage: &str,
     only_if_due: bool,
 ) -> StoreSurvey<'a> {
     let mut survey = StoreSurvey::default();
     for store in &schedule.stores {
-        match list_own(store, cluster).await {
+        match list_own(store, cluster, Some(lineage)).await {
             Ok((open, listed)) => {
                 let now = Timestamp::now();
                 let listed = match without_future(listed, now) {
@@ -311,13 +413,20 @@ fn join_failures(failures: &[Error]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use fake_api::FakeApi;
+    use serde_json::json;
+
     use super::*;
+    use crate::snapshot::store::fake_s3::FakeS3;
+
+    const LINEAGE_PATH: &str = "/api/v1/namespaces/kube-system/configmaps/smartup-backup-lineage";
 
     fn stored(hours: i64) -> StoredSnapshot {
         StoredSnapshot {
             name: StoredName {
                 cluster: "3f9a0c1b".into(),
                 taken: Timestamp::from_second(1_797_964_423 + hours * 3600).unwrap(),
+                lineage: "7d2e4a60".into(),
                 node: "h1".into(),
             },
             size: 1,
@@ -345,6 +454,70 @@ mod tests {
         let why = without_future(listed, long_ago).unwrap_err();
         assert!(why.what.contains("is this server's clock right?"));
         assert!(without_future(Vec::new(), now).unwrap().is_empty());
+    }
+
+    #[test]
+    fn only_snapshots_of_the_same_cluster_and_lineage_count() {
+        let name = stored(0).name;
+        assert!(is_own(&name, "3f9a0c1b", Some("7d2e4a60")));
+        assert!(!is_own(&name, "3f9a0c1b", Some("00000000")));
+        assert!(!is_own(&name, "00000000", Some("7d2e4a60")));
+        assert!(!is_own(&name, "3f9a0c1b", None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lineage_lasts_until_a_restore() {
+        let fake = FakeApi::default();
+        let api: Api<ConfigMap> = Api::namespaced(fake.client(), "kube-system");
+        let mut created = 0_u32;
+        fake.on(move |objects, request| {
+            (request.method == "POST").then(|| {
+                created += 1;
+                let mut object = request.body.clone();
+                object["metadata"]["uid"] = json!(format!("{created:08x}-0000"));
+                (201, objects.put(LINEAGE_PATH, object))
+            })
+        });
+        assert_eq!(read_lineage(&api).await.unwrap(), None);
+        assert!(fake.changes().is_empty());
+        for _ in 0..2 {
+            assert_eq!(ensure_lineage(&api).await.unwrap(), "00000001");
+        }
+
+        let mut failures = 0..3_u32;
+        fake.on(move |_, _| failures.next().map(|_| fake_api::status(503, "starting")));
+        for _ in 0..2 {
+            delete_lineage(&api).await.unwrap();
+        }
+        assert_eq!(ensure_lineage(&api).await.unwrap(), "00000002");
+
+        fake.fail("DELETE", LINEAGE_PATH, 503);
+        assert!(delete_lineage(&api).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn old_snapshots_are_pruned_only_after_a_verified_upload() {
+        let (old, new) = (stored(0).name, stored(1).name);
+        let archive = tempfile::NamedTempFile::new().unwrap();
+        fs::write(archive.path(), "new").unwrap();
+        let bucket = FakeS3::start();
+        bucket.insert(&old, b"old");
+        let store = DueStore {
+            url: &bucket.url,
+            open: bucket.open(),
+            listed: vec![stored(0)],
+        };
+
+        bucket.corrupt_next_upload();
+        let failed = put_and_prune(&store, &new, archive.path(), 1).await;
+        let what = failed.unwrap_err().what;
+        assert!(what.contains("wrong checksum and was deleted"), "{what}");
+        assert_eq!(bucket.names(), [old.to_string()]);
+
+        put_and_prune(&store, &new, archive.path(), 1)
+            .await
+            .unwrap();
+        assert_eq!(bucket.names(), [new.to_string()]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use k3s::{
 };
 use kube::Client;
 
-pub use backup::{BackupReport, back_up, newest_snapshots};
+pub use backup::{BackupReport, back_up, cluster_digits, newest_snapshots, start_new_lineage};
 pub use job::run_job;
 pub use report::{
     FittingToken, FoundSnapshot, ListedSnapshot, RestoreResult, RestoreState, TokenKeeping,

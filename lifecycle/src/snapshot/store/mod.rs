@@ -1,5 +1,7 @@
 //! Stores of snapshots, away from the servers: what lies there, and how it comes and goes.
 
+#[cfg(test)]
+pub(super) mod fake_s3;
 mod s3_store;
 mod ssh_store;
 mod stored_name;
@@ -7,8 +9,14 @@ mod stored_name;
 use std::path::Path;
 
 use cluster::{SnapshotStore, StoreUrl};
-use engine::Result;
+use engine::{Context as _, Error, Result};
+use sha2::{Digest as _, Sha256};
+use tempfile::NamedTempFile;
+use tokio::io::AsyncWrite;
+use tokio_util::io::InspectWriter;
 
+use super::sealed_archive::{OpenedSnapshot, open_snapshot};
+use crate::age::AgeIdentity;
 use s3_store::S3Store;
 use ssh_store::SshStore;
 pub use stored_name::StoredName;
@@ -63,26 +71,55 @@ impl OpenStore {
         Ok(found)
     }
 
-    /// Puts a file there. One that did not arrive whole has not this name.
+    /// Uploads an archive, reads the copy back, and compares the SHA-256 checksums.
     ///
     /// # Errors
-    /// When it does not answer, refuses, or has no room.
+    /// Fails if the upload or the verification fails. A corrupt copy is deleted. A copy that cannot
+    /// be read back is kept, because the copy is probably intact.
     pub async fn put(&self, name: &StoredName, file: &Path) -> Result<()> {
+        let expected = engine::hash(file).context(format!("cannot read {}", file.display()))?;
         match self {
-            Self::Ssh(store) => store.put(name, file).await,
-            Self::S3(store) => store.put(&name.to_string(), file).await,
+            Self::Ssh(store) => store.put(name, file).await?,
+            Self::S3(store) => store.put(&name.to_string(), file).await?,
+        }
+        let mut hash = Sha256::new();
+        let mut sink = InspectWriter::new(tokio::io::sink(), |bytes: &[u8]| hash.update(bytes));
+        let read_back = self.get(name, &mut sink).await;
+        read_back.map_err(|e| e.within(format!("cannot verify the upload of {name}")))?;
+        if engine::encode_hex(&hash.finalize()) == expected {
+            return Ok(());
+        }
+        let what = format!("the copy of {name} in {} has a wrong checksum", self.url());
+        Err(match self.remove(name).await {
+            Ok(()) => Error::failed(format!("{what} and was deleted"))
+                .hint("check the storage of the backup location"),
+            Err(e) => Error::failed(format!("{what} and cannot be deleted"))
+                .because(e)
+                .hint("delete the corrupt copy, and check the storage of the backup location"),
+        })
+    }
+
+    fn url(&self) -> &StoreUrl {
+        match self {
+            Self::Ssh(store) => &store.url,
+            Self::S3(store) => &store.url,
         }
     }
 
-    /// Fetches a snapshot into a file.
-    ///
-    /// # Errors
-    /// When it is not there, or the store does not answer.
-    pub async fn get(&self, name: &StoredName, file: &Path) -> Result<()> {
+    async fn get(&self, name: &StoredName, target: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
         match self {
-            Self::Ssh(store) => store.get(&name.to_string(), file).await,
-            Self::S3(store) => store.get(&name.to_string(), file).await,
+            Self::Ssh(store) => store.get(&name.to_string(), target).await,
+            Self::S3(store) => store.get(&name.to_string(), target).await,
         }
+    }
+
+    /// Downloads and decrypts a snapshot.
+    async fn fetch(&self, name: &StoredName, identities: &[AgeIdentity]) -> Result<OpenedSnapshot> {
+        let what = "cannot create a temporary file for the download";
+        let sealed = NamedTempFile::new().context(what)?;
+        let mut target = tokio::fs::File::from_std(sealed.reopen().context(what)?);
+        self.get(name, &mut target).await?;
+        open_snapshot(sealed.path(), identities).map_err(|e| e.within(self.url().to_string()))
     }
 
     /// Removes a snapshot.
@@ -94,5 +131,66 @@ impl OpenStore {
             Self::Ssh(store) => store.remove(&name.to_string()).await,
             Self::S3(store) => store.remove(&name.to_string()).await,
         }
+    }
+}
+
+/// Downloads and decrypts a snapshot from the first backup location that has an intact copy.
+/// `report` receives a line for each attempt and for each failure that another attempt follows.
+///
+/// # Errors
+/// Returns `Invalid`, with the reason for each location, if no copy can be decrypted.
+pub async fn fetch_snapshot(
+    stores: &[OpenStore],
+    name: &StoredName,
+    identities: &[AgeIdentity],
+    report: impl Fn(&str),
+) -> Result<OpenedSnapshot> {
+    let mut reasons: Vec<String> = Vec::new();
+    for store in stores {
+        if let Some(reason) = reasons.last() {
+            report(reason);
+        }
+        report(&format!("fetching {name} from {}", store.url()));
+        match store.fetch(name, identities).await {
+            Ok(opened) => return Ok(opened),
+            Err(e) => reasons.push(e.chain()),
+        }
+    }
+    if reasons.is_empty() {
+        reasons.push("cluster.yaml has no backup location (snapshots.stores)".into());
+    }
+    let reasons = reasons.join("\n  ");
+    Err(Error::invalid(format!("cannot fetch {name}: {reasons}")).hint(
+        "check --identity, or choose another snapshot from `smartup snapshot list -f FILE --all`",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::fake_s3::FakeS3;
+    use super::*;
+    use crate::age::tests::IDENTITY;
+    use crate::snapshot::sealed_archive::tests::sealed;
+
+    #[tokio::test]
+    async fn a_corrupt_or_missing_copy_falls_back_to_the_next_location() {
+        let name: StoredName = "3f9a0c1b7d2e4a60-20261222T183342Z-h1".parse().unwrap();
+        let archive = fs::read(sealed(b"data").path()).unwrap();
+        let buckets = [FakeS3::start(), FakeS3::start(), FakeS3::start()];
+        buckets[0].insert(&name, &archive[..archive.len() - 1]);
+        buckets[2].insert(&name, &archive);
+        let stores: Vec<OpenStore> = buckets.iter().map(FakeS3::open).collect();
+        let identities = AgeIdentity::parse_all(IDENTITY).unwrap();
+
+        let opened = fetch_snapshot(&stores, &name, &identities, |_| {}).await;
+        let opened = opened.unwrap();
+        assert_eq!(fs::read(&opened.path).unwrap(), b"data");
+
+        let failed = fetch_snapshot(&stores[..2], &name, &identities, |_| {}).await;
+        let reasons = failed.unwrap_err().what;
+        assert!(reasons.contains("cannot unpack"), "{reasons}");
+        assert!(reasons.contains("404 Not Found"), "{reasons}");
     }
 }

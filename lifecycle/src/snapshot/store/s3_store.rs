@@ -10,7 +10,7 @@ use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use tokio::fs::File;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::io::ReaderStream;
 
 /// Region that stores without regions take.
@@ -22,7 +22,7 @@ const LARGEST: u64 = 5 << 30;
 
 /// Bucket of a store.
 pub struct S3Store {
-    url: StoreUrl,
+    pub(super) url: StoreUrl,
     bucket: Bucket,
     /// Prefix of the objects' names: empty, or with a slash at its end.
     prefix: String,
@@ -121,17 +121,20 @@ impl S3Store {
         self.answer(request).await.map(drop)
     }
 
-    pub(super) async fn get(&self, name: &str, file: &Path) -> Result<()> {
+    pub(super) async fn get(
+        &self,
+        name: &str,
+        target: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(Some(&self.credentials), &key);
         let mut answer = self.answer(self.http.get(get.sign(SIGNED_FOR))).await?;
-        let what = format!("cannot write {}", file.display());
-        let mut target = File::create(file).await.context(&what)?;
+        let what = "cannot write the downloaded data";
         let broke_off = format!("{}: the download broke off", self.url);
         while let Some(chunk) = answer.chunk().await.context(&broke_off)? {
-            target.write_all(&chunk).await.context(&what)?;
+            target.write_all(&chunk).await.context(what)?;
         }
-        target.flush().await.context(&what)
+        target.flush().await.context(what)
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {

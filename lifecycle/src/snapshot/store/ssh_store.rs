@@ -12,7 +12,7 @@ use super::StoredName;
 
 /// Folder on another host.
 pub struct SshStore {
-    url: StoreUrl,
+    pub(super) url: StoreUrl,
     target: SshTarget,
     folder: String,
 }
@@ -59,7 +59,10 @@ impl SshStore {
         let folder = quote(&self.folder)?;
         // what an earlier try has left behind, of this node alone; neither has a character of the
         // shell's
-        let leftovers = format!("{}-*-{}.tar.age{PART}", name.cluster, name.node);
+        let leftovers = format!(
+            "{}{}-*-{}.tar.age{PART}",
+            name.cluster, name.lineage, name.node
+        );
         let (part, whole) = (quote(&format!("{name}{PART}"))?, quote(&name.to_string())?);
         // a connection that breaks off is an end of the input as well
         let command = format!(
@@ -71,12 +74,14 @@ impl SshStore {
             .await
     }
 
-    pub(super) async fn get(&self, name: &str, file: &Path) -> Result<()> {
-        let what = format!("cannot write {}", file.display());
-        let mut target = File::create(file).await.context(&what)?;
+    pub(super) async fn get(
+        &self,
+        name: &str,
+        target: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<()> {
         let path = quote(&format!("{}/{name}", self.folder))?;
-        self.run(&format!("cat {path}"), None, &mut target).await?;
-        target.flush().await.context(&what)
+        // `tokio::io::copy` flushes the target.
+        self.run(&format!("cat {path}"), None, target).await
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {

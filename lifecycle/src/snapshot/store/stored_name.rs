@@ -10,15 +10,18 @@ use jiff::tz::TimeZone;
 const SUFFIX: &str = ".tar.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
-/// Name of a snapshot in a store, as in `3f9a0c1b-20261222T183342Z-node1.tar.age`. By name they are
-/// in the order of their clusters, then of their times.
+/// The name of a snapshot in a backup location, for example
+/// `3f9a0c1b7d2e4a60-20261222T183342Z-node1.tar.age`. The first 16 digits are the cluster and the
+/// lineage. Values sort by cluster, then by time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredName {
-    /// The first 8 hexadecimal digits of the SHA-256 of the cluster's authority: several clusters
-    /// may share a store.
+    /// Eight hexadecimal digits that identify the cluster by its CA and its VIP.
     pub cluster: String,
     /// Time at which it was taken.
     pub taken: Timestamp,
+    /// Eight hexadecimal digits that change with every restore. The lineage distinguishes a
+    /// restored copy of a cluster from the original.
+    pub lineage: String,
     /// Node that took it.
     pub node: String,
 }
@@ -26,13 +29,14 @@ pub struct StoredName {
 impl fmt::Display for StoredName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let taken = self.taken.strftime(TIME);
-        write!(f, "{}-{taken}-{}{SUFFIX}", self.cluster, self.node)
+        let (cluster, lineage, node) = (&self.cluster, &self.lineage, &self.node);
+        write!(f, "{cluster}{lineage}-{taken}-{node}{SUFFIX}")
     }
 }
 
 /// Text that is no name of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("is no name of a snapshot in a store, as in 3f9a0c1b-20261222T183342Z-node1")]
+#[error("is not the name of a stored snapshot, e.g. 3f9a0c1b7d2e4a60-20261222T183342Z-node1")]
 pub struct NotStored;
 
 impl FromStr for StoredName {
@@ -43,8 +47,8 @@ impl FromStr for StoredName {
         let text = text.strip_suffix(SUFFIX).unwrap_or(text);
         let mut parts = text.splitn(3, '-');
         let mut next = || parts.next().ok_or(NotStored);
-        let (cluster, taken, node) = (next()?, next()?, next()?);
-        let is_digits = cluster.len() == 8 && cluster.bytes().all(|b| b.is_ascii_hexdigit());
+        let (digits, taken, node) = (next()?, next()?, next()?);
+        let is_digits = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
         // one that is still on its way has more behind the suffix
         let is_whole = !node.is_empty() && !node.contains(SUFFIX);
         if !is_digits || !is_whole || !node.chars().all(is_node_name_char) {
@@ -52,9 +56,11 @@ impl FromStr for StoredName {
         }
         let taken = DateTime::strptime(TIME, taken).map_err(|_| NotStored)?;
         let taken = taken.to_zoned(TimeZone::UTC).map_err(|_| NotStored)?;
+        let (cluster, lineage) = digits.split_at(8);
         Ok(Self {
             cluster: cluster.to_owned(),
             taken: taken.timestamp(),
+            lineage: lineage.to_owned(),
             node: node.to_owned(),
         })
     }
@@ -71,19 +77,22 @@ mod tests {
 
     #[test]
     fn names_come_back_and_nothing_else_does() {
-        let text = "3f9a0c1b-20261222T183342Z-node-1.example.tar.age";
+        let text = "3f9a0c1b7d2e4a60-20261222T183342Z-node-1.example.tar.age";
         let name: StoredName = text.parse().unwrap();
         assert_eq!(name.taken.to_string(), "2026-12-22T18:33:42Z");
+        assert_eq!(name.cluster, "3f9a0c1b");
+        assert_eq!(name.lineage, "7d2e4a60");
         assert_eq!(name.node, "node-1.example");
         assert_eq!(name.to_string(), text);
         assert_eq!(text.trim_end_matches(SUFFIX).parse(), Ok(name));
         for other in [
             "",
             "README",
-            "3f9a0c1b-20261222T183342Z-",
-            "3f9a0c1b-20261322T183342Z-node1.tar.age",
-            "3f9a0c1b-20261222T183342Z-a/b.tar.age",
-            "3f9a0c1b-20261222T183342Z-node1.tar.age.part",
+            "3f9a0c1b-20261222T183342Z-node1.tar.age",
+            "3f9a0c1b7d2e4a60-20261222T183342Z-",
+            "3f9a0c1b7d2e4a60-20261322T183342Z-node1.tar.age",
+            "3f9a0c1b7d2e4a60-20261222T183342Z-a/b.tar.age",
+            "3f9a0c1b7d2e4a60-20261222T183342Z-node1.tar.age.part",
             "smartup-h1-1797964423",
         ] {
             assert!(other.parse::<StoredName>().is_err(), "{other}");
