@@ -73,6 +73,12 @@ impl SharedFiles {
         Some(Self::parse(files))
     }
 
+    /// Returns true if `key` is the private key of the server CA in these files.
+    pub(crate) fn has_server_ca_key(&self, key: &[u8]) -> bool {
+        self.read("ServerCAKey")
+            .is_some_and(|stored| !stored.is_empty() && stored.trim_ascii() == key.trim_ascii())
+    }
+
     fn read(&self, name: &str) -> Option<Vec<u8>> {
         let (SharedFile::Plain(text) | SharedFile::Timed { content: text }) = self.0.get(name)?;
         STANDARD.decode(text).ok()
@@ -112,9 +118,9 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// What k3s writes into etcd for files with these passwords.
-    pub(crate) fn encrypted(token: &str, passwords: &str) -> Vec<u8> {
-        let files = json!({ "PasswdFile": { "Timestamp": "2026-01-01T00:00:00Z", "Content": STANDARD.encode(passwords) } });
+    /// Returns the bootstrap data that k3s stores in etcd for a single file.
+    pub(crate) fn encrypted(token: &str, name: &str, content: &str) -> Vec<u8> {
+        let files = json!({ name: { "Timestamp": "2026-01-01T00:00:00Z", "Content": STANDARD.encode(content) } });
         let (mut key, nonce) = ([0; 32], [7; 12]);
         pbkdf2::derive(
             pbkdf2::PBKDF2_HMAC_SHA1,

@@ -67,7 +67,7 @@ pub struct EtcdSnapshot {
     pub path: PathBuf,
     /// Size in bytes.
     pub size: u64,
-    /// Time at which it was written.
+    /// The time in the name, or the modification time if the name contains no time.
     pub created: Timestamp,
 }
 
@@ -84,12 +84,15 @@ impl EtcdSnapshot {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e).context(&what),
         };
-        let created = Timestamp::try_from(meta.modified().context(&what)?).context(&what)?;
         let name = path
             .file_name()
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
+        let created = match time_in_name(&name) {
+            Some(time) => time,
+            None => Timestamp::try_from(meta.modified().context(&what)?).context(&what)?,
+        };
         Ok(Some(Self {
             name,
             path: path.to_owned(),
@@ -116,6 +119,16 @@ impl EtcdSnapshot {
             .hint("smartup snapshot list shows those that are")
         })
     }
+}
+
+/// Returns the Unix time that k3s appends to a snapshot's name. Unlike the modification time, the
+/// name survives a copy. Ten digits cover the years 2001 to 2286.
+fn time_in_name(name: &str) -> Option<Timestamp> {
+    let (_, digits) = name.strip_suffix(".zip").unwrap_or(name).rsplit_once('-')?;
+    if digits.len() != 10 {
+        return None;
+    }
+    Timestamp::from_second(digits.parse().ok()?).ok()
 }
 
 /// Folder of this server's snapshots: `--etcd-snapshot-dir`, or `server/db/snapshots` in its data.
@@ -227,6 +240,24 @@ mod tests {
             String::from("before-1.30_x".parse::<SnapshotName>().unwrap()),
             "before-1.30_x"
         );
+    }
+
+    #[test]
+    fn the_time_comes_from_the_name_if_possible() {
+        let directory = tempfile::tempdir().unwrap();
+        let created = |name: &str| {
+            let path = directory.path().join(name);
+            let modified = std::time::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+            let file = fs::File::create(&path).unwrap();
+            file.set_modified(modified).unwrap();
+            let snapshot = EtcdSnapshot::at_path(&path).unwrap().unwrap();
+            snapshot.created.as_second()
+        };
+        assert_eq!(created("smartup-node-1-1790000000"), 1_790_000_000);
+        assert_eq!(created("etcd-snapshot-h1-1790000000.zip"), 1_790_000_000);
+        for name in ["copy", "copy-2", "copy-20261222", "copy-production"] {
+            assert_eq!(created(name), 1_800_000_000, "{name}");
+        }
     }
 
     #[test]

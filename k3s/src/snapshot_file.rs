@@ -6,10 +6,11 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
 use cluster::JoinToken;
-use engine::{Context as _, Error, Result, encode_hex};
+use engine::{Context as _, Error, Result, encode_hex, read_optional};
 use prost::encoding::decode_varint;
 use sha2::{Digest as _, Sha256};
 
+use crate::settings::paths;
 use crate::shared_files::{SharedFiles, parse_secrets};
 
 /// Bytes of bbolt's first page after its 16 bytes of head: its magic number, then the version of
@@ -109,6 +110,34 @@ impl SnapshotFile {
     /// # Errors
     /// When the file cannot be read.
     pub fn agents_secret(&self, path: &Path, token: &JoinToken) -> Result<Option<JoinToken>> {
+        let files = self.shared_files(path, token)?;
+        let secrets = files.as_ref().and_then(parse_secrets);
+        secrets
+            .map(|secrets| JoinToken::parse(&secrets.node))
+            .transpose()
+            .map_err(Into::into)
+    }
+
+    /// Returns true if the snapshot at `path` contains the private key of this server's server CA.
+    /// The CA certificate is public, so a matching certificate would prove nothing. Returns false
+    /// if `token` does not decrypt the bootstrap data or if this server has no CA.
+    ///
+    /// # Errors
+    /// Fails if the snapshot or the key cannot be read.
+    pub fn belongs_to_this_cluster(&self, path: &Path, token: &JoinToken) -> Result<bool> {
+        match read_optional(&Path::new(paths::SERVER_CA).with_extension("key"))? {
+            Some(key) => self.has_server_ca_key(path, token, &key.content),
+            None => Ok(false),
+        }
+    }
+
+    fn has_server_ca_key(&self, path: &Path, token: &JoinToken, key: &[u8]) -> Result<bool> {
+        let files = self.shared_files(path, token)?;
+        Ok(files.is_some_and(|files| files.has_server_ca_key(key)))
+    }
+
+    /// Returns the newest revision of the bootstrap data that `token` decrypts.
+    fn shared_files(&self, path: &Path, token: &JoinToken) -> Result<Option<SharedFiles>> {
         let what = format!("cannot read {}", path.display());
         let mut file = File::open(path).context(&what)?;
         let mut newest = None;
@@ -127,11 +156,7 @@ impl SnapshotFile {
                 newest = Some((revision, files));
             }
         }
-        let secrets = newest.and_then(|(_, files)| parse_secrets(&files));
-        secrets
-            .map(|secrets| JoinToken::parse(&secrets.node))
-            .transpose()
-            .map_err(Into::into)
+        Ok(newest.map(|(_, files)| files))
     }
 
     /// Compares a token with the one that encrypts the cluster's keys in it; None when it has no
@@ -299,16 +324,45 @@ mod tests {
         );
     }
 
+    /// Returns an etcd entry with bootstrap data that consists of a single file.
+    fn bootstrap_entry(revision: u8, token: &str, name: &str, content: &str) -> Vec<u8> {
+        let value = encrypted(token, name, content);
+        let mut entry = b"\x0a\x17/bootstrap/1ec1c26b50d5\x10\x01\x18".to_vec();
+        entry.extend([revision, 0x20, 1, 0x2a]);
+        prost::encoding::encode_varint(u64::try_from(value.len()).unwrap(), &mut entry);
+        [entry, value].concat()
+    }
+
+    #[test]
+    fn only_the_private_key_of_the_server_ca_identifies_the_cluster() {
+        let belongs = |entries: &[Vec<u8>]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), snapshot(&entries.concat())).unwrap();
+            let token = JoinToken::parse("s3cret").unwrap();
+            let read = SnapshotFile::read(file.path()).unwrap();
+            read.has_server_ca_key(file.path(), &token, b"own").unwrap()
+        };
+        let own = || bootstrap_entry(3, "s3cret", "ServerCAKey", "own");
+        let other = || bootstrap_entry(9, "s3cret", "ServerCAKey", "other");
+        assert!(belongs(&[own()]));
+        assert!(!belongs(&[other()]));
+        assert!(!belongs(&[other(), own()]), "the newest revision counts");
+        assert!(!belongs(&[bootstrap_entry(3, "s3cret", "ServerCA", "own")]));
+        assert!(!belongs(&[bootstrap_entry(
+            3,
+            "another",
+            "ServerCAKey",
+            "own"
+        )]));
+        assert!(!belongs(&[]));
+    }
+
     #[test]
     fn the_agents_secret_is_the_newest_that_the_token_opens() {
         let entry = |revision: u8, token: &str, agents: &str| {
             let passwords =
                 format!("{agents},node,node,k3s:agent\n{token},server,server,k3s:server\n");
-            let value = encrypted(token, &passwords);
-            let mut entry = b"\x0a\x17/bootstrap/1ec1c26b50d5\x10\x01\x18".to_vec();
-            entry.extend([revision, 0x20, 1, 0x2a]);
-            prost::encoding::encode_varint(u64::try_from(value.len()).unwrap(), &mut entry);
-            [entry, value].concat()
+            bootstrap_entry(revision, token, "PasswdFile", &passwords)
         };
         // further apart than what is read at once
         let content = [
