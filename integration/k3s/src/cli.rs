@@ -135,6 +135,7 @@ const SERVER: &[Flag] = &[
     flag("kube-controller-manager-arg", Kind::Many),
     flag("kube-scheduler-arg", Kind::Many),
     flag("etcd-arg", Kind::Many),
+    flag("etcd-s3", Kind::Bool),
     flag("disable", Kind::Many),
     flag("disable-agent", Kind::Bool),
     flag("disable-apiserver", Kind::Bool),

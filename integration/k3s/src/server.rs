@@ -300,6 +300,10 @@ fn check_reset(layout: &Layout, reset: bool, flags: &Parsed) -> Result<()> {
             kept.display()
         );
     }
+    // With this flag, k3s treats the path as an object name. The stand-in has no S3 client.
+    if let Some(path) = restore.filter(|_| flags.is("etcd-s3")) {
+        bail!("cannot download {path} from S3: no bucket is configured");
+    }
     if reset && mark.exists() {
         bail!(
             "Cluster reset was successfully performed, please remove the cluster-reset flag and start k3s normally, if you need to perform another cluster reset, you must first manually delete the {} file",
@@ -531,6 +535,10 @@ mod tests {
         check_reset(&layout, true, &flags(&restore)).unwrap();
         let why = check_reset(&layout, true, &flags(&restore[..1])).unwrap_err();
         assert!(why.to_string().contains("please pass --token"), "{why}");
+        let s3 = [restore[0], restore[1], "--etcd-s3", "--etcd-s3=false"];
+        let why = check_reset(&layout, true, &flags(&s3[..3])).unwrap_err();
+        assert!(why.to_string().contains("from S3"), "{why}");
+        check_reset(&layout, true, &flags(&s3)).unwrap();
         check_reset(&layout, true, &none).unwrap();
         let why = check_reset(&layout, true, &flags(&["--server=https://x"])).unwrap_err();
         assert!(why.to_string().contains("while server URL is set"), "{why}");

@@ -18,6 +18,16 @@ const UNIT: &str = "smartup-restore.service";
 /// k3s's mark against a second reset in a row, which a reset that was cut off leaves behind.
 const RESET_FLAG: &str = "server/db/reset-flag";
 
+/// Returns the flags that follow the unit's flags in a restore and in a trial restore. With
+/// `--etcd-s3`, k3s would treat the path as the name of an object in its bucket.
+pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 3] {
+    [
+        "--cluster-reset".to_owned(),
+        format!("--cluster-reset-restore-path={}", snapshot.display()),
+        "--etcd-s3=false".to_owned(),
+    ]
+}
+
 /// k3s makes this server a cluster of one with the snapshot's data (`--cluster-reset`), as its unit
 /// would start it otherwise. It moves etcd's old data away itself.
 pub struct ClusterResetStep {
@@ -94,15 +104,11 @@ impl Step for ClusterResetStep {
                     remove_file(&Path::new(paths::DATA).join("server").join(path))?;
                 }
             }
-            let flags = [
-                "--cluster-reset".to_owned(),
-                format!("--cluster-reset-restore-path={}", self.snapshot.display()),
-            ];
             host.systemd
                 .run_like(
                     &paths::unit(Role::Server),
                     UNIT,
-                    &flags,
+                    &cluster_reset_flags(&self.snapshot),
                     &["K3S_URL", "NOTIFY_SOCKET"],
                 )
                 .await?;

@@ -5,10 +5,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::JoinToken;
+use cluster::{JoinToken, Role};
 use engine::{Context as _, Error, Host, Result, remove_tree, run_command, write_atomically};
 
-use crate::{EnvFile, SnapshotFile, host_binary};
+use super::cluster_reset::cluster_reset_flags;
+use crate::settings::paths;
+use crate::unit::exec_flags;
+use crate::{EnvFile, K3sFlags, SnapshotFile, host_binary};
 
 /// Time limit: as long as a big database on a slow disk takes.
 const LIMIT: Duration = Duration::from_secs(900);
@@ -16,6 +19,41 @@ const LIMIT: Duration = Duration::from_secs(900);
 const UNIT: &str = "smartup-snapshot-trial.service";
 /// Room that etcd's log takes beside the database, in bytes: two files of 64 MB (its wal.go).
 const LOG: u64 = 128 << 20;
+/// The memory limit of a trial is this number of bytes plus twice the size of the snapshot. The
+/// limit does not depend on the host, so a small host can still complete a trial.
+const BASE_MEMORY: u64 = 1 << 30;
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Flags of the server unit that the trial omits, including their short forms.
+const OMITTED_FLAGS: &[&str] = &[
+    // The trial's network has only a loopback interface.
+    "node-ip",
+    "i",
+    "bind-address",
+    "flannel-iface",
+    "server",
+    "s",
+    "vpn-auth",
+    "vpn-auth-file",
+    // These addresses can belong to another IP family than the trial's node IP, 127.0.0.1.
+    "advertise-address",
+    "node-external-ip",
+    "cluster-cidr",
+    "service-cidr",
+    "cluster-dns",
+    // The trial can write only to its own directory.
+    "data-dir",
+    "d",
+    "write-kubeconfig",
+    "o",
+    "log",
+    "l",
+    // The trial uses the snapshot's token.
+    "token",
+    "t",
+    "token-file",
+    "agent-token",
+    "agent-token-file",
+];
 
 /// Restores a snapshot with its token as a disaster would have it done, by k3s itself, in a folder
 /// and a network of its own, and removes that again. So it proves that etcd can read the data, and
@@ -29,29 +67,60 @@ pub async fn try_snapshot(snapshot: &Path, token: &JoinToken) -> Result<()> {
     let folder = Path::new(Host::STATE).join("snapshot-trial");
     // one that was cut off
     remove_tree(&folder)?;
-    refuse_without_room(snapshot)?;
+    let what = format!("cannot read {}", snapshot.display());
+    let size = fs::metadata(snapshot).context(what)?.len();
+    refuse_without_room(size)?;
+    let mut flags = unit_flags().await?;
+    flags.set_secrets_encryption(file.encrypted_secrets);
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&folder)
         .context(format!("cannot make {}", folder.display()))?;
-    let tried = restore_into(&folder, snapshot, token, file.encrypted_secrets).await;
+    let tried = restore_into(&folder, snapshot, size, token, &flags).await;
     remove_tree(&folder)?;
     tried
+}
+
+/// Returns the flags that a real restore inherits: the flags in the unit's `ExecStart`, followed by
+/// the flags in the unit's environment file.
+async fn unit_flags() -> Result<K3sFlags> {
+    let unit = paths::unit(Role::Server);
+    let out = run_command("systemctl", &["cat", unit.as_str()], SYSTEMCTL_TIMEOUT).await?;
+    if !out.success() {
+        let why = out.last_lines(1);
+        return Err(Error::failed(format!("cannot read {unit}: {why}")));
+    }
+    let in_unit = exec_flags(&out.stdout);
+    let in_environment = EnvFile::of_unit(Role::Server).flags();
+    Ok(in_unit.iter().chain(in_environment.iter()).collect())
+}
+
+/// Returns true if a flag of the server unit works in the trial's network and directory.
+fn works_in_trial(flag: &str) -> bool {
+    let mut parts = flag.split('=').map(|part| part.trim_start_matches('-'));
+    match (parts.next().unwrap_or_default(), parts.next()) {
+        ("etcd-arg", Some(option)) => {
+            !(option.ends_with("-urls") || option.ends_with("-dir") || option == "log-outputs")
+        }
+        // The S3 settings have no effect with `--etcd-s3=false`, and can contain credentials.
+        (name, _) => !OMITTED_FLAGS.contains(&name) && !name.starts_with("etcd-s3-"),
+    }
 }
 
 async fn restore_into(
     folder: &Path,
     snapshot: &Path,
+    size: u64,
     token: &JoinToken,
-    encrypted_secrets: bool,
+    flags: &K3sFlags,
 ) -> Result<()> {
     // a reset takes no `--token-file`, and `--token` would be for all to see
     let mut environment = EnvFile::parse("");
     environment.set("K3S_TOKEN", token.password());
     write_atomically(&folder.join("env"), environment.text().as_bytes(), 0o600)?;
     let program = host_binary()?;
-    let arguments = trial_arguments(folder, &program, snapshot, encrypted_secrets);
+    let arguments = trial_arguments(folder, &program, snapshot, size, flags);
     let out = run_command("systemd-run", &arguments, LIMIT).await?;
     if out.success() {
         return Ok(());
@@ -72,9 +141,11 @@ fn trial_arguments(
     folder: &Path,
     program: &Path,
     snapshot: &Path,
-    encrypted_secrets: bool,
+    size: u64,
+    flags: &K3sFlags,
 ) -> Vec<String> {
     let folder = folder.display();
+    let memory = size.saturating_mul(2).saturating_add(BASE_MEMORY);
     let mut arguments: Vec<String> = [
         "--quiet",
         "--wait",
@@ -87,6 +158,13 @@ fn trial_arguments(
         &format!("--property=EnvironmentFile={folder}/env"),
         "--property=PrivateTmp=yes",
         "--property=Nice=10",
+        // Weights slow the trial down only while other units need the CPU or the disk.
+        "--property=CPUWeight=20",
+        "--property=IOWeight=20",
+        &format!("--property=MemoryMax={memory}"),
+        // If the host has no free memory, the kernel kills the trial instead of the live etcd.
+        "--property=OOMScoreAdjust=1000",
+        &format!("--property=RuntimeMaxSec={}", LIMIT.as_secs()),
         "sh",
         "-c",
         "ip route add default dev lo && exec \"$@\"",
@@ -97,14 +175,12 @@ fn trial_arguments(
         "--node-ip=127.0.0.1",
         &format!("--data-dir={folder}"),
         &format!("--write-kubeconfig={folder}/kubeconfig"),
-        "--cluster-reset",
-        &format!("--cluster-reset-restore-path={}", snapshot.display()),
     ]
     .map(str::to_owned)
     .into();
-    if encrypted_secrets {
-        arguments.push("--secrets-encryption".into());
-    }
+    let inherited = flags.iter().filter(|flag| works_in_trial(flag));
+    arguments.extend(inherited.map(str::to_owned));
+    arguments.extend(cluster_reset_flags(snapshot));
     arguments
 }
 
@@ -118,9 +194,8 @@ fn fatal_words(stdout: &str, stderr: &str) -> String {
         .into()
 }
 
-fn refuse_without_room(snapshot: &Path) -> Result<()> {
+fn refuse_without_room(size: u64) -> Result<()> {
     let what = format!("cannot tell how much room {} has", Host::STATE);
-    let size = fs::metadata(snapshot).context(&what)?.len();
     let disk = rustix::fs::statvfs(Host::STATE).context(&what)?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     // etcd of the cluster goes on writing meanwhile
@@ -147,9 +222,34 @@ mod tests {
             Path::new("/var/lib/smartup/snapshot-trial"),
             Path::new("/usr/local/bin/k3s"),
             Path::new("/var/lib/rancher/k3s/server/db/snapshots/s"),
-            true,
+            512 << 20,
+            &K3sFlags::parse("--node-ip=10.0.0.11 --etcd-s3 --secrets-encryption"),
         );
         insta::assert_snapshot!(arguments.join("\n"));
+    }
+
+    #[test]
+    fn the_trial_omits_only_flags_that_cannot_work() {
+        for flag in [
+            "--etcd-s3",
+            "--https-listen-port=9443",
+            "--secrets-encryption-provider=secretbox",
+            "--etcd-arg=quota-backend-bytes=8589934592",
+        ] {
+            assert!(works_in_trial(flag), "{flag}");
+        }
+        for flag in [
+            "--flannel-iface=eth0",
+            "-i=10.0.0.11",
+            "--service-cidr=fd00:43::/112",
+            "--log=/var/log/k3s.log",
+            "--token-file=/etc/token",
+            "--etcd-s3-bucket=backups",
+            "--etcd-arg=--wal-dir=/mnt/wal",
+            "--etcd-arg=listen-metrics-urls=http://10.0.0.11:2381",
+        ] {
+            assert!(!works_in_trial(flag), "{flag}");
+        }
     }
 
     #[test]
