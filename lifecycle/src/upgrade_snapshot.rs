@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use cluster::Role;
 use engine::{Error, Host, Result, Step, StepState};
+use jiff::{SignedDuration, Timestamp};
 use k3s::{ComparableVersion, EtcdSnapshot, SnapshotName};
 
 use crate::membership::Membership;
@@ -12,6 +13,10 @@ use crate::snapshot::save_with_token;
 const PREFIX: &str = "upgrade-to-v";
 /// Number of them that are kept on a server, the new one among them.
 const KEPT: usize = 3;
+/// A repeated upgrade reuses a snapshot of at most this age.
+const REUSE_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// k3s rounds the time in a snapshot's name, so a new snapshot can be slightly in the future.
+const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_mins(1);
 
 /// Snapshot of etcd on this server from before its upgrade to `version`.
 pub(crate) struct UpgradeSnapshotStep {
@@ -22,6 +27,15 @@ pub(crate) struct UpgradeSnapshotStep {
 /// Name of the snapshot; k3s adds the node's name and the time.
 fn snapshot_name(version: &ComparableVersion) -> String {
     format!("upgrade-to-{}", version.as_str().replace('+', "-"))
+}
+
+/// Returns true if a snapshot with this name was saved within the last hour.
+fn has_recent(snapshots: &[EtcdSnapshot], name: &str, now: Timestamp) -> bool {
+    let prefix = format!("{name}-");
+    snapshots.iter().any(|snapshot| {
+        let age = now.duration_since(snapshot.created);
+        snapshot.name.starts_with(&prefix) && (-CLOCK_TOLERANCE..=REUSE_TTL).contains(&age)
+    })
 }
 
 /// The oldest of these snapshots, which make room for a new one.
@@ -41,9 +55,7 @@ impl Step for UpgradeSnapshotStep {
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         let name = snapshot_name(&self.version);
-        let taken = k3s::list_snapshots()?
-            .iter()
-            .any(|s| s.name.starts_with(&format!("{name}-")));
+        let taken = has_recent(&k3s::list_snapshots()?, &name, Timestamp::now());
         // one that does not run cannot take any: it is being repaired
         let runs = host
             .systemd
@@ -72,6 +84,28 @@ impl Step for UpgradeSnapshotStep {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_snapshot_from_the_last_hour_is_reused() {
+        let created = Timestamp::from_second(1_797_964_423).unwrap();
+        let snapshots = [EtcdSnapshot {
+            name: "upgrade-to-v1.37.1-k3s1-h1-1797964423".into(),
+            path: "snapshot".into(),
+            size: 1,
+            created,
+        }];
+        let is_reused = |name: &str, seconds: i64| {
+            has_recent(
+                &snapshots,
+                name,
+                created + SignedDuration::from_secs(seconds),
+            )
+        };
+        let name = "upgrade-to-v1.37.1-k3s1";
+        assert!(is_reused(name, -1) && is_reused(name, 3600));
+        assert!(!is_reused(name, 3601) && !is_reused(name, -3600));
+        assert!(!is_reused("upgrade-to-v1.37.2-k3s1", 0));
+    }
 
     #[test]
     fn three_are_kept_and_nobody_elses_go() {
