@@ -68,7 +68,7 @@ fn from_one_file() -> Result<()> {
     reader.follows_with(
         &from_store,
         &[(
-            "3f9a0c1b-20261222T183342Z-node1",
+            "3f9a0c1b7d2e4a60-20261222T183342Z-node1",
             file.trim_end_matches(".tar.age"),
         )],
     )?;

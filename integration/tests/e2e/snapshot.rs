@@ -188,6 +188,12 @@ fn back_to_what_was_saved() -> Result<()> {
         "nothing was touched"
     );
 
+    // The restore inherits the unit's flags. With --etcd-s3, k3s would ignore the local snapshot.
+    let env = "/etc/k3s/k3s-server.env";
+    h2.sh(&format!(
+        "sed -i 's/^K3S_EXTRA_FLAGS=\"/&--etcd-s3 /' {env}"
+    ))?;
+
     // the whole cluster from elsewhere: h2, which joined once, becomes the first
     let restored = snapshot(&control, "restore", &["--yes", &name])?.checked()?;
     ensure!(
@@ -208,6 +214,8 @@ fn back_to_what_was_saved() -> Result<()> {
         ensure!(host.run(["systemctl", "is-enabled", "k3s-server"])?.trim() == "enabled");
     }
     control.is_settled()?;
+    ensure!(h2.read(env)?.contains("--etcd-s3 "));
+    done(h2, &["snapshot", "save"])?;
 
     // by hand, with the commands that it names
     write(h3, "t-again")?;
@@ -226,6 +234,12 @@ fn back_to_what_was_saved() -> Result<()> {
     )?;
     done(h2, &["snapshot", "stop", "--yes"])?;
     done(h3, &["snapshot", "stop", "--yes"])?;
+    says(
+        &smartup(h2, &["snapshot", "backup"])?,
+        4,
+        "a restore is in progress",
+    )?;
+    done(h2, &["snapshot", "backup", "--if-due"])?;
     let refused = control.plan(&[])?;
     ensure!(
         refused.code != 0
@@ -409,19 +423,18 @@ fn all_is_lost_but_the_snapshot_and_its_encrypted_token() -> Result<()> {
             ],
         )?,
         2,
-        "encrypted for others",
+        "encrypted for other recipients",
     )?;
-    done(
-        h1,
-        &[
-            "snapshot",
-            "restore",
-            "--yes",
-            "--identity",
-            "/root/identity",
-            "/root/s",
-        ],
-    )?;
+    let restore = [
+        "snapshot",
+        "restore",
+        "--yes",
+        "--identity",
+        "/root/identity",
+        "/root/s",
+    ];
+    says(&smartup(h1, &restore)?, 4, "--allow-other-cluster")?;
+    done(h1, &[&restore[..], &["--allow-other-cluster"]].concat())?;
     ensure!(written(h1)? == ["t-kept"]);
     ensure!(
         h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")? == authority,

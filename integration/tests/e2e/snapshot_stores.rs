@@ -7,7 +7,9 @@ use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
 use crate::common;
-use crate::common::snapshot_store::{IDENTITY, RECIPIENT, make_store, run_schedule, stored};
+use crate::common::snapshot_store::{
+    FOLDER, IDENTITY, RECIPIENT, make_store, run_schedule, stored,
+};
 use crate::common::{
     CLUSTER, Control, FILE, cluster, create_secret, done, is_one_cluster, reads_secret,
     restart_servers, smartup,
@@ -49,10 +51,15 @@ fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
         kept.len() == 2 && !kept.contains(&first[0]),
         "{first:?}, then {kept:?}"
     );
+    let foreign = "0000000000000000-20260101T000000Z-other.tar.age";
+    h5.write(&format!("{FOLDER}/{foreign}"), 0o644, "another cluster")?;
+    let all = done(h5, &["snapshot", "list", "-f", FILE, "--all"])?;
+    ensure!(all.contains(foreign), "{all}");
     let listed: Value =
         serde_json::from_str(&done(h5, &["snapshot", "list", "-f", FILE, "-o", "json"])?)?;
     let newest = kept[1].trim_end_matches(".tar.age");
     ensure!(listed.to_string().contains(newest), "{listed}");
+    ensure!(!listed.to_string().contains(foreign), "{listed}");
 
     // all hosts are lost, and others have their places
     for host in hosts {
@@ -155,5 +162,16 @@ fn a_bucket_keeps_snapshots() -> Result<()> {
 
     h1.sh("k3s kubectl delete secret kept")?;
     restore(h2, newest)?;
-    reads_secret(h1, "kept")
+    reads_secret(h1, "kept")?;
+
+    // A restore starts a new lineage, so a backup is due and prunes no earlier snapshot.
+    let after = until("the restored cluster has a backup", common::LONG, || {
+        run_schedule(&[h1])?;
+        Ok(Some(objects()?).filter(|after| *after != kept))
+    })?;
+    ensure!(
+        after.lines().count() == 3 && kept.lines().all(|name| after.contains(name)),
+        "{kept}, then {after}"
+    );
+    Ok(())
 }
