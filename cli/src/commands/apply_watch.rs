@@ -38,6 +38,7 @@ pub async fn apply_changes(command: &ApplyCommand, file: &Path, verbose: u8) -> 
         obstacle: None,
         remote: None,
         status: None,
+        prune: PruneGate::default(),
     };
     while !stop.is_cancelled() {
         let fetched = tokio::select! {
@@ -71,23 +72,62 @@ struct ApplyWatch<'a> {
     remote: Option<Rc<RemoteHosts>>,
     /// Status that the cluster has not been told yet.
     status: Option<ApplyStatus>,
+    prune: PruneGate,
+}
+
+/// Decides when `--prune` takes effect. Removing a node cannot be undone, so an outdated revision
+/// must not remove a node that a later revision lists.
+#[derive(Debug, Default)]
+struct PruneGate {
+    /// The reason why the current revision must not prune.
+    blocker: Option<&'static str>,
+    /// True if the last run skipped pruning.
+    deferred: bool,
+}
+
+impl PruneGate {
+    /// Records whether the last fetch succeeded and whether the current revision is the newest.
+    fn observe(&mut self, fetched: bool, newest: bool) {
+        self.blocker = match (fetched, newest) {
+            (false, _) => Some("the last fetch failed"),
+            (true, false) => Some("this commit is not the newest upstream change"),
+            (true, true) => None,
+        };
+    }
+
+    /// Starts a run. Returns the reason if the run must skip the `requested` pruning.
+    fn start_run(&mut self, requested: bool) -> Option<&'static str> {
+        let reason = self.blocker.filter(|_| requested);
+        self.deferred = reason.is_some();
+        reason
+    }
+
+    /// Returns true once if deferred pruning can run now.
+    fn take_due(&mut self) -> bool {
+        self.blocker.is_none() && std::mem::take(&mut self.deferred)
+    }
 }
 
 impl ApplyWatch<'_> {
-    /// True if there is a change, or it is time to try the last one again. `fetched`: whether the
-    /// source could be asked; what it had before counts all the same.
+    /// Returns true if a change, a retry or deferred pruning is due. If the fetch failed, the
+    /// changes from earlier fetches are still applied.
     async fn is_due(&mut self, fetched: Result<()>) -> bool {
         let next = self.source.next_change(self.revision.as_ref()).await;
         self.report_obstacle(next.as_ref().err().or(fetched.as_ref().err()));
-        match next {
-            Ok(Some(revision)) => {
-                self.revision = Some(revision);
-                self.failures = 0;
-                true
-            }
-            Ok(None) => self.retry_at.is_some_and(|at| at <= Instant::now()),
-            Err(_) => false,
+        let Ok(next) = next else {
+            return false;
+        };
+        let changed = next.is_some();
+        if changed {
+            self.revision = next;
+            self.failures = 0;
         }
+        let newest = match &self.revision {
+            Some(revision) => self.source.is_newest(revision).await,
+            None => false,
+        };
+        self.prune.observe(fetched.is_ok(), newest);
+        self.prune.take_due() || changed || self.retry_at.is_some_and(|at| at <= Instant::now())
     }
 
     /// Says once what is in the way, and not with each look.
@@ -123,7 +163,11 @@ impl ApplyWatch<'_> {
     /// # Errors
     /// The first failure, as text; all were printed.
     async fn run_apply(&mut self, revision: &FileRevision) -> Result<(), String> {
-        let remote = self.command.load_remote().map_err(|e| report_failure(&e))?;
+        let mut remote = self.command.load_remote().map_err(|e| report_failure(&e))?;
+        if let Some(reason) = self.prune.start_run(remote.prunes) {
+            anstream::eprintln!("pruning is deferred because {reason}");
+            remote.prunes = false;
+        }
         self.source.watch_also(remote.file_paths());
         let remote = Rc::new(remote);
         self.remote = Some(remote.clone());
@@ -173,5 +217,33 @@ fn apply_status(revision: &FileRevision, state: ApplyState, error: Option<String
         state,
         error,
         since: Timestamp::from_second(now.as_second()).unwrap_or(now),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pruning_is_deferred_until_the_revision_is_known_to_be_the_newest() {
+        for (fetched, newest) in [(true, false), (false, true), (false, false)] {
+            let mut gate = PruneGate::default();
+            gate.observe(fetched, newest);
+            assert!(gate.start_run(true).is_some());
+            assert!(!gate.take_due());
+            gate.observe(true, true);
+            assert!(gate.take_due());
+            assert!(!gate.take_due(), "a failed run must wait for its retry");
+            assert_eq!(gate.start_run(true), None);
+        }
+    }
+
+    #[test]
+    fn nothing_is_deferred_without_the_prune_flag() {
+        let mut gate = PruneGate::default();
+        gate.observe(false, false);
+        assert_eq!(gate.start_run(false), None);
+        gate.observe(true, true);
+        assert!(!gate.take_due());
     }
 }

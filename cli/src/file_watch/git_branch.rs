@@ -67,7 +67,7 @@ impl GitBranch {
     ) -> Result<Option<FileRevision>> {
         self.refuse_local_changes().await?;
         self.refuse_other_history().await?;
-        let head = self.head_revision().await?;
+        let head = self.last_revision("HEAD").await?;
         if last != Some(&head) {
             return Ok(Some(head));
         }
@@ -77,7 +77,13 @@ impl GitBranch {
         // files that git ignores are the user's, too
         let take = ["merge", "--ff-only", "--no-overwrite-ignore", "--quiet"];
         self.git(&[&take[..], &[next.as_str()]].concat()).await?;
-        self.head_revision().await.map(Some)
+        self.last_revision("HEAD").await.map(Some)
+    }
+
+    /// Returns true if `revision` is the newest fetched commit that changed the directory.
+    pub(super) async fn is_newest(&self, revision: &FileRevision) -> bool {
+        let newest = self.last_revision("@{upstream}").await;
+        newest.is_ok_and(|newest| newest.id == revision.id)
     }
 
     async fn refuse_local_changes(&self) -> Result<()> {
@@ -130,9 +136,17 @@ impl GitBranch {
         Ok(self.git(&list).await?.lines().next().map(str::to_owned))
     }
 
-    /// The last commit in the work tree that touched the folder.
-    async fn head_revision(&self) -> Result<FileRevision> {
-        let last = ["log", "-1", "--first-parent", "--format=%H %s", "--", "."];
+    /// Returns the last commit up to `tip` that changed the directory.
+    async fn last_revision(&self, tip: &str) -> Result<FileRevision> {
+        let last = [
+            "log",
+            "-1",
+            "--first-parent",
+            "--format=%H %s",
+            tip,
+            "--",
+            ".",
+        ];
         let line = self.git(&last).await?;
         let (id, subject) = line.split_once(' ').unwrap_or((&line, ""));
         Ok(FileRevision {
@@ -280,6 +294,22 @@ mod external {
         assert_eq!(next(&branch, &mut last).await.unwrap(), "merged");
         assert_eq!(all.text(), "third");
         assert_eq!(next(&branch, &mut last).await, None);
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn only_the_last_upstream_change_of_the_directory_is_the_newest() {
+        let all = Repositories::new();
+        all.commit("cluster/cluster.yaml", "mistake");
+        all.commit("cluster/cluster.yaml", "revert");
+        all.commit("other/file", "elsewhere");
+        all.git("author", "push -q");
+        let branch = all.branch().await.unwrap();
+        let mut last = None;
+        for (subject, newest) in [("first", false), ("mistake", false), ("revert", true)] {
+            assert_eq!(next(&branch, &mut last).await.unwrap(), subject);
+            assert_eq!(branch.is_newest(last.as_ref().unwrap()).await, newest);
+        }
     }
 
     #[tokio::test]

@@ -74,6 +74,15 @@ impl ChangeSource {
         }
     }
 
+    /// Returns true if the source had no later change than `revision` at the last fetch.
+    pub async fn is_newest(&self, revision: &FileRevision) -> bool {
+        match self {
+            Self::Branch(branch) => branch.is_newest(revision).await,
+            // Local files have no history, so every run reads the newest content.
+            Self::Files(_) => true,
+        }
+    }
+
     /// Has changes of these files count, too, where changes come from the disk.
     pub fn watch_also(&mut self, paths: impl Iterator<Item = PathBuf>) {
         if let Self::Files(files) = self {
