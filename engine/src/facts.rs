@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::{Hostname, InterfaceName, Subnet, Vip};
 use serde::Deserialize;
 
-use crate::{Context as _, Error, PackageInstaller, Result, run_command};
+use crate::{Context as _, Error, HostOption, PackageInstaller, Result, run_command};
 
 /// SELinux's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,16 +162,18 @@ impl HostFacts {
             && n == vip.addr()
         {
             return Err(Error::invalid(format!(
-                "--node-ip {n} is the VIP; it must be an address of this node's own"
+                "{} is the VIP, but the node needs its own address",
+                HostOption::NodeIp.with_value(&n.to_string())
             )));
         }
         if let Some(n) = node_ip
             && !self.has_address(n)
         {
-            return Err(
-                Error::invalid(format!("--node-ip {n} is not an address of this host"))
-                    .hint(self.overview()),
-            );
+            return Err(Error::invalid(format!(
+                "{} is not an address of this host",
+                HostOption::NodeIp.with_value(&n.to_string())
+            ))
+            .hint(self.overview()));
         }
         let found: Vec<(&NetworkLink, Subnet)> = match wanted {
             Some(name) => {
@@ -221,7 +223,10 @@ impl HostFacts {
                     vip.addr(),
                     names.join(", ")
                 ))
-                .hint("choose one with --interface"))
+                .hint(format!(
+                    "Select an interface with {}",
+                    HostOption::Interface
+                )))
             }
         }
     }

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::wait::ProbeResult;
-use crate::{Error, EventReporter, HostFacts, Journal, Result, RunEvent, SeLinux, Systemd};
+use crate::{
+    Error, EventReporter, HostFacts, HostOption, Journal, Result, RunEvent, SeLinux, Systemd,
+};
 
 /// Pauses between the probes of a wait: each twice the one before, from the first to the longest.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
@@ -107,7 +109,10 @@ impl Host {
                     "gave up after {} s of waiting for {awaited}: {said}",
                     began.elapsed().as_secs()
                 ))
-                .hint("run the same command again to go on waiting, or with a longer --timeout"));
+                .hint(format!(
+                    "Run the same command again to continue waiting, or increase {}",
+                    HostOption::Timeout
+                )));
             }
             tokio::time::sleep(pause).await;
             pause = LONGEST_PAUSE.min(pause * 2);

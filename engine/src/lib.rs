@@ -17,6 +17,7 @@ mod files;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod host;
+mod host_option;
 mod host_root;
 mod image_host;
 mod install;
@@ -49,6 +50,7 @@ pub use files::{
     replace_file, write_atomically,
 };
 pub use host::Host;
+pub use host_option::{HostOption, setup_command, use_cluster_file_syntax};
 pub use host_root::resolve_in;
 pub use image_host::ImageTool;
 pub use install::{has_content, hash, install_file, keep_copy, kept_path, same_content};

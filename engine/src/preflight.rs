@@ -7,7 +7,7 @@ use std::path::Path;
 use cluster::PreflightCheck;
 use rustix::fs::statvfs;
 
-use crate::{Error, ErrorKind, Host, SeLinux};
+use crate::{Error, ErrorKind, Host, HostOption, SeLinux};
 
 /// Result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -109,8 +109,9 @@ impl PreflightReport {
         e.kind = kind.unwrap_or(ErrorKind::Failed);
         let names: Vec<&str> = failed.iter().map(|f| f.check.name()).collect();
         Err(e.hint(format!(
-            "mend this and run again; to skip what you know to be harmless: --ignore {}",
-            names.join(",")
+            "Fix the failures and run the command again. To skip checks that you know to be \
+             harmless, use {}",
+            HostOption::Ignore.with_value(&names.join(","))
         )))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::time::Duration;
 
-use engine::{Error, Host, Result};
+use engine::{Error, Host, HostOption, Result};
 use ipnet::IpNet;
 use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
@@ -397,13 +397,16 @@ fn error_code(error: &zbus::Error) -> Option<&str> {
 fn call_error(what: &str, error: &zbus::Error) -> Error {
     let hint = match error {
         zbus::Error::FDO(e) if matches!(**e, zbus::fdo::Error::UnknownMethod(_)) => {
-            "this firewalld is older than 0.9; update it, or use --no-firewall and let in by hand \
-             what is needed"
+            format!(
+                "firewalld is older than 0.9. Update firewalld, or open the required ports \
+                 manually and use {}",
+                HostOption::NoFirewall
+            )
         }
         _ if error_code(error) == Some("ACCESS_DENIED") => {
-            "firewalld is locked down: firewall-cmd --lockdown-off"
+            "firewalld is locked down: firewall-cmd --lockdown-off".to_owned()
         }
-        _ => "see what firewalld says: /var/log/firewalld, journalctl -u firewalld",
+        _ => "Check /var/log/firewalld and `journalctl -u firewalld`".to_owned(),
     };
     Error::failed(what).because(error.clone()).hint(hint)
 }

@@ -7,6 +7,7 @@ use engine::{CommandOutput, Error, Result, run_command};
 
 use crate::FirewallRule;
 use crate::firewalld::RuleAction;
+use crate::steps::suggest_no_firewall;
 
 /// Works on firewalld's files while it does not run; its D-Bus interface is not there then.
 const PROGRAM: &str = "firewall-offline-cmd";
@@ -28,8 +29,9 @@ fn read_answer(args: &[String], out: &CommandOutput) -> Result<String> {
         Ok(out.stdout.trim().to_owned())
     } else {
         let what = format!("{PROGRAM} {} failed: {}", args.join(" "), out.last_lines(3));
-        Err(Error::failed(what)
-            .hint("firewalld would not start either; mend that first, or use --no-firewall"))
+        Err(suggest_no_firewall(
+            Error::failed(what).hint("Fix the configuration of firewalld"),
+        ))
     }
 }
 

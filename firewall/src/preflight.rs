@@ -1,7 +1,7 @@
 //! The check `firewall`.
 
 use cluster::PreflightCheck;
-use engine::{Error, Host, PreflightFinding, Result};
+use engine::{Error, Host, HostOption, PreflightFinding, Result};
 
 use crate::firewalld::UNIT;
 use crate::steps::{FirewallSituation, examine_firewall};
@@ -49,14 +49,18 @@ fn left_alone(rules: &FirewallRules, others: &[String]) -> PreflightFinding {
     if others.is_empty() {
         return PreflightFinding::ok(
             PreflightCheck::Firewall,
-            "nothing is blocked, and no firewall is touched (--no-firewall)",
+            format!(
+                "no firewall is active, and smartup manages none ({})",
+                HostOption::NoFirewall
+            ),
         );
     }
     PreflightFinding::warn(
         PreflightCheck::Firewall,
         format!(
-            "{}, and is not touched (--no-firewall)",
-            others.join(" and ")
+            "{}, and smartup does not manage the firewall ({})",
+            others.join(" and "),
+            HostOption::NoFirewall
         ),
         format!("it must let in: {}", rules.summary_text()),
     )
@@ -73,8 +77,10 @@ fn check_situation(
             others.join(" and ")
         );
         let hint = format!(
-            "let in yourself: {}; then run again with --no-firewall",
-            rules.summary_text()
+            "Allow this traffic in the firewall: {}. Then run {} with {}",
+            rules.summary_text(),
+            engine::setup_command(),
+            HostOption::NoFirewall
         );
         return PreflightFinding::fail(PreflightCheck::Firewall, &Error::refused(what).hint(hint));
     }

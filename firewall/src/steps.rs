@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use engine::{
-    Error, Host, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan, StepState,
-    UndoRecord, UnitState,
+    Error, Host, HostOption, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan,
+    StepState, UndoRecord, UnitState,
 };
 
 use crate::change::FirewallChange;
@@ -116,12 +116,15 @@ impl Step for InstallStep {
     }
 }
 
-/// Adds the alternative to the hint of an error that prevents the installation of firewalld.
-fn suggest_no_firewall(error: Error) -> Error {
-    let alternative = "To continue without firewalld, set `firewall: false` in cluster.yaml or pass --no-firewall to init or join";
+/// Adds the alternative to the hint of an error that prevents the use of firewalld.
+pub(crate) fn suggest_no_firewall(error: Error) -> Error {
+    let alternative = format!(
+        "To continue without firewalld, use {}",
+        HostOption::NoFirewall
+    );
     let hint = match &error.hint {
         Some(hint) => format!("{hint}. {alternative}"),
-        None => alternative.to_owned(),
+        None => alternative,
     };
     error.hint(hint)
 }
@@ -204,9 +207,7 @@ fn broken_error(what: &str) -> Error {
     } else {
         format!("{what}:\n{last}")
     };
-    Error::failed(what).hint(format!(
-        "see {LOG} and journalctl -u {UNIT}; without a firewall: --no-firewall"
-    ))
+    suggest_no_firewall(Error::failed(what).hint(format!("Check {LOG} and `journalctl -u {UNIT}`")))
 }
 
 #[async_trait(?Send)]

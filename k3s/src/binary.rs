@@ -9,8 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster::{K3sSource, K3sVersion};
 use engine::{
-    Context as _, Error, Host, Result, Step, StepState, has_content, install_file, run_command,
-    same_content,
+    Context as _, Error, Host, HostOption, Result, Step, StepState, has_content, install_file,
+    run_command, same_content,
 };
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, Response, Url};
@@ -31,10 +31,11 @@ pub fn host_binary() -> Result<PathBuf> {
         .ok()
         .or_else(|| usual.into_iter().map(PathBuf::from).find(|p| p.exists()))
         .ok_or_else(|| {
-            Error::invalid("k3s is not on this host").hint(
-                "give it with --k3s PATH, have it downloaded with --k3s-version VERSION, or \
-                 install its package",
-            )
+            Error::invalid("k3s is not on this host").hint(format!(
+                "Provide a binary with {}, select a release with {}, or install the k3s package",
+                HostOption::K3sPath,
+                HostOption::K3sVersion
+            ))
         })
 }
 
@@ -270,7 +271,7 @@ async fn download_release(
     }
     let (name, list_name) = release_files(std::env::consts::ARCH).ok_or_else(|| {
         Error::failed(format!("k3s has no release for {}", std::env::consts::ARCH))
-            .hint("give a binary with --k3s PATH")
+            .hint(format!("Provide a binary with {}", HostOption::K3sPath))
     })?;
     let base = format!(
         "{}/{}",
@@ -293,9 +294,8 @@ async fn download_release(
             .await
             .context(format!("cannot download {list_name}"))?;
         let sum = checksum_of(&list, name).ok_or_else(|| {
-            Error::failed(format!("{list_name} of {version} does not name {name}")).hint(
-                "check the version and the mirror (--k3s-mirror), or give a binary with --k3s PATH",
-            )
+            Error::failed(format!("{list_name} of {version} does not name {name}"))
+                .hint(download_hint())
         })?;
         (sum, "the release's list says")
     };
@@ -343,10 +343,18 @@ async fn download_release(
     if magic != *b"\x7fELF" {
         return Err(
             Error::failed(format!("what {base}/{name} gives is not a program"))
-                .hint("check the mirror (--k3s-mirror), or give a binary with --k3s PATH"),
+                .hint(download_hint()),
         );
     }
     Ok(())
+}
+
+fn download_hint() -> String {
+    format!(
+        "Check the k3s version and the mirror ({}), or provide a binary with {}",
+        HostOption::K3sMirror,
+        HostOption::K3sPath
+    )
 }
 
 /// Requests the files of one release.
@@ -372,7 +380,7 @@ impl ReleaseClient<'_> {
         response.and_then(Response::error_for_status).map_err(|e| {
             Error::failed(format!("cannot download {url}"))
                 .because(e)
-                .hint("check the version and the mirror")
+                .hint(download_hint())
         })
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use cluster::{K3sSource, PreflightCheck};
-use engine::{Error, PreflightFinding, Result};
+use engine::{Error, HostOption, PreflightFinding, Result};
 
 use crate::skew::ComparableVersion;
 use crate::{EnvFile, K3sFlags, K3sSettings, source_version};
@@ -65,10 +65,16 @@ fn takes_v1(version: &ComparableVersion, flags: &K3sFlags) -> Result<()> {
     Err(Error::refused(format!(
         "the kubelet of k3s {version} does not start on this host, which has control groups of v1"
     ))
-    .hint(format!(
-        "boot it with systemd.unified_cgroup_hierarchy=1, which Kubernetes will need some day; or, \
-         until then, --kubelet-arg={ALLOWED} as a flag of k3s"
-    )))
+    .hint(cgroup_v1_hint()))
+}
+
+/// Returns the hint for a kubelet that refuses cgroup v1.
+pub(crate) fn cgroup_v1_hint() -> String {
+    format!(
+        "Boot the host with systemd.unified_cgroup_hierarchy=1, or run {} with {}",
+        engine::setup_command(),
+        HostOption::K3sArg.with_value(&format!("--kubelet-arg={ALLOWED}"))
+    )
 }
 
 #[cfg(test)]

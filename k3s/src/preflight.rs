@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cluster::{ContainerRuntime, JoinToken, PreflightCheck, Role};
-use engine::{Context as _, Error, Host, PreflightFinding, Result};
+use engine::{Context as _, Error, Host, HostOption, PreflightFinding, Result};
 
 use crate::settings::{K3sSettings, paths};
 use crate::unit::{self, find_vendor_unit};
@@ -45,8 +45,10 @@ pub async fn preflight(host: &Host, settings: &K3sSettings) -> Result<Vec<Prefli
             } else {
                 PreflightFinding::fail(
                     PreflightCheck::Docker,
-                    &Error::invalid("docker is not on this host")
-                        .hint("install it, or leave out --runtime docker"),
+                    &Error::invalid("docker is not on this host").hint(format!(
+                        "Install Docker, or use {}",
+                        HostOption::Runtime.with_value("containerd")
+                    )),
                 )
             },
         );
@@ -335,10 +337,10 @@ fn vendor_flags(vendor: &unit::VendorUnit, settings: &K3sSettings) -> PreflightF
                 "{} has {theirs}, which does not go with {ours}",
                 vendor.path.display()
             ))
-            .hint(
-                "ask for what the unit has (for example --port), or override the unit with one of \
-                 your own",
-            ),
+            .hint(format!(
+                "Use the same setting as the unit (for example, {}), or override the unit",
+                HostOption::Port
+            )),
         ),
     }
 }
@@ -401,8 +403,10 @@ fn check_ports(settings: &K3sSettings) -> PreflightFinding {
     } else {
         PreflightFinding::fail(
             PreflightCheck::Ports,
-            &Error::refused(format!("in use: port {}", busy.join(", port ")))
-                .hint("stop that program, or choose another --port for the API"),
+            &Error::refused(format!("in use: port {}", busy.join(", port "))).hint(format!(
+                "Stop the process that uses the port, or select another API port with {}",
+                HostOption::Port
+            )),
         )
     }
 }

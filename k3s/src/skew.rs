@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use cluster::Role;
-use engine::{Error, Result};
+use engine::{Error, HostOption, Result};
 
 use crate::NodeInfo;
 use crate::etcd::MemberState;
@@ -230,7 +230,8 @@ pub fn may_join(role: Role, own: &ComparableVersion, cluster: &ComparableVersion
         "k3s is {own} here, and the cluster's servers run {cluster}: {why}"
     ))
     .hint(format!(
-        "join with --k3s-version {cluster}; the whole cluster changes with smartup upgrade"
+        "Join with {}. To change the version of the cluster, run `smartup upgrade`",
+        HostOption::K3sVersion.with_value(cluster.as_str())
     )))
 }
 

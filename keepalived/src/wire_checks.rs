@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use cluster::{PreflightCheck, VrrpVersion};
-use engine::{Error, PreflightFinding};
+use engine::{Error, HostOption, PreflightFinding};
 
 use crate::KeepalivedSettings;
 use crate::wire::{AddressClaim, ClaimKind, HeardRouter, MacAddress, VrrpAdvert};
@@ -122,9 +122,12 @@ fn vip_of_a_joiner(
             "{vip} is held by {}, but no VRRP adverts of it are heard",
             join_macs(&answers)
         );
-        let hint = "either another host has taken the address, or the network keeps multicast \
-                    (224.0.0.18, ff02::12) from this host: then every server would take the VIP; \
-                    let it through, or set all servers up with --unicast-peer";
+        let hint = format!(
+            "Either another host uses the address, or the network blocks multicast (224.0.0.18, \
+             ff02::12), in which case every server would claim the VIP. Allow multicast, or set \
+             up all servers with {}",
+            HostOption::Unicast
+        );
         return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(what).hint(hint));
     }
     if !strangers.is_empty() {

@@ -658,8 +658,10 @@ fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
         {
             PreflightFinding::fail(
                 PreflightCheck::Token,
-                &Error::refused("the cluster on this host has another token")
-                    .hint("leave out --token-file: the present token is kept"),
+                &Error::refused("the cluster on this host has another token").hint(format!(
+                    "To keep the current token, omit {}",
+                    engine::HostOption::TokenFile
+                )),
             )
         }
         _ => PreflightFinding::ok(PreflightCheck::Token, "a token is there"),

@@ -233,8 +233,11 @@ pub fn check_nodes(nodes: &[NodeAddresses], own: &str, vip: IpAddr) -> Vec<Docto
                 "the node {} has the VIP {vip} for its own address ({place})",
                 n.name
             );
-            let hint = "the pod network breaks whenever the VIP moves; run smartup init or join \
-                        there again, which pins --node-ip";
+            let hint = format!(
+                "The pod network breaks whenever the VIP moves. To pin the address of the node, \
+                 run {} again for that host",
+                engine::setup_command()
+            );
             DoctorFinding::fail(NOT_A_NODE, what, hint)
         })
         .collect();

@@ -130,8 +130,8 @@ fn certificate_problem(why: &CertificateError, vip: IpAddr) -> Option<(String, &
     Some(match why {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => (
             format!("this server's certificate does not name {vip}"),
-            "run smartup init or join here again (it gives k3s --tls-san), then `k3s certificate \
-             rotate` with k3s stopped",
+            "Run `smartup apply`, `init` or `join` again to add the VIP to the k3s flags. Then \
+             stop k3s, run `k3s certificate rotate`, and start k3s",
         ),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => (
             "this server's certificate has expired".to_owned(),

@@ -125,9 +125,12 @@ fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
                 quota / MIB,
                 quota_percent(h, quota)
             );
-            let hint = "at the quota the cluster takes no more writes: find who writes so much, \
-                        defragment (etcd-defrag), or raise it with \
-                        --k3s-arg=--etcd-arg=quota-backend-bytes=N";
+            let hint = format!(
+                "At the quota, etcd rejects writes. Delete unused objects and defragment etcd, \
+                 or raise the quota: run {} with {}",
+                engine::setup_command(),
+                engine::HostOption::K3sArg.with_value("--etcd-arg=quota-backend-bytes=BYTES")
+            );
             DoctorFinding::warn(SPACE, what, hint)
         })
         .collect();

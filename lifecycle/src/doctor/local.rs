@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{FileDrift, UnitState, WrittenFile};
+use engine::{FileDrift, HostOption, UnitState, WrittenFile, setup_command};
 use firewall::RuleState;
 use k3s::{AGENT_TOKEN, EnvFile};
 
@@ -48,7 +48,7 @@ pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
                 found.push(DoctorFinding::fail(
                     UNITS,
                     format!("there is no {unit}"),
-                    "run smartup init or join here again",
+                    format!("Run {} again", setup_command()),
                 ));
             }
             _ => found.push(DoctorFinding::fail(
@@ -118,12 +118,15 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
         .iter()
         .any(|r| r.runtime.is_none() || r.permanent.is_none())
     {
-        let hint = "if it should run: systemctl start firewalld; if it is not wanted: smartup \
-                    init or join again with --no-firewall";
+        let hint = format!(
+            "Run `systemctl start firewalld`. If you do not use firewalld, run {} with {}",
+            setup_command(),
+            HostOption::NoFirewall
+        );
         return vec![DoctorFinding::unknown(
             RULES,
             "firewalld does not run: nothing may be blocked, or something else may do it",
-            Some(hint.into()),
+            Some(hint),
         )];
     }
     let found: Vec<DoctorFinding> = rules

@@ -159,7 +159,7 @@ impl DoctorProbe {
             }
             Self::Rules if examined.membership.as_ref().is_some_and(|m| m.firewall) => Ok(()),
             Self::Rules if examined.membership.is_some() => {
-                Err("the firewall is not smartup's here (--no-firewall)")
+                Err("smartup does not manage the firewall of this host")
             }
             Self::Snapshots if server && !holds_vip => Err("the server with the VIP keeps them"),
             Self::Snapshots if server => Ok(()),
