@@ -1,331 +1,385 @@
-//! Known reasons why k3s does not start, told from its log. Pure.
+//! Known reasons why k3s does not start, detected in its log.
+//!
+//! The same text can be fatal in one log line and harmless in another. For example, a server logs
+//! "not authorized" at the error level whenever it rejects a client, while an agent node logs a
+//! permanently rejected node password at the info level. A fatal cause therefore specifies the
+//! kinds of lines in which it counts. The tables were checked against the source of k3s 1.36.3.
 
-/// Reason why k3s does not start, and what to do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+use engine::HostOption;
+
+use crate::control_groups::cgroup_v1_hint;
+
+/// A reason why k3s does not start.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StartFailure {
-    /// Text for the user: what is wrong.
+    /// The description for the user.
     pub what: &'static str,
-    /// Advice on what to do; empty when time mends it.
-    pub fix: &'static str,
-    /// True if k3s gets over it by itself: systemd starts it again, and then it works.
+    /// The hint for the user. Empty if the cause is transient.
+    pub fix: String,
+    /// True if the cause is transient, so a later attempt of k3s can succeed.
     pub passes: bool,
 }
 
-const fn fatal_cause(what: &'static str, fix: &'static str) -> StartFailure {
-    StartFailure {
-        what,
-        fix,
-        passes: false,
-    }
-}
+/// An agent node retries the download of its configuration and certificates. Logged as info.
+const AGENT_CONFIG_RETRY: &str = "Waiting to retrieve agent configuration";
 
-const fn passing_cause(what: &'static str) -> StartFailure {
-    StartFailure {
-        what,
-        fix: "",
-        passes: true,
-    }
-}
+/// Markers of the lines with which k3s or its embedded etcd exits.
+const EXIT: &[&str] = &[
+    "level=fatal",
+    "Shutdown request received: ",
+    "panic: ",
+    r#""level":"fatal""#,
+    r#""level":"panic""#,
+];
+/// Markers of a failed validation of the cluster CA. A server exits, and an agent node retries.
+const CA_VALIDATION: &[&str] = &["level=fatal", "Failed to validate connection to cluster"];
+/// Markers of a rejected certificate request of an agent node.
+const AGENT_CONFIG: &[&str] = &[AGENT_CONFIG_RETRY];
+/// Markers of the errors that k3s logs at the info level before it retries.
+const INFO_RETRIES: &[&str] = &[
+    AGENT_CONFIG_RETRY,
+    "Waiting for other members to finish joining",
+    "Waiting to retrieve etcd cluster member list",
+    "Failed to test etcd connection",
+];
 
-/// Words in k3s's log and what they mean (facts read in its source and seen on real hosts). The
-/// first match counts, so what is more telling stands first.
-const CAUSES: &[(&str, StartFailure)] = &[
-    (
-        "token CA hash does not match",
-        fatal_cause(
+const TOKEN_REJECTED: &str = "the server rejects the token";
+const NO_RESPONSE: &str = "a server does not respond yet";
+const NEW_TOKEN_HINT: &str =
+    "Create a new join token with `smartup ticket` on a server of the cluster behind this VIP";
+const NAME_IN_USE_HINT: &str = "If this host was reinstalled, run `smartup apply`, which replaces \
+    the old node, or run `smartup remove NODE` and join again. If another host uses the name, \
+    change the hostname of this host with `hostnamectl set-hostname`";
+
+/// Returns the causes that persist until the user acts. Each entry consists of the markers of the
+/// lines in which the cause counts, the text in the log, the description and the hint.
+fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, String)> {
+    vec![
+        (
+            CA_VALIDATION,
+            "token CA hash does not match",
             "the token pins another cluster's CA",
-            "take a new ticket from a server of the cluster behind this VIP: smartup ticket",
+            NEW_TOKEN_HINT.into(),
         ),
-    ),
-    (
-        "server-bootstrap: 401",
-        fatal_cause(
-            "the server refused the token",
-            "take a new ticket from a server of this cluster: smartup ticket --role server",
+        (
+            EXIT,
+            "not authorized",
+            TOKEN_REJECTED,
+            NEW_TOKEN_HINT.into(),
         ),
-    ),
-    (
-        "401 Unauthorized",
-        fatal_cause(
-            "the server refused the token",
-            "take a new ticket from a server of this cluster: smartup ticket",
+        // k3s logs the HTTP status if the response contains no Status object.
+        (
+            EXIT,
+            "401 Unauthorized",
+            TOKEN_REJECTED,
+            NEW_TOKEN_HINT.into(),
         ),
-    ),
-    (
-        "not authorized",
-        fatal_cause(
-            "the server refused the token",
-            "take a new ticket from a server of this cluster: smartup ticket",
+        (
+            EXIT,
+            "encrypted with different token",
+            "the data of the cluster is encrypted with another token",
+            format!(
+                "Provide the server token of the cluster with {}",
+                HostOption::TokenFile
+            ),
         ),
-    ),
+        (
+            EXIT,
+            "duplicate node name",
+            "etcd already has a member with this host's name",
+            NAME_IN_USE_HINT.into(),
+        ),
+        (
+            AGENT_CONFIG,
+            "Node password rejected",
+            "a node with this host's name is registered with another password",
+            NAME_IN_USE_HINT.into(),
+        ),
+        (
+            CA_VALIDATION,
+            "certificate is valid for",
+            "the VIP is missing from the certificate of the server",
+            "On one server at a time, add the k3s flag --tls-san=VIP, stop k3s, run `k3s \
+             certificate rotate`, and start k3s"
+                .into(),
+        ),
+        (
+            CA_VALIDATION,
+            "certificate has expired or is not yet valid",
+            "a certificate has expired, or a clock is wrong",
+            "Compare `date` on this host and on the servers. If the clocks are correct, run \
+             `smartup certificates renew` on the servers"
+                .into(),
+        ),
+        (
+            CA_VALIDATION,
+            "certificate signed by unknown authority",
+            "this host and the server at the VIP use different CAs",
+            "Check that the VIP belongs to the intended cluster. Only if this host has the data \
+             of a cluster that you no longer need, delete that data with `smartup reset`"
+                .into(),
+        ),
+        (
+            EXIT,
+            "tombstone file has been detected",
+            "this server was removed from etcd, but still has its old data",
+            "Check with `smartup status` that the other servers are healthy. Then delete the old \
+             data with `smartup reset` on this host, and join again"
+                .into(),
+        ),
+        (
+            EXIT,
+            "critical configuration value mismatch",
+            "the k3s flags of this server differ from the flags of the cluster",
+            format!(
+                "Use the same k3s flags as on the other servers ({}). The output of `journalctl \
+                 -u k3s-server` lists the flags that differ",
+                HostOption::K3sArg
+            ),
+        ),
+        (
+            EXIT,
+            "address already in use",
+            "a port that k3s needs is in use",
+            "Find the process that uses the port with `ss -ltnp`".into(),
+        ),
+        (
+            EXIT,
+            "no space left on device",
+            "the disk is full",
+            "Free disk space and run the command again".into(),
+        ),
+        (
+            EXIT,
+            "flag provided but not defined",
+            "k3s does not support one of its flags",
+            format!(
+                "Check K3S_EXTRA_FLAGS in /etc/k3s, and {}",
+                HostOption::K3sArg
+            ),
+        ),
+        (
+            EXIT,
+            "not run on a host using cgroup v1",
+            "the kubelet does not run with cgroup v1",
+            cgroup_v1_hint(),
+        ),
+        (
+            EXIT,
+            "no default routes found",
+            "the host has no default route",
+            "Add a default route with `ip route add default via GATEWAY`".into(),
+        ),
+        (
+            EXIT,
+            "failed to find memory cgroup",
+            "the memory cgroup is disabled",
+            "Add cgroup_memory=1 cgroup_enable=memory to the kernel command line".into(),
+        ),
+    ]
+}
+
+/// The log text and description of each transient cause. The first match counts.
+const TRANSIENT_CAUSES: &[(&str, &str)] = &[
     (
         "too many learner members",
-        passing_cause("another server is joining; etcd takes one learner at a time"),
+        "another server is joining, and etcd admits one learner at a time",
     ),
     (
         "unhealthy cluster",
-        passing_cause("etcd takes a new member only when all others have been connected for 5 s"),
+        "etcd admits a member only after all other members have been connected for 5 s",
     ),
-    (
-        "bootstrap data already found and encrypted with different token",
-        fatal_cause(
-            "the data on the servers is encrypted with another token",
-            "use the token that the cluster was made with",
-        ),
-    ),
-    (
-        "duplicate hostname",
-        fatal_cause(
-            "another node has this host's name",
-            "give this host a name of its own (hostnamectl set-hostname), or remove the old node",
-        ),
-    ),
-    (
-        "duplicate node name",
-        fatal_cause(
-            "another node has this host's name",
-            "give this host a name of its own (hostnamectl set-hostname), or remove the old node",
-        ),
-    ),
-    (
-        "Node password rejected",
-        fatal_cause(
-            "a node of this host's name is registered with another password",
-            "if this host replaces it, remove the old node first: kubectl delete node NAME; \
-             otherwise give this host a name of its own",
-        ),
-    ),
-    (
-        "node password not set",
-        fatal_cause(
-            "a node of this host's name is registered",
-            "remove the old node (kubectl delete node NAME) or rename this host",
-        ),
-    ),
-    (
-        "is valid for",
-        fatal_cause(
-            "the server's certificate does not name the address it was asked at (the VIP is \
-             missing in it)",
-            "on each server, in turn: add --tls-san VIP, stop k3s, k3s certificate rotate, start \
-             it",
-        ),
-    ),
-    (
-        "certificate has expired or is not yet valid",
-        fatal_cause(
-            "a certificate is not valid now: is a clock wrong?",
-            "compare `date` on this host and the servers; run chrony on all of them",
-        ),
-    ),
-    (
-        "certificate signed by unknown authority",
-        fatal_cause(
-            "the data folder on this host belongs to another cluster",
-            "smartup reset, or move /var/lib/rancher/k3s away if it is not smartup's; then join \
-             again",
-        ),
-    ),
-    (
-        "member has been permanently removed",
-        fatal_cause(
-            "this server was removed from etcd, but still has its old data",
-            "smartup reset on this host, then join again",
-        ),
-    ),
-    (
-        "critical configuration value mismatch",
-        fatal_cause(
-            "this server's flags differ from those of the cluster",
-            "pass the same --k3s-arg as on the first server",
-        ),
-    ),
-    (
-        "critical configuration mismatched",
-        fatal_cause(
-            "this server's flags differ from those of the cluster",
-            "pass the same --k3s-arg as on the first server",
-        ),
-    ),
-    (
-        "etcdserver: no leader",
-        passing_cause("etcd has no leader: fewer than half of the servers can be reached"),
-    ),
-    (
-        "etcdserver: request timed out",
-        passing_cause("etcd does not answer: fewer than half of the servers can be reached"),
-    ),
+    ("etcdserver: no leader", "etcd has no leader"),
+    ("etcdserver: request timed out", "etcd does not respond"),
     (
         "failed to get CA certs",
-        passing_cause("the server behind the VIP is not ready yet"),
+        "the server at the VIP is not ready yet",
     ),
-    (
-        "address already in use",
-        fatal_cause(
-            "a port that k3s needs is in use",
-            "find out by whom: ss -ltnp",
-        ),
-    ),
-    (
-        "no space left on device",
-        fatal_cause("the disk is full", "free some space, then run again"),
-    ),
-    (
-        "flag provided but not defined",
-        fatal_cause(
-            "k3s does not know one of its flags",
-            "look at K3S_EXTRA_FLAGS in /etc/k3s",
-        ),
-    ),
-    (
-        "not run on a host using cgroup v1",
-        fatal_cause(
-            "its kubelet does not start with control groups of v1",
-            "boot the host with systemd.unified_cgroup_hierarchy=1, or set \
-             --kubelet-arg=fail-cgroupv1=false",
-        ),
-    ),
-    (
-        "no default routes found",
-        fatal_cause(
-            "the host has no default route",
-            "ip route add default via GATEWAY",
-        ),
-    ),
-    (
-        "failed to find memory cgroup",
-        fatal_cause(
-            "the kernel runs without the memory cgroup",
-            "add cgroup_memory=1 cgroup_enable=memory to the kernel's command line",
-        ),
-    ),
-    // a joiner is told so while the servers that it asks restart, or the VIP moves
-    (
-        "connection refused",
-        passing_cause("a server does not answer yet"),
-    ),
-    (
-        "connection reset by peer",
-        passing_cause("a server does not answer yet"),
-    ),
-    (
-        "no route to host",
-        passing_cause("a server cannot be reached"),
-    ),
-    ("i/o timeout", passing_cause("a server does not answer")),
-    (
-        "context deadline exceeded",
-        passing_cause("a server does not answer"),
-    ),
-    (
-        "TLS handshake timeout",
-        passing_cause("a server does not answer"),
-    ),
-    ("EOF", passing_cause("a server does not answer yet")),
+    ("connection refused", NO_RESPONSE),
+    ("connection reset by peer", NO_RESPONSE),
+    ("no route to host", "a server is unreachable"),
+    ("i/o timeout", NO_RESPONSE),
+    ("context deadline exceeded", NO_RESPONSE),
+    ("TLS handshake timeout", NO_RESPONSE),
+    ("EOF", NO_RESPONSE),
 ];
 
-/// The cause that the last lines of k3s's log tell, newest first; None when nothing known is in
-/// them.
+/// Returns the known cause in the last `lines` of the k3s log, which are ordered oldest first.
+///
+/// The newest exit or retry with a known cause decides. Other lines count only if there is no such
+/// line, because many components log connection errors while k3s shuts down.
 pub fn diagnose_log(lines: &[String]) -> Option<StartFailure> {
-    lines
-        .iter()
-        .rev()
-        .filter(|line| may_name_cause(line))
-        .find_map(|line| {
-            CAUSES
-                .iter()
-                .find(|(words, _)| line.contains(words))
-                .map(|(_, cause)| *cause)
+    let fatal_causes = fatal_causes();
+    let fatal_cause = |line: &str| {
+        let &(_, _, what, ref fix) = fatal_causes
+            .iter()
+            .find(|(markers, text, ..)| contains_any(line, markers) && line.contains(*text))?;
+        Some(StartFailure {
+            what,
+            fix: fix.clone(),
+            passes: false,
         })
+    };
+    let candidates = || {
+        let newest_first = lines.iter().rev().map(String::as_str);
+        newest_first.filter(|line| may_name_cause(line))
+    };
+    candidates()
+        .filter(|line| is_exit_or_retry(line))
+        .find_map(|line| fatal_cause(line).or_else(|| transient_cause(line)))
+        .or_else(|| candidates().find_map(transient_cause))
 }
 
-/// True if a line of k3s's log is a warning or worse, or has no level.
+fn transient_cause(line: &str) -> Option<StartFailure> {
+    // A starting server cannot verify bootstrap tokens or Nodes yet. An agent node retries, and the
+    // preflight checks have already verified the token of a new node.
+    let is_rejected = line.contains(AGENT_CONFIG_RETRY)
+        && contains_any(line, &["not authorized", "401 Unauthorized"]);
+    let what = if is_rejected {
+        TOKEN_REJECTED
+    } else {
+        TRANSIENT_CAUSES
+            .iter()
+            .find(|(text, _)| line.contains(*text))?
+            .1
+    };
+    Some(StartFailure {
+        what,
+        fix: String::new(),
+        passes: true,
+    })
+}
+
+/// Returns false for debug lines, and for info lines other than known retries.
 fn may_name_cause(line: &str) -> bool {
-    line.contains("level=fatal")
-        || line.contains("level=error")
-        || line.contains("level=warning")
-        || !line.contains("level=")
+    !contains_any(line, &["level=info", "level=debug"]) || contains_any(line, INFO_RETRIES)
+}
+
+fn is_exit_or_retry(line: &str) -> bool {
+    contains_any(line, EXIT)
+        || contains_any(line, CA_VALIDATION)
+        || contains_any(line, INFO_RETRIES)
+}
+
+fn contains_any(line: &str, texts: &[&str]) -> bool {
+    texts.iter().any(|text| line.contains(*text))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn cause(line: &str) -> Option<StartFailure> {
-        diagnose_log(&[
-            "level=info msg=\"Starting k3s\"".into(),
-            line.into(),
-            "Main process exited".into(),
-        ])
+    const FATAL: &str = "level=fatal msg=Error";
+    const SHUTDOWN: &str = "level=error msg=Shutdown request received";
+    const VALIDATION: &str = "level=error msg=Failed to validate connection to cluster at URL";
+    const AGENT: &str = "level=info msg=Waiting to retrieve agent configuration";
+    const JOINING: &str = "level=info msg=Waiting for other members to finish joining etcd";
+
+    /// Diagnoses a log in which each line consists of a prefix and an error.
+    fn diagnose(log: &[(&str, &str)]) -> Option<StartFailure> {
+        let lines: Vec<String> = log
+            .iter()
+            .map(|(prefix, error)| format!("{prefix}: {error}"))
+            .collect();
+        diagnose_log(&lines)
     }
 
     #[test]
-    fn names_the_cause_in_k3ss_own_words() {
-        for (line, what, passes) in [
+    fn fatal_causes_are_found_at_the_level_that_k3s_uses() {
+        for (prefix, error, what) in [
+            (FATAL, "not authorized", "rejects the token"),
             (
-                r#"level=fatal msg="starting kubernetes: preparing server: https://10.0.0.10:9443/v1-k3s/server-bootstrap: 401 Unauthorized""#,
-                "refused the token",
-                false,
+                FATAL,
+                "server-bootstrap: 401 Unauthorized",
+                "rejects the token",
             ),
             (
-                r#"level=fatal msg="starting kubernetes: preparing server: token CA hash does not match the Cluster CA certificate hash: a != b""#,
+                FATAL,
+                "token CA hash does not match",
                 "another cluster's CA",
-                false,
             ),
             (
-                r#"level=fatal msg="ETCD join failed: etcdserver: too many learner members in cluster""#,
-                "one learner",
-                true,
+                VALIDATION,
+                "token CA hash does not match",
+                "another cluster's CA",
             ),
             (
-                r#"level=fatal msg="ETCD join failed: etcdserver: unhealthy cluster""#,
-                "5 s",
-                true,
-            ),
-            (
-                r#"level=fatal msg="failed to get CA certs: Get \"https://10.0.0.10:9443/cacerts\": connect: connection refused""#,
-                "not ready yet",
-                true,
-            ),
-            (
-                r#"level=fatal msg="ETCD joining failed: duplicate hostname found, please use a unique hostname""#,
-                "this host's name",
-                false,
-            ),
-            (
-                r#"level=error msg="Node password rejected, duplicate hostname or contents of '/etc/rancher/node/password' may not match""#,
-                "this host's name",
-                false,
-            ),
-            (
-                r#"level=fatal msg="x509: certificate is valid for 10.0.0.11, 127.0.0.1, not 10.0.0.10""#,
-                "VIP is missing",
-                false,
-            ),
-            (
-                r#"level=fatal msg="x509: certificate has expired or is not yet valid: current time 2020""#,
+                VALIDATION,
+                "certificate has expired or is not yet valid",
                 "clock",
-                false,
             ),
             (
-                r#"level=error msg="x509: certificate signed by unknown authority""#,
-                "another cluster",
-                false,
+                FATAL,
+                "x509: certificate is valid for 10.0.0.11",
+                "VIP is missing",
             ),
+            (
+                FATAL,
+                "certificate signed by unknown authority",
+                "different CAs",
+            ),
+            (
+                FATAL,
+                "tombstone file has been detected",
+                "removed from etcd",
+            ),
+            (SHUTDOWN, "duplicate node name found", "this host's name"),
+            (AGENT, "Node password rejected", "another password"),
         ] {
-            let found = cause(line).unwrap_or_else(|| panic!("{line}"));
-            assert!(found.what.contains(what), "{line}: {}", found.what);
-            assert_eq!(found.passes, passes, "{line}");
+            let found = diagnose(&[(prefix, error)]).unwrap_or_else(|| panic!("{error}"));
+            assert!(
+                found.what.contains(what) && !found.passes,
+                "{error}: {found:?}"
+            );
         }
-        assert_eq!(cause("level=info msg=\"too many learner members\""), None);
     }
 
     #[test]
-    fn the_newest_counts() {
-        let lines = [
-            "level=fatal msg=\"failed to get CA certs: refused\"".to_owned(),
-            "level=fatal msg=\"401 Unauthorized\"".to_owned(),
-        ];
-        assert!(diagnose_log(&lines).unwrap().what.contains("token"));
+    fn retries_during_a_normal_join_are_transient() {
+        for line in [
+            (AGENT, "not authorized"),
+            (AGENT, "serving-kubelet.crt: 401 Unauthorized"),
+            (AGENT, "connection refused"),
+            (VALIDATION, "failed to get CA certs"),
+            (JOINING, "etcdserver: too many learner members in cluster"),
+            (JOINING, "etcdserver: unhealthy cluster"),
+        ] {
+            assert!(diagnose(&[line]).is_some_and(|c| c.passes), "{line:?}");
+        }
+    }
+
+    #[test]
+    fn errors_that_do_not_stop_k3s_are_ignored() {
+        for line in [
+            (
+                "level=error msg=Sending HTTP/1.1 401 response",
+                "not authorized",
+            ),
+            (
+                "E1218 Unable to authenticate",
+                "certificate signed by unknown authority",
+            ),
+            ("level=warning msg=Unable to reconcile", "not authorized"),
+            (
+                "level=info msg=Waiting for containerd",
+                "connection refused",
+            ),
+            (AGENT, "503 Service Unavailable"),
+        ] {
+            assert_eq!(diagnose(&[line]), None, "{line:?}");
+        }
+    }
+
+    #[test]
+    fn the_newest_exit_decides_despite_later_connection_errors() {
+        let duplicate = (SHUTDOWN, "duplicate node name found");
+        let unreachable = (FATAL, "failed to get CA certs");
+        let noise = ("level=error msg=Failed to watch", "connection refused");
+        let found = diagnose(&[unreachable, duplicate, noise]).unwrap();
+        for command in ["smartup apply", "smartup remove NODE", "hostnamectl"] {
+            assert!(found.fix.contains(command), "{found:?}");
+        }
+        assert!(diagnose(&[duplicate, unreachable]).unwrap().passes);
+        assert!(diagnose(&[noise]).unwrap().passes);
     }
 }

@@ -51,20 +51,23 @@ impl<'a> StartupWatch<'a> {
     async fn log_summary(&self) -> Result<String> {
         let state = self.host.systemd.unit_state(&self.unit).await?;
         self.restarts.set(self.restarts.get().min(state.restarts));
-        if state.restarts - self.restarts.get() >= crash_loop::LIMIT
-            && let Some(words) = crash_loop::last_words(
-                &last_lines(&self.unit, crash_loop::LINES, Some(self.since)).await,
-            )
-        {
-            return Err(Error::failed(format!(
-                "{} has ended {} times with the same words: {words}",
-                self.unit,
-                crash_loop::LIMIT
-            ))
-            .hint(format!(
-                "journalctl -u {} has all of it; run again when it is mended",
-                self.unit
-            )));
+        if state.restarts - self.restarts.get() >= crash_loop::LIMIT {
+            let log = last_lines(&self.unit, crash_loop::LINES, Some(self.since)).await;
+            if let Some(words) = crash_loop::last_words(&log) {
+                let hint = match diagnose_log(&log) {
+                    Some(cause) if !cause.passes => cause.fix,
+                    _ => format!(
+                        "Check `journalctl -u {}`, fix the cause, and run the command again",
+                        self.unit
+                    ),
+                };
+                return Err(Error::failed(format!(
+                    "{} has ended {} times with the same words: {words}",
+                    self.unit,
+                    crash_loop::LIMIT
+                ))
+                .hint(hint));
+            }
         }
         if state.active == "active" {
             return Ok(String::new());
@@ -82,7 +85,7 @@ impl<'a> StartupWatch<'a> {
                 self.unit, cause.what
             ))
             .hint(cause.fix)),
-            Some(cause) => Ok(format!(" ({}; systemd tries again)", cause.what)),
+            Some(cause) => Ok(format!(" ({}, retrying)", cause.what)),
             None if state.active == "failed" || state.active == "inactive" => {
                 let lines = last_lines(&self.unit, 15, None).await.join("\n  ");
                 Err(Error::failed(format!(

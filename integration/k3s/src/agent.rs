@@ -6,7 +6,7 @@ use crate::layout::{folder, write};
 use crate::loadbalancer::LoadBalancer;
 use crate::process::kubernetes_component;
 use crate::settings::Node;
-use crate::{containerd, error, network, node_password, release};
+use crate::{containerd, error, info, network, node_password, release};
 use anyhow::{Context as _, Result, anyhow, bail};
 use kube::api::{Patch, PatchParams};
 use std::path::{Path, PathBuf};
@@ -38,14 +38,14 @@ pub async fn run(
         .await
         {
             Ok(remote) => break remote,
-            Err(e) => error!("{e:#}"),
+            Err(e) => error!("Failed to validate connection to cluster at {url}: {e:#}"),
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
     let config = loop {
         match fetch(&node, &remote).await {
             Ok(config) => break config,
-            Err(e) => error!("Failed to retrieve agent config: {e:#}"),
+            Err(e) => info!("Waiting to retrieve agent configuration: {e:#}"),
         }
         // Our own server is up in a moment; another one is asked as often as k3s does.
         tokio::time::sleep(Duration::from_millis(if balancer.is_some() {

@@ -302,12 +302,13 @@ fn three_servers_and_an_agent() -> Result<()> {
         host.run(["systemctl", "start", "--no-block", "k3s-server"])?;
     }
     // An agent asks again and again, and says why it waits.
-    for (environment, message) in [
+    for (environment, level, message) in [
         (
             format!("K3S_TOKEN={wrong}"),
+            "level=info",
             "/v1-k3s/config: 401 Unauthorized",
         ),
-        (foreign, "token CA hash does not match"),
+        (foreign, "level=error", "token CA hash does not match"),
     ] {
         let argv = [
             "timeout",
@@ -328,7 +329,7 @@ fn three_servers_and_an_agent() -> Result<()> {
             outcome
                 .stderr
                 .lines()
-                .any(|l| l.contains("level=error") && l.contains(message)),
+                .any(|l| l.contains(level) && l.contains(message)),
             "{}",
             outcome.stderr
         );
