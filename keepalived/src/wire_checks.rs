@@ -220,8 +220,12 @@ fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> Preflight
         if wrong_password {
             what.push_str("; their password is another one");
         }
-        let hint = "two kinds at once and every server takes the VIP; print a new ticket on a \
-                    server: smartup ticket --role server";
+        let hint = format!(
+            "With different VRRP settings, every server claims the VIP. To use the settings of \
+             the cluster, list its servers in cluster.yaml and run `smartup apply`, or join with \
+             a token from `smartup ticket --role server`. If the cluster was installed manually, \
+             run `smartup init --vip {vip}` on its first server before you create the token"
+        );
         return PreflightFinding::fail(PreflightCheck::VrrpMatch, &Error::refused(what).hint(hint));
     }
     if ours.is_empty() {
@@ -619,7 +623,10 @@ mod tests {
                 }],
                 ..WireObservation::default()
             };
-            refused(&check_wire(&v3, true, &seen), "vrrp-match", said);
+            let found = check_wire(&v3, true, &seen);
+            refused(&found, "vrrp-match", said);
+            let hint = of(&found, "vrrp-match").hint.as_deref().unwrap();
+            assert!(hint.contains("smartup init --vip 10.0.0.10"), "{hint}");
         }
     }
 

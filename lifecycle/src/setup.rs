@@ -618,8 +618,8 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
 
 fn difference_error(what: String) -> Result<()> {
     Err(Error::refused(what).hint(
-        "run again with what the cluster has, or `smartup reset` this host first, which \
-         deletes its part of the cluster with the data",
+        "Use the settings of the cluster, for example with a join token from `smartup ticket`. To \
+         move this host to another cluster, first run `smartup reset`, which deletes its k3s data",
     ))
 }
 

@@ -8,8 +8,10 @@ use k3s::{AGENT_TOKEN, EnvFile};
 use crate::membership::Membership;
 
 /// Advice for a host that is no server of a cluster.
-pub const HINT: &str =
-    "run it as root on a server that `smartup init` or `smartup join --role server` has set up";
+pub const HINT: &str = "Run this command as root on a server that smartup manages. If the cluster \
+    was installed manually with keepalived, first run `smartup init --vip VIP` on its first \
+    server, which keeps the token and the VRRP settings. If the cluster was installed with the k3s \
+    installer, first run `smartup adopt`";
 
 /// Token of this server's k3s, from one of its files.
 fn read_token(path: &str) -> Result<JoinToken> {
