@@ -233,10 +233,27 @@ fn check_adoption() -> PreflightFinding {
     }
 }
 
+/// Returns the hint for a conflicting unit or configuration file. If the host `is_configured` as a
+/// node, the uninstall script of k3s would delete the data of that node, so the hint recommends the
+/// `cleanup` instead.
+fn foreign_k3s_hint(is_configured: bool, cleanup: &str) -> String {
+    if is_configured {
+        format!(
+            "If `smartup adopt` was interrupted, run that command again. Otherwise, {cleanup}. Do \
+             not uninstall k3s, because that deletes the data of this node"
+        )
+    } else {
+        "To manage an existing k3s cluster with smartup, run `smartup adopt`. To create a new \
+         cluster instead, first uninstall the existing Kubernetes, which deletes its data (for \
+         k3s, run k3s-uninstall.sh)"
+            .to_owned()
+    }
+}
+
 /// A k3s that smartup did not set up, or another Kubernetes.
 async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
-    let hint = "to take a cluster of k3s's own installer over: smartup adopt; to build another one \
-        here, uninstall that first (k3s-uninstall.sh)";
+    let is_configured = paths::env(Role::Server).exists() || paths::env(Role::Agent).exists();
+    let hint = |cleanup: String| foreign_k3s_hint(is_configured, &cleanup);
     if let Some(config) = foreign_config(Path::new(paths::UPSTREAM_CONFIG)) {
         return PreflightFinding::fail(
             PreflightCheck::ForeignK3s,
@@ -244,7 +261,11 @@ async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
                 "{} exists: k3s was configured here by somebody else",
                 config.display()
             ))
-            .hint(hint),
+            .hint(hint(format!(
+                "set the required k3s flags with {} and delete {}",
+                HostOption::K3sArg,
+                config.display()
+            ))),
         );
     }
     match other_kubernetes(host).await {
@@ -252,7 +273,8 @@ async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
         Ok(Some(unit)) => {
             return PreflightFinding::fail(
                 PreflightCheck::ForeignK3s,
-                &Error::refused(format!("another Kubernetes is on this host: {unit}")).hint(hint),
+                &Error::refused(format!("another Kubernetes is on this host: {unit}"))
+                    .hint(hint(format!("run `systemctl disable --now {unit}`"))),
             );
         }
         Err(e) => return PreflightFinding::fail(PreflightCheck::ForeignK3s, &e),
@@ -262,7 +284,8 @@ async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
     if unit::is_foreign(host, &own) && !paths::env(role).exists() {
         return PreflightFinding::fail(
             PreflightCheck::ForeignK3s,
-            &Error::refused(format!("{} was written by somebody else", own.display())).hint(hint),
+            &Error::refused(format!("{} was written by somebody else", own.display()))
+                .hint(hint(format!("disable and delete {}", own.display()))),
         );
     }
     PreflightFinding::ok(
@@ -284,7 +307,8 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
                 "this host is set up as {other} ({})",
                 paths::env(other).display()
             ),
-            "smartup reset first, then join in the other role",
+            "To change the role, first remove the node with `smartup remove NODE`. Then run \
+             `smartup reset` on this host, which deletes its k3s data",
         );
     }
     let env = EnvFile::of_unit(settings.role);
@@ -293,13 +317,15 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
     if settings.first && joined {
         return role_refusal(
             "this host has joined a cluster; init would start another one".into(),
-            "run `smartup join` again instead, or `smartup reset` first",
+            "Run `smartup join` instead. To start a new cluster, first run `smartup leave`, which \
+             deletes the k3s data on this host",
         );
     }
     if !settings.first && first && settings.role == Role::Server {
         return role_refusal(
             "this host started its cluster; it cannot join it".into(),
-            "run `smartup init` again instead, or `smartup reset` first",
+            "Run `smartup init` instead. To join another cluster, first run `smartup reset`, \
+             which deletes the k3s data on this host",
         );
     }
     PreflightFinding::ok(
@@ -535,6 +561,14 @@ mod tests {
         assert_eq!(foreign_config(&config), Some(drop_ins.join("50-old.yaml")));
         fs::write(&config, "").unwrap();
         assert_eq!(foreign_config(&config), Some(config.clone()));
+    }
+
+    #[test]
+    fn the_uninstall_script_is_not_recommended_on_a_configured_node() {
+        let cleanup = "run `systemctl disable --now k3s.service`";
+        let hint = foreign_k3s_hint(true, cleanup);
+        assert!(hint.contains(cleanup) && !hint.contains("k3s-uninstall.sh"));
+        assert!(foreign_k3s_hint(false, cleanup).contains("deletes its data"));
     }
 
     #[test]

@@ -277,8 +277,9 @@ pub fn check_leftovers(left: &Leftovers) -> DoctorFinding {
     let hint = if left.changes > 0 {
         "smartup reset undoes them"
     } else {
-        "if nobody needs it any more: k3s-uninstall.sh or k3s-agent-uninstall.sh where they are, \
-         then remove the rest by hand"
+        "If this host is a node of a cluster that you still use, keep these files. `smartup adopt` \
+         takes over a cluster from the k3s installer. Otherwise, delete k3s and its data with \
+         k3s-uninstall.sh or k3s-agent-uninstall.sh, and remove the rest manually"
     };
     DoctorFinding::warn(
         LEFTOVERS,
