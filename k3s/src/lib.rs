@@ -88,7 +88,7 @@ pub use node_attributes::{changes_of_a_new_node, set_attributes};
 pub use node_patch::patch_node;
 pub use preflight::{ClusterPreflight, check_fsync, cluster_preflight, preflight};
 pub use probe::ApiProbe;
-pub use quorum::Quorum;
+pub use quorum::{Quorum, no_space_error};
 pub use ready::{NodeInfo, api_client, check_api, list_nodes};
 pub use release_channels::ReleaseChannels;
 pub use remove::undo_k3s;

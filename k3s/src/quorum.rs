@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use engine::{Error, Result};
+use engine::{Error, HostOption, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::etcd::MemberState;
+use crate::settings::paths;
 
 /// etcd's voters, and how many of them are healthy. Learners have no vote and do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +122,34 @@ impl Quorum {
             ),
         )
     }
+}
+
+/// Returns an error if etcd has raised the NOSPACE alarm.
+///
+/// Every member reports the alarm, so [`Quorum`] counts no healthy member although etcd still has
+/// its quorum. Check for this error before you report a lost quorum.
+///
+/// The hint does not recommend `smartup apply`, because a rolling restart waits for a healthy etcd
+/// after each server. k3s clears only the alarm of its own member, and only at startup.
+pub fn no_space_error(members: &[MemberState]) -> Option<Error> {
+    let has_alarm = members
+        .iter()
+        .filter_map(|member| member.answer.as_ref())
+        .flat_map(|health| &health.errors)
+        .any(|error| error.contains("NOSPACE"));
+    has_alarm.then(|| {
+        Error::failed(
+            "etcd rejects writes because its database has reached the quota (NOSPACE alarm)",
+        )
+        .hint(format!(
+            "Raise the quota on one server at a time: add \
+                 --etcd-arg=quota-backend-bytes=BYTES to K3S_EXTRA_FLAGS in {}, and run \
+                 `systemctl restart --no-block k3s-server`. k3s clears the alarm of its member at \
+                 startup. Afterwards, set the same flag with {}",
+            paths::env(cluster::Role::Server).display(),
+            HostOption::K3sArg
+        ))
+    })
 }
 
 impl fmt::Display for Quorum {

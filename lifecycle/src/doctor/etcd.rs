@@ -52,18 +52,25 @@ pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
     )
 }
 
-/// Every member is a healthy voter.
+/// Checks that every member is a healthy voter. A member with an alarm still counts for the quorum.
 fn check_members(members: &[MemberState]) -> DoctorFinding {
-    let quorum = Quorum::of(members);
+    let has_leader = |m: &MemberState| m.answer.as_ref().is_some_and(|h| h.leader.is_some());
+    let quorum = Quorum {
+        healthy: members
+            .iter()
+            .filter(|m| !m.learner && has_leader(m))
+            .count(),
+        ..Quorum::of(members)
+    };
     let sum = quorum.to_string();
     let ill: Vec<String> = members
         .iter()
-        .filter(|m| !m.is_healthy())
+        .filter(|m| !has_leader(m))
         .map(|m| format!("{} is {}", member_name(m), m.health()))
         .collect();
     let learners: Vec<&str> = members
         .iter()
-        .filter(|m| m.learner && m.is_healthy())
+        .filter(|m| m.learner)
         .map(member_name)
         .collect();
     if !quorum.is_there() {
@@ -74,9 +81,10 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "start k3s-server on the servers that are down; if they are gone for ever, restore a \
-             snapshot, which loses what was written since: smartup snapshot list -f FILE, then \
-             smartup snapshot restore -f FILE NAME, with --without HOST for each lost server",
+            "Start k3s-server on the servers that are down, and check that the servers can reach \
+             each other on 2379-2380/tcp. Only if the servers are permanently lost, restore a \
+             snapshot, which discards all later changes: run `smartup snapshot list -f FILE`, \
+             then `smartup snapshot restore -f FILE NAME` with --without HOST for each lost server",
         );
     }
     if !ill.is_empty() {
@@ -86,6 +94,17 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
             what,
             "bring that server back (journalctl -u k3s-server there), or remove it for good \
              (smartup remove HOST) and add another, so that another loss can be borne",
+        );
+    }
+    // The check `etcd-space` reports the NOSPACE alarm.
+    let alarm = answering_members(members)
+        .flat_map(|(_, health)| &health.errors)
+        .find(|error| !error.contains("NOSPACE"));
+    if let Some(alarm) = alarm {
+        return DoctorFinding::fail(
+            MEMBERS,
+            format!("etcd has a quorum, but reports an error: {alarm}"),
+            "Check `journalctl -u k3s-server` on the servers",
         );
     }
     if !learners.is_empty() {
@@ -115,6 +134,13 @@ fn answering_members(members: &[MemberState]) -> impl Iterator<Item = (&str, &Me
 
 /// No database comes near the quota.
 fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
+    if let Some(error) = k3s::no_space_error(members) {
+        return vec![DoctorFinding::fail(
+            SPACE,
+            error.what,
+            error.hint.unwrap_or_default(),
+        )];
+    }
     let full =
         answering_members(members).filter(|(_, h)| quota_percent(h, quota) >= u128::from(FULL));
     let found: Vec<DoctorFinding> = full
@@ -268,6 +294,33 @@ mod tests {
                 .what
                 .contains("there is no quorum")
         );
+    }
+
+    fn with_alarm(n: u64, alarm: &str) -> MemberState {
+        let error = format!("memberID:1 alarm:{alarm} ");
+        let mut member = member(n, 2048, 2048);
+        member.answer.as_mut().unwrap().errors.push(error.clone());
+        member.trouble = Some(error);
+        member
+    }
+
+    #[test]
+    fn an_alarm_is_not_reported_as_a_lost_quorum() {
+        for (alarm, check, hint) in [
+            ("NOSPACE", SPACE, "quota-backend-bytes"),
+            ("CORRUPT", MEMBERS, "journalctl"),
+        ] {
+            let mut found = check_etcd(&[1, 2, 3].map(|n| with_alarm(n, alarm)), QUOTA);
+            let text = format!("{found:?}");
+            assert!(
+                !text.contains("no quorum") && !text.contains("restore"),
+                "{text}"
+            );
+            found.retain(|f| f.verdict == DoctorVerdict::Fail);
+            assert_eq!(found.len(), 1, "{text}");
+            assert_eq!(found[0].check, check);
+            assert!(found[0].hint.as_ref().unwrap().contains(hint), "{text}");
+        }
     }
 
     #[test]

@@ -240,8 +240,8 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "etcd-space",
         scope: CheckScope::Cluster,
-        fine_when: "no database has reached 80 % of the quota, at which etcd takes no more \
-            writes: 2 GiB (etcd, \"System limits\"), or `--etcd-arg=quota-backend-bytes`",
+        fine_when: "no database has reached 80 % of the quota (warning), and etcd has no NOSPACE \
+            alarm (failure). The quota is 2 GiB unless `--etcd-arg=quota-backend-bytes` is set",
     },
     DoctorCheck {
         name: "etcd-defrag",
