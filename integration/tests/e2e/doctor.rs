@@ -236,6 +236,18 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     )?;
     h2.sh("sed -i '/^# mine$/d' /etc/sysctl.d/90-smartup.conf")?;
 
+    // A system pod whose image is missing fails the check until the pod is terminating.
+    let kubectl = "k3s kubectl -n kube-system";
+    h1.sh(&format!(
+        "{kubectl} run broken --image=missing --image-pull-policy=Never"
+    ))?;
+    until("the pod waits for its image", LONG, || {
+        let pod = h1.sh(&format!("{kubectl} get pod broken"))?;
+        Ok(pod.contains("ErrImageNeverPull").then_some(()))
+    })?;
+    only(&on(h1)?, "fail", "system-pods", "ErrImageNeverPull")?;
+    h1.sh(&format!("{kubectl} delete pod broken --wait=false"))?;
+
     // a certificate that has expired, and one that soon will
     let old = "/var/lib/rancher/k3s/server/tls/client-scheduler.crt";
     let kept = h2.read(old)?;
@@ -320,8 +332,17 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
         .filter(|(v, ..)| v == "fail")
         .map(|(_, check, ..)| check.as_str())
         .collect();
+    let expected = BTreeSet::from([
+        "units",
+        "nodes",
+        "vip-not-a-node",
+        "system-pods",
+        "etcd-members",
+    ]);
+    // These checks also fail if the server knows no other etcd member to query.
+    let optional = ["etcd-space", "etcd-defrag"];
     ensure!(
-        failed.contains("units") && failed.is_subset(&BTreeSet::from(["units", "etcd-members"])),
+        failed.is_superset(&expected) && failed.difference(&expected).all(|c| optional.contains(c)),
         "{found:#?}"
     );
     down.run(["systemctl", "start", "k3s-server"])?;

@@ -43,7 +43,8 @@ pub enum RestoreStage {
 }
 
 impl RestoreMarker {
-    fn path() -> PathBuf {
+    /// Returns the path of the marker file.
+    pub fn path() -> PathBuf {
         Path::new(Host::STATE).join("restore.json")
     }
 

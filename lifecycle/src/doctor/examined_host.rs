@@ -62,6 +62,12 @@ impl ExaminedHost {
             .or(self.job.as_ref().map(|w| w.role))
     }
 
+    /// Returns true if the host is set up as a server that is not a witness.
+    pub fn runs_api(&self) -> bool {
+        let membership = self.membership.as_ref();
+        membership.is_some_and(|m| m.role == Role::Server && !m.witness)
+    }
+
     /// The membership.
     ///
     /// # Errors

@@ -202,6 +202,11 @@ pub const CHECKS: &[DoctorCheck] = &[
             a snapshot that is younger than twice the interval (the server that has the VIP)",
     },
     DoctorCheck {
+        name: "restore",
+        scope: CheckScope::Membership,
+        fine_when: "no snapshot restore is incomplete on this host",
+    },
+    DoctorCheck {
         name: "api-certificate",
         scope: CheckScope::Membership,
         fine_when: "the certificate that this server itself shows on the API's port names the \
@@ -230,6 +235,14 @@ pub const CHECKS: &[DoctorCheck] = &[
         scope: CheckScope::Cluster,
         fine_when: "no node has the VIP as its `InternalIP` or in flannel's annotation \
             `public-ip`: its pods would be cut off whenever the VIP moves",
+    },
+    DoctorCheck {
+        name: "system-pods",
+        scope: CheckScope::Cluster,
+        fine_when: "no pod in `kube-system` is in ImagePullBackOff, ErrImagePull, \
+            ErrImageNeverPull, CrashLoopBackOff or CreateContainerConfigError, or has \
+            been Pending or in ContainerCreating for more than 5 minutes. Completed and \
+            terminating pods are ignored (servers that run the API)",
     },
     DoctorCheck {
         name: "etcd-members",

@@ -12,6 +12,7 @@ mod finding;
 mod local;
 pub mod port_probe;
 mod snapshots;
+mod system_pods;
 mod vrrp;
 
 use std::path::{Path, PathBuf};
@@ -45,14 +46,16 @@ enum DoctorProbe {
     AgentSecret,
     Secrets,
     Snapshots,
+    Restore,
     ApiCertificate,
     Api,
     Nodes,
+    SystemPods,
     Etcd,
 }
 
 impl DoctorProbe {
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 20] = [
         Self::Host,
         Self::Fsync,
         Self::K3s,
@@ -67,9 +70,11 @@ impl DoctorProbe {
         Self::AgentSecret,
         Self::Secrets,
         Self::Snapshots,
+        Self::Restore,
         Self::ApiCertificate,
         Self::Api,
         Self::Nodes,
+        Self::SystemPods,
         Self::Etcd,
     ];
 
@@ -106,19 +111,33 @@ impl DoctorProbe {
             Self::AgentSecret => &["agent-secret"],
             Self::Secrets => &["secrets-encryption"],
             Self::Snapshots => &["snapshots"],
+            Self::Restore => &["restore"],
             Self::ApiCertificate => &["api-certificate"],
             Self::Api => &["api", "clock-offset"],
             Self::Nodes => &["nodes", "vip-not-a-node"],
+            Self::SystemPods => &["system-pods"],
             Self::Etcd => &["etcd-members", "etcd-space", "etcd-defrag"],
         }
     }
 
-    /// Findings that say of each of its checks why it has no answer.
-    fn unknown_findings(self, why: &str, hint: Option<&str>) -> Vec<DoctorFinding> {
-        self.check_names()
-            .iter()
-            .map(|c| DoctorFinding::unknown(c, why, hint.map(str::to_owned)))
-            .collect()
+    /// Returns a finding for each check of a probe that failed or timed out. The verdict is a
+    /// failure if the probe queries etcd, the API through the VIP, or the API of this host.
+    fn error_findings(self, error: &Error, runs_api: bool) -> Vec<DoctorFinding> {
+        let is_failure = match self {
+            Self::Api | Self::Etcd => true,
+            Self::Nodes | Self::SystemPods => runs_api,
+            _ => false,
+        };
+        let finding = |check: &str| {
+            if is_failure {
+                let hint = error.hint.as_deref();
+                let hint = hint.unwrap_or("Check `smartup status` and the k3s log on this host");
+                DoctorFinding::fail(check, error.chain(), hint)
+            } else {
+                DoctorFinding::unknown(check, error.chain(), error.hint.clone())
+            }
+        };
+        self.check_names().iter().copied().map(finding).collect()
     }
 
     /// Time limit of the probe. Most take milliseconds; the wire is listened to for more than a
@@ -151,6 +170,7 @@ impl DoctorProbe {
             | Self::Files
             | Self::Wire
             | Self::Certificates
+            | Self::Restore
             | Self::Api
             | Self::Nodes
                 if examined.membership.is_some() =>
@@ -166,6 +186,8 @@ impl DoctorProbe {
             Self::AgentSecret | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
                 Ok(())
             }
+            Self::SystemPods if examined.runs_api() => Ok(()),
+            Self::SystemPods if server => Err("a witness does not run the API"),
             _ if examined.membership.is_some() => Err("it is made on servers only"),
             _ => Err("smartup has not set up this host"),
         }
@@ -227,6 +249,10 @@ impl DoctorProbe {
                 });
                 Ok(findings.collect())
             }
+            Self::Restore => {
+                let marker = k3s::restore::RestoreMarker::load()?;
+                Ok(vec![snapshots::check_restore(marker.as_ref())])
+            }
             Self::ApiCertificate => {
                 let m = examined.member()?;
                 let (at, now) = (
@@ -256,6 +282,11 @@ impl DoctorProbe {
                     examined.host.facts.node_name()?.as_str(),
                     examined.member()?.vip.addr(),
                 ))
+            }
+            Self::SystemPods => {
+                let client = k3s::api_client(examined.kubeconfig()?, None).await?;
+                let pods = system_pods::list_pods(&client).await?;
+                Ok(system_pods::check_pods(&pods, jiff::Timestamp::now()))
             }
             Self::Etcd => Ok(etcd::check_etcd(
                 &k3s::etcd_members_patiently().await?,
@@ -312,17 +343,19 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
 async fn run_with_limit(look: DoctorProbe, examined: Arc<ExaminedHost>) -> Vec<DoctorFinding> {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let runtime = tokio::runtime::Handle::current();
+    let runs_api = examined.runs_api();
     // nobody waits for it when it is too late
     std::thread::spawn(move || answer.send(runtime.block_on(look.run_probe(&examined))));
-    match tokio::time::timeout(look.time_limit(), answered).await {
-        Ok(Ok(Ok(found))) => found,
-        Ok(Ok(Err(e))) => look.unknown_findings(&e.chain(), e.hint.as_deref()),
-        Ok(Err(_)) => look.unknown_findings("the check broke off; please report this", None),
-        Err(_) => look.unknown_findings(
-            &format!("no answer within {} s", look.time_limit().as_secs()),
-            None,
-        ),
-    }
+    let error = match tokio::time::timeout(look.time_limit(), answered).await {
+        Ok(Ok(Ok(found))) => return found,
+        Ok(Ok(Err(e))) => e,
+        Ok(Err(_)) => Error::failed("the check crashed").hint("Report this as a bug in smartup"),
+        Err(_) => Error::failed(format!(
+            "no response within {} s",
+            look.time_limit().as_secs()
+        )),
+    };
+    look.error_findings(&error, runs_api)
 }
 
 async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
@@ -451,6 +484,22 @@ mod tests {
         all.sort_unstable();
         listed.sort_unstable();
         assert_eq!(all, listed);
+    }
+
+    #[test]
+    fn an_unreachable_api_or_etcd_is_a_failure() {
+        use DoctorVerdict::{Fail, Unknown};
+        for (probe, runs_api, verdict) in [
+            (DoctorProbe::Etcd, false, Fail),
+            (DoctorProbe::Api, false, Fail),
+            (DoctorProbe::Nodes, true, Fail),
+            (DoctorProbe::SystemPods, true, Fail),
+            (DoctorProbe::Nodes, false, Unknown),
+            (DoctorProbe::Fsync, true, Unknown),
+        ] {
+            let found = probe.error_findings(&Error::failed("connection refused"), runs_api);
+            assert!(found.iter().all(|f| f.verdict == verdict), "{found:?}");
+        }
     }
 
     #[test]

@@ -1,14 +1,16 @@
-//! Check that snapshots are kept away from the servers as often as they should be.
+//! The checks `snapshots` and `restore`: backups are current, and no restore is incomplete.
 
 use std::time::Duration;
 
 use cluster::{SnapshotSchedule, StoreUrl};
 use engine::Result;
 use jiff::Timestamp;
+use k3s::restore::{RestoreMarker, RestoreStage};
 
 use super::DoctorFinding;
 
 const CHECK: &str = "snapshots";
+const RESTORE: &str = "restore";
 
 /// Finding for a store, by its newest snapshot.
 pub(super) fn check_store(
@@ -37,12 +39,46 @@ pub(super) fn check_store(
     }
 }
 
+/// Checks that no restore has left its marker on this host.
+pub(super) fn check_restore(marker: Option<&RestoreMarker>) -> DoctorFinding {
+    const RESUME: &str =
+        "To finish the restore, run the same `smartup snapshot restore` command again";
+    let Some(marker) = marker else {
+        return DoctorFinding::ok(RESTORE, "no restore is in progress");
+    };
+    let hint = match marker.stage {
+        RestoreStage::Stopped | RestoreStage::Aside | RestoreStage::Begun { .. } => {
+            RESUME.to_owned()
+        }
+        // The cluster may have been in use since, and another restore would discard those changes.
+        RestoreStage::Back | RestoreStage::Restored { .. } => format!(
+            "{RESUME}. If all nodes have already rejoined the cluster, delete {} instead",
+            RestoreMarker::path().display()
+        ),
+    };
+    DoctorFinding::fail(
+        RESTORE,
+        "a snapshot restore was started on this host and has not finished",
+        hint,
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use engine::Error;
 
     use super::super::DoctorVerdict;
     use super::*;
+
+    #[test]
+    fn a_leftover_restore_marker_is_a_failure() {
+        assert_eq!(check_restore(None).verdict, DoctorVerdict::Ok);
+        for (stage, may_delete) in [(RestoreStage::Stopped, false), (RestoreStage::Back, true)] {
+            let found = check_restore(Some(&RestoreMarker { at: 0, stage }));
+            assert_eq!(found.verdict, DoctorVerdict::Fail);
+            assert_eq!(found.hint.unwrap().contains("restore.json"), may_delete);
+        }
+    }
 
     #[test]
     fn a_store_without_new_snapshots_is_told() {

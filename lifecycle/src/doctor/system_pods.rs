@@ -1,0 +1,168 @@
+//! The check `system-pods`: the pods in kube-system can start.
+
+use engine::{Error, Result};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
+use kube::Client;
+use kube::api::{Api, ListParams};
+
+use super::finding::DoctorFinding;
+
+const CHECK: &str = "system-pods";
+const NAMESPACE: &str = "kube-system";
+
+/// The waiting reasons of a container that has already failed to start.
+const FAILURE_REASONS: [&str; 5] = [
+    "ImagePullBackOff",
+    "ErrImagePull",
+    "ErrImageNeverPull",
+    "CrashLoopBackOff",
+    "CreateContainerConfigError",
+];
+/// The time that a pod may take to be scheduled and to pull its images.
+const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+
+/// Lists the pods in kube-system.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects the request.
+pub(super) async fn list_pods(client: &Client) -> Result<Vec<Pod>> {
+    let list = Api::<Pod>::namespaced(client.clone(), NAMESPACE)
+        .list(&ListParams::default())
+        .await;
+    list.map(|list| list.items).map_err(|e| {
+        Error::failed(format!(
+            "cannot list the pods in {NAMESPACE}: {}",
+            k3s::describe_api_error(&e)
+        ))
+    })
+}
+
+/// Returns a failure for each pod that cannot start.
+pub(super) fn check_pods(pods: &[Pod], now: Timestamp) -> Vec<DoctorFinding> {
+    let mut found: Vec<DoctorFinding> = pods
+        .iter()
+        .filter_map(|pod| {
+            let problem = start_problem(pod, now)?;
+            let name = pod.metadata.name.as_deref().unwrap_or_default();
+            Some(DoctorFinding::fail(
+                CHECK,
+                format!("the pod {NAMESPACE}/{name} cannot start: {problem}"),
+                format!("To find the cause, run `kubectl -n {NAMESPACE} describe pod {name}`"),
+            ))
+        })
+        .collect();
+    if found.is_empty() {
+        found.push(DoctorFinding::ok(
+            CHECK,
+            format!("no pod in {NAMESPACE} fails to start"),
+        ));
+    }
+    found
+}
+
+fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
+    let status = pod.status.as_ref()?;
+    let phase = status.phase.as_deref();
+    if pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed")) {
+        return None;
+    }
+    let init_containers = status.init_container_statuses.iter().flatten();
+    let reasons: Vec<&str> = init_containers
+        .chain(status.container_statuses.iter().flatten())
+        .filter_map(|container| {
+            container
+                .state
+                .as_ref()?
+                .waiting
+                .as_ref()?
+                .reason
+                .as_deref()
+        })
+        .collect();
+    if let Some(reason) = reasons
+        .iter()
+        .copied()
+        .find(|r| FAILURE_REASONS.contains(r))
+    {
+        return Some(reason.to_owned());
+    }
+    let state = if reasons.contains(&"ContainerCreating") {
+        "ContainerCreating"
+    } else {
+        phase.filter(|phase| *phase == "Pending")?
+    };
+    // After a reboot, the containers of an old pod are created again, so its age does not count.
+    let ready = status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|c| c.type_ == "Ready");
+    let since = ready
+        .and_then(|condition| condition.last_transition_time.as_ref())
+        .or(pod.metadata.creation_timestamp.as_ref())?;
+    let waited = now.duration_since(since.0);
+    (waited > START_TIMEOUT).then(|| format!("{state} for {} minutes", waited.as_mins()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::super::DoctorVerdict;
+    use super::*;
+
+    fn pod(phase: &str, reason: Option<&str>) -> Value {
+        json!({
+            "metadata": { "name": "coredns", "creationTimestamp": "2026-01-01T00:00:00Z" },
+            "status": { "phase": phase, "containerStatuses": [{
+                "name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
+                "state": { "waiting": { "reason": reason } },
+            }] },
+        })
+    }
+
+    /// Returns true if the check fails for a pod that was created `minutes` ago.
+    fn fails(pod: Value, minutes: u8) -> bool {
+        let now = format!("2026-01-01T00:{minutes:02}:00Z").parse().unwrap();
+        check_pods(&[serde_json::from_value(pod).unwrap()], now)[0].verdict == DoctorVerdict::Fail
+    }
+
+    #[test]
+    fn a_failed_start_is_reported_immediately() {
+        for reason in FAILURE_REASONS {
+            assert!(fails(pod("Running", Some(reason)), 0), "{reason}");
+        }
+        let mut init = pod("Pending", Some("ErrImagePull"));
+        let containers = init["status"]["containerStatuses"].take();
+        init["status"]["initContainerStatuses"] = containers;
+        assert!(fails(init, 0));
+    }
+
+    #[test]
+    fn a_slow_start_is_reported_after_the_timeout() {
+        for slow in [
+            pod("Pending", None),
+            pod("Running", Some("ContainerCreating")),
+        ] {
+            assert!(!fails(slow.clone(), 4));
+            assert!(fails(slow, 6));
+        }
+        let mut rebooted = pod("Running", Some("ContainerCreating"));
+        rebooted["status"]["conditions"] = json!([
+            { "type": "Ready", "status": "False", "lastTransitionTime": "2026-01-01T00:29:00Z" }
+        ]);
+        assert!(!fails(rebooted, 30));
+    }
+
+    #[test]
+    fn running_completed_and_terminating_pods_pass() {
+        assert!(!fails(pod("Running", None), 30));
+        for phase in ["Succeeded", "Failed"] {
+            assert!(!fails(pod(phase, Some("CrashLoopBackOff")), 30));
+        }
+        let mut terminating = pod("Pending", Some("ImagePullBackOff"));
+        terminating["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:01:00Z");
+        assert!(!fails(terminating, 30));
+    }
+}
