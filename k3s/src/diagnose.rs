@@ -206,8 +206,8 @@ const TRANSIENT_CAUSES: &[(&str, &str)] = &[
 
 /// Returns the known cause in the last `lines` of the k3s log, which are ordered oldest first.
 ///
-/// The newest exit or retry with a known cause decides. Other lines count only if there is no such
-/// line, because many components log connection errors while k3s shuts down.
+/// The last known exit decides if its cause is fatal, because many components log connection errors
+/// while k3s shuts down. Otherwise, exits and retries take precedence over other lines.
 pub fn diagnose_log(lines: &[String]) -> Option<StartFailure> {
     let fatal_causes = fatal_causes();
     let fatal_cause = |line: &str| {
@@ -224,9 +224,16 @@ pub fn diagnose_log(lines: &[String]) -> Option<StartFailure> {
         let newest_first = lines.iter().rev().map(String::as_str);
         newest_first.filter(|line| may_name_cause(line))
     };
+    let any_cause = |line: &str| fatal_cause(line).or_else(|| transient_cause(line));
     candidates()
-        .filter(|line| is_exit_or_retry(line))
-        .find_map(|line| fatal_cause(line).or_else(|| transient_cause(line)))
+        .filter(|line| contains_any(line, EXIT))
+        .find_map(any_cause)
+        .filter(|cause| !cause.passes)
+        .or_else(|| {
+            candidates()
+                .filter(|line| is_exit_or_retry(line))
+                .find_map(any_cause)
+        })
         .or_else(|| candidates().find_map(transient_cause))
 }
 
@@ -375,7 +382,8 @@ mod tests {
         let duplicate = (SHUTDOWN, "duplicate node name found");
         let unreachable = (FATAL, "failed to get CA certs");
         let noise = ("level=error msg=Failed to watch", "connection refused");
-        let found = diagnose(&[unreachable, duplicate, noise]).unwrap();
+        let retry = (AGENT, "connection refused");
+        let found = diagnose(&[unreachable, duplicate, noise, retry]).unwrap();
         for command in ["smartup apply", "smartup remove NODE", "hostnamectl"] {
             assert!(found.fix.contains(command), "{found:?}");
         }
