@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::{HostSpec, Role};
-use engine::{Context as _, Error, EventReporter, Result};
-use fleet::protocol::{HostIdentity, NodeJob};
-use lifecycle::status::HostStatus;
-use serde::Deserialize;
+use cluster::{HostSpec, NodeName};
+use engine::{Error, ErrorReason, Result};
+use k3s::NodeInfo;
+use lifecycle::job::cluster::ListNodes;
+use lifecycle::job::host::{GetHostInfo, HostInfo};
 
-use crate::remote::{RemoteHosts, parse_answer};
+use crate::remote::RemoteHosts;
 
 /// Time that nodes may take to be Ready: a kubelet on a busy host may miss its turn.
 const READY: Duration = Duration::from_secs(60);
@@ -18,24 +18,11 @@ const ELECTION: Duration = Duration::from_secs(20);
 /// Pause between two looks at them.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// A node and how it is.
-#[derive(Debug, Clone, Deserialize)]
-pub struct SeenNode {
-    /// Name.
-    pub name: String,
-    /// Server or agent.
-    pub role: Role,
-    /// Own address.
-    pub address: String,
-    /// `True`, `False` or `Unknown`, as its condition says.
-    pub ready: String,
-}
-
 /// Lists the nodes.
 ///
 /// # Errors
 /// When no server of the file can tell.
-pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<SeenNode>> {
+pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<NodeInfo>> {
     Ok(find_working_server(remote).await?.1)
 }
 
@@ -44,19 +31,18 @@ pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<SeenNode>> {
 ///
 /// # Errors
 /// When no server can be reached, or none lists them within [`ELECTION`].
-pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec<SeenNode>)> {
+pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec<NodeInfo>)> {
     let begun = Instant::now();
     loop {
         let (mut failures, mut any_reached) = (Vec::new(), false);
         for server in remote.cluster.api_servers() {
-            let reached = remote.check_reachable(server).await;
-            any_reached |= reached.is_ok();
-            let nodes = match reached {
-                Ok(()) => list_nodes_on(remote, server).await,
-                Err(e) => Err(e),
-            };
+            let nodes = remote.call(server, &ListNodes).await;
+            any_reached |= !nodes
+                .as_ref()
+                .is_err_and(|e| e.is(ErrorReason::HostUnreachable));
             match nodes {
                 Ok(nodes) => return Ok((server, nodes)),
+                Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
                 Err(e) => failures.push(format!("{}: {}", server.host, e.chain_with_hint())),
             }
         }
@@ -71,61 +57,43 @@ pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec
     }
 }
 
-/// Lists the nodes as this server's API has them.
+/// Returns the identity of a host.
 ///
 /// # Errors
-/// When it is no server of a cluster, or its API does not answer.
-pub async fn list_nodes_on(remote: &RemoteHosts, server: &HostSpec) -> Result<Vec<SeenNode>> {
-    let quiet = EventReporter::default();
-    let status: HostStatus = parse_answer(remote.run_job(server, NodeJob::Status, &quiet).await)?;
-    let nodes = &status.report["nodes"];
-    if let Some(why) = nodes["unknown"].as_str() {
-        return Err(Error::failed(why));
-    }
-    Vec::deserialize(nodes).context("the host's answer is not understood")
-}
-
-/// Asks a host who it is.
-///
-/// # Errors
-/// When it cannot be reached or does not tell; refused when it is in another cluster.
-pub async fn identify_host(remote: &RemoteHosts, host: &HostSpec) -> Result<HostIdentity> {
-    let quiet = EventReporter::default();
-    let answer = remote.run_job(host, NodeJob::Identify, &quiet);
-    let identity: HostIdentity = parse_answer(answer.await)?;
-    let ours = remote.cluster.vip.addr();
-    match identity.member.filter(|member| member.vip != ours) {
-        Some(member) => Err(Error::refused(format!(
-            "{} is in another cluster, whose VIP is {}",
-            host.host, member.vip
-        ))
-        .hint("check that -f names the right file, and this host's address and `vip` in it")),
-        None => Ok(identity),
-    }
+/// Fails if the host is unreachable. Refuses if the host belongs to another cluster.
+pub async fn identify_host(remote: &RemoteHosts, host: &HostSpec) -> Result<HostInfo> {
+    remote.call(host, &GetHostInfo).await.map_err(|e| {
+        if e.is(ErrorReason::OtherCluster) {
+            e.on_host(&host.host)
+        } else {
+            e
+        }
+    })
 }
 
 /// Name of the node that a host of this cluster is, as the host itself says.
 ///
 /// # Errors
 /// When it cannot be reached, or is in another cluster or none.
-pub async fn ask_node_name(remote: &RemoteHosts, host: &HostSpec) -> Result<String> {
-    let identity = identify_host(remote, host).await?;
-    match identity.member {
-        Some(_) => Ok(identity.name),
-        None => Err(Error::failed(format!("{} is in no cluster", host.host))),
-    }
+pub async fn ask_node_name(remote: &RemoteHosts, host: &HostSpec) -> Result<NodeName> {
+    let member = identify_host(remote, host).await?.member;
+    let name = member.and_then(|member| member.node);
+    name.ok_or_else(|| Error::failed(format!("{} is in no cluster", host.host)))
 }
 
 /// Waits until these nodes are Ready.
 ///
 /// # Errors
 /// When one of them is not, or no server of the file can tell.
-pub async fn wait_until_ready(remote: &RemoteHosts, names: &[String]) -> Result<()> {
+pub async fn wait_until_ready(remote: &RemoteHosts, names: &[NodeName]) -> Result<()> {
     let begun = Instant::now();
     loop {
         let nodes = list_nodes(remote).await;
         let seen = nodes.as_deref().unwrap_or_default();
-        let Some(unready) = names.iter().find(|name| !is_node_ready(seen, name)) else {
+        let Some(unready) = names
+            .iter()
+            .find(|name| !is_node_ready(seen, name.as_str()))
+        else {
             return Ok(());
         };
         if begun.elapsed() > READY {
@@ -138,6 +106,6 @@ pub async fn wait_until_ready(remote: &RemoteHosts, names: &[String]) -> Result<
 }
 
 /// True if a node of this name is among them, and Ready.
-pub fn is_node_ready(nodes: &[SeenNode], name: &str) -> bool {
-    nodes.iter().any(|n| n.name == name && n.ready == "True")
+pub fn is_node_ready(nodes: &[NodeInfo], name: &str) -> bool {
+    nodes.iter().any(|n| n.name == name && n.is_ready())
 }

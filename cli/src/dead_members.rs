@@ -8,12 +8,13 @@ use std::time::Instant;
 
 use engine::{EventReporter, Result, RunEvent, StepOutcome};
 use fleet::orchestrator::Orchestrator;
-use fleet::protocol::{LeaveOptions, NodeJob, RemovalPart};
+use lifecycle::job::removal::RemoveNode;
+use lifecycle::node_removal::{RemovalOptions, RemovalPart};
 
 use crate::cluster_nodes::find_working_server;
 use crate::output::{MultiHostProgress, relay_events};
 use crate::prune;
-use crate::remote::{RemoteHosts, parse_answer};
+use crate::remote::RemoteHosts;
 
 /// Takes the dead ones of the servers that leave in this run out of etcd, if a server is the next
 /// to join, as whose news it is shown. Their nodes stay, and go at the end as any other. A failure
@@ -45,17 +46,17 @@ pub async fn remove_dead_members(
 async fn remove_dead_member(
     remote: &RemoteHosts,
     node: &str,
-    how: LeaveOptions,
+    options: RemovalOptions,
     reporter: &EventReporter,
 ) -> Result<()> {
     let began = Instant::now();
     let (server, _) = find_working_server(remote).await?;
-    let job = NodeJob::Remove {
+    let job = RemoveNode {
         called: vec![node.to_owned()],
-        how,
+        options,
         part: RemovalPart::DeadMember,
     };
-    for done in parse_answer::<Vec<String>>(remote.run_job(server, job, reporter).await)? {
+    for done in remote.run(server, &job, reporter).await? {
         reporter.report(RunEvent::StepDone {
             step: format!("a dead server was {done}"),
             outcome: StepOutcome::Changed,

@@ -1,11 +1,15 @@
 //! Removal of a host from the cluster over SSH, for `remove`, `apply --prune` and `replace`.
 
 use cluster::{HostSpec, Role};
-use engine::{Error, EventReporter, Result};
-use fleet::protocol::{HostIdentity, LeaveOptions, NodeJob, RemovalPart};
+use engine::{Error, ErrorReason, EventReporter, Result};
+use lifecycle::job::cluster::ListNodes;
+use lifecycle::job::host::HostInfo;
+use lifecycle::job::removal::{LeaveCluster, RemoveNode, ResetHost};
+use lifecycle::node_removal::{RemovalOptions, RemovalPart};
+use lifecycle::reset::ResetMode;
 
-use crate::cluster_nodes::{identify_host, list_nodes_on};
-use crate::remote::{RemoteHosts, UNREACHABLE_HINT, parse_answer};
+use crate::cluster_nodes::identify_host;
+use crate::remote::{RemoteHosts, UNREACHABLE_HINT};
 
 /// A host that is to go.
 pub struct DepartingHost {
@@ -20,8 +24,8 @@ pub struct DepartingHost {
 /// Takes a host out of the cluster, and undoes there what smartup did if it can be reached. Answers
 /// what was done, in words.
 ///
-/// A server leaves by itself, which gives the VIP away first. An agent is drained by a server; its
-/// node goes when its k3s has ended, which would bring the node back.
+/// A healthy server leaves by itself and hands over the VIP. Any other host is removed by another
+/// server. The Node is deleted after k3s has stopped, because k3s would register the Node again.
 ///
 /// # Errors
 /// As `node_removal::remove_node`; when no other server can be reached; refused when the host is in
@@ -29,7 +33,7 @@ pub struct DepartingHost {
 pub async fn remove_host(
     remote: &RemoteHosts,
     host: &DepartingHost,
-    how: LeaveOptions,
+    how: RemovalOptions,
     reporter: &EventReporter,
 ) -> Result<Vec<String>> {
     let name = &host.name;
@@ -42,7 +46,7 @@ pub async fn remove_host(
             if !done.is_empty() {
                 done.push(format!(
                     "{name} itself was not touched: {}. If it lives, its node comes back when \
-                     its k3s restarts: smartup reset there",
+                     its k3s restarts: smartup reset --removed there",
                     why.chain()
                 ));
             }
@@ -50,37 +54,37 @@ pub async fn remove_host(
         }
     };
     let identity = identify_host(remote, spec).await?;
-    let called = names_of_node(&host.called, &identity);
+    let called = names_of_node(&host.called, &identity).map_err(|e| e.on_host(name))?;
     let by_a_server =
         async |part| remove_by_a_server(remote, host, &called, how, part, reporter).await;
-    let role = identity.member.map(|member| member.role);
+    let role = identity.member.as_ref().map(|member| member.role);
     if role == Some(Role::Server) {
-        let left = remote.run_job(spec, NodeJob::Leave(how), reporter).await;
-        let done: Vec<String> = parse_answer(left)?;
-        if !done.is_empty() {
-            return Ok(done);
+        match remote.run(spec, &LeaveCluster(how), reporter).await {
+            Err(e) if e.is(ErrorReason::EtcdUnavailable) => {
+                let what = format!("{name} cannot leave by itself: {}", e.chain());
+                reporter.warn(what, Some("another server removes it".into()));
+            }
+            departure => return Ok(departure?.done),
         }
     }
     // where k3s has ended with the membership, nobody would end the pods that are waited for
     let mut done = if role.is_some() || identity.runs_k3s {
-        by_a_server(RemovalPart::Drain).await?
+        by_a_server(RemovalPart::Detach).await?
     } else {
         Vec::new()
     };
     if done.is_empty() && role == Some(Role::Agent) {
         return Err(Error::refused(format!(
             "{name} is an agent of the cluster, but there is no node {}: its pods cannot be moved",
-            identity.name
+            called.join(", ")
         ))
-        .hint(
-            "smartup reset there takes it out as it is; if its k3s restarts, the node comes \
-             back, and it can be removed",
-        ));
+        .hint("run `smartup reset --removed` on the host to remove it without a drain"));
     }
-    let reset = NodeJob::Reset {
+    let reset = ResetHost {
         packages: how.packages,
+        mode: ResetMode::Removed,
     };
-    remote.run_job(spec, reset, reporter).await?;
+    remote.run(spec, &reset, reporter).await?;
     done.extend(by_a_server(RemovalPart::Node).await?);
     if done.is_empty() {
         done.push(format!("{name} is not in the cluster"));
@@ -91,12 +95,25 @@ pub async fn remove_host(
 
 /// Names and addresses of the node of a host that can be asked. A member knows its node's name; one
 /// that is none any more may have left a node of its address.
-fn names_of_node(called: &[String], identity: &HostIdentity) -> Vec<String> {
-    if identity.member.is_some() {
-        return vec![identity.name.clone()];
+///
+/// # Errors
+/// Refuses if the hostname of a member has changed, because the wrong node could be drained.
+fn names_of_node(called: &[String], host: &HostInfo) -> Result<Vec<String>> {
+    let Some(member) = &host.member else {
+        let addresses = host.addresses.iter().map(ToString::to_string);
+        return Ok(called.iter().cloned().chain(addresses).collect());
+    };
+    if let Some(current) = &host.node {
+        lifecycle::check_node_name(member.node.as_ref(), current)?;
     }
-    let addresses = identity.addresses.iter().map(ToString::to_string);
-    called.iter().cloned().chain(addresses).collect()
+    // etcd also identifies a member by its address.
+    let address = (member.role == Role::Server).then(|| member.address.to_string());
+    Ok(member
+        .node
+        .iter()
+        .map(ToString::to_string)
+        .chain(address)
+        .collect())
 }
 
 /// Has another server of the file do a part of the removal.
@@ -104,17 +121,17 @@ async fn remove_by_a_server(
     remote: &RemoteHosts,
     host: &DepartingHost,
     called: &[String],
-    how: LeaveOptions,
+    how: RemovalOptions,
     part: RemovalPart,
     reporter: &EventReporter,
 ) -> Result<Vec<String>> {
-    let job = NodeJob::Remove {
+    let job = RemoveNode {
         called: called.to_vec(),
-        how,
+        options: how,
         part,
     };
     let server = find_other_server(remote, &host.name).await?;
-    parse_answer(remote.run_job(server, job, reporter).await)
+    remote.run(server, &job, reporter).await
 }
 
 /// The first other server of the file whose API works; else the first that can be reached, which
@@ -122,10 +139,13 @@ async fn remove_by_a_server(
 async fn find_other_server<'a>(remote: &'a RemoteHosts, name: &str) -> Result<&'a HostSpec> {
     let (mut silent, mut reached) = (Vec::new(), None);
     for server in remote.cluster.servers().filter(|s| s.host.as_str() != name) {
-        match remote.check_reachable(server).await {
-            Ok(()) if list_nodes_on(remote, server).await.is_ok() => return Ok(server),
-            Ok(()) => reached = reached.or(Some(server)),
-            Err(e) => silent.push(format!("{}: {}", server.host, e.chain_with_hint())),
+        match remote.call(server, &ListNodes).await {
+            Ok(_) => return Ok(server),
+            Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
+            Err(e) if e.is(ErrorReason::HostUnreachable) => {
+                silent.push(format!("{}: {}", server.host, e.chain_with_hint()));
+            }
+            Err(_) => reached = reached.or(Some(server)),
         }
     }
     if let Some(server) = reached {
@@ -140,26 +160,32 @@ async fn find_other_server<'a>(remote: &'a RemoteHosts, name: &str) -> Result<&'
 
 #[cfg(test)]
 mod tests {
-    use fleet::protocol::MemberIdentity;
+    use lifecycle::job::host::MemberInfo;
 
     use super::*;
 
     #[test]
-    fn a_member_is_called_as_it_says_itself() {
+    fn a_member_is_identified_by_its_node_name() {
         let called = ["node4.example.org".to_owned()];
-        let mut host = HostIdentity {
-            name: "node4".into(),
-            addresses: vec!["10.0.0.14".parse().unwrap()],
-            member: Some(MemberIdentity {
+        let address = "10.0.0.14".parse().unwrap();
+        let mut host = HostInfo {
+            node: "Node4".parse().ok(),
+            addresses: vec![address],
+            member: Some(MemberInfo {
                 role: Role::Agent,
-                vip: "10.0.0.10".parse().unwrap(),
+                node: "node4".parse().ok(),
+                address,
+                holds_vip: false,
             }),
+            ca: None,
             runs_k3s: true,
         };
-        assert_eq!(names_of_node(&called, &host), ["node4"]);
-        // its name may be another host's by now
+        assert_eq!(names_of_node(&called, &host).unwrap(), ["node4"]);
+        host.node = "renamed".parse().ok();
+        assert!(names_of_node(&called, &host).is_err());
+        // Another host can have the name of a former member.
         host.member = None;
-        let names = names_of_node(&called, &host);
+        let names = names_of_node(&called, &host).unwrap();
         assert_eq!(names, ["node4.example.org", "10.0.0.14"]);
     }
 }

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use cluster::{ClusterSpec, NodeAttributes};
-use engine::{Context as _, Error, EventReporter, Result, StateChange, StepOutcome};
+use cluster::{ClusterSpec, NodeAttributes, NodeName};
+use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
 use fleet::orchestrator::{HostEnd, HostId, Orchestrator};
-use fleet::protocol::NodeJob;
+use lifecycle::job::cluster::SetAttributes;
 
 use crate::output::{self, MultiHostProgress};
 use crate::remote::RemoteHosts;
@@ -18,14 +18,14 @@ const STEP: &str = "labels and taints";
 /// A node whose labels and taints the file has, or had.
 struct AttributeTarget {
     host: HostId,
-    node: String,
+    node: NodeName,
     attributes: NodeAttributes,
     /// True if the cluster had it before this run.
     is_old: bool,
 }
 
 /// Changes by the names of the nodes that change, in a few words each.
-type Changes = BTreeMap<String, Vec<String>>;
+type Changes = BTreeMap<NodeName, Vec<String>>;
 
 /// Gives the nodes the labels and taints that the file has for them, where their hosts are as the
 /// file has them, and adds to the hosts' results what that changed. `agreed`: whether the user need
@@ -98,7 +98,7 @@ fn attribute_targets(cluster: &ClusterSpec, orchestrator: &Orchestrator) -> Vec<
                 .hosts
                 .iter()
                 .find(|h| h.host.as_str() == listed.name)?;
-            let name = &orchestrator.host_state(host)?.name;
+            let name = orchestrator.node_name(host)?;
             let node = orchestrator.cluster_node(name);
             let concerns = !spec.attributes.is_empty() || node.is_some_and(|n| n.has_attributes);
             (concerns && end.is_some_and(HostEnd::is_good)).then(|| AttributeTarget {
@@ -131,21 +131,15 @@ async fn set_attributes(remote: &RemoteHosts, targets: &[AttributeTarget]) -> Re
 async fn ask_a_server<'a>(
     remote: &RemoteHosts,
     targets: impl Iterator<Item = &'a AttributeTarget>,
-    plan: bool,
+    dry_run: bool,
 ) -> Result<Changes> {
-    let nodes: BTreeMap<String, NodeAttributes> = targets
+    let nodes: BTreeMap<NodeName, NodeAttributes> = targets
         .map(|t| (t.node.clone(), t.attributes.clone()))
         .collect();
-    let answer = remote
-        .run_job_on_a_server(
-            |_| NodeJob::SetAttributes {
-                nodes: nodes.clone(),
-                plan,
-            },
-            &EventReporter::default(),
-        )
-        .await?;
-    serde_json::from_value(answer).context("the host's answer is not understood")
+    let job = SetAttributes { nodes, dry_run };
+    remote
+        .run_on_a_server(|_| job.clone(), &EventReporter::default())
+        .await
 }
 
 fn confirm_question(changes: &Changes) -> String {

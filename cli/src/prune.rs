@@ -1,26 +1,29 @@
 //! `apply --prune`: nodes that the file does not list leave the cluster, once its hosts are well.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use cluster::{HostSpec, Role, SshHost};
+use cluster::{HostSpec, NodeName, Role, SshHost};
 use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
 use fleet::apply::HostNews;
 use fleet::orchestrator::{HostEnd, HostId, ListedHost, Orchestrator};
-use fleet::protocol::{ClusterNode, LeaveOptions, NodeJob, RemovalForecast};
+use fleet::protocol::ClusterNode;
+use k3s::NodeInfo;
+use lifecycle::job::removal::ForecastRemovals;
+use lifecycle::node_removal::RemovalOptions;
 
-use crate::cluster_nodes::{SeenNode, ask_node_name, is_node_ready, list_nodes, wait_until_ready};
+use crate::cluster_nodes::{ask_node_name, is_node_ready, list_nodes, wait_until_ready};
 use crate::host_removal::{DepartingHost, remove_host};
 use crate::output::{self, MultiHostProgress};
-use crate::remote::{RemoteHosts, parse_answer};
+use crate::remote::RemoteHosts;
 use crate::signals::stop_twice;
 
 /// Name of this among the steps of a host.
 const STEP: &str = "removal from the cluster";
 
 /// Options as `smartup remove` has them by default: budgets and volumes are respected.
-pub const HOW: LeaveOptions = LeaveOptions {
+pub const HOW: RemovalOptions = RemovalOptions {
     force: false,
-    timeout_s: 600,
+    timeout: Duration::from_secs(600),
     packages: false,
 };
 
@@ -80,7 +83,7 @@ pub async fn remove_unlisted(
     if nodes.is_empty() {
         return Ok(());
     }
-    let obstacle = if !orchestrator.all_ended_well() {
+    let obstacle = if !orchestrator.results().all_succeeded() {
         Some("not all hosts of the file are well")
     } else if agreed == Some(false) && !orchestrator.has_started() {
         let question = format!(
@@ -102,9 +105,9 @@ pub async fn remove_unlisted(
         forecast_removals(remote, orchestrator, hosts, &nodes).await;
         return Ok(());
     }
-    let staying: Vec<String> = orchestrator
+    let staying: Vec<NodeName> = orchestrator
         .host_ends()
-        .filter_map(|(host, _, _)| Some(orchestrator.host_state(host)?.name.clone()))
+        .filter_map(|(host, _, _)| orchestrator.node_name(host).cloned())
         .collect();
     let stop = stop_twice()?;
     let unready = wait_until_ready(remote, &staying).await.err();
@@ -168,13 +171,12 @@ async fn forecast_removals(
     nodes: &[ClusterNode],
 ) {
     let begun = Instant::now();
-    let job = NodeJob::ForecastRemoval {
+    let job = ForecastRemovals {
         nodes: nodes.iter().map(|n| n.name.clone()).collect(),
         joining: count_new_servers(orchestrator),
     };
     let quiet = EventReporter::default();
-    let answer = remote.run_job_on_a_server(|_| job.clone(), &quiet);
-    let forecasts: Result<Vec<RemovalForecast>> = parse_answer(answer.await);
+    let forecasts = remote.run_on_a_server(|_| job.clone(), &quiet).await;
     let mut forecasts = forecasts.map(Vec::into_iter);
     for node in nodes {
         let forecast = match &mut forecasts {
@@ -208,7 +210,7 @@ fn count_new_servers(orchestrator: &Orchestrator) -> usize {
     orchestrator
         .host_ends()
         .filter(|(host, listed, _)| {
-            let name = orchestrator.host_state(*host).map(|state| &state.name);
+            let name = orchestrator.node_name(*host);
             listed.role == Role::Server
                 && name.is_none_or(|n| orchestrator.cluster_node(n).is_none())
         })
@@ -244,7 +246,7 @@ async fn remove_node(
 
 /// Checks that a node whose host cannot be reached is dead: of one that lives etcd would lose a
 /// member, and its k3s would go on.
-fn refuse_live_node(nodes: &[SeenNode], name: &str, why: &Error) -> Result<()> {
+fn refuse_live_node(nodes: &[NodeInfo], name: &str, why: &Error) -> Result<()> {
     if !is_node_ready(nodes, name) {
         return Ok(());
     }
@@ -291,11 +293,16 @@ mod tests {
 
     #[test]
     fn only_a_dead_node_goes_without_its_host() {
-        let node = |name: &str, ready: &str| SeenNode {
+        let node = |name: &str, ready: &str| NodeInfo {
             name: name.into(),
             role: Role::Server,
-            address: String::new(),
+            witness: false,
             ready: ready.into(),
+            reason: None,
+            version: String::new(),
+            address: String::new(),
+            cordoned: false,
+            has_file_attributes: false,
         };
         let nodes = [node("h1", "True"), node("h2", "Unknown")];
         let refusal = |name: &str| {

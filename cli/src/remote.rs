@@ -1,26 +1,29 @@
 //! Other hosts: from cluster.yaml to conversations with them.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use clap::Args;
 use cluster::file::{ClusterSpec, HostSpec};
 use cluster::{AuthPass, HostOptions, JoinToken, K3sSource, RegistriesConfig, Role};
-use engine::{Context as _, Error, EventReporter, Result};
-use fleet::apply::HostWork;
+use engine::{Error, ErrorReason, EventReporter, Result};
+use fleet::apply::{HostNews, HostWork};
+use fleet::job::{ClusterIdentity, JobRequest, Payload};
 use fleet::orchestrator::ListedHost;
-use fleet::protocol::{FromNode, ImageArchiveWire, LeaveOptions, NodeJob, SetupJob, WireSecret};
+use fleet::protocol::{FromNode, ImageArchiveWire, SetupJob, ToNode, WireSecret};
 use fleet::session::{SessionContext, SessionInput, run_session};
 use fleet::snapshot::ScheduleWire;
 use fleet::ssh::{self, PassphraseStore};
 use fleet::upload::{FileKind, LocalFile, ProgramSet};
+use lifecycle::job::Job;
+use lifecycle::node_removal::RemovalOptions;
 use lifecycle::snapshot::store::OpenStore;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
+use tokio_util::sync::CancellationToken;
 
 use crate::input::{into_invalid, invalid_file, load_cluster, read_secret};
 use crate::output;
@@ -74,14 +77,6 @@ pub fn sent_k3s(file: &LocalFile) -> K3sSource {
     }
 }
 
-/// Outcome of a job on a host.
-enum JobOutcome {
-    /// The host has done the job, or says why it could not.
-    Answered(Result<Value>),
-    /// The host could not be asked, or was lost before it said how it ended.
-    Lost(Error),
-}
-
 /// The hosts of a file, and how to talk to them.
 pub struct RemoteHosts {
     /// Content of the file.
@@ -102,7 +97,13 @@ pub struct RemoteHosts {
     /// True if nodes that the file does not list leave the cluster.
     pub prunes: bool,
     /// The node that a new host takes the place of, with the options of its removal.
-    pub replaces: Option<(String, LeaveOptions)>,
+    pub replaces: Option<(String, RemovalOptions)>,
+    /// The hash of the cluster's CA. After a survey has set the hash, every job carries it.
+    pub ca: OnceLock<String>,
+    /// Running jobs stop after their current step when this token is canceled.
+    pub stop: CancellationToken,
+    /// The maximum number of agent nodes that are changed concurrently.
+    pub parallel: usize,
 }
 
 impl RemoteHosts {
@@ -156,6 +157,9 @@ impl RemoteHosts {
             adopts: false,
             prunes: false,
             replaces: None,
+            ca: OnceLock::new(),
+            stop: CancellationToken::new(),
+            parallel: connect.parallel(),
         })
     }
 
@@ -276,23 +280,13 @@ impl RemoteHosts {
                 if let Some(timeout) = timeout {
                     setup.timeout_s = timeout.as_secs().max(1);
                 }
-                self.host_work(host, selected, NodeJob::Setup(Box::new(setup)))
+                Ok(HostWork {
+                    listed: listed_host(host, selected),
+                    target: self.ssh_target(host),
+                    job: self.request(&setup)?,
+                })
             });
-        Ok(work.collect())
-    }
-
-    /// Job for a host, for the orchestrator; `selected` as in [`ListedHost`].
-    pub fn host_work(&self, host: &HostSpec, selected: bool, job: NodeJob) -> HostWork {
-        HostWork {
-            listed: ListedHost {
-                name: host.host.to_string(),
-                role: host.role,
-                witness: host.witness,
-                selected,
-            },
-            target: self.ssh_target(host),
-            job,
-        }
+        work.collect()
     }
 
     fn k3s_source(&self, host: &HostSpec) -> K3sSource {
@@ -362,12 +356,6 @@ impl RemoteHosts {
         open.collect()
     }
 
-    /// For whom the file has the tokens of snapshots encrypted.
-    pub fn snapshot_recipients(&self) -> Vec<String> {
-        let recipients = self.cluster.snapshot_recipients.iter();
-        recipients.map(ToString::to_string).collect()
-    }
-
     /// SSH target of a host.
     pub fn ssh_target(&self, host: &HostSpec) -> ssh::SshTarget {
         let files = host.ssh.identity_files.iter().flatten();
@@ -420,131 +408,173 @@ impl RemoteHosts {
         Ok(())
     }
 
-    /// Gives one host a job that needs no conversation, reports what it says on the way, and
-    /// answers its result.
+    /// Returns the request for `job`, with the identity of this cluster.
     ///
     /// # Errors
-    /// When the host cannot be reached, or the job fails there.
-    pub async fn run_job(
-        &self,
-        host: &HostSpec,
-        job: NodeJob,
-        reporter: &EventReporter,
-    ) -> Result<Value> {
-        match self.run_and_report(host, job, reporter).await {
-            JobOutcome::Answered(answer) => answer,
-            JobOutcome::Lost(error) => Err(error),
-        }
+    /// Fails if the job cannot be serialized.
+    pub fn request<J: Job>(&self, job: &J) -> Result<JobRequest> {
+        Ok(JobRequest {
+            job: J::NAME.to_owned(),
+            cluster: ClusterIdentity {
+                vip: self.cluster.vip.addr(),
+                ca: self.ca.get().cloned(),
+            },
+            input: Payload::encode(job)?,
+        })
     }
 
-    /// Gives a job, which may be begun again, to the first server, in the file's order, that can be
-    /// reached; when that one is lost on the way, to the next one, and `job` is told that another
-    /// has begun. Reports what it says on the way, and answers its result.
+    /// Runs a job on a host, and passes the job's progress to `watch`.
     ///
     /// # Errors
-    /// When no server can be reached, or the job fails there.
-    pub async fn run_job_on_a_server(
+    /// Returns the error of the job, or an error with the reason [`ErrorReason::HostUnreachable`].
+    pub async fn run_watched<J: Job>(
         &self,
-        job: impl Fn(bool) -> NodeJob,
+        host: &HostSpec,
+        job: &J,
+        watch: impl Fn(&HostNews<'_>),
+    ) -> Result<J::Output> {
+        let (orders, receiver) = unbounded_channel();
+        let result = RefCell::new(None);
+        let handle = |input| {
+            let finished = match input {
+                SessionInput::Said(FromNode::Done { result }) => result.decode(),
+                SessionInput::Said(FromNode::Failed(failure)) => Err(failure.into()),
+                SessionInput::Lost(error) => Err(error.with_reason(ErrorReason::HostUnreachable)),
+                SessionInput::Said(FromNode::Event { event }) => {
+                    return watch(&HostNews::Event(&event));
+                }
+                SessionInput::Sending { what, percent } => {
+                    return watch(&HostNews::Sending { what, percent });
+                }
+                SessionInput::Said(_) => return,
+            };
+            // A connection error after the result does not matter.
+            result.borrow_mut().get_or_insert(finished);
+        };
+        let (target, request) = (self.ssh_target(host), self.request(job)?);
+        let mut session = Box::pin(run_session(
+            &self.common,
+            &target,
+            request,
+            receiver,
+            handle,
+        ));
+        tokio::select! {
+            () = &mut session => {}
+            () = self.stop.cancelled() => {
+                // Sending fails only if the session has finished.
+                let _ = orders.send(ToNode::Stop);
+                (&mut session).await;
+            }
+        }
+        drop(session);
+        result.into_inner().unwrap_or_else(|| {
+            let error = Error::failed("smartup exited on the host without a result");
+            Err(error.with_reason(ErrorReason::HostUnreachable))
+        })
+    }
+
+    /// Runs a job on a host, and sends the job's events to `reporter`.
+    ///
+    /// # Errors
+    /// See [`Self::run_watched`].
+    pub async fn run<J: Job>(
+        &self,
+        host: &HostSpec,
+        job: &J,
         reporter: &EventReporter,
-    ) -> Result<Value> {
-        let (mut silent, mut begun) = (Vec::new(), false);
+    ) -> Result<J::Output> {
+        let watch = |news: &HostNews<'_>| {
+            if let HostNews::Event(event) = news {
+                reporter.report((*event).clone());
+            }
+        };
+        self.run_watched(host, job, watch).await
+    }
+
+    /// Runs a job on a host without progress output.
+    ///
+    /// # Errors
+    /// See [`Self::run_watched`].
+    pub async fn call<J: Job>(&self, host: &HostSpec, job: &J) -> Result<J::Output> {
+        self.run_watched(host, job, |_| {}).await
+    }
+
+    /// Runs a job that does not disrupt a node on several hosts concurrently. Use
+    /// [`Self::rollout`] for every other job.
+    pub async fn call_all<'a, J: Job>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a HostSpec>,
+        job: &J,
+    ) -> Vec<(&'a HostSpec, Result<J::Output>)> {
+        let calls = (hosts.into_iter()).map(async |host| (host, self.call(host, job).await));
+        futures::future::join_all(calls).await
+    }
+
+    /// Like [`Self::call_all`], but every host must succeed.
+    ///
+    /// # Errors
+    /// Returns the first error, after all jobs have finished.
+    pub async fn require_all<'a, J: Job>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a HostSpec>,
+        job: &J,
+    ) -> Result<Vec<J::Output>> {
+        let results = self.call_all(hosts, job).await.into_iter();
+        let named = results.map(|(host, result)| result.map_err(|e| e.on_host(&host.host)));
+        named.collect()
+    }
+
+    /// Runs an idempotent job on the first reachable server. If the connection is lost, the next
+    /// server runs the job, and the argument of `job` is true.
+    ///
+    /// # Errors
+    /// Fails if no server is reachable, or if the job fails.
+    pub async fn run_on_a_server<J: Job>(
+        &self,
+        job: impl Fn(bool) -> J,
+        reporter: &EventReporter,
+    ) -> Result<J::Output> {
+        let (mut failures, mut resumed) = (Vec::new(), false);
         for server in self.cluster.api_servers() {
             if let Err(e) = self.check_reachable(server).await {
-                silent.push(format!("{}: {}", server.host, e.chain_with_hint()));
+                failures.push(format!("{}: {}", server.host, e.chain_with_hint()));
                 continue;
             }
-            match self.run_and_report(server, job(begun), reporter).await {
-                JobOutcome::Answered(answer) => return answer,
-                JobOutcome::Lost(e) => {
+            match self.run(server, &job(resumed), reporter).await {
+                Err(e) if e.is(ErrorReason::HostUnreachable) => {
                     reporter.warn(
                         format!("{} was lost: {}", server.host, e.chain()),
-                        Some("the next server goes on".into()),
+                        Some("the next server continues".into()),
                     );
-                    silent.push(format!("{}: {}", server.host, e.chain()));
-                    begun = true;
+                    failures.push(format!("{}: {}", server.host, e.chain()));
+                    resumed = true;
                 }
+                Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
+                result => return result,
             }
         }
         Err(Error::failed(format!(
             "no server of the file can be reached:\n  {}",
-            silent.join("\n  ")
+            failures.join("\n  ")
         ))
         .hint(UNREACHABLE_HINT))
     }
+}
 
-    async fn run_and_report(
-        &self,
-        host: &HostSpec,
-        job: NodeJob,
-        reporter: &EventReporter,
-    ) -> JobOutcome {
-        // kept until the end: the end of the orders means that the work is not wanted any more
-        let (_orders, heard) = unbounded_channel();
-        let result = std::sync::Mutex::new(JobOutcome::Lost(Error::failed(
-            "smartup ended there without an answer",
-        )));
-        let hand = |input| {
-            let answer = match input {
-                SessionInput::Said(FromNode::Done { result }) => JobOutcome::Answered(Ok(result)),
-                SessionInput::Said(FromNode::Failed(failure)) => {
-                    JobOutcome::Answered(Err(failure.into()))
-                }
-                SessionInput::Lost(error) => JobOutcome::Lost(error),
-                SessionInput::Said(FromNode::Event { event }) => return reporter.report(event),
-                SessionInput::Said(_) | SessionInput::Sending { .. } => return,
-            };
-            let mut result = result.lock().unwrap_or_else(PoisonError::into_inner);
-            // it has answered: that the connection breaks then is no matter
-            if !matches!(*result, JobOutcome::Answered(_)) {
-                *result = answer;
-            }
-        };
-        Box::pin(run_session(
-            &self.common,
-            &self.ssh_target(host),
-            job,
-            heard,
-            hand,
-        ))
-        .await;
-        result.into_inner().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Gives a job to several hosts at once; the answers with the hosts' names, in their order.
-    pub async fn run_job_on_all<'a>(
-        &self,
-        hosts: impl Iterator<Item = &'a HostSpec>,
-        job: &NodeJob,
-    ) -> Vec<(String, Result<Value>)> {
-        let answers = hosts.map(async |host| {
-            (
-                host.host.to_string(),
-                self.run_job(host, job.clone(), &EventReporter::default())
-                    .await,
-            )
-        });
-        futures::future::join_all(answers).await
+/// Returns the description of a host for reports and for the orchestrator.
+pub fn listed_host(host: &HostSpec, selected: bool) -> ListedHost {
+    ListedHost {
+        name: host.host.to_string(),
+        role: host.role,
+        witness: host.witness,
+        selected,
     }
 }
 
 /// True if the file calls the host so.
 fn is_named(host: &HostSpec, name: &str) -> bool {
     host.host.as_str() == name
-}
-
-/// Parses the answer of a host.
-///
-/// # Errors
-/// The host's own; when it is something else.
-pub fn parse_answer<T: DeserializeOwned>(answer: Result<Value>) -> Result<T> {
-    serde_json::from_value(answer?).context("the host's answer is not understood")
-}
-
-/// An error of a host's.
-pub fn at_host(host: &str, mut error: Error) -> Error {
-    error.what = format!("{host}: {}", error.what);
-    error
 }
 
 /// A path of the file's: `~` is the user's home, and what is relative is meant from the file's

@@ -9,7 +9,7 @@ use k3s::Quorum;
 use k3s::restore::RestoreStage;
 use lifecycle::snapshot::{FoundSnapshot, RestoreState};
 
-use crate::remote::{UNREACHABLE_HINT, at_host};
+use crate::remote::UNREACHABLE_HINT;
 
 /// A host of the file, and what it said.
 #[derive(Debug)]
@@ -236,7 +236,7 @@ fn first_server(all: &[RestoreCandidate], snapshot: &str) -> Result<usize> {
     found
         .check_usable()
         .map(|()| n)
-        .map_err(|e| at_host(&of.host, e))
+        .map_err(|e| e.on_host(&of.host))
 }
 
 /// True if an earlier run has begun to restore this snapshot on the host.
@@ -249,9 +249,27 @@ fn has_begun_with(state: &RestoreState, found: &FoundSnapshot) -> bool {
     }
 }
 
+/// Checks that the snapshot on the server `state` belongs to the running cluster. An interrupted
+/// restore of the same snapshot has passed this check already.
+///
+/// # Errors
+/// Refuses if the snapshot does not contain the private key of the cluster's CA.
+pub fn check_origin(state: &RestoreState, found: &FoundSnapshot) -> Result<()> {
+    if found.of_this_cluster || has_begun_with(state, found) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        "the snapshot does not contain the CA key of this cluster, so it belongs to another cluster",
+    )
+    .hint(
+        "check the name of the snapshot. To replace this cluster with the cluster in the snapshot, \
+         pass --allow-other-cluster",
+    ))
+}
+
 /// Describes what a restore loses.
-pub fn describe_loss(found: &FoundSnapshot, now: Timestamp) -> impl fmt::Display {
-    let minutes = now.duration_since(found.snapshot.created).as_mins();
+pub fn describe_loss(created: Timestamp, now: Timestamp) -> impl fmt::Display {
+    let minutes = now.duration_since(created).as_mins();
     let ago = match minutes {
         0..=119 => cluster::pluralize(minutes, "minute"),
         120..=2879 => format!("{} hours", minutes / 60),
@@ -259,7 +277,7 @@ pub fn describe_loss(found: &FoundSnapshot, now: Timestamp) -> impl fmt::Display
     };
     format!(
         "everything written to the cluster since {} ({ago} ago)",
-        found.snapshot.created.strftime("%Y-%m-%d %H:%M:%S UTC")
+        created.strftime("%Y-%m-%d %H:%M:%S UTC")
     )
 }
 
@@ -283,6 +301,7 @@ mod tests {
             snapshot,
             trouble: None,
             token: FittingToken::Kept,
+            of_this_cluster: true,
             encrypted_secrets: true,
             sealed: None,
         }
@@ -290,7 +309,7 @@ mod tests {
 
     fn seen(role: Option<Role>) -> RestoreState {
         RestoreState {
-            node: "n".into(),
+            node: "n".parse().unwrap(),
             role,
             runs: true,
             quorum: None,
@@ -449,6 +468,21 @@ mod tests {
     }
 
     #[test]
+    fn a_snapshot_of_another_cluster_is_refused_unless_its_restore_has_started() {
+        let mut server = seen(Some(Role::Server));
+        check_origin(&server, &found()).unwrap();
+        let other = FoundSnapshot {
+            of_this_cluster: false,
+            ..found()
+        };
+        let error = check_origin(&server, &other).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        let snapshot = other.snapshot.path.clone();
+        server.mark = Some(mark(RestoreStage::Begun { snapshot }));
+        check_origin(&server, &other).unwrap();
+    }
+
+    #[test]
     fn a_snapshot_from_elsewhere_goes_to_a_server_if_there_is_one() {
         let mut all = all();
         let target = |all: &[_]| RestoreTarget::choose(all).unwrap();
@@ -485,7 +519,7 @@ mod tests {
         );
         let now = "2026-01-02T03:18:30Z".parse().unwrap();
         assert_eq!(
-            describe_loss(&found(), now).to_string(),
+            describe_loss(found().snapshot.created, now).to_string(),
             "everything written to the cluster since 2026-01-02 03:04:05 UTC (14 minutes ago)"
         );
     }

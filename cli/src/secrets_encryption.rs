@@ -5,14 +5,16 @@ use std::time::Instant;
 
 use engine::{Error, Result, StateChange, StepOutcome};
 use fleet::orchestrator::{HostEnd, HostId, Orchestrator};
-use fleet::protocol::{NodeJob, WireSecret};
-use fleet::secrets_encryption::EncryptionJob;
+use fleet::protocol::WireSecret;
+use fleet::rolling::{self, RollingHost as _, Strategy};
 use k3s::SecretsEncryption;
+use lifecycle::job::secrets::{ChangeEncryption, SurveyEncryption};
+use lifecycle::restart::RestartK3s;
 use lifecycle::secrets_encryption::EncryptionSurvey;
 
 use crate::output::{self, MultiHostProgress};
 use crate::remote::RemoteHosts;
-use crate::server_rounds::{AGAIN, SurveyedServer, ask, restart_servers, survey_servers};
+use crate::rollout::{RESUME_HINT, SurveyedHost, require_all_servers};
 
 /// Name of this among the steps of a host.
 const STEP: &str = "Secrets";
@@ -83,27 +85,34 @@ fn servers_to_change(orchestrator: &Orchestrator) -> Option<Vec<HostId>> {
 
 /// Whatever was cut off is taken up again: each server says how far it is.
 async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
-    let servers = survey_servers(remote, OTHERWISE).await?;
-    if servers.is_empty() {
-        return Err(Error::invalid("the file has no server"));
-    }
-    let surveys: Vec<EncryptionSurvey> = ask_all(remote, &servers, &EncryptionJob::Survey).await?;
+    let hosts = remote.survey(remote.cluster.servers()).await?;
+    require_all_servers(remote, &hosts, OTHERWISE).await?;
+    let servers = || remote.cluster.servers();
+    let surveys = remote.require_all(servers(), &SurveyEncryption).await?;
     let key = match choose_key(&surveys) {
         KeySource::Etcd => None,
         KeySource::Given(key) => Some(key),
         KeySource::New => Some(WireSecret(k3s::generate_secrets_key()?)),
     };
-    let prepare = EncryptionJob::Prepare { key: key.clone() };
-    ask_all::<()>(remote, &servers, &prepare)
+    let resumable = |e: Error| e.hint(RESUME_HINT);
+    let prepare = ChangeEncryption::Prepare(key.clone());
+    remote
+        .require_all(servers(), &prepare)
         .await
-        .map_err(|e| e.hint(AGAIN))?;
-    restart_servers(remote, &servers).await?;
-    // asked once more: one that has joined meanwhile may not know the key
-    let servers = survey_servers(remote, OTHERWISE).await?;
-    let surveys: Vec<EncryptionSurvey> = ask_all(remote, &servers, &EncryptionJob::Survey).await?;
+        .map_err(resumable)?;
+    let rollout = remote.rollout(Strategy::Restart);
+    let restart = async |server: &SurveyedHost<'_>| {
+        anstream::eprintln!("{}: restarting k3s", server.name());
+        remote.call(server.spec, &RestartK3s::IfChanged).await
+    };
+    rolling::require_all(rollout.run(&hosts, restart).await).map_err(resumable)?;
+    // A server that has joined in the meantime might not have the key.
+    require_all_servers(remote, &hosts, OTHERWISE).await?;
+    let surveys = remote.require_all(servers(), &SurveyEncryption).await?;
     if surveys.iter().any(|s| s.state == SecretsEncryption::Off) {
         return Err(
-            Error::refused("a server has joined meanwhile that has no key for Secrets").hint(AGAIN),
+            Error::refused("a server has joined meanwhile that has no key for Secrets")
+                .hint(RESUME_HINT),
         );
     }
     if choose_key(&surveys) != key.map_or(KeySource::Etcd, KeySource::Given) {
@@ -114,36 +123,15 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
     }
     anstream::eprintln!("encrypting all Secrets: this may take a minute");
     // each saves its keys for all: two at once would be in each other's way
-    for job in [EncryptionJob::Enable, EncryptionJob::Rewrite] {
-        for server in servers.iter().filter(|server| server.spec.runs_api()) {
-            ask::<()>(remote, server.spec, encryption(job.clone()))
-                .await
-                .map_err(|e| e.hint(AGAIN))?;
-        }
+    for job in [ChangeEncryption::Enable, ChangeEncryption::Rewrite] {
+        let api_servers = hosts.iter().filter(|server| server.spec.runs_api());
+        let change = async |server: &SurveyedHost<'_>| remote.call(server.spec, &job).await;
+        rolling::require_all(rollout.run(api_servers, change).await).map_err(resumable)?;
     }
-    ask_all::<()>(remote, &servers, &EncryptionJob::Finish)
-        .await
-        .map_err(|e| e.hint(AGAIN))?;
-    Ok(())
-}
-
-fn encryption(job: EncryptionJob) -> NodeJob {
-    NodeJob::SecretsEncryption(job)
-}
-
-/// Gives all servers a job at once.
-async fn ask_all<T: serde::de::DeserializeOwned>(
-    remote: &RemoteHosts,
-    servers: &[SurveyedServer<'_>],
-    job: &EncryptionJob,
-) -> Result<Vec<T>> {
-    let answers = servers
-        .iter()
-        .map(|server| ask(remote, server.spec, encryption(job.clone())));
-    futures::future::join_all(answers)
-        .await
-        .into_iter()
-        .collect()
+    let finished = remote
+        .require_all(servers(), &ChangeEncryption::Finish)
+        .await;
+    finished.map(drop).map_err(resumable)
 }
 
 /// Source of the servers' key.

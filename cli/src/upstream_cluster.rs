@@ -3,10 +3,11 @@
 use std::fmt::Write as _;
 
 use cluster::{SshHost, Vip};
-use engine::{Context as _, Error, EventReporter, Result};
-use fleet::protocol::{ClusterDescription, NodeJob};
+use engine::{Context as _, Error, Result};
+use fleet::protocol::ClusterDescription;
+use lifecycle::job::cluster::DescribeCluster;
 
-use crate::remote::{ConnectArgs, RemoteHosts, at_host, parse_answer};
+use crate::remote::{ConnectArgs, RemoteHosts};
 
 /// An address that nobody has (RFC 6666), in the place of the floating one: such a cluster has
 /// none, and a file must name one.
@@ -27,10 +28,8 @@ pub async fn describe_cluster(
         .hosts
         .first()
         .ok_or_else(|| Error::failed("there is no server to ask"))?;
-    let answer = remote
-        .run_job(spec, NodeJob::Describe, &EventReporter::default())
-        .await;
-    parse_answer(answer).map_err(|e| at_host(server.as_str(), e))
+    let description = remote.call(spec, &DescribeCluster).await;
+    description.map_err(|e| e.on_host(server))
 }
 
 /// The hosts of a server's cluster, which stays as it is.

@@ -33,6 +33,7 @@ pub enum PreflightCheck {
     DataFolder,
     Restore,
     Token,
+    ClusterSettings,
     Cluster,
     ClockOffset,
     Firewall,
@@ -45,7 +46,7 @@ pub enum PreflightCheck {
 
 impl PreflightCheck {
     /// All, as they are reported.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::Root,
         Self::Systemd,
         Self::Hostname,
@@ -65,6 +66,7 @@ impl PreflightCheck {
         Self::DataFolder,
         Self::Restore,
         Self::Token,
+        Self::ClusterSettings,
         Self::Cluster,
         Self::ClockOffset,
         Self::Firewall,
@@ -97,6 +99,7 @@ impl PreflightCheck {
             Self::DataFolder => "data-folder",
             Self::Restore => "restore",
             Self::Token => "token",
+            Self::ClusterSettings => "cluster-settings",
             Self::Cluster => "cluster",
             Self::ClockOffset => "clock-offset",
             Self::Firewall => "firewall",
@@ -167,6 +170,11 @@ impl PreflightCheck {
             Self::DataFolder => ("`/var/lib/rancher/k3s` is not another cluster's", "refused"),
             Self::Restore => ("no restore from a snapshot is under way here", "refused"),
             Self::Token => ("the token is the one this server's cluster has", "refused"),
+            Self::ClusterSettings => (
+                "servers: the settings that k3s requires to match between servers, such as \
+                 `--cluster-cidr`, are unchanged since the server joined",
+                "refused",
+            ),
             Self::Cluster => (
                 "joiners: the cluster answers, its CA is the pinned one, it takes the token",
                 "fails",

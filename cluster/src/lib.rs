@@ -32,7 +32,7 @@ pub use host_options::HostOptions;
 pub use image_archive::ImageArchive;
 pub use k3s::{K3sArg, K3sMirror, K3sVersion};
 pub use k3s_source::K3sSource;
-pub use names::{Hostname, InterfaceName, TcpPort};
+pub use names::{InterfaceName, NodeName, TcpPort};
 pub use nearest::nearest_word;
 pub use node_attributes::{LabelKey, LabelValue, NodeAttributes, Taint, TaintEffect};
 pub use node_service::NodeService;

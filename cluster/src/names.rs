@@ -129,28 +129,34 @@ impl FromStr for TcpPort {
     }
 }
 
-/// A host's name as Kubernetes takes it for a node: a DNS subdomain (RFC 1123) of at most 253
-/// characters.
+/// The name of a Kubernetes Node: a lowercase DNS subdomain name (RFC 1123).
+///
+/// Parsing converts a hostname to lowercase, as k3s and the kubelet do.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Hostname(String);
+pub struct NodeName(String);
 
-impl Hostname {
+impl NodeName {
     /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl fmt::Display for Hostname {
+impl PartialEq<String> for NodeName {
+    fn eq(&self, other: &String) -> bool {
+        self.0 == *other
+    }
+}
+
+impl fmt::Display for NodeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl FromStr for Hostname {
+impl FromStr for NodeName {
     type Err = InvalidInput;
-    /// k3s lowers the case of a host's name, so that is done here too.
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let name = s.to_ascii_lowercase();
         if name == "localhost" || name.starts_with("localhost.") {
@@ -185,7 +191,7 @@ pub(crate) fn is_dns_label(label: &str) -> bool {
             .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
 }
 
-string_serde!(Hostname);
+string_serde!(NodeName);
 
 #[cfg(test)]
 mod tests {
@@ -244,7 +250,7 @@ mod tests {
     #[test]
     fn hostnames() {
         assert_eq!(
-            "Node1.Example.local".parse::<Hostname>().unwrap().as_str(),
+            "Node1.Example.local".parse::<NodeName>().unwrap().as_str(),
             "node1.example.local"
         );
         for bad in [
@@ -256,7 +262,7 @@ mod tests {
             "a..b",
             "ä",
         ] {
-            assert!(bad.parse::<Hostname>().is_err(), "{bad}");
+            assert!(bad.parse::<NodeName>().is_err(), "{bad}");
         }
     }
 }

@@ -25,6 +25,22 @@ impl ErrorKind {
     }
 }
 
+/// A cause of failure that callers act on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorReason {
+    /// The Kubernetes API did not respond, or responded with 429 or a 5xx status.
+    ApiUnavailable,
+    /// The server cannot use its own etcd member.
+    EtcdUnavailable,
+    /// The host could not be reached, or the connection was lost before the job finished.
+    HostUnreachable,
+    /// The host belongs to another cluster.
+    OtherCluster,
+    /// The request changes a setting that is fixed for the life of the cluster.
+    ImmutableSetting,
+}
+
 /// Failure, with its reason and what to do about it.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
@@ -35,6 +51,9 @@ pub struct Error {
     pub what: String,
     /// Advice on what to do.
     pub hint: Option<String>,
+    /// The cause, if callers act on it.
+    pub reason: Option<ErrorReason>,
+    host_unchanged: bool,
     #[source]
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
@@ -49,6 +68,8 @@ impl Error {
             kind: ErrorKind::Failed,
             what: what.into(),
             hint: None,
+            reason: None,
+            host_unchanged: false,
             source: None,
         }
     }
@@ -73,6 +94,48 @@ impl Error {
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
+        self
+    }
+
+    /// Sets the cause that callers act on.
+    #[must_use]
+    pub fn with_reason(mut self, reason: ErrorReason) -> Self {
+        self.reason = Some(reason);
+        self
+    }
+
+    /// Returns true if the error has this cause.
+    pub fn is(&self, reason: ErrorReason) -> bool {
+        self.reason == Some(reason)
+    }
+
+    /// Records that the operation failed before it changed the host. The kind is not affected.
+    #[must_use]
+    pub fn before_any_change(mut self) -> Self {
+        self.host_unchanged = true;
+        self
+    }
+
+    /// Returns true if the operation was refused, or failed before it changed the host.
+    pub fn left_host_unchanged(&self) -> bool {
+        self.host_unchanged || self.kind == ErrorKind::Refused
+    }
+
+    /// Returns a copy whose message includes the messages of all sources.
+    #[must_use]
+    pub fn flattened(&self) -> Self {
+        Self {
+            what: self.chain(),
+            hint: self.hint.clone(),
+            source: None,
+            ..*self
+        }
+    }
+
+    /// Prefixes the message with the name of the host on which the error occurred.
+    #[must_use]
+    pub fn on_host(mut self, host: impl Display) -> Self {
+        self.what = format!("{host}: {}", self.what);
         self
     }
 
@@ -139,5 +202,18 @@ impl<T, E: Into<Box<dyn std::error::Error + Send + Sync>>> Context<T>
 {
     fn context(self, what: impl Display) -> Result<T> {
         self.map_err(|e| Error::failed(what.to_string()).because(e))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unchanged_host_does_not_change_the_exit_code() {
+        assert!(!Error::failed("no route").left_host_unchanged());
+        let error = Error::failed("no route").before_any_change();
+        assert!(error.left_host_unchanged());
+        assert_eq!(error.kind.exit_code(), 1);
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{Hostname, InterfaceName, Subnet, Vip};
+use cluster::{InterfaceName, NodeName, Subnet, Vip};
 use serde::Deserialize;
 
 use crate::{Context as _, Error, HostOption, PackageInstaller, Result, run_command};
@@ -49,8 +49,8 @@ impl NetworkLink {
 /// Facts about a host: interfaces, routes, memory, SELinux.
 #[derive(Debug, Clone)]
 pub struct HostFacts {
-    /// Hostname as the kernel has it; not always a valid node name.
-    pub hostname: String,
+    /// The raw hostname. The field is private because only [`Self::node_name`] identifies a node.
+    hostname: String,
     /// All interfaces.
     pub links: Vec<NetworkLink>,
     /// The interface of the default route of IPv4, then of IPv6.
@@ -120,8 +120,8 @@ impl HostFacts {
     ///
     /// # Errors
     /// When Kubernetes would not take it.
-    pub fn node_name(&self) -> Result<Hostname> {
-        let name: Hostname = self.hostname.parse().map_err(|e| {
+    pub fn node_name(&self) -> Result<NodeName> {
+        let name: NodeName = self.hostname.parse().map_err(|e| {
             Error::from(e).hint("give the host a name of its own: hostnamectl set-hostname NAME")
         })?;
         Ok(name)

@@ -139,6 +139,10 @@ fn masked_text(content: &[u8], mask: impl Fn(&str) -> String) -> Option<String> 
 
 #[async_trait(?Send)]
 impl Step for FileStep {
+    fn affected_unit(&self) -> Option<&str> {
+        self.read_by.as_deref()
+    }
+
     fn name(&self) -> String {
         format!("file {}", self.path.display())
     }

@@ -42,7 +42,7 @@ pub use audit_log::{audit_changes, log_run};
 pub use checksum::encode_hex;
 pub use command::{CommandOutput, MAX_OUTPUT, run_command, run_hook};
 pub use drift::{FileDrift, WrittenFile, written_files};
-pub use error::{Context, Error, ErrorKind, Result};
+pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
 pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};
 pub use facts::{HostFacts, NetworkLink, SeLinux};
 pub use files::{
@@ -64,8 +64,8 @@ pub use remove_tree::remove_tree;
 pub use restore_file::RestoreFileStep;
 pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plans};
 pub use systemd::{
-    OnChange, ReloadUnitStep, Systemd, UnitState, UnitStep, last_lines, mark_changed,
+    OnChange, ReloadUnitStep, Systemd, UnitState, UnitStep, UnitUptime, last_lines, mark_changed,
 };
-pub use undo::{UndoneChange, UndoneHow, undo_all};
+pub use undo::{UndoOptions, UndoneChange, UndoneHow, undo_all};
 pub use undo_timer::UndoTimer;
 pub use wait::ProbeResult;

@@ -21,6 +21,10 @@ pub struct RestoreFileStep {
 
 #[async_trait(?Send)]
 impl Step for RestoreFileStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.read_by)
+    }
+
     fn name(&self) -> String {
         format!("file {}", self.path.display())
     }

@@ -45,6 +45,11 @@ pub trait Step {
     /// crash in its middle.
     async fn apply(&self, host: &Host) -> Result<()>;
 
+    /// Returns the unit that is restarted or reloaded if this step changes anything.
+    fn affected_unit(&self) -> Option<&str> {
+        None
+    }
+
     /// Largest number of times that the step is applied, if the check after it is not satisfied.
     /// What was there a moment ago may be away just then, as the API is while the VIP moves. A step
     /// that only waits may have more chances: each waits anew, for as long as the step waits.
@@ -79,7 +84,7 @@ pub enum RunMode {
 }
 
 /// Numbers of changed and unchanged steps of a run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunSummary {
     /// Steps that found all as it should be.
     pub unchanged: usize,

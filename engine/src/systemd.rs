@@ -168,6 +168,15 @@ pub struct UnitState {
     pub pid: u32,
 }
 
+/// The age of the current run of an active unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnitUptime {
+    /// The time since systemd started the unit.
+    pub since_start: Duration,
+    /// The time since the unit reported that it is ready.
+    pub since_active: Duration,
+}
+
 impl UnitState {
     /// True if there is such a unit.
     pub fn exists(&self) -> bool {
@@ -283,6 +292,30 @@ impl Systemd {
             restarts,
             pid,
         })
+    }
+
+    /// Returns how long ago the unit started and became active, or `None` if the unit is not
+    /// active. Both values come from the monotonic clock.
+    ///
+    /// # Errors
+    /// Fails if systemd does not respond.
+    pub async fn uptime(&self, name: &str) -> Result<Option<UnitUptime>> {
+        let what = || format!("cannot read the state of {name}");
+        let manager = self.manager().await?;
+        let path = manager.load_unit(name).await.context(what())?;
+        let mut unit = self.properties(&path, "Unit").await.context(what())?;
+        let state: String = take_property(&mut unit, "ActiveState").context(what())?;
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+        let now = Duration::try_from(now).context("cannot read the monotonic clock")?;
+        let mut age = |property: &str| {
+            let micros: u64 = take_property(&mut unit, property).context(what())?;
+            Ok::<_, Error>(now.saturating_sub(Duration::from_micros(micros)))
+        };
+        let uptime = UnitUptime {
+            since_start: age("InactiveExitTimestampMonotonic")?,
+            since_active: age("ActiveEnterTimestampMonotonic")?,
+        };
+        Ok((state == "active").then_some(uptime))
     }
 
     /// [`UnitState::active`] alone, which costs systemd a fraction of the whole state.
@@ -779,6 +812,10 @@ impl UnitStep {
 
 #[async_trait(?Send)]
 impl Step for UnitStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.unit)
+    }
+
     fn name(&self) -> String {
         format!("unit {}", self.unit)
     }

@@ -62,13 +62,26 @@ impl UndoneChange {
     }
 }
 
+/// The options of [`undo_all`].
+#[derive(Debug, Clone, Copy)]
+pub struct UndoOptions {
+    /// If true, the packages that smartup installed are removed.
+    pub packages: bool,
+    /// If true, the units that smartup replaced are enabled and started again.
+    pub restart_replaced_units: bool,
+}
+
 /// Takes back everything in the journal, newest first, and then forgets it. `other` takes back what
 /// belongs to other crates ([`UndoRecord::Other`]). Can be run again after a crash. With
 /// `packages`, installed packages are removed as well.
 ///
 /// # Errors
 /// When something cannot be taken back; the journal is then still there.
-pub async fn undo_all<F>(host: &Host, packages: bool, mut other: F) -> Result<Vec<UndoneChange>>
+pub async fn undo_all<F>(
+    host: &Host,
+    options: UndoOptions,
+    mut other: F,
+) -> Result<Vec<UndoneChange>>
 where
     F: AsyncFnMut(&Host, &str, &serde_json::Value) -> Result<UndoneChange>,
 {
@@ -117,7 +130,7 @@ where
             UndoRecord::ReplacedUnit { .. } => continue,
             UndoRecord::Sysctl { key, before } => undo_sysctl(key, before)?,
             UndoRecord::Module { module } => undo_module(module).await?,
-            UndoRecord::Package { package } if packages => match host.facts.manager {
+            UndoRecord::Package { package } if options.packages => match host.facts.manager {
                 Some(manager) => {
                     manager.remove_package(package).await?;
                     UndoneChange::reverted(format!("package {package} removed"))
@@ -135,7 +148,9 @@ where
     }
     host.systemd.daemon_reload().await?;
     for entry in &entries {
-        if let UndoRecord::ReplacedUnit { unit } = &entry.undo {
+        if let UndoRecord::ReplacedUnit { unit } = &entry.undo
+            && options.restart_replaced_units
+        {
             host.report_waiting("undo", format!("{unit} starts again"));
             host.systemd.enable_unit(unit).await?;
             host.systemd.restart_unit(unit).await?;

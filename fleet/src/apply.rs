@@ -8,8 +8,9 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::job::JobRequest;
 use crate::orchestrator::{HostEnd, HostId, HostOrder, ListedHost, Orchestrator};
-use crate::protocol::{FromNode, NodeJob, ToNode};
+use crate::protocol::{FromNode, ToNode};
 use crate::session::{SessionContext, SessionInput, run_session};
 use crate::ssh::SshTarget;
 
@@ -24,7 +25,7 @@ pub struct HostWork {
     /// SSH target of the host.
     pub target: SshTarget,
     /// Job for the host.
-    pub job: NodeJob,
+    pub job: JobRequest,
 }
 
 /// News of a host, for whoever watches.
@@ -51,7 +52,7 @@ pub async fn apply_hosts(
     work: Vec<HostWork>,
     mut orchestrator: Orchestrator,
     stop: CancellationToken,
-    agree: impl AsyncFnOnce(&Orchestrator) -> bool,
+    agree: impl AsyncFnOnce(&mut Orchestrator) -> bool,
     mut watch: impl FnMut(HostId, HostNews<'_>),
 ) -> Orchestrator {
     let (sender, mut inputs) = unbounded_channel::<(HostId, SessionInput)>();
@@ -90,7 +91,7 @@ pub async fn apply_hosts(
             && !orchestrator.is_over()
             && let Some(agree) = agree.take()
         {
-            let orders = if agree(&orchestrator).await {
+            let orders = if agree(&mut orchestrator).await {
                 orchestrator.start_changes()
             } else {
                 orchestrator.request_stop()

@@ -21,7 +21,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use cluster::{Role, Vip};
+use cluster::Role;
 use serde::{Deserialize, Serialize};
 
 /// Fault that happens to the holder of the VIP.
@@ -78,12 +78,9 @@ impl FromStr for DrillFault {
     }
 }
 
-/// Job for a host that takes part in a drill.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct DrillJob {
-    /// The floating address of the cluster's file.
-    pub vip: Vip,
-}
+/// Makes a host take part in a failover drill.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DrillJob;
 
 /// Order to a host that takes part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -219,7 +216,6 @@ mod tests {
         for line in [
             r#"{"say":"drill","order":"time"}"#,
             r#"{"say":"drill","order":"disturb","fault":"freeze"}"#,
-            r#"{"say":"job","job":"drill","vip":"10.0.0.10"}"#,
         ] {
             let back: ToNode = serde_json::from_str(line).unwrap();
             assert_eq!(serde_json::to_string(&back).unwrap(), line);

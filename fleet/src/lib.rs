@@ -2,17 +2,16 @@
 
 pub mod apply;
 pub mod apply_status;
-pub mod certificates;
 pub mod drill;
+pub mod job;
 pub mod orchestrator;
 mod printable;
 pub mod protocol;
 mod prune;
 pub mod remote_command;
+pub mod rolling;
 mod secret;
-pub mod secrets_encryption;
 pub mod session;
 pub mod snapshot;
 pub mod ssh;
-pub mod token;
 pub mod upload;

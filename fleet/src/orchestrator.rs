@@ -6,22 +6,20 @@
 //! its vote in etcd, which takes one learner at a time; then the agents, several at a time. All new
 //! hosts are prepared at once (packages, files, firewall), so that only k3s's own start is waited
 //! for.
-//!
-//! A roll-out ([`Orchestrator::rolling`]) goes through the same stages with members alone, and ends
-//! with the first failure; of its agents the first one goes alone.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use cluster::{EtcdTiming, Role};
-use engine::{Error, ErrorKind};
+use cluster::{EtcdTiming, NodeName, Role};
+use engine::{Error, ErrorKind, ErrorReason};
 
 use crate::protocol::{
     ClusterNode, FromNode, HostPlacement, HostState, JoinTickets, SetupSurvey, ToNode, VrrpWire,
     WireSecret,
 };
 use crate::prune::check_share;
+use crate::rolling::position;
 
 /// Index of a host in the list given to `Orchestrator::new`.
 pub type HostId = usize;
@@ -78,12 +76,37 @@ pub enum HostEnd {
 }
 
 impl HostEnd {
+    /// Returns the result for a host that failed with `error` at a known point.
+    pub fn from_error(error: &Error) -> Self {
+        Self::Failed {
+            error: error.flattened(),
+            unknown: false,
+        }
+    }
+
     /// True if the host is as it should be.
     pub fn is_good(&self) -> bool {
         matches!(
             self,
             Self::Unchanged | Self::WouldChange | Self::Changed | Self::Removed(_)
         )
+    }
+}
+
+/// The results of an `apply` or an `upgrade`, for the report.
+#[derive(Debug)]
+pub struct RunResults<'a> {
+    /// The result of each selected host. The result is `None` if the host has not finished.
+    pub hosts: Vec<(HostId, &'a ListedHost, Option<&'a HostEnd>)>,
+    /// The nodes that cluster.yaml does not list. `None` if no server could list the nodes.
+    pub unlisted_nodes: Option<Vec<&'a ClusterNode>>,
+}
+
+impl RunResults<'_> {
+    /// Returns true if every host succeeded.
+    pub fn all_succeeded(&self) -> bool {
+        let mut hosts = self.hosts.iter();
+        hosts.all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
     }
 }
 
@@ -177,9 +200,18 @@ impl HostProgress {
         self.listed.selected && !self.is_server()
     }
 
-    /// True if the host failed because it cannot be what the file says.
+    /// Returns true if the host's failure shows that cluster.yaml is wrong.
     fn is_invalid(&self) -> bool {
-        matches!(&self.end, Some(HostEnd::Failed { error, .. }) if error.kind == ErrorKind::Invalid)
+        let Some(HostEnd::Failed { error, .. }) = &self.end else {
+            return false;
+        };
+        error.kind == ErrorKind::Invalid
+            || error.is(ErrorReason::OtherCluster)
+            || error.is(ErrorReason::ImmutableSetting)
+    }
+
+    fn node_name(&self) -> Option<&NodeName> {
+        self.state.as_ref()?.name.as_ref()
     }
 
     /// True if the host said that it has the VIP.
@@ -189,7 +221,7 @@ impl HostProgress {
 
     /// True if the host said that this is its name.
     fn has_host_name(&self, name: &str) -> bool {
-        self.state.as_ref().is_some_and(|state| state.name == name)
+        self.node_name().is_some_and(|own| own.as_str() == name)
     }
 
     /// True if this server's VRRP is known to reach that address.
@@ -213,15 +245,6 @@ impl HostProgress {
     }
 }
 
-/// Mode of the orchestrator: what is done with the hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OrchestrationMode {
-    /// The hosts become, and stay, one cluster.
-    Setup,
-    /// All are members already, and the first failure is the end.
-    RollOut,
-}
-
 /// Stage of the placement of all hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PlacementStage {
@@ -238,10 +261,7 @@ pub struct Orchestrator {
     progress: Vec<HostProgress>,
     /// Number of agents that join or change at the same time.
     parallel: usize,
-    /// The same where their pods go to the other nodes first.
-    parallel_drains: usize,
     plan: bool,
-    mode: OrchestrationMode,
     placing: PlacementStage,
     first_server: Option<HostId>,
     vrrp: Option<VrrpWire>,
@@ -265,9 +285,7 @@ impl Orchestrator {
         Self {
             progress: hosts.into_iter().map(HostProgress::new).collect(),
             parallel: parallel.max(1),
-            parallel_drains: 1,
             plan,
-            mode: OrchestrationMode::Setup,
             placing: PlacementStage::Open,
             first_server: None,
             vrrp: None,
@@ -297,16 +315,6 @@ impl Orchestrator {
         self
     }
 
-    /// The same for a roll-out over members: nobody starts a cluster, nothing begins unless all
-    /// hosts can be changed, and after the first failure nobody else does. `parallel_drains`: the
-    /// number of agents at the same time where their pods go to the others first.
-    #[must_use]
-    pub fn rolling(mut self, parallel_drains: usize) -> Self {
-        self.mode = OrchestrationMode::RollOut;
-        self.parallel_drains = parallel_drains.max(1);
-        self
-    }
-
     /// A host said something.
     pub fn handle_message(&mut self, host: HostId, said: &FromNode) -> Vec<HostOrder> {
         let plan = self.plan;
@@ -316,7 +324,9 @@ impl Orchestrator {
         match said {
             FromNode::State(state) => {
                 host_progress.state = Some(state.clone());
-                self.refuse_name_twice(host, &state.name);
+                if let Some(name) = &state.name {
+                    self.refuse_name_twice(host, name.as_str());
+                }
             }
             FromNode::Measured(timing) => {
                 host_progress.timing_answer = TimingAnswer::Known(*timing);
@@ -388,10 +398,7 @@ impl Orchestrator {
 
     /// True if nothing can begin, or go on.
     pub fn has_to_stop(&self) -> bool {
-        self.failed_roll_out_host()
-            .or(self.invalid_host())
-            .is_some()
-            || self.prune_refusal().is_some()
+        self.invalid_host().is_some() || self.prune_refusal().is_some()
     }
 
     /// True if the user agreed, and the changes began.
@@ -430,10 +437,12 @@ impl Orchestrator {
         self.selected_hosts().all(|s| s.end.is_some())
     }
 
-    /// True if every selected host has come to a good end.
-    pub fn all_ended_well(&self) -> bool {
-        self.host_ends()
-            .all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
+    /// Returns the results so far.
+    pub fn results(&self) -> RunResults<'_> {
+        RunResults {
+            hosts: self.host_ends().collect(),
+            unlisted_nodes: self.unlisted_nodes(),
+        }
     }
 
     /// The selected hosts' ends, by their places; None for one that has not come to an end.
@@ -445,14 +454,40 @@ impl Orchestrator {
             .map(|(n, s)| (n, &s.listed, s.end.as_ref()))
     }
 
+    /// Returns the hash of the servers' CA, or `None` if the cluster does not exist yet.
+    pub fn cluster_ca(&self) -> Option<&str> {
+        self.listed_servers().find_map(|(_, s)| s.cluster_ca())
+    }
+
+    /// Returns the node name that a host reported.
+    pub fn node_name(&self, host: HostId) -> Option<&NodeName> {
+        self.progress.get(host)?.node_name()
+    }
+
+    /// Returns the selected hosts that will join an existing cluster.
+    pub fn joining_hosts(&self) -> Vec<(HostId, &NodeName)> {
+        let exists = self.cluster_ca().is_some();
+        let hosts = self.progress.iter().enumerate();
+        hosts
+            .filter(|(_, s)| exists && s.survey.is_some() && !s.has_failed())
+            .filter(|(_, s)| s.cluster_ca().is_none())
+            .filter_map(|(host, s)| Some((host, s.node_name()?)))
+            .collect()
+    }
+
+    /// Returns the cluster's nodes, if a server has listed them.
+    pub fn cluster_nodes(&self) -> Option<&[ClusterNode]> {
+        self.node_lists().find(|nodes| !nodes.is_empty())
+    }
+
     /// State of a host, as it said itself.
     pub fn host_state(&self, host: HostId) -> Option<&HostState> {
         self.progress.get(host)?.state.as_ref()
     }
 
     /// A node of the cluster, as one of its servers knew it before anything was changed.
-    pub fn cluster_node(&self, name: &str) -> Option<&ClusterNode> {
-        self.node_lists().flatten().find(|node| node.name == name)
+    pub fn cluster_node(&self, name: &NodeName) -> Option<&ClusterNode> {
+        self.node_lists().flatten().find(|node| *name == node.name)
     }
 
     /// The cluster's nodes, as each of its servers knows them. What an agent says of them is not
@@ -495,8 +530,8 @@ impl Orchestrator {
     pub fn joiner_without_restarts(&self) -> Option<HostId> {
         let pending = self.listed_servers().filter(|(_, s)| s.is_pending());
         let (nodes, joiners): (Vec<_>, Vec<_>) = pending.partition(|(_, s)| {
-            let state = s.state.as_ref();
-            state.is_some_and(|state| self.cluster_node(&state.name).is_some())
+            let node = s.node_name().and_then(|name| self.cluster_node(name));
+            node.is_some() && s.cluster_ca().is_some()
         });
         let (joiner, _) = joiners.first()?;
         nodes.is_empty().then_some(*joiner)
@@ -520,7 +555,7 @@ impl Orchestrator {
     /// True if a node of the cluster is one of the listed hosts.
     fn is_listed(&self, node: &ClusterNode) -> bool {
         self.progress.iter().any(|s| {
-            s.listed.name == node.name
+            s.listed.name.eq_ignore_ascii_case(&node.name)
                 || s.listed.name == node.address
                 || s.has_host_name(&node.name)
         })
@@ -532,12 +567,8 @@ impl Orchestrator {
             return Vec::new();
         }
         self.started = true;
-        if let Some(orders) = self.abort_roll_out() {
+        if let Some(orders) = self.abort_for_invalid_host() {
             return orders;
-        }
-        if let Some(host) = self.invalid_host() {
-            let why = format!("{host} cannot be what the file says, and so nothing begins");
-            return self.give_up_hosts((0..self.progress.len()).collect(), &why);
         }
         if let Some(error) = self.prune_refusal() {
             return self.give_up_hosts((0..self.progress.len()).collect(), &error.what);
@@ -549,7 +580,7 @@ impl Orchestrator {
                 self.progress[*n].is_pending_server() && self.progress[*n].cluster_ca().is_some()
             })
             .collect();
-        members.sort_by_key(|n| self.progress[*n].holds_vip());
+        members.sort_by_key(|n| position(Role::Server, self.progress[*n].holds_vip()));
         let new = numbers.clone().filter(|n| {
             self.progress[*n].is_pending_server()
                 && self.progress[*n].cluster_ca().is_none()
@@ -597,34 +628,46 @@ impl Orchestrator {
         orders
     }
 
-    /// In a roll-out, the host whose failure ends it.
-    fn failed_roll_out_host(&self) -> Option<&str> {
-        self.selected_hosts()
-            .find(|s| self.mode == OrchestrationMode::RollOut && s.has_failed())
-            .map(|s| s.listed.name.as_str())
-    }
-
     /// A host that cannot be what the file says, so that the file has to be corrected.
     fn invalid_host(&self) -> Option<&str> {
-        self.selected_hosts()
+        self.progress
+            .iter()
             .find(|s| s.is_invalid())
             .map(|s| s.listed.name.as_str())
     }
 
-    /// Before a roll-out: gives up on all hosts if one of them has failed.
-    fn abort_roll_out(&mut self) -> Option<Vec<HostOrder>> {
-        let why = format!(
-            "{} cannot be changed, and so nothing begins",
-            self.failed_roll_out_host()?
-        );
+    /// Stops all hosts if the failure of any host shows that cluster.yaml is wrong.
+    fn abort_for_invalid_host(&mut self) -> Option<Vec<HostOrder>> {
+        let host = self.invalid_host()?;
+        let why = format!("{host} conflicts with cluster.yaml, so no host was changed");
+        // The report contains only selected hosts, and must contain the cause.
+        for host in self.progress.iter_mut().filter(|host| host.is_invalid()) {
+            host.listed.selected = true;
+        }
         Some(self.give_up_hosts((0..self.progress.len()).collect(), &why))
+    }
+
+    /// Fails each agent node whose CA differs from the CA of the servers.
+    fn refuse_agents_of_other_clusters(&mut self) {
+        let Some(ca) = self.cluster_ca().map(str::to_owned) else {
+            return;
+        };
+        for host in &mut self.progress {
+            let is_other = host.cluster_ca().is_some_and(|own| own != ca);
+            if is_other && !host.is_server() && !host.has_failed() {
+                host.end = Some(HostEnd::Failed {
+                    error: crate::job::other_ca_error(),
+                    unknown: false,
+                });
+            }
+        }
     }
 
     /// Refuses one of two hosts that say that this is their name: the one for which less speaks, so
     /// that none can have another refused by taking its name.
     fn refuse_name_twice(&mut self, host: HostId, name: &str) {
         let other = (0..self.progress.len())
-            .filter(|n| *n != host && !name.is_empty())
+            .filter(|n| *n != host)
             .find(|n| self.progress[*n].has_host_name(name) && !self.progress[*n].has_failed());
         let Some(other) = other else { return };
         // the file's own name for it, then its role there, then its place
@@ -672,6 +715,9 @@ impl Orchestrator {
 
     fn next(&mut self) -> Vec<HostOrder> {
         let mut orders = self.place_hosts();
+        if self.placing == PlacementStage::Done && !self.started {
+            self.refuse_agents_of_other_clusters();
+        }
         orders.extend(self.reject_unknown_vrrp_peers());
         if self.started {
             orders.extend(self.ask_for_tickets());
@@ -750,7 +796,7 @@ impl Orchestrator {
                 return self.begin_placed();
             }
             self.placing = PlacementStage::Done;
-            if let Some(orders) = self.abort_roll_out() {
+            if let Some(orders) = self.abort_for_invalid_host() {
                 return orders;
             }
             if let Err(error) = self.decide_placement() {
@@ -805,10 +851,7 @@ impl Orchestrator {
             .iter()
             .filter_map(|s| s.state.as_ref()?.member.as_ref()?.etcd)
             .max();
-        if self.etcd.is_some()
-            || self.mode == OrchestrationMode::RollOut
-            || servers.iter().any(|s| s.keeps_etcd_timing())
-        {
+        if self.etcd.is_some() || servers.iter().any(|s| s.keeps_etcd_timing()) {
             return Vec::new();
         }
         let addresses: Vec<Option<IpAddr>> = self
@@ -918,12 +961,6 @@ impl Orchestrator {
             self.vrrp = vrrp;
             return Ok(());
         }
-        if self.mode == OrchestrationMode::RollOut {
-            return Err(Error::refused(
-                "no server of the file can be asked, or none belongs to a cluster",
-            )
-            .hint("smartup status -f FILE shows which hosts answer, and what they are"));
-        }
         // no server belongs to a cluster: one of them starts it, and it must be certain that there
         // is none
         let unseen: Vec<&str> = self
@@ -965,7 +1002,9 @@ impl Orchestrator {
                 return Err(Error::refused(format!(
                     "both {a} and {b} were set up to start a cluster"
                 ))
-                .hint(format!("`smartup reset` {b}")));
+                .hint(format!(
+                    "run `smartup reset` on {b}, which deletes its k3s data"
+                )));
             }
         };
         let Some(first_server) = first_server else {
@@ -1044,12 +1083,7 @@ impl Orchestrator {
         }) {
             let name = self.progress[n].listed.name.clone();
             let rest = self.line.clone();
-            let why = match self.mode {
-                OrchestrationMode::Setup => {
-                    "failed, and one more server less could cost the quorum"
-                }
-                OrchestrationMode::RollOut => "failed, which ends the roll-out",
-            };
+            let why = "failed, and one more server less could cost the quorum";
             return self.give_up_hosts(rest, &format!("{name} {why}"));
         }
         // a member is through when it has ended; a new server as soon as it is no learner any more
@@ -1123,29 +1157,11 @@ impl Orchestrator {
             let why = self.why_no_tickets();
             orders.extend(self.give_up_hosts(without, &why));
         }
-        if let Some(failed) = self.failed_roll_out_host().map(str::to_owned) {
-            orders.extend(
-                self.give_up_hosts(with, &format!("{failed} failed, which ends the roll-out")),
-            );
-            return orders;
-        }
         let active = self
             .selected_hosts()
             .filter(|s| s.is_selected_agent() && s.is_released() && s.end.is_none())
             .count();
-        // what one agent cannot bear shall not be done to many
-        let tried = self
-            .selected_hosts()
-            .any(|s| s.is_selected_agent() && matches!(s.end, Some(HostEnd::Changed)));
-        let drains = self
-            .selected_hosts()
-            .any(|s| s.is_selected_agent() && s.survey.as_ref().is_some_and(|s| s.drains));
-        let parallel = match self.mode {
-            OrchestrationMode::RollOut if !tried => 1,
-            OrchestrationMode::RollOut if drains => self.parallel_drains,
-            _ => self.parallel,
-        };
-        for host in with.into_iter().take(parallel.saturating_sub(active)) {
+        for host in with.into_iter().take(self.parallel.saturating_sub(active)) {
             match self.tickets.clone() {
                 Some(tickets) if self.progress[host].wants_ticket() => {
                     orders.push(self.send_ticket(host, &tickets));
@@ -1226,7 +1242,6 @@ mod tests {
             changed,
             unchanged: 1,
             wants_ticket,
-            drains: false,
             nodes: Vec::new(),
         })
     }
@@ -1247,12 +1262,13 @@ mod tests {
 
     fn done() -> FromNode {
         FromNode::Done {
-            result: serde_json::Value::Null,
+            result: crate::job::Payload::default(),
         }
     }
 
     fn failed() -> FromNode {
         FromNode::Failed(WireFailure {
+            reason: None,
             kind: engine::ErrorKind::Failed,
             what: "it broke".into(),
             hint: None,
@@ -1387,6 +1403,7 @@ mod tests {
         let no = FromNode::NoTickets(WireFailure {
             kind: engine::ErrorKind::Failed,
             what: "no".into(),
+            reason: None,
             hint: None,
         });
         assert_eq!(words(&c.handle_message(1, &no)), ["h3: tickets?"]);
@@ -1427,93 +1444,29 @@ mod tests {
         assert!(c.is_over());
     }
 
-    /// A roll-out over so many members, the first server holding the VIP, ready to go.
-    fn roll_out(servers: usize, agents: usize, parallel: usize) -> Orchestrator {
-        let mut c = Orchestrator::new(listed(servers, agents), parallel, false).rolling(1);
-        let FromNode::State(mut holder) = member(Some("ca"), true) else {
-            unreachable!()
-        };
-        holder.holds_vip = true;
-        c.handle_message(0, &FromNode::State(holder));
-        for n in 1..servers + agents {
-            c.handle_message(n, &member(Some("ca"), false));
-        }
-        c
-    }
-
     #[test]
-    fn a_roll_out_ends_with_the_first_failure_and_tries_one_agent_first() {
-        let mut c = roll_out(3, 3, 8);
-        for n in 0..6 {
-            c.handle_message(n, &surveyed(1, false));
-        }
-        assert_eq!(words(&c.start_changes()), ["h2: go"]);
-        assert_eq!(words(&c.handle_message(1, &done())), ["h3: go"]);
-        assert_eq!(words(&c.handle_message(2, &done())), ["h1: go"]);
-        assert_eq!(words(&c.handle_message(0, &done())), ["h4: go"]);
-        assert_eq!(words(&c.handle_message(3, &done())), ["h5: go", "h6: go"]);
-        c.handle_message(4, &failed());
-        c.handle_message(5, &done());
-        assert!(c.is_over());
-        let mut c = roll_out(1, 3, 2);
-        for n in 0..4 {
-            c.handle_message(n, &surveyed(usize::from(n > 0), false));
-        }
-        assert_eq!(words(&c.start_changes()), ["h2: go"]);
-        assert_eq!(
-            words(&c.handle_message(1, &failed())),
-            ["h3: stop", "h4: stop"]
-        );
-        let Some(HostEnd::NotStarted(why)) = c.host_ends().nth(2).unwrap().2 else {
-            panic!()
-        };
-        assert_eq!(why, "h2 failed, which ends the roll-out");
-    }
-
-    #[test]
-    fn agents_whose_pods_go_to_the_others_go_one_by_one() {
-        for (drains, next) in [(false, vec!["h3: go", "h4: go"]), (true, vec!["h3: go"])] {
-            let mut c = roll_out(1, 3, 8);
-            for n in 0..4 {
-                let survey = SetupSurvey {
-                    changed: 1,
-                    drains,
-                    ..SetupSurvey::default()
-                };
-                c.handle_message(n, &FromNode::Surveyed(survey));
+    fn a_host_of_another_cluster_or_a_changed_cidr_stops_all_hosts() {
+        for reason in [ErrorReason::OtherCluster, ErrorReason::ImmutableSetting] {
+            let mut c = Orchestrator::new(listed(1, 2), 8, false);
+            for n in 0..3 {
+                c.handle_message(n, &member(Some("ca"), n == 0));
             }
-            c.start_changes();
-            assert_eq!(words(&c.handle_message(0, &done())), ["h2: go"]);
-            assert_eq!(words(&c.handle_message(1, &done())), next);
+            c.handle_message(0, &surveyed(1, false));
+            c.handle_message(1, &surveyed(1, false));
+            let error = Error::refused("no").with_reason(reason);
+            c.handle_message(2, &FromNode::Failed((&error).into()));
+            assert_eq!(words(&c.start_changes()), ["h1: stop", "h2: stop"]);
         }
     }
 
     #[test]
-    fn a_roll_out_begins_only_where_all_can_be_changed() {
-        let mut c = roll_out(2, 1, 8);
-        for n in 0..2 {
+    fn an_agent_with_another_ca_stops_all_hosts() {
+        let mut c = Orchestrator::new(listed(1, 1), 8, false);
+        for (n, ca) in ["ca", "other"].into_iter().enumerate() {
+            c.handle_message(n, &member(Some(ca), n == 0));
             c.handle_message(n, &surveyed(1, false));
         }
-        c.handle_loss(2, Error::failed("no route to host"));
-        assert!(c.is_surveyed());
-        assert_eq!(words(&c.start_changes()), ["h1: stop", "h2: stop"]);
-        let Some(HostEnd::NotStarted(why)) = c.host_ends().next().unwrap().2 else {
-            panic!()
-        };
-        assert_eq!(why, "h3 cannot be changed, and so nothing begins");
-        // a server that refuses is told before the others say more, and nobody starts a cluster
-        // instead
-        let mut c = Orchestrator::new(listed(2, 1), 8, false).rolling(1);
-        assert_eq!(
-            words(&c.handle_message(2, &member(Some("ca"), false))),
-            ["h3: begin"]
-        );
-        c.handle_message(0, &failed());
-        assert_eq!(words(&c.handle_message(1, &failed())), ["h3: stop"]);
-        assert!(c.is_over());
-        let mut c = Orchestrator::new(listed(2, 0), 8, false).rolling(1);
-        c.handle_message(0, &fresh());
-        assert!(c.handle_message(1, &fresh()).is_empty() && c.is_over());
+        assert_eq!(words(&c.start_changes()), ["h1: stop"]);
     }
 
     #[test]
@@ -1527,6 +1480,7 @@ mod tests {
         c.handle_message(
             2,
             &FromNode::Failed(WireFailure {
+                reason: None,
                 kind: ErrorKind::Invalid,
                 what: "k3s has no flag --disabel".into(),
                 hint: None,
@@ -1539,7 +1493,7 @@ mod tests {
         };
         assert_eq!(
             why,
-            "h3 cannot be what the file says, and so nothing begins"
+            "h3 conflicts with cluster.yaml, so no host was changed"
         );
     }
 
@@ -1594,7 +1548,7 @@ mod tests {
         let FromNode::State(mut state) = member(Some("ca"), true) else {
             unreachable!()
         };
-        state.name = "one".into();
+        state.name = "one".parse().ok();
         c.handle_message(0, &FromNode::State(state));
         c.handle_loss(1, Error::failed("no route to host"));
         c.handle_message(0, &FromNode::Surveyed(SetupSurvey::default()));
@@ -1640,7 +1594,7 @@ mod tests {
                 let FromNode::State(mut state) = member(Some("ca"), true) else {
                     unreachable!()
                 };
-                state.name = names[host].into();
+                state.name = names[host].parse().ok();
                 c.handle_message(host, &FromNode::State(state));
                 let survey = SetupSurvey {
                     changed: 1,
@@ -1693,7 +1647,7 @@ mod tests {
             unreachable!()
         };
         HostState {
-            name: name.into(),
+            name: name.parse().ok(),
             address: address.parse().ok(),
             ..state
         }
@@ -1704,6 +1658,16 @@ mod tests {
             member: None,
             ..member_at("h3", "10.0.0.3")
         }
+    }
+
+    #[test]
+    fn only_a_host_without_cluster_data_is_joining() {
+        let c = replacing(0, newcomer());
+        assert_eq!(c.joining_hosts(), [(2, &"h3".parse().unwrap())]);
+        assert_eq!(
+            replacing(0, member_at("h3", "10.0.0.3")).joining_hosts(),
+            []
+        );
     }
 
     #[test]
@@ -1729,7 +1693,7 @@ mod tests {
         let mut c = Orchestrator::new(listed(1, 2), 8, false);
         let named = |name: &str| {
             FromNode::State(HostState {
-                name: name.into(),
+                name: name.parse().ok(),
                 ..HostState::default()
             })
         };
@@ -1746,7 +1710,7 @@ mod tests {
     fn no_host_has_another_refused_by_taking_its_name() {
         let named = |name: &str| {
             FromNode::State(HostState {
-                name: name.into(),
+                name: name.parse().ok(),
                 ..HostState::default()
             })
         };
@@ -1784,7 +1748,7 @@ mod tests {
             ..SetupSurvey::default()
         };
         c.handle_message(1, &FromNode::Surveyed(survey.clone()));
-        assert!(c.cluster_node("stranger").is_none());
+        assert!(c.cluster_node(&"stranger".parse().unwrap()).is_none());
         assert_eq!(c.unlisted_nodes().unwrap().len(), 0);
         c.handle_message(0, &FromNode::Surveyed(survey));
         assert_eq!(c.unlisted_nodes().unwrap().len(), 1);
@@ -1927,42 +1891,6 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever fails in whatever order: a roll-out ends; servers go one at a time, the holder
-        /// as the last of them; agents when all servers are done; and nobody is told to go after
-        /// the first failure.
-        #[test]
-        fn a_roll_out_keeps_its_order(hosts in prop::collection::vec(fake(), 1..7), servers in 1_usize..4, picks in prop::collection::vec(0_usize..64, 60)) {
-            let servers = servers.min(hosts.len());
-            let mut c = roll_out(servers, hosts.len() - servers, 2);
-            for (n, host) in hosts.iter().enumerate() {
-                c.handle_message(n, &if host.fails_at == 1 { failed() } else { surveyed(usize::from(host.changed), false) });
-            }
-            let (mut working, mut open) = (Vec::new(), hosts.iter().filter(|h| h.changed).count());
-            let mut broken = hosts.iter().any(|h| h.fails_at == 1);
-            let mut picks = picks.into_iter();
-            let mut orders = if c.is_over() { Vec::new() } else { c.start_changes() };
-            loop {
-                for HostOrder { host, say } in orders {
-                    if matches!(say, ToNode::Go) {
-                        prop_assert!(!broken, "h{} after a failure", host + 1);
-                        prop_assert!(host >= servers || working.is_empty(), "{working:?} and h{}", host + 1);
-                        prop_assert!(working.iter().all(|n| *n >= servers) && working.len() < 2, "{working:?} and h{}", host + 1);
-                        let waits = |n: usize| hosts[n].changed && c.host_ends().nth(n).is_some_and(|(_, _, end)| end.is_none());
-                        prop_assert!(host != 0 || (1..servers).all(|n| !waits(n)), "the holder before others");
-                        prop_assert!(host < servers || (0..servers).all(|n| !waits(n)), "an agent before a server");
-                        working.push(host);
-                    }
-                }
-                let Some(pick) = picks.next().filter(|_| !working.is_empty()) else { break };
-                let host = working.remove(pick % working.len());
-                open -= 1;
-                let fails = hosts[host].fails_at > 6;
-                broken |= fails;
-                orders = c.handle_message(host, &if fails { failed() } else { done() });
-            }
-            prop_assert!(c.is_over(), "{:?}", c.host_ends().collect::<Vec<_>>());
-            prop_assert!(broken || open == 0);
-        }
 
         /// Whatever fails in whatever order: it ends, one server at most starts a cluster, and only
         /// where there is none; one member at a time is restarted; new servers come when no member

@@ -1,8 +1,8 @@
 //! Messages between the control side and `smartup node`: one JSON object a line, in both
 //! directions.
 //!
-//! The control side opens with a [`NodeJob`]. For [`NodeJob::Setup`] and [`NodeJob::Upgrade`] this
-//! follows, and either side may end it at any time:
+//! The control side opens with a [`JobRequest`]. Most jobs send only events and a result. A
+//! [`SetupJob`] has the following exchange, which either side can end at any time:
 //!
 //! ```text
 //!   control                         node
@@ -26,7 +26,7 @@
 //!                    ←              Done, or at any point Failed
 //! ```
 //!
-//! For [`NodeJob::Doctor`]:
+//! For a [`DoctorJob`]:
 //!
 //! ```text
 //!   control                         node
@@ -39,37 +39,33 @@
 //!                                               stay open
 //! ```
 //!
-//! For [`NodeJob::Drill`], see [`crate::drill`].
+//! For a drill, see [`crate::drill`].
 //!
 //! The end of the node's input means that the control side has gone: the step under way ends, and
 //! nothing new starts.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cluster::{
-    AdvertInterval, AuthPass, EtcdTiming, HostOptions, InterfaceName, JoinTicket, K3sSource,
-    NodeAttributes, PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings, VrrpVersion,
+    AdvertInterval, AuthPass, EtcdTiming, HostOptions, InterfaceName, JoinTicket, NodeName,
+    PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings, VrrpVersion,
 };
-use engine::{Error, ErrorKind, RunEvent};
+use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
 
-use crate::apply_status::ApplyStatus;
-use crate::certificates::CertificateJob;
 use crate::drill;
+use crate::job::{JobRequest, Payload};
 pub use crate::secret::WireSecret;
-use crate::secrets_encryption::EncryptionJob;
-use crate::snapshot::{ScheduleWire, SnapshotJob};
-use crate::token::TokenJob;
+use crate::snapshot::ScheduleWire;
 
 /// To the node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "say", rename_all = "snake_case")]
 pub enum ToNode {
     /// The job; always the first line.
-    Job(NodeJob),
+    Job(JobRequest),
     /// Measure which timing of etcd's this server bears.
     Measure {
         /// The other servers' addresses.
@@ -102,195 +98,6 @@ pub enum ToNode {
     Stop,
 }
 
-/// Job for a host.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(tag = "job", rename_all = "snake_case")]
-pub enum NodeJob {
-    /// Be a server or an agent.
-    Setup(Box<SetupJob>),
-    /// Say which hosts the cluster has that k3s's own installer has made of this one and others.
-    Describe,
-    /// Say how the cluster and this host are.
-    Status,
-    /// Collect states, logs and configuration, without secrets. Answers texts by file name.
-    Support,
-    /// Undo what smartup did here.
-    Reset {
-        /// The packages that it installed too.
-        packages: bool,
-    },
-    /// Hand out the administrator's kubeconfig.
-    Kubeconfig,
-    /// Look for what is wrong.
-    Doctor(Box<DoctorJob>),
-    /// Run another version of k3s.
-    Upgrade(Box<UpgradeJob>),
-    /// Say who the host is. Answers a [`HostIdentity`].
-    Identify,
-    /// A server takes itself out of its cluster.
-    Leave(LeaveOptions),
-    /// A server takes another host, called by one of these names or addresses, out of the cluster.
-    Remove {
-        /// Names and addresses.
-        called: Vec<String>,
-        /// Options of the removal.
-        how: LeaveOptions,
-        /// Part of the removal that is done now.
-        part: RemovalPart,
-    },
-    /// A server says what would come of the removal of other nodes, one after the other. Answers a
-    /// [`RemovalForecast`] for each.
-    ForecastRemoval {
-        /// Names of the nodes.
-        nodes: Vec<String>,
-        /// Number of servers that join before.
-        joining: usize,
-    },
-    /// Take part in a failover drill.
-    Drill(drill::DrillJob),
-    /// Something about snapshots of etcd.
-    Snapshot(SnapshotJob),
-    /// Something about the cluster's secrets.
-    Token(TokenJob),
-    /// Something about k3s's certificates.
-    Certificates(CertificateJob),
-    /// A server of a running cluster begins to encrypt Secrets.
-    SecretsEncryption(EncryptionJob),
-    /// A server brings the maintenance operator into its cluster.
-    EnableUpdates(EnableUpdatesJob),
-    /// A server takes the maintenance operator out of its cluster.
-    Disable {
-        /// The manifest that brought it; None = the one on the server, or smartup's own.
-        manifest: Option<String>,
-        /// Nodes in the middle of an update are not waited for.
-        now: bool,
-    },
-    /// Smart updates are disabled: let this host update itself again.
-    Disabled {
-        /// Stop k3s here too, and disable it at boot.
-        k3s: bool,
-    },
-    /// A server gives nodes the labels and taints of the cluster's file. Answers what changes, by
-    /// the names of nodes that change.
-    SetAttributes {
-        /// All labels and taints that the file has for each node, by its name.
-        nodes: BTreeMap<String, NodeAttributes>,
-        /// Only say what would change.
-        plan: bool,
-    },
-    /// A server notes in the cluster how far a change of the cluster's file has come.
-    NoteApply(ApplyStatus),
-    /// Have the maintenance operator's image here.
-    Image {
-        /// Container runtime, as the cluster's file has it; None = as this host was set up, or
-        /// containerd.
-        runtime: Option<cluster::ContainerRuntime>,
-    },
-}
-
-impl NodeJob {
-    /// Name of the job, as in `setup` or `snapshot restore`.
-    pub fn name(&self) -> String {
-        let value = serde_json::to_value(self).unwrap_or_default();
-        let words = ["job", "do"].map(|key| value[key].as_str().map(str::to_owned));
-        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
-    }
-}
-
-/// Job that brings the maintenance operator into the cluster.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct EnableUpdatesJob {
-    /// Namespace whose Plans are carried out, too; empty: none; None: as it is.
-    #[serde(default)]
-    pub plans: Option<String>,
-    /// The operator's manifest; None = the one on the server, or smartup's own.
-    pub manifest: Option<String>,
-    /// The `UpdateManager`; None = the one on the server, or an empty one.
-    pub update_manager: Option<String>,
-    /// Time that it may take, in seconds.
-    pub timeout_s: u64,
-    /// True if another server has begun with it, and was lost: the cluster gets time to be well
-    /// again.
-    pub goes_on: bool,
-}
-
-/// The version of k3s that shall run on a member of a cluster. The conversation is that of
-/// [`NodeJob::Setup`], without tickets; k3s is sent to a host only when it is its turn
-/// ([`FromNode::Wants`]), so that one whose turn does not come is left as it was.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct UpgradeJob {
-    /// Only say what would change.
-    pub plan: bool,
-    /// Server or agent, as the cluster's file has it.
-    pub role: Role,
-    /// Source of the new k3s.
-    pub k3s: K3sSource,
-    /// Version, as in `v1.31.2+k3s1`.
-    pub version: String,
-    /// True if the node's pods go elsewhere before its minor version changes.
-    pub drain: bool,
-    /// The images that it needs, where no registry has them.
-    pub images: Vec<ImageArchiveWire>,
-    /// Time to wait for the node to be ready, in seconds.
-    pub timeout_s: u64,
-}
-
-/// Part of the removal of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RemovalPart {
-    /// All of it: nobody can reach the host.
-    All,
-    /// The node's pods go elsewhere. Then its k3s is to end, which would bring the node back.
-    Drain,
-    /// The rest: its member of etcd, and the node.
-    Node,
-    /// Its member of etcd alone, and only if that is dead: etcd takes no new server beside it.
-    DeadMember,
-}
-
-/// Identity of a host, as it says itself.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct HostIdentity {
-    /// Name that its node has, or would have.
-    pub name: String,
-    /// All its addresses.
-    pub addresses: Vec<IpAddr>,
-    /// The host's place in a cluster; None = smartup has not set it up, or that was undone.
-    pub member: Option<MemberIdentity>,
-    /// True if a k3s runs there, whoever has set it up.
-    pub runs_k3s: bool,
-}
-
-/// A host's place in a cluster.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct MemberIdentity {
-    /// Server or agent.
-    pub role: Role,
-    /// The cluster's floating address.
-    pub vip: IpAddr,
-}
-
-/// Forecast of the removal of a node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RemovalForecast {
-    /// Effect of the removal, in words.
-    pub what: String,
-    /// Reason why it would be refused; None = it would not.
-    pub refusal: Option<WireFailure>,
-}
-
-/// Options for a host that goes out of its cluster.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct LeaveOptions {
-    /// Evict pods that nothing brings back, and give up volumes on the host's disk.
-    pub force: bool,
-    /// Time that the drain may take, in seconds.
-    pub timeout_s: u64,
-    /// Remove the packages that smartup installed too, where the host undoes what was done there.
-    pub packages: bool,
-}
-
 /// Job that looks for what is wrong: the checks, and what the host is, or is to be, as the
 /// cluster's file says it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -307,6 +114,8 @@ pub struct DoctorJob {
     pub interface: Option<InterfaceName>,
     /// The node's own address; None = the interface's.
     pub node_ip: Option<IpAddr>,
+    /// The k3s flags that cluster.yaml specifies for the host.
+    pub k3s_args: Vec<String>,
     /// Password that the host's own doors answer, which nobody else knows; None = it opens none.
     pub password: Option<String>,
 }
@@ -374,8 +183,8 @@ pub enum ProbeAnswer {
 /// Examination of a host: what it is to the others, and what its own checks found.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostExamination {
-    /// The findings, in the form of whoever asked.
-    pub findings: serde_json::Value,
+    /// The findings of the host's own checks.
+    pub findings: Payload,
     /// Membership in a cluster; None = none yet.
     pub member: Option<ClusterMember>,
     /// The floating address and the port of the API of its cluster.
@@ -544,13 +353,13 @@ pub enum FromNode {
     /// The job is done.
     Done {
         /// Result, in the job's own form.
-        result: serde_json::Value,
+        result: Payload,
     },
     /// The job failed.
     Failed(WireFailure),
 }
 
-/// The result of [`NodeJob::Describe`].
+/// The description of a cluster that was created by the k3s installer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterDescription {
     /// The API's port.
@@ -562,8 +371,8 @@ pub struct ClusterDescription {
 /// State of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostState {
-    /// The name that its node has, or will have.
-    pub name: String,
+    /// The node name. `None` if the hostname is not a valid node name.
+    pub name: Option<NodeName>,
     /// Membership in a cluster; None = none yet.
     pub member: Option<ClusterMember>,
     /// Own address; None where it has none in the VIP's subnet.
@@ -599,8 +408,6 @@ pub struct SetupSurvey {
     pub unchanged: usize,
     /// True if it can go on only with a ticket.
     pub wants_ticket: bool,
-    /// True if its pods go to other nodes before it is changed.
-    pub drains: bool,
     /// On a server whose API answers, the cluster's nodes.
     pub nodes: Vec<ClusterNode>,
 }
@@ -652,7 +459,7 @@ impl JoinTickets {
     }
 }
 
-/// The result of [`NodeJob::Kubeconfig`].
+/// The administrator's kubeconfig and the address of the API.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct KubeconfigAnswer {
     /// Text as k3s wrote it, for use on the host itself.
@@ -672,6 +479,8 @@ pub struct WireFailure {
     pub what: String,
     /// Advice on what to do.
     pub hint: Option<String>,
+    /// The cause, if callers act on it.
+    pub reason: Option<ErrorReason>,
 }
 
 impl From<&Error> for WireFailure {
@@ -680,27 +489,23 @@ impl From<&Error> for WireFailure {
             kind: e.kind,
             what: e.chain(),
             hint: e.hint.clone(),
+            reason: e.reason,
         }
     }
 }
 
 impl From<WireFailure> for Error {
     fn from(f: WireFailure) -> Self {
-        let e = match f.kind {
-            ErrorKind::Failed => Error::failed(f.what),
-            ErrorKind::Invalid => Error::invalid(f.what),
-            ErrorKind::Refused => Error::refused(f.what),
-        };
-        match f.hint {
-            Some(hint) => e.hint(hint),
-            None => e,
-        }
+        let mut error = Error::failed(f.what);
+        (error.kind, error.hint, error.reason) = (f.kind, f.hint, f.reason);
+        error
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde::Serialize;
+    use serde_json::json;
 
     use super::*;
 
@@ -728,14 +533,6 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_named_without_what_is_in_it() {
-        let ticket = WireSecret("s3cret".into());
-        let job = NodeJob::Snapshot(SnapshotJob::Rejoin { ticket });
-        assert_eq!(job.name(), "snapshot rejoin");
-        assert_eq!(NodeJob::Reset { packages: true }.name(), "reset");
-    }
-
-    #[test]
     fn lines_come_back_as_they_went() {
         let event = FromNode::Event {
             event: RunEvent::Warning {
@@ -750,7 +547,7 @@ mod tests {
         );
         for line in [
             r#"{"say":"go"}"#,
-            r#"{"say":"job","job":"reset","packages":true}"#,
+            r#"{"say":"job","job":"reset","cluster":{"vip":"10.0.0.10","ca":null},"input":{"packages":true}}"#,
             r#"{"say":"knock","at":[{"at":"[fd00::11]:8472","transport":"udp","smartup":true}]}"#,
         ] {
             let back: ToNode = serde_json::from_str(line).unwrap();
@@ -759,11 +556,11 @@ mod tests {
     }
 
     /// Line of a setup job with every key.
-    fn setup_line(k3s: &Value) -> Value {
+    fn setup_line(k3s: &impl Serialize) -> Payload {
         let recipient = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
         let images = json!([{ "path": "/var/tmp/images", "sha256": "ab", "suffix": ".tar" }]);
-        json!({
-            "say": "job", "job": "setup", "plan": true,
+        let job = json!({
+            "plan": true,
             "role": "server", "witness": false, "adopts": true,
             "vip": "10.0.0.10/24", "port": 6443, "auth_pass": "mypasswd", "unicast": ["10.0.0.11"],
             "interface": "eth0", "node_ip": "10.0.0.11", "runtime": "docker",
@@ -771,7 +568,8 @@ mod tests {
             "firewall": true, "k3s_args": ["--disable=traefik"], "secrets_encryption": null,
             "snapshot_recipients": [recipient], "snapshot_schedule": null,
             "ignore": ["clock-offset"], "timeout_s": 600
-        })
+        });
+        Payload::encode(&job).unwrap()
     }
 
     #[test]
@@ -783,14 +581,14 @@ mod tests {
             json!({ "release": { "version": "v1.31.2+k3s1", "mirror": "https://mirror" } }),
         ] {
             let line = setup_line(&k3s);
-            let read: ToNode = serde_json::from_str(&line.to_string()).unwrap();
-            assert_eq!(serde_json::to_value(&read).unwrap(), line);
+            let read: SetupJob = line.decode().unwrap();
+            assert_eq!(json!(read), json!(line));
         }
     }
 
     #[test]
     fn a_path_of_the_control_side_is_no_source_of_k3s() {
         let line = setup_line(&json!({ "file": "./k3s" }));
-        assert!(serde_json::from_value::<ToNode>(line).is_err());
+        assert!(line.decode::<SetupJob>().is_err());
     }
 }

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, ErrorReason, Result};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
 
+use crate::job::JobRequest;
 use crate::printable::printable;
-use crate::protocol::{FromNode, NodeJob, ToNode};
+use crate::protocol::{FromNode, ToNode};
 use crate::ssh::{self, CommandExit, RemoteProcess, RemoteStdin, SshConnection, SshTarget, Stdout};
 use crate::upload::{self, LocalFile, ProgramSet, as_root};
 
@@ -55,7 +56,7 @@ pub enum SessionInput {
 pub async fn run_session(
     common: &SessionContext,
     target: &SshTarget,
-    job: NodeJob,
+    job: JobRequest,
     orders: UnboundedReceiver<ToNode>,
     hand: impl Fn(SessionInput),
 ) {
@@ -67,7 +68,7 @@ pub async fn run_session(
 async fn try_converse(
     common: &SessionContext,
     target: &SshTarget,
-    job: NodeJob,
+    job: JobRequest,
     orders: UnboundedReceiver<ToNode>,
     hand: &impl Fn(SessionInput),
 ) -> Result<()> {
@@ -83,9 +84,13 @@ async fn try_converse(
     drop(permit);
     let pump = tokio::spawn(pump_orders(stdin, orders));
     let mut next = Some(first);
-    let mut over = false;
+    let (mut over, mut keep) = (false, common.keep);
     while let Some(message) = next {
         over |= matches!(message, FromNode::Done { .. } | FromNode::Failed(_));
+        if let FromNode::Failed(failure) = &message {
+            // A host of another cluster must stay unchanged.
+            keep &= failure.reason != Some(ErrorReason::OtherCluster);
+        }
         if let FromNode::Wants { sha256 } = &message
             && let Some(file) = common.files.get(sha256)
             && common.keep
@@ -103,7 +108,7 @@ async fn try_converse(
     } else {
         Err(end_error(&connection, &exit, &process.stderr()))
     };
-    if let (Some(program), false) = (&sent, common.keep) {
+    if let (Some(program), false) = (&sent, keep) {
         upload::remove_upload(&connection, program).await?;
     }
     connection.close().await;
@@ -138,7 +143,7 @@ struct StartedNode {
 async fn start_node(
     common: &SessionContext,
     connection: &SshConnection,
-    job: &NodeJob,
+    job: &JobRequest,
     hand: &impl Fn(SessionInput),
 ) -> Result<StartedNode> {
     let mut program = common.programs.first_guess().cloned();
@@ -176,7 +181,7 @@ enum StartResult {
 async fn run_program(
     connection: &SshConnection,
     program: &LocalFile,
-    job: &NodeJob,
+    job: &JobRequest,
 ) -> Result<StartResult> {
     let (path, sent_by) = (program.remote_path(), local_user());
     let script =
@@ -428,6 +433,9 @@ mod tests {
         let FromNode::Done { result } = parse_message(line).unwrap() else {
             panic!()
         };
-        assert_eq!(result.to_string(), "{\"h1\u{fffd}[2J\":[{\"\u{fffd}\":1}]}");
+        assert_eq!(
+            serde_json::to_string(&result).unwrap(),
+            "{\"h1\u{fffd}[2J\":[{\"\u{fffd}\":1}]}"
+        );
     }
 }

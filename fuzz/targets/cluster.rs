@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster::{
-    AuthPass, ClusterSpec, ContainerRuntime, HostKeyFingerprint, Hostname, ImageArchive,
+    AuthPass, ClusterSpec, ContainerRuntime, HostKeyFingerprint, NodeName, ImageArchive,
     InterfaceName, JoinTicket, JoinToken, JumpHost, K3sArg, K3sMirror, K3sVersion, LabelKey,
     LabelValue, PreflightCheck, RegistriesConfig, Role, SshHost, SshUser, Taint, TcpPort, Timeout,
     Vip,
@@ -84,7 +84,7 @@ fn words(text: &str) {
     round_trip::<Vip>(text);
     round_trip::<TcpPort>(text);
     round_trip::<InterfaceName>(text);
-    round_trip::<Hostname>(text);
+    round_trip::<NodeName>(text);
     round_trip::<SshHost>(text);
     round_trip::<SshUser>(text);
     round_trip::<JumpHost>(text);

@@ -1,5 +1,7 @@
 //! Meaning of an error of the API: in words, and whether asking again may help. Pure.
 
+use engine::{Error, ErrorReason};
+
 /// `/readyz` answers with a list of its checks, `[+]` or `[-]` before each: only the failed ones
 /// are worth a line.
 fn failed_checks(message: &str) -> String {
@@ -29,6 +31,14 @@ pub fn describe_api_error(error: &kube::Error) -> String {
     }
 }
 
+/// Converts a failed API request to an error that starts with `what`. Only a transient failure has
+/// the reason [`ErrorReason::ApiUnavailable`].
+pub fn api_failure(what: &str, error: &kube::Error) -> Error {
+    let mut failure = Error::failed(format!("{what}: {}", describe_api_error(error)));
+    failure.reason = is_transient(error).then_some(ErrorReason::ApiUnavailable);
+    failure
+}
+
 /// True if the same request may succeed later: nobody answered, or the API cannot do it now (429,
 /// 5xx).
 pub fn is_transient(error: &kube::Error) -> bool {
@@ -51,5 +61,15 @@ mod tests {
             "not yet: poststarthook/rbac/bootstrap-roles, etcd"
         );
         assert_eq!(failed_checks("apiserver not ready"), "apiserver not ready");
+    }
+
+    #[test]
+    fn a_denied_request_is_not_an_unavailable_api() {
+        let reason = |code| {
+            let status = kube::core::Status::failure("no", "Reason").with_code(code);
+            api_failure("cannot read", &kube::Error::Api(status.boxed())).reason
+        };
+        assert_eq!(reason(403), None);
+        assert_eq!(reason(503), Some(ErrorReason::ApiUnavailable));
     }
 }

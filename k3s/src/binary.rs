@@ -162,6 +162,10 @@ pub struct BinaryStep {
 
 #[async_trait(?Send)]
 impl Step for BinaryStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.unit)
+    }
+
     fn name(&self) -> String {
         "k3s binary".into()
     }

@@ -110,6 +110,10 @@ fn of_smartup(folder: &Path) -> Result<Vec<PathBuf>> {
 
 #[async_trait(?Send)]
 impl Step for ImagesStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.unit)
+    }
+
     fn name(&self) -> String {
         "images".into()
     }

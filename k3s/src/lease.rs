@@ -473,11 +473,7 @@ impl ClusterLease {
 
 /// The error for a lease that could not be taken because of the API.
 fn acquire_error(place: &LeasePlace, e: &kube::Error) -> Error {
-    Error::failed(format!(
-        "cannot take the lease {place}: {}",
-        describe_api_error(e)
-    ))
-    .hint(
+    crate::api_failure(&format!("cannot take the lease {place}"), e).hint(
         "smartup status on a server says whether the API answers; run the same command again when \
          it does",
     )

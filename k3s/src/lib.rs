@@ -8,8 +8,10 @@ mod binary;
 mod bootstrap_token;
 mod certificates;
 mod cluster_network;
+mod cluster_settings;
 mod control_groups;
 mod crash_loop;
+mod credentials;
 mod delete_node;
 mod deprecated_apis;
 mod diagnose;
@@ -26,6 +28,7 @@ mod images;
 mod lease;
 mod node_addresses;
 mod node_attributes;
+mod node_health;
 mod node_patch;
 mod packet_filter;
 mod preflight;
@@ -55,7 +58,7 @@ mod upstream_install;
 mod volumes;
 
 pub use api::{JoinAnswer, JoinTarget};
-pub use api_error::{describe_api_error, is_transient};
+pub use api_error::{api_failure, describe_api_error, is_transient};
 pub use binary::{
     checksum_of, download_source, fetched_source, forget_download, host_binary, source_program,
     source_version, version_of,
@@ -66,7 +69,9 @@ pub use certificates::{
     read_certificates, vital_certificates_end,
 };
 pub use cluster_network::ClusterNetwork;
+pub use cluster_settings::{ClusterSettings, SettingDifference};
 pub use control_groups::control_groups;
+pub use credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use delete_node::{NodeDeletion, delete_node, delete_node_with_password};
 pub use diagnose::{StartFailure, diagnose_log};
 pub use drain::{
@@ -85,6 +90,7 @@ pub use images::{ImageArchive, ImageSources, ImagesStep};
 pub use lease::{ClusterLease, LeaseHolder, OperationWatch};
 pub use node_addresses::watch_node_addresses;
 pub use node_attributes::{changes_of_a_new_node, set_attributes};
+pub use node_health::MIN_UPTIME;
 pub use node_patch::patch_node;
 pub use preflight::{ClusterPreflight, check_fsync, cluster_preflight, preflight};
 pub use probe::ApiProbe;

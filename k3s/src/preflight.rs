@@ -284,7 +284,7 @@ async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
     if unit::is_foreign(host, &own) && !paths::env(role).exists() {
         return PreflightFinding::fail(
             PreflightCheck::ForeignK3s,
-            &Error::refused(format!("{} was written by somebody else", own.display()))
+            &Error::refused(format!("{} was not written by smartup", own.display()))
                 .hint(hint(format!("disable and delete {}", own.display()))),
         );
     }

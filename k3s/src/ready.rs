@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use cluster::Role;
@@ -11,10 +11,11 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, ListParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::api_error::describe_api_error;
+use crate::api_error::{api_failure, describe_api_error};
 use crate::node_attributes::FROM_FILE;
+use crate::node_health::missing_evidence;
 use crate::settings::paths;
 use crate::skew::ComparableVersion;
 use crate::startup_watch::StartupWatch;
@@ -51,14 +52,14 @@ pub(crate) async fn client_config(kubeconfig: &Path) -> Result<Config> {
 }
 
 /// A node as `status` shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// Name.
     pub name: String,
     /// Server or agent.
     pub role: Role,
     /// True for a server that runs etcd alone.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
     /// `True`, `False` or `Unknown`, as its condition says.
     pub ready: String,
@@ -77,6 +78,11 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
+    /// Returns true if the Ready condition is `True`.
+    pub fn is_ready(&self) -> bool {
+        self.ready == "True"
+    }
+
     fn from_node(node: &Node) -> Self {
         let labels = node.metadata.labels.as_ref();
         let role = labels.map_or(Role::Agent, Role::of_node);
@@ -125,8 +131,7 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeInfo>> {
     let list = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
         .await;
-    let list = list
-        .map_err(|e| Error::failed(format!("cannot list the nodes: {}", describe_api_error(&e))))?;
+    let list = list.map_err(|e| api_failure("cannot list the nodes", &e))?;
     let mut nodes: Vec<NodeInfo> = list.items.iter().map(NodeInfo::from_node).collect();
     nodes.sort_by(|a, b| (a.role == Role::Agent, &a.name).cmp(&(b.role == Role::Agent, &b.name)));
     Ok(nodes)
@@ -219,6 +224,9 @@ pub(crate) struct NodeStep {
     pub(crate) version: Option<ComparableVersion>,
     /// True if all servers of the cluster start.
     pub(crate) after_outage: bool,
+    /// If k3s restarts after this time, the step also waits until k3s has stayed up. `None` for a
+    /// node that joins for the first time.
+    pub(crate) planned_at: Option<Instant>,
 }
 
 /// The client in `kept`, or a new one that is kept from now on: a TLS handshake for each look would
@@ -311,10 +319,11 @@ impl NodeStep {
                 node.version
             )));
         }
-        Ok((node.ready != "True").then(|| {
+        if !node.is_ready() {
             let why = node.reason.as_deref().unwrap_or("it has not said why");
-            format!("node {name} is not Ready: {why}")
-        }))
+            return Ok(Some(format!("node {name} is not Ready: {why}")));
+        }
+        missing_evidence(host, self.role, self.planned_at).await
     }
 }
 

@@ -40,10 +40,7 @@ const LINKS: [&str; 5] = [
 /// When something cannot be taken away.
 pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
     host.report_waiting("undo", "k3s's pods end, and its data is removed");
-    kill_pods().await?;
-    unmount_all()?;
-    remove_links().await?;
-    remove_rules().await?;
+    stop_workloads().await?;
     let kept = string_list(data, "kubelet");
     let mut paths: Vec<PathBuf> = fs::read_dir(KUBELET)
         .into_iter()
@@ -77,6 +74,14 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
     } else {
         UndoneChange::reverted("k3s's pods, mounts, interfaces, rules and data removed")
     })
+}
+
+/// Kills all pods, and removes their mounts, interfaces and packet filter rules.
+pub(crate) async fn stop_workloads() -> Result<()> {
+    kill_pods().await?;
+    unmount_all()?;
+    remove_links().await?;
+    remove_rules().await
 }
 
 /// The strings of the list under a key; empty where there is no such list.

@@ -1,6 +1,7 @@
 //! k3s started anew, and the steps that wait until it works.
 
 use std::net::IpAddr;
+use std::time::Instant;
 
 use async_trait::async_trait;
 use cluster::Role;
@@ -41,6 +42,7 @@ pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
         role,
         version: None,
         after_outage: true,
+        planned_at: Some(Instant::now()),
     });
     plan
 }
@@ -59,6 +61,7 @@ pub(crate) fn ready_plan(role: Role, url: &str, version: Option<ComparableVersio
         role,
         version,
         after_outage: false,
+        planned_at: Some(Instant::now()),
     });
     plan
 }

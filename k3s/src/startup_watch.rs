@@ -62,7 +62,7 @@ impl<'a> StartupWatch<'a> {
                     ),
                 };
                 return Err(Error::failed(format!(
-                    "{} has ended {} times with the same words: {words}",
+                    "{} exited {} times with the same error: {words}",
                     self.unit,
                     crash_loop::LIMIT
                 ))

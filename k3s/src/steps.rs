@@ -149,6 +149,7 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         role: settings.role,
         version: None,
         after_outage: false,
+        planned_at: settings.registered.then(Instant::now),
     });
     Ok(steps)
 }
@@ -219,7 +220,7 @@ fn check_quorum(host: &Host, node_ip: IpAddr, members: &[MemberState]) -> Result
     let healthy = members
         .iter()
         .any(|m| m.address == node_ip.to_string() && !m.learner && m.is_healthy());
-    Quorum::of(members).may_stop(&host.facts.hostname, healthy)
+    Quorum::of(members).may_stop(host.facts.node_name()?.as_str(), healthy)
 }
 
 /// Time that an etcd has to answer that is busy.
@@ -234,7 +235,11 @@ pub async fn may_depart(host: &Host, node_ip: IpAddr) -> Result<()> {
     let began = Instant::now();
     loop {
         let error = match etcd::etcd_members().await {
-            Ok(members) => return check_quorum(host, node_ip, &members),
+            Ok(members) => {
+                // During the alarm no member counts as healthy, although the cluster is intact.
+                crate::no_space_error(&members).map_or(Ok(()), Err)?;
+                return check_quorum(host, node_ip, &members);
+            }
             Err(error) => error,
         };
         let unit = host.systemd.unit_state(&paths::unit(Role::Server)).await?;
@@ -278,6 +283,10 @@ impl StartStep {
 
 #[async_trait(?Send)]
 impl Step for StartStep {
+    fn affected_unit(&self) -> Option<&str> {
+        self.unit.affected_unit()
+    }
+
     fn name(&self) -> String {
         self.unit.name()
     }

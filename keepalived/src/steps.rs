@@ -113,6 +113,10 @@ impl ConfigStep {
 
 #[async_trait(?Send)]
 impl Step for ConfigStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(paths::UNIT)
+    }
+
     fn name(&self) -> String {
         format!("file {}", paths::CONFIG)
     }

@@ -1,19 +1,68 @@
 //! A server that is about to stop for a while: nobody disturbs another one meanwhile, etcd bears
 //! it, and the VIP is elsewhere.
 
+use std::path::Path;
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, ErrorKind, Host, HostFacts, Result, StepPlan, StepState, run_plans};
-use k3s::ClusterLease;
+use engine::{Error, ErrorReason, Host, HostFacts, Result, StepState};
+use k3s::{ClusterLease, LeaseHolder};
 use kube::Client;
 
 use crate::membership::Membership;
-use crate::node_removal::{acquire_cluster_lease, admin_client, hand_over_vip};
-use crate::upgrade::unchanged;
+use crate::setup::SetupParts;
 
 /// Time that the VIP may be with nobody when it is given away: several times what a failover takes.
 const HAND_OVER: Duration = Duration::from_secs(15);
+
+/// Returns a client with the administrator's credentials. `url` overrides the local API.
+///
+/// # Errors
+/// Refuses if this host is not a server.
+pub async fn admin_client(url: Option<&str>) -> Result<Client> {
+    let path = Path::new(k3s::paths::KUBECONFIG);
+    if !path.exists() {
+        return Err(Error::refused("this host is not a server of a cluster")
+            .hint("run it as root on a server, or with -f FILE"));
+    }
+    k3s::api_client(path, url).await
+}
+
+/// Acquires the Lease that prevents concurrent operations on the cluster.
+///
+/// # Errors
+/// Refuses if another operation is in progress.
+pub async fn acquire_cluster_lease(
+    host: &Host,
+    client: &Client,
+    doing: &str,
+) -> Result<ClusterLease> {
+    let holder = LeaseHolder {
+        host: host.facts.node_name()?.to_string(),
+        pid: std::process::id(),
+        doing: doing.to_owned(),
+    };
+    let lease =
+        ClusterLease::acquire(client, &holder, |what| host.report_waiting("lease", what)).await?;
+    engine::audit_changes();
+    Ok(lease)
+}
+
+/// Stops keepalived, and waits until the API responds through the VIP on another server.
+///
+/// # Errors
+/// Fails if no other server takes over the VIP.
+pub async fn hand_over_vip(host: &Host, membership: &Membership) -> Result<()> {
+    host.systemd.stop_unit(keepalived::paths::UNIT).await?;
+    let (kubeconfig, url) = (k3s::paths::kubeconfig(Role::Server), membership.api_url());
+    host.wait_for("VIP", "another server at the VIP", async || {
+        Ok(match k3s::check_api(kubeconfig, &url).await {
+            Ok(()) => engine::ProbeResult::Done(()),
+            Err(e) => engine::ProbeResult::still_missing(e.chain()),
+        })
+    })
+    .await
+}
 
 /// Takes the cluster's lease for what stops a server. `except`: a node that is taken out of the
 /// cluster, and may be stuck in its update.
@@ -64,11 +113,8 @@ async fn refuse_beside_updates(client: &Client, except: &str) -> Result<()> {
 
 /// Error for an API that does not say which nodes are being updated.
 fn unknown_updates_error(error: &kube::Error) -> Error {
-    Error::failed(format!(
-        "cannot tell which nodes are being updated: {}",
-        k3s::describe_api_error(error)
-    ))
-    .hint("smartup status on a server says whether the API answers")
+    k3s::api_failure("cannot tell which nodes are being updated", error)
+        .hint("run `smartup status` on a server to check the API")
 }
 
 /// A disruption of this host, from the lease that keeps other operations away to its release.
@@ -137,31 +183,39 @@ impl<'a> Disruption<'a> {
             return Ok(Self::without_lease(membership));
         }
         match Self::begin(host, membership, doing).await {
-            Err(e) if e.kind == ErrorKind::Failed => {
-                tracing::warn!("others cannot be kept away from the cluster: {}", e.chain());
+            Err(e) if e.is(ErrorReason::ApiUnavailable) => {
+                let what = format!("continuing without the cluster Lease: {}", e.chain());
+                host.reporter.warn(what, None);
                 Ok(Self::without_lease(membership))
             }
             begun => begun,
         }
     }
 
-    /// The same for the steps that start k3s and keepalived; without the lease where they change
-    /// nothing.
+    /// Starts the disruption for a setup. Call this function before the first step, so that a
+    /// refusal leaves the host unchanged. The Lease is taken only if k3s or keepalived will restart.
     ///
     /// # Errors
-    /// As [`Disruption::begin_where_running`]; when a step cannot be compared.
-    pub async fn begin_start(
+    /// Refuses if another operation is in progress, or if restarting k3s would lose etcd quorum.
+    pub async fn begin_setup(
         host: &Host,
         membership: &'a Membership,
-        start: &StepPlan,
+        parts: &SetupParts,
     ) -> Result<Self> {
-        for step in &start.0 {
-            if step.check(host).await? != StepState::InSync {
-                let doing = format!("restarting k3s on {}", host.facts.hostname);
-                return Self::begin_where_running(host, membership, &doing).await;
-            }
+        let k3s_unit = k3s::paths::unit(Role::Server);
+        if host.systemd.active_state(&k3s_unit).await? != "active" {
+            return Ok(Self::without_lease(membership));
         }
-        Ok(Self::without_lease(membership))
+        let restarts_k3s = will_affect(host, parts, &k3s_unit).await?;
+        if !restarts_k3s && !will_affect(host, parts, keepalived::paths::UNIT).await? {
+            return Ok(Self::without_lease(membership));
+        }
+        let doing = format!("restarting k3s on {}", host.facts.node_name()?);
+        let disruption = Self::begin_where_running(host, membership, &doing).await?;
+        if restarts_k3s && let Err(e) = k3s::may_stop_here(host, membership.node_ip).await {
+            return disruption.end(host, Err(e)).await;
+        }
+        Ok(disruption)
     }
 
     /// One that keeps nobody away: of what stops no server, or repairs a cluster whose API may be
@@ -204,26 +258,6 @@ impl<'a> Disruption<'a> {
         })
     }
 
-    /// Restarts k3s, waits until it works, and ends the disruption. `anyway`: also where k3s runs
-    /// with all files as they are.
-    ///
-    /// # Errors
-    /// Refused where k3s was not restarted: etcd does not bear it, or nobody takes the VIP. Failed
-    /// when it does not work afterwards.
-    pub async fn restart_k3s(mut self, host: &Host, anyway: bool) -> Result<()> {
-        let Membership { role, node_ip, .. } = *self.membership;
-        let done = async {
-            self.give_way(host).await.map_err(unchanged)?;
-            if anyway {
-                engine::mark_changed(&k3s::paths::unit(role))?;
-            }
-            let plan = k3s::restart_plan(role, node_ip, &self.membership.api_url());
-            run_plans(host, &[&plan]).await
-        }
-        .await;
-        self.end(host, done).await
-    }
-
     /// Ends it, however it went: this server may have the VIP again, and others their turn. Answers
     /// what was `done`.
     ///
@@ -240,4 +274,14 @@ impl<'a> Disruption<'a> {
         }
         done.and_then(|done| started.map(|()| done))
     }
+}
+
+/// Returns true if a step of the setup will restart or reload `unit`.
+async fn will_affect(host: &Host, parts: &SetupParts, unit: &str) -> Result<bool> {
+    for step in parts.prepare.0.iter().chain(&parts.start.0) {
+        if step.affected_unit() == Some(unit) && step.check(host).await? != StepState::InSync {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -12,10 +12,9 @@ use operator::K3sTask;
 use tokio_util::sync::CancellationToken;
 use updates::{K3sRelease, K3sUpdate};
 
-use crate::disruption::Disruption;
 use crate::lock::lock_host;
-use crate::membership::Membership;
-use crate::upgrade::{HostUpgrade, UpgradeRequest, unchanged};
+use crate::restart::RestartK3s;
+use crate::upgrade::{HostUpgrade, UpgradeRequest};
 
 /// File in which root says from where this host has its releases: a URL, or a folder. An
 /// `UpdateManager` cannot: whoever may edit maintenance windows would be root on every node.
@@ -52,21 +51,24 @@ pub async fn change_k3s(task: K3sTask) -> Result<()> {
             upgrade.download(&host, &fetched).await
         }
         K3sTask::Update(K3sUpdate::Release(release)) => {
-            let is_fetched = k3s::version_of(&fetched).await.as_deref() == Some(release.as_str());
-            let source = if is_fetched {
-                k3s::fetched_source(fetched)?
-            } else {
-                source_of(
-                    &release,
-                    fs::read_to_string(MIRROR).ok().as_deref(),
-                    fs::read_to_string(CHECKSUMS),
-                )?
-            };
+            let mirror = fs::read_to_string(MIRROR).ok();
+            let mut source = source_of(&release, mirror.as_deref(), fs::read_to_string(CHECKSUMS))?;
+            // The checksum can have changed since the download.
+            if let K3sSource::Release { version, .. } = &source
+                && let Ok(actual) = engine::hash(&fetched)
+                && version.sha256().is_none_or(|pinned| pinned == actual)
+                && k3s::version_of(&fetched).await.as_deref() == Some(release.as_str())
+            {
+                source = k3s::fetched_source(fetched)?;
+            }
             let upgrade = HostUpgrade::of_this_host(&host, request(&release, source)?);
-            let upgrade = upgrade.await.map_err(unchanged)?;
+            let upgrade = upgrade.await.map_err(engine::Error::before_any_change)?;
             upgrade.carry_out(&mut host, TIMEOUT).await.map(drop)
         }
-        K3sTask::Update(K3sUpdate::Renewal) => renew_certificates(&host).await,
+        K3sTask::Update(K3sUpdate::Renewal) => {
+            RestartK3s::WithinUpdate.restart(&host).await?;
+            k3s::note_renewal()
+        }
     }
 }
 
@@ -78,18 +80,6 @@ fn request(release: &K3sRelease, source: K3sSource) -> Result<UpgradeRequest> {
         drain: false,
         within_update: true,
     })
-}
-
-/// Restarts k3s, which renews its certificates with that.
-async fn renew_certificates(host: &Host) -> Result<()> {
-    let membership = Membership::require()?;
-    let doing = format!("restarting k3s on {}", host.facts.hostname);
-    let disruption = Disruption::begin_within_update(host, &membership, &doing).await;
-    disruption
-        .map_err(unchanged)?
-        .restart_k3s(host, true)
-        .await?;
-    k3s::note_renewal()
 }
 
 /// Returns the source of a release, given the contents of [`MIRROR`] and [`CHECKSUMS`].

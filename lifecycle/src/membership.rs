@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cluster::{AgeRecipient, ContainerRuntime, InterfaceName, NodeService, Role, TcpPort, Vip};
-use engine::{Error, FileStep, Host, Result, read_optional};
+use cluster::{
+    AgeRecipient, ContainerRuntime, InterfaceName, NodeName, NodeService, Role, TcpPort, Vip,
+};
+use engine::{Error, FileStep, Host, HostFacts, Result, read_optional};
 use firewall::FirewallRules;
 use fleet::protocol::VrrpWire;
 use ipnet::IpNet;
-use k3s::ClusterNetwork;
+use k3s::{ClusterNetwork, ClusterSettings};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 /// Membership of this host in a cluster, as it was set up. Kept in smartup's own folder, mode 0600,
 /// since it may hold the VRRP password.
@@ -34,6 +37,10 @@ pub struct Membership {
     pub port: TcpPort,
     /// The interface of the VIP and the pod network.
     pub interface: InterfaceName,
+    /// The name under which the node joined. `None` if the hostname was not a valid node name.
+    pub node_name: Option<NodeName>,
+    /// The settings that must match between servers. `None` on an agent node.
+    pub cluster_settings: Option<ClusterSettings>,
     /// This node's own address.
     pub node_ip: IpAddr,
     /// Container runtime.
@@ -99,6 +106,35 @@ impl Membership {
     /// When the file cannot be removed.
     pub fn forget() -> Result<()> {
         engine::remove_file(&Self::path())
+    }
+
+    /// Returns the node name.
+    ///
+    /// # Errors
+    /// Refuses if the hostname has changed since the node joined.
+    pub fn node_name(&self, facts: &HostFacts) -> Result<NodeName> {
+        let current = facts.node_name()?;
+        check_node_name(self.node_name.as_ref(), &current).map(|()| current)
+    }
+
+    /// Checks that a server can use `address`. etcd identifies a member by its address.
+    ///
+    /// # Errors
+    /// Refuses if this host is a server that joined with another address.
+    pub fn check_address(&self, address: Option<IpAddr>) -> Result<()> {
+        let recorded = self.node_ip;
+        if self.role == Role::Agent || address == Some(recorded) {
+            return Ok(());
+        }
+        let change = address.map_or_else(
+            || "the host no longer has that address".to_owned(),
+            |address| format!("its address would change to {address}"),
+        );
+        let what = format!("this server joined etcd with the address {recorded}, but {change}");
+        Err(Error::refused(what).hint(format!(
+            "keep {recorded} as the address of the host. To change the address, remove the server \
+             with `smartup remove -f FILE HOST` and join the server again"
+        )))
     }
 
     /// True for a server that runs the API, and may hold the VIP.
@@ -179,6 +215,35 @@ impl Membership {
     }
 }
 
+/// Returns the hash of the CA that k3s uses on this host, also if smartup did not set up k3s.
+pub(crate) fn host_ca() -> Result<Option<String>> {
+    Ok(ca_hash(Role::Server)?.or(ca_hash(Role::Agent)?))
+}
+
+/// Checks that a member's hostname still gives the `recorded` node name. After a change, k3s would
+/// register a second Node at its next start.
+///
+/// # Errors
+/// Refuses if the names differ.
+pub fn check_node_name(recorded: Option<&NodeName>, current: &NodeName) -> Result<()> {
+    let Some(recorded) = recorded.filter(|name| *name != current) else {
+        return Ok(());
+    };
+    let what =
+        format!("this host joined as the node {recorded}, but its hostname is now {current}");
+    Err(Error::refused(what).hint(format!(
+        "run `hostnamectl set-hostname {recorded}` on the host. If the node {current} exists, also \
+         restart k3s and run `smartup remove {current}`. To rename a node, remove the node first"
+    )))
+}
+
+/// Returns the SHA-256 of the CA certificate that k3s uses in `role`.
+pub(crate) fn ca_hash(role: Role) -> Result<Option<String>> {
+    // The copy on an agent node can have an additional line break.
+    Ok(engine::read_optional(k3s::paths::ca(role))?
+        .map(|file| engine::encode_hex(&Sha256::digest(file.content.trim_ascii()))))
+}
+
 fn mask_password(line: &str) -> String {
     match line.split_once("\"auth_pass\": ") {
         Some((indent, value)) if value.starts_with('"') => {
@@ -209,6 +274,8 @@ mod tests {
             vip: "10.0.0.10/24".parse().unwrap(),
             port: TcpPort::API,
             interface: "eth0".parse().unwrap(),
+            node_name: "h1".parse().ok(),
+            cluster_settings: None,
             node_ip: "10.0.0.11".parse().unwrap(),
             runtime: ContainerRuntime::Docker,
             firewall: true,
@@ -217,6 +284,8 @@ mod tests {
             vrrp: Some(VrrpWire::from_settings(&vrrp)),
             snapshot_recipients: vec![AgeRecipient::from_public_key([9; 32])],
         };
+        m.check_address(Some(m.node_ip)).unwrap();
+        assert!(m.check_address("10.0.0.12".parse().ok()).is_err());
         let text = serde_json::to_string_pretty(&m).unwrap();
         let back: Membership = serde_json::from_str(&text).unwrap();
         assert_eq!(back.snapshot_recipients, m.snapshot_recipients);
@@ -230,5 +299,13 @@ mod tests {
                 .map(mask_password)
                 .any(|l| l.contains("mypasswd"))
         );
+    }
+
+    #[test]
+    fn only_the_case_of_a_hostname_can_change() {
+        let name = |text: &str| text.parse::<NodeName>().unwrap();
+        check_node_name(Some(&name("node-c")), &name("Node-C")).unwrap();
+        let error = check_node_name(Some(&name("node-c")), &name("node-d")).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
     }
 }

@@ -4,17 +4,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::Role;
-use engine::{Error, Host, HostLock, ProbeResult, Result, RunEvent, UndoneChange};
-use fleet::protocol::{LeaveOptions, RemovalForecast, RemovalPart};
-use k3s::{
-    ClusterLease, DrainOptions, DrainRules, EtcdClient, LeaseHolder, MemberState, NodeInfo, Quorum,
-};
+use engine::{Error, ErrorReason, Host, HostLock, ProbeResult, Result, RunEvent, UndoneChange};
+use fleet::protocol::WireFailure;
+use k3s::{DrainOptions, DrainRules, EtcdClient, MemberState, NodeInfo, Quorum};
 use kube::Client;
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::disruption::acquire_server_lease;
+use crate::disruption::{acquire_cluster_lease, acquire_server_lease, admin_client, hand_over_vip};
 use crate::membership::Membership;
-use crate::reset::undo_changes;
+use crate::reset::{record_removal, undo_changes};
 
 /// Time for what comes after the drain.
 pub const SLACK: Duration = Duration::from_secs(120);
@@ -24,21 +23,49 @@ pub const SLACK: Duration = Duration::from_secs(120);
 const NODE_MISSED: Duration = Duration::from_secs(120);
 
 /// Options for the removal of a node.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RemovalOptions {
     /// Evict pods that nothing brings back, and give up volumes that are on the host.
     pub force: bool,
     /// Time that the drain may take.
     pub timeout: Duration,
+    /// If true, the packages that smartup installed are removed from the host.
+    pub packages: bool,
 }
 
-impl From<LeaveOptions> for RemovalOptions {
-    fn from(how: LeaveOptions) -> Self {
-        Self {
-            force: how.force,
-            timeout: Duration::from_secs(how.timeout_s),
-        }
-    }
+/// A part of the removal of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RemovalPart {
+    /// Drains the node, removes its etcd member and deletes the Node.
+    All,
+    /// Drains the node and removes its etcd member. k3s must stop before the Node is deleted,
+    /// because k3s would register the Node again.
+    Detach,
+    /// Removes the etcd member and deletes the Node, without a drain.
+    Node,
+    /// Removes only the etcd member, and only if the server is dead.
+    DeadMember,
+    /// Like [`Self::Node`], but refuses unless the node is dead. A reinstalled host can then join
+    /// under the same name.
+    Stale,
+}
+
+/// The predicted result of a removal.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RemovalForecast {
+    /// A description of the removal.
+    pub what: String,
+    /// The error with which the removal would be refused.
+    pub refusal: Option<WireFailure>,
+}
+
+/// The result of [`leave_cluster`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Departure {
+    /// A description of each change to the cluster.
+    pub done: Vec<String>,
+    /// The changes that were reverted on the host.
+    pub undone: Vec<UndoneChange>,
 }
 
 /// Takes another node, called by its name or address, out of the cluster, from a server that stays:
@@ -59,6 +86,9 @@ pub async fn remove_node(
     if part == RemovalPart::DeadMember && !is_dead_server(host, &client, called).await? {
         return Ok(Vec::new());
     }
+    if part == RemovalPart::Stale {
+        wait_until_stale(host, &client, called).await?;
+    }
     let (node, member) = find_node(&client, called).await?;
     let name = match (&node, &member) {
         (Some(node), _) => node.name.clone(),
@@ -66,7 +96,7 @@ pub async fn remove_node(
         (None, None) => return Ok(Vec::new()),
     };
     let name = name.as_str();
-    if name == host.facts.hostname {
+    if name == host.facts.node_name()?.as_str() {
         return Err(Error::invalid(format!("{name} is this host itself"))
             .hint("to take this host out of its cluster: smartup leave"));
     }
@@ -79,21 +109,20 @@ pub async fn remove_node(
     let done = async {
         check_quorum_without(name, member.as_ref()).await?;
         let mut done = Vec::new();
-        if let Some(node) = node.filter(|_| part != RemovalPart::Node) {
+        if let Some(node) =
+            node.filter(|_| ![RemovalPart::Node, RemovalPart::Stale].contains(&part))
+        {
             refuse_local_volumes(&client, name, options.force).await?;
             if part != RemovalPart::DeadMember {
                 done.push(drain_if_ready(host, &client, &node, options).await?);
             }
-        }
-        if part == RemovalPart::Drain {
-            return Ok(done);
         }
         lease.still_ours().await?;
         if let Some(member) = &member {
             EtcdClient::connect_here()?.remove_member(member.id).await?;
             done.push(format!("taken out of etcd: {}", member.name));
         }
-        if part != RemovalPart::DeadMember
+        if ![RemovalPart::Detach, RemovalPart::DeadMember].contains(&part)
             && k3s::delete_node_with_password(host, &client, name).await?
         {
             done.push(format!("node {name} removed, with its password"));
@@ -123,6 +152,35 @@ async fn is_dead_server(host: &Host, client: &Client, called: &[String]) -> Resu
             verdict => ProbeResult::Done(verdict == Some(true)),
         })
     })
+    .await
+}
+
+/// Waits until the node is not Ready and its etcd member does not respond.
+///
+/// # Errors
+/// Refuses if the node is still alive after [`NODE_MISSED`].
+async fn wait_until_stale(host: &Host, client: &Client, called: &[String]) -> Result<()> {
+    let (started, name) = (Instant::now(), called.join(", "));
+    host.wait_for(
+        "stale node",
+        "the old node to become NotReady",
+        async || {
+            let (node, member) = find_node(client, called).await?;
+            if !node.is_some_and(|n| n.is_ready()) && member.is_none_or(|m| m.answer.is_none()) {
+                return Ok(ProbeResult::Done(()));
+            }
+            if started.elapsed() > NODE_MISSED {
+                let what = format!("another running host is already the node {name}");
+                let hint =
+                    "give the new host a different name with `hostnamectl set-hostname NAME`";
+                return Err(Error::refused(what).hint(hint));
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok(ProbeResult::still_missing(format!(
+                "the old node {name} is still Ready"
+            )))
+        },
+    )
     .await
 }
 
@@ -170,28 +228,22 @@ pub async fn forecast_removals(nodes: &[String], joining: usize) -> Result<Vec<R
 ///
 /// # Errors
 /// As [`remove_node`]; and on an agent, which may not remove its own node.
-pub async fn leave_cluster(
-    host: &mut Host,
-    options: RemovalOptions,
-    packages: bool,
-) -> Result<(Vec<String>, Vec<UndoneChange>)> {
+pub async fn leave_cluster(host: &mut Host, options: RemovalOptions) -> Result<Departure> {
     let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let membership = Membership::load()?.ok_or_else(|| {
         Error::failed("smartup has not set up this host, or it has left already")
             .hint("smartup reset undoes what is left of a run that was cut off")
     })?;
-    let name = host.facts.hostname.clone();
+    let name = membership.node_name(&host.facts)?.to_string();
     if membership.role == Role::Agent {
         return Err(Error::refused(format!(
             "{name} is an agent: Kubernetes does not let it remove its own node"
         ))
         .hint(format!(
-            "on a server: smartup remove {name}; then here: smartup reset"
+            "run `smartup remove {name}` on a server, and then `smartup reset --removed` on this host"
         )));
     }
-    // through the VIP, which is somebody else's in the end
-    let client = admin_client(Some(&membership.api_url())).await?;
-    let (node, member) = find_node(&client, std::slice::from_ref(&name)).await?;
+    let (client, node, member) = find_own_member(&membership, &name).await?;
     let lease = acquire_server_lease(host, &client, &format!("{name} is leaving"), &name).await?;
     let departed = async {
         check_quorum_without(&name, member.as_ref()).await?;
@@ -221,33 +273,50 @@ pub async fn leave_cluster(
     host.stop = CancellationToken::new();
     host.deadline = Instant::now() + SLACK;
     // killed from here on, the next run finds no member here, and undoes the rest
-    Membership::forget()?;
+    record_removal(host)?;
     host.systemd
         .stop_unit(&k3s::paths::unit(Role::Server))
         .await?;
     let forgotten = k3s::delete_node_with_password(host, &client, &name).await;
     lease.release().await;
     // whatever became of the node: k3s must not start here again
-    let undone = undo_changes(host, packages, &lock).await?;
+    let undone = undo_changes(host, options.packages, &lock).await?;
     let forgotten = forgotten
         .map_err(|e| e.hint(format!("on a server of the cluster: smartup remove {name}")))?;
     if forgotten {
         done.push(format!("node {name} removed, with its password"));
     }
-    Ok((done, undone))
+    Ok(Departure { done, undone })
 }
 
-/// The API as its administrator, on a server.
+/// Returns a client that connects through the VIP, and this server's Node and etcd member.
 ///
 /// # Errors
-/// Refused on a host that is no server of a cluster.
-pub async fn admin_client(url: Option<&str>) -> Result<Client> {
-    let path = Path::new(k3s::paths::KUBECONFIG);
-    if !path.exists() {
-        return Err(Error::refused("this host is not a server of a cluster")
-            .hint("run it as root on a server, or with -f FILE"));
+/// Fails if the member does not respond, or if etcd runs on this host but the member cannot be
+/// identified. A missing member is accepted only if the local etcd has stopped.
+async fn find_own_member(
+    membership: &Membership,
+    name: &str,
+) -> Result<(Client, Option<NodeInfo>, Option<MemberState>)> {
+    let unavailable = |error: Error| {
+        error.with_reason(ErrorReason::EtcdUnavailable).hint(format!(
+            "run `smartup remove {name}` on a healthy server, and then `smartup reset --removed` \
+             on this host"
+        ))
+    };
+    let client = admin_client(Some(&membership.api_url()))
+        .await
+        .map_err(unavailable)?;
+    let called = [name.to_owned(), membership.node_ip.to_string()];
+    let (node, member) = find_node(&client, &called).await.map_err(unavailable)?;
+    match (&member, k3s::etcd_members_patiently().await) {
+        (Some(_), Err(error)) => Err(unavailable(error)),
+        (None, Ok(_)) => Err(Error::refused(format!(
+            "etcd runs on this server, but its member does not belong to the node {name}"
+        ))
+        .hint("if the hostname was changed, restart k3s and run the same command again")),
+        _ => Ok((client, node, member)),
     }
-    k3s::api_client(path, url).await
 }
 
 /// The node and the member of etcd that are called so.
@@ -297,7 +366,7 @@ fn node_called<'a>(called: &[String], nodes: &'a [NodeInfo]) -> Option<&'a NodeI
 
 /// True if a name or an address is among those that a host is called by.
 fn is_called(called: &[String], text: &str) -> bool {
-    called.iter().any(|c| c == text)
+    called.iter().any(|c| c.eq_ignore_ascii_case(text))
 }
 
 /// The host that a member of etcd is named after: k3s adds eight digits.
@@ -317,31 +386,13 @@ fn owner_of_member<'a>(name: &str, address: &str, nodes: &'a [NodeInfo]) -> Opti
         .max_by_key(|n| (n.ready == "True", of_name(n)))
 }
 
-/// Takes the lease that keeps two operations on the cluster apart.
-///
-/// # Errors
-/// Refused when another one is under way.
-pub async fn acquire_cluster_lease(
-    host: &Host,
-    client: &Client,
-    doing: &str,
-) -> Result<ClusterLease> {
-    let holder = LeaseHolder {
-        host: host.facts.hostname.clone(),
-        pid: std::process::id(),
-        doing: doing.to_owned(),
-    };
-    let lease =
-        ClusterLease::acquire(client, &holder, |what| host.report_waiting("lease", what)).await?;
-    engine::audit_changes();
-    Ok(lease)
-}
-
 /// Checks by etcd's live state that it keeps its quorum.
 async fn check_quorum_without(name: &str, member: Option<&MemberState>) -> Result<()> {
     match member {
         Some(member) if !member.learner => {
-            Quorum::of(&k3s::etcd_members().await?).may_remove(name, member.is_healthy())
+            let members = k3s::etcd_members().await?;
+            k3s::no_space_error(&members).map_or(Ok(()), Err)?;
+            Quorum::of(&members).may_remove(name, member.is_healthy())
         }
         _ => Ok(()),
     }
@@ -391,7 +442,27 @@ async fn drain_if_ready(
             "{name} is not Ready, so its pods were not waited for"
         ));
     }
-    drain_node(host, client, name, options).await
+    // A node stays Ready for some time after k3s has stopped, but its pods never terminate.
+    tokio::select! {
+        drained = drain_node(host, client, name, options) => drained,
+        () = wait_until_not_ready(client, name) => {
+            Ok(format!("{name} became NotReady, so its remaining pods were not waited for"))
+        }
+    }
+}
+
+async fn wait_until_not_ready(client: &Client, name: &str) {
+    const POLL_INTERVAL: Duration = Duration::from_secs(5);
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let nodes = k3s::list_nodes(client).await.unwrap_or_default();
+        if nodes
+            .iter()
+            .any(|node| node.name == name && !node.is_ready())
+        {
+            return;
+        }
+    }
 }
 
 async fn drain_node(
@@ -424,23 +495,6 @@ async fn drain_node(
         cluster::pluralize(drained.evicted.len(), "pod"),
         began.elapsed().as_secs()
     ))
-}
-
-/// Gives the VIP to another server: keepalived is stopped here, and the API answers through the VIP
-/// all the same.
-///
-/// # Errors
-/// When no other server takes it.
-pub async fn hand_over_vip(host: &Host, membership: &Membership) -> Result<()> {
-    host.systemd.stop_unit(keepalived::paths::UNIT).await?;
-    let (kubeconfig, url) = (k3s::paths::kubeconfig(Role::Server), membership.api_url());
-    host.wait_for("VIP", "another server at the VIP", async || {
-        Ok(match k3s::check_api(kubeconfig, &url).await {
-            Ok(()) => engine::ProbeResult::Done(()),
-            Err(e) => engine::ProbeResult::still_missing(e.chain()),
-        })
-    })
-    .await
 }
 
 #[cfg(test)]
@@ -509,6 +563,7 @@ mod tests {
         };
         assert_eq!(found(&["10.0.0.1", "old"]).as_deref(), Some("old"));
         assert_eq!(found(&["10.0.0.2"]).as_deref(), Some("h2"));
+        assert_eq!(found(&["H2"]).as_deref(), Some("h2"));
         assert_eq!(found(&["h3"]), None);
 
         let owner = |name, address| owner_of_member(name, address, &nodes).map(|n| n.name.as_str());

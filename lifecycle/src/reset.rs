@@ -1,26 +1,47 @@
 //! Reset: undoes what smartup did on this host, as its journal has it.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use cluster::Role;
-use engine::{Context as _, Error, Host, HostLock, Result, UndoRecord, UndoneChange};
+use engine::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
+use serde::{Deserialize, Serialize};
 
 use crate::disruption::Disruption;
 use crate::membership::Membership;
 use crate::token_rotation;
 
-/// Undoes what smartup did on this host, which may be a server of a cluster that goes on: etcd is
-/// asked again whether it bears that, under the lease that keeps others from disturbing a server
-/// meanwhile.
+/// The purpose of a reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResetMode {
+    /// The rest of the cluster keeps running, so a server takes the cluster Lease and checks etcd's
+    /// quorum first.
+    KeepQuorum,
+    /// The cluster is deleted, so the quorum does not matter.
+    Force,
+    /// The host has been removed from its cluster. Even an adopted k3s stays stopped and loses its
+    /// credentials.
+    Removed,
+}
+
+/// Reverts smartup's changes on this host.
 ///
 /// # Errors
-/// As [`undo_changes`]; refused when another operation is under way, or etcd does not bear it.
-pub async fn reset_host(host: &Host, packages: bool) -> Result<Vec<UndoneChange>> {
+/// Refuses if another run or operation is in progress, or if etcd would lose its quorum. Fails if a
+/// change cannot be reverted.
+pub async fn reset_host(host: &Host, mode: ResetMode, packages: bool) -> Result<Vec<UndoneChange>> {
     let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let Some(membership) = Membership::load()? else {
+    if mode == ResetMode::Removed {
+        record_removal(host)?;
+    }
+    let membership = match mode {
+        ResetMode::KeepQuorum => Membership::load()?,
+        ResetMode::Force | ResetMode::Removed => None,
+    };
+    let Some(membership) = membership else {
         return undo_changes(host, packages, &lock).await;
     };
-    let doing = format!("resetting {}", host.facts.hostname);
+    let doing = format!("resetting the server {}", membership.node_ip);
     let disruption = Disruption::begin_where_running(host, &membership, &doing).await?;
     let undone = async {
         check_departure(host).await?;
@@ -28,6 +49,31 @@ pub async fn reset_host(host: &Host, packages: bool) -> Result<Vec<UndoneChange>
     }
     .await;
     disruption.end(host, undone).await
+}
+
+/// The file that exists while credentials still have to be deleted from a removed host. The file
+/// contains the tokens as a JSON array.
+fn removal_marker() -> PathBuf {
+    Path::new(Host::STATE).join("removal.json")
+}
+
+/// Records that this host is no longer a member. Every later reset completes the removal, also
+/// after an interruption.
+pub(crate) fn record_removal(host: &Host) -> Result<()> {
+    let Some(membership) = Membership::load()? else {
+        return Ok(());
+    };
+    let journal_covers_data = (host.journal.entries().iter())
+        .any(|entry| matches!(&entry.undo, UndoRecord::Other { by, .. } if by == "k3s"));
+    if !journal_covers_data {
+        let tokens = serde_json::to_vec(&k3s::known_tokens(membership.role));
+        engine::write_atomically(
+            &removal_marker(),
+            &tokens.context("cannot write JSON")?,
+            0o600,
+        )?;
+    }
+    Membership::forget()
 }
 
 /// Checks that the other servers go on without this one.
@@ -52,7 +98,7 @@ pub async fn check_departure(host: &Host) -> Result<()> {
 ///
 /// # Errors
 /// When not run as root, when another run is under way, or when something cannot be undone.
-pub async fn undo_changes(
+pub(crate) async fn undo_changes(
     host: &Host,
     packages: bool,
     _held: &HostLock,
@@ -67,7 +113,30 @@ pub async fn undo_changes(
         return Err(e).context(format!("cannot remove {}", Host::PROGRAMS));
     }
     token_rotation::finish_rotation()?;
-    engine::undo_all(host, packages, async |host, by, data| match by {
+    let Some(marker) = engine::read_optional(&removal_marker())? else {
+        return undo_journal(host, packages, true).await;
+    };
+    let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
+        .context(format!("cannot parse {}", removal_marker().display()))?;
+    k3s::stop_all_units(host).await?;
+    let mut undone = undo_journal(host, packages, false).await?;
+    undone.push(k3s::erase_credentials(&tokens).await?);
+    engine::remove_file(&removal_marker())?;
+    // This call deletes the state directory, which is now empty.
+    host.journal.clear()?;
+    Ok(undone)
+}
+
+async fn undo_journal(
+    host: &Host,
+    packages: bool,
+    restart_replaced_units: bool,
+) -> Result<Vec<UndoneChange>> {
+    let options = UndoOptions {
+        packages,
+        restart_replaced_units,
+    };
+    engine::undo_all(host, options, async |host, by, data| match by {
         firewall::BY => firewall::undo_change(host, data).await,
         "k3s" => k3s::undo_k3s(host, data).await,
         k3s::ImagesStep::BY => k3s::ImagesStep::remove_archives(),

@@ -9,7 +9,7 @@ use cluster::{
     PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
 };
 use engine::{
-    CheckVerdict, Error, FileStep, Host, ModulesStep, PackageStep, PreflightFinding,
+    CheckVerdict, Error, ErrorReason, FileStep, Host, ModulesStep, PackageStep, PreflightFinding,
     PreflightReport, Result, StepPlan, SysctlStep, host_checks,
 };
 use fleet::protocol::VrrpWire;
@@ -17,6 +17,7 @@ use fleet::snapshot::ScheduleWire;
 use k3s::{AGENT_TOKEN, ClusterPreflight, EnvFile, ImageSources, K3sFlags};
 use operator::image::ImageStep;
 
+use crate::immutable::{check_cluster_settings, settings_differences};
 use crate::membership::Membership;
 use crate::node_filter::node_filter_plan;
 use crate::operator_image::operator_image_if_possible;
@@ -119,6 +120,8 @@ pub struct HostSetup {
     pub awaits_ticket: bool,
     /// The k3s of the servers that it joins, as its ticket has it.
     cluster_k3s: Option<K3sVersion>,
+    /// The settings that must match between servers, and that this setup would change.
+    changed_settings: Vec<k3s::SettingDifference>,
     source: K3sSource,
     keepalived: Option<keepalived::KeepalivedSettings>,
     snapshot_schedule: Option<ScheduleWire>,
@@ -192,6 +195,10 @@ impl HostSetup {
         let (interface, own) =
             host.facts
                 .place_vip(options.vip, options.interface.as_ref(), node_ip)?;
+        if let Some(saved) = saved.as_ref().filter(|saved| has_joined(saved.role)) {
+            saved.node_name(&host.facts)?;
+            saved.check_address(Some(own.addr()))?;
+        }
         let placed = options.vip.place_in_subnet(&own)?;
         // the token of a joiner that k3s never took may be another cluster's
         let keeps = wanted.first || has_joined(options.role);
@@ -222,6 +229,8 @@ impl HostSetup {
             vip: placed.to_string().parse()?,
             port,
             interface: interface.clone(),
+            node_name: host.facts.node_name().ok(),
+            cluster_settings: None,
             node_ip: own.addr(),
             runtime: options
                 .runtime
@@ -260,6 +269,8 @@ impl HostSetup {
                 .or(k3s.args.secrets_encryption())
                 .or(Some(true));
         }
+        let (cluster_settings, changed_settings) = settings_differences(saved.as_ref(), &k3s)?;
+        membership.cluster_settings = cluster_settings;
         // an agent was told by a server, and has no flags that say it
         let told = saved.filter(|_| options.role == Role::Agent && !k3s.args.say_network());
         membership.set_network(told.map_or_else(
@@ -278,6 +289,7 @@ impl HostSetup {
             k3s,
             awaits_ticket,
             cluster_k3s: wanted.cluster_k3s,
+            changed_settings,
             source: options.k3s,
             keepalived,
             snapshot_schedule: wanted.snapshot_schedule,
@@ -337,6 +349,9 @@ impl HostSetup {
         let mut checks = PreflightReport(host_checks(host, self.membership.node_ip));
         checks.0.push(check_token_unchanged(&self.k3s));
         checks.0.push(check_no_pending_restore()?);
+        checks
+            .0
+            .extend(check_cluster_settings(&self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
         let rules = self.membership.firewall_rules();
         // side by side: one of them listens to the wire
@@ -617,10 +632,9 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
 }
 
 fn difference_error(what: String) -> Result<()> {
-    Err(Error::refused(what).hint(
-        "Use the settings of the cluster, for example with a join token from `smartup ticket`. To \
-         move this host to another cluster, first run `smartup reset`, which deletes its k3s data",
-    ))
+    Err(Error::refused(what)
+        .with_reason(ErrorReason::ImmutableSetting)
+        .hint("use the cluster's value. This setting cannot be changed in an existing cluster"))
 }
 
 /// True if k3s has become part of a cluster here.
@@ -737,5 +751,11 @@ pub fn enforce_preflight(
             ),
         }
     }
-    checks.into_failures(ignore)
+    let changes_settings = checks.0.iter().any(|finding| {
+        finding.check == PreflightCheck::ClusterSettings && !ignore.contains(&finding.check)
+    });
+    checks.into_failures(ignore).map_err(|mut error| {
+        error.reason = changes_settings.then_some(ErrorReason::ImmutableSetting);
+        error
+    })
 }

@@ -217,7 +217,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     }
     Ok(StatusReport {
         host: ThisHost {
-            name: host.facts.hostname.clone(),
+            name: host.facts.node_name()?.to_string(),
             role: membership.role,
             witness: membership.witness,
             address: membership.node_ip,

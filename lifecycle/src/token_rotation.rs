@@ -7,37 +7,30 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use cluster::{AgeRecipient, JoinTicket, JoinToken, Role};
+use cluster::{AgeRecipient, JoinTicket, JoinToken, NodeName, Role};
 use engine::{
     Context as _, Error, Host, HostLock, Result, StepPlan, read_optional, remove_file, run_plans,
     write_atomically,
 };
 use fleet::protocol::WireSecret;
-use fleet::token::TokenJob;
 use serde::{Deserialize, Serialize};
 
-use crate::disruption::Disruption;
+use crate::disruption::admin_client;
 use crate::membership::Membership;
 use crate::setup::generate_token;
-use crate::snapshot::{keep_token_of_snapshots, own_token, parse_recipients};
+use crate::snapshot::{keep_token_of_snapshots, own_token};
 use crate::ticket::issue_ticket;
-
-/// Time that k3s may take to work again after its restart.
-pub const LIMIT: Duration = Duration::from_secs(600);
 
 /// A host's report before anything is changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSurvey {
     /// Name of its node.
-    pub node: String,
+    pub node: NodeName,
     /// Server or agent.
     pub role: Role,
     /// True if a rotation was begun here and is not through.
     pub begun: bool,
-    /// True if it has the VIP.
-    pub holds_vip: bool,
     /// The cluster's servers, as the API has them; none from an agent, or where it does not answer.
     pub servers: Vec<String>,
 }
@@ -89,37 +82,6 @@ impl NewSecrets {
     }
 }
 
-/// Does a job of another host's smartup.
-///
-/// # Errors
-/// Those of the job.
-pub async fn run_job(
-    job: TokenJob,
-    open: impl AsyncFnOnce(Duration) -> Result<Host>,
-) -> Result<serde_json::Value> {
-    let mut host = open(LIMIT).await?;
-    let answer = match job {
-        TokenJob::Survey => serde_json::to_value(survey_host(&host).await?),
-        TokenJob::Begin { token, recipients } => {
-            let token = token.map(|t| JoinToken::parse(&t.0)).transpose()?;
-            let recipients = parse_recipients(&recipients)?;
-            serde_json::to_value(begin_rotation(&host, token.as_ref(), &recipients).await?)
-        }
-        TokenJob::Adopt { ticket, recipients } => {
-            let ticket = JoinTicket::parse(&ticket.0)?;
-            let recipients = parse_recipients(&recipients)?;
-            serde_json::to_value(adopt_ticket(&host, &ticket, &recipients).await?)
-        }
-        TokenJob::Restart => serde_json::to_value(restart_k3s(&mut host).await?),
-        TokenJob::AgentTicket => {
-            let ticket = issue_ticket(&Membership::require()?, Role::Agent).await?;
-            serde_json::to_value(WireSecret(ticket.expose()?))
-        }
-        TokenJob::Finish => serde_json::to_value(finish_rotation()?),
-    };
-    answer.context("cannot write JSON")
-}
-
 /// Says what this host is to a rotation.
 ///
 /// # Errors
@@ -133,10 +95,9 @@ pub async fn survey_host(host: &Host) -> Result<TokenSurvey> {
         Role::Agent => Vec::new(),
     };
     Ok(TokenSurvey {
-        node: host.facts.hostname.clone(),
+        node: membership.node_name(&host.facts)?,
         role: membership.role,
         begun: NewSecrets::load()?.is_some(),
-        holds_vip: host.facts.has_address(membership.vip.addr()),
         servers: nodes
             .into_iter()
             .filter(|node| node.role == Role::Server)
@@ -191,6 +152,7 @@ pub async fn begin_rotation(
     let mut ticket = issue_ticket(&membership, Role::Server).await?;
     ticket.agent_token = Some(ticket.token.with_agent_secret(&new.agents)?);
     write_tokens(host, &ticket).await?;
+    k3s::revoke_bootstrap_tokens(&admin_client(None).await?).await?;
     Ok(WireSecret(ticket.expose()?))
 }
 
@@ -206,7 +168,7 @@ pub async fn adopt_ticket(
 ) -> Result<()> {
     let membership = Membership::require()?;
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let name = &host.facts.hostname;
+    let name = host.facts.node_name()?;
     if ticket.role() != membership.role {
         return Err(Error::invalid(format!(
             "{name} is {}, and this ticket is for the role {}",
@@ -248,28 +210,6 @@ async fn write_tokens(host: &Host, ticket: &JoinTicket) -> Result<()> {
         ticket.agent_token.clone(),
     ));
     run_plans(host, &[&plan]).await
-}
-
-/// Restarts k3s with the secrets that were written, if it does not run with them, and waits until
-/// it works. A server gives way first.
-///
-/// # Errors
-/// Refused when another operation is under way, or etcd does not bear it; failed when k3s does not
-/// work afterwards.
-pub async fn restart_k3s(host: &mut Host) -> Result<()> {
-    let membership = Membership::require()?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    host.deadline = Instant::now() + LIMIT;
-    let unit = k3s::paths::unit(membership.role);
-    if !host.systemd.is_running(&unit).await? {
-        // it may be what the cluster waits for
-        let url = membership.api_url();
-        let plan = k3s::restart_plan(membership.role, membership.node_ip, &url);
-        return run_plans(host, &[&plan]).await;
-    }
-    let doing = "restarting k3s with new secrets";
-    let disruption = Disruption::begin(host, &membership, doing).await?;
-    disruption.restart_k3s(host, false).await
 }
 
 /// Forgets the new secrets here, once all hosts have them.

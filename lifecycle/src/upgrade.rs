@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use cluster::{K3sSource, Role};
 use engine::{
-    Context as _, Error, ErrorKind, Host, OnChange, Result, RunMode, RunSummary, StepPlan, StepRun,
-    UnitStep, run_plans,
+    Context as _, Error, ErrorReason, Host, OnChange, Result, RunMode, RunSummary, StepPlan,
+    StepRun, UnitStep, run_plans,
 };
 use k3s::ComparableVersion;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +63,7 @@ impl HostUpgrade {
             return Err(Error::failed("smartup does not run as root").hint("run it with sudo"));
         }
         let membership = Membership::require()?;
+        membership.node_name(&host.facts)?;
         let url = membership.api_url();
         let k3s = k3s::K3sUpgrade {
             role: membership.role,
@@ -127,11 +128,13 @@ impl HostUpgrade {
     /// Refused when etcd does not bear it or another operation is under way; failed with the cause,
     /// and how the host was left.
     pub async fn carry_out(mut self, host: &mut Host, timeout: Duration) -> Result<RunSummary> {
+        let timeout = timeout + k3s::MIN_UPTIME;
         host.deadline = Instant::now() + timeout;
         let membership = self.membership.clone();
         let doing = format!(
             "upgrading {} to k3s {}",
-            host.facts.hostname, self.k3s.version
+            host.facts.node_name()?,
+            self.k3s.version
         );
         let begun = if self.within_update {
             Disruption::begin_within_update(host, &membership, &doing).await
@@ -142,7 +145,7 @@ impl HostUpgrade {
             Ok(disruption) => disruption,
             // where this server is broken half-way, the API may be away because of that: the repair
             // goes on
-            Err(e) if e.kind == ErrorKind::Failed && self.k3s.is_under_way() => {
+            Err(e) if e.is(ErrorReason::ApiUnavailable) && self.k3s.is_under_way() => {
                 host.reporter.warn(
                     format!(
                         "going on with what was begun, although others cannot be kept away: {}",
@@ -172,10 +175,10 @@ impl HostUpgrade {
 
     /// An error before anything was replaced.
     fn unchanged(&self, why: Error) -> Error {
-        if self.within_update && !self.k3s.is_under_way() {
-            unchanged(why)
-        } else {
+        if self.k3s.is_under_way() {
             why
+        } else {
+            why.before_any_change()
         }
     }
 
@@ -307,13 +310,6 @@ impl HostUpgrade {
         }
         plan
     }
-}
-
-/// The operator takes an error of this kind for something that was not done, and not for a k3s that
-/// does not work.
-pub(crate) fn unchanged(mut why: Error) -> Error {
-    why.kind = ErrorKind::Refused;
-    why
 }
 
 fn count_steps(plans: &[StepPlan]) -> usize {

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use cluster::Role;
 use engine::{Error, ErrorKind, Result};
 use fleet::apply::HostWork;
-use fleet::orchestrator::{HostEnd, HostId, ListedHost, Orchestrator};
+use fleet::orchestrator::{HostEnd, HostId, ListedHost, Orchestrator, RunResults};
 use serde::Serialize;
 
 use super::apply_watch::apply_changes;
@@ -18,6 +18,7 @@ use crate::dead_members::remove_dead_members;
 use crate::output::{
     self, MultiHostProgress, OutputArgs, OutputFormat, PlanFormat, end_word, shorten_names,
 };
+use crate::reinstalled_hosts::{self, StaleNode, find_stale_nodes, remove_stale_nodes};
 use crate::remote::{ConnectArgs, RemoteHosts};
 use crate::signals::stop_twice;
 use crate::{exit, node_attributes, prune, secrets_encryption};
@@ -144,12 +145,12 @@ impl ApplyCommand {
         .await?;
         let code = print_report(
             &self.what.output,
-            &orchestrator,
+            &orchestrator.results(),
             &hosts,
             false,
             &self.what.file,
         )?;
-        Ok((code, first_failure(&orchestrator)))
+        Ok((code, first_failure(&orchestrator.results())))
     }
 }
 
@@ -161,14 +162,15 @@ impl PlanCommand {
         let output = self.what.output.without_markdown();
         let (orchestrator, hosts) =
             run_apply(&self.what.only, &output, &remote, None, verbose, None).await?;
+        let results = orchestrator.results();
         let code = if self.what.output.output == Some(PlanFormat::Markdown) {
-            let text = plan_as_markdown(&orchestrator, &hosts, &self.what.file);
+            let text = plan_as_markdown(&results, &hosts, &self.what.file);
             anstream::println!("{text}");
-            ExitCode::from(exit_code(&orchestrator))
+            ExitCode::from(exit_code(&results))
         } else {
-            print_report(&output, &orchestrator, &hosts, true, &self.what.file)?
+            print_report(&output, &results, &hosts, true, &self.what.file)?
         };
-        Ok(plan_exit_code(code, self.exit_code, &orchestrator))
+        Ok(plan_exit_code(code, self.exit_code, &results))
     }
 }
 
@@ -184,7 +186,7 @@ pub async fn set_up_hosts(
     verbose: u8,
 ) -> Result<()> {
     let (orchestrator, _) = run_apply(only, output, remote, None, verbose, Some(true)).await?;
-    if let Some((host, error)) = failed_hosts(&orchestrator).first() {
+    if let Some((host, error)) = failed_hosts(&orchestrator.results()).first() {
         let mut failure = Error::failed(format!("{host}: {}", error.chain()));
         (failure.kind, failure.hint) = (error.kind, error.hint.clone());
         return Err(failure);
@@ -210,7 +212,13 @@ pub async fn adopt_hosts(
     agreed: Option<bool>,
 ) -> Result<ExitCode> {
     let (orchestrator, hosts) = run_apply(&[], output, remote, None, verbose, agreed).await?;
-    print_report(output, &orchestrator, &hosts, agreed.is_none(), file)
+    print_report(
+        output,
+        &orchestrator.results(),
+        &hosts,
+        agreed.is_none(),
+        file,
+    )
 }
 
 /// `only`: the hosts that are changed; empty = all. `agreed`: whether the user need not be asked;
@@ -225,21 +233,20 @@ async fn run_apply(
 ) -> Result<(Orchestrator, MultiHostProgress)> {
     let plan = agreed.is_none();
     let work = remote.setup_work(only, timeout, plan)?;
-    let parallel = remote.common.permits.available_permits();
-    let orchestrator = Orchestrator::new(list_hosts(&work), parallel, plan)
+    let listed = work.iter().map(|work| work.listed.clone()).collect();
+    let orchestrator = Orchestrator::new(listed, remote.parallel, plan)
         .with_token(remote.token.clone())
         .pruning(remote.prunes);
-    let (mut orchestrator, mut hosts) = conduct_hosts(
-        remote,
-        work,
-        orchestrator,
-        output,
-        verbose,
-        agreed,
-        "smartup plan",
-    )
-    .await?;
+    let (mut orchestrator, mut hosts) =
+        conduct_hosts(remote, work, orchestrator, output, verbose, agreed).await?;
     if prune::report_refusal(&mut orchestrator, &mut hosts) {
+        return Ok((orchestrator, hosts));
+    }
+    remote.pin_ca(orchestrator.cluster_ca());
+    if plan {
+        reinstalled_hosts::add_to_plan(remote, &mut orchestrator, &mut hosts).await;
+    }
+    if orchestrator.has_to_stop() {
         return Ok((orchestrator, hosts));
     }
     secrets_encryption::encrypt_from_file(remote, &mut orchestrator, &mut hosts, agreed).await?;
@@ -248,35 +255,34 @@ async fn run_apply(
     Ok((orchestrator, hosts))
 }
 
-/// The hosts of a piece of work, for the conductor.
-pub fn list_hosts(work: &[HostWork]) -> Vec<ListedHost> {
-    work.iter().map(|w| w.listed.clone()).collect()
-}
-
 /// Has it done, and shows it. `agreed`: whether the user need not be asked; None = a plan.
-/// `in_full`: the command that shows more than the question does.
-pub async fn conduct_hosts(
+async fn conduct_hosts(
     remote: &RemoteHosts,
     work: Vec<HostWork>,
     orchestrator: Orchestrator,
     output: &OutputArgs,
     verbose: u8,
     agreed: Option<bool>,
-    in_full: &str,
 ) -> Result<(Orchestrator, MultiHostProgress)> {
-    let names = list_hosts(&work).into_iter().map(|l| l.name).collect();
+    let names = work.iter().map(|work| work.listed.name.clone()).collect();
     let hosts = std::cell::RefCell::new(MultiHostProgress::new(names, output.events, verbose > 0));
     let stop = stop_twice()?;
-    let agree = async |orchestrator: &Orchestrator| {
+    let agree = async |orchestrator: &mut Orchestrator| {
         hosts.borrow_mut().print_warnings();
         // there is nothing to agree to where nothing will begin
         if orchestrator.has_to_stop() {
             return true;
         }
-        if agreed != Some(true) && !ask_to_begin(orchestrator, &hosts.borrow(), in_full) {
+        remote.pin_ca(orchestrator.cluster_ca());
+        let stale = find_stale_nodes(remote, orchestrator).await;
+        let changes = pending_changes(orchestrator, &hosts.borrow(), &stale);
+        if agreed != Some(true) && !confirm_changes(&changes, "smartup plan") {
             return false;
         }
-        let removal = remove_dead_members(remote, orchestrator, &hosts);
+        let removal = async {
+            remove_stale_nodes(remote, &stale, orchestrator, &hosts).await;
+            remove_dead_members(remote, orchestrator, &hosts).await;
+        };
         stop.run_until_cancelled(removal).await.is_some()
     };
     let orchestrator = fleet::apply::apply_hosts(
@@ -295,15 +301,21 @@ pub async fn conduct_hosts(
     Ok((orchestrator, hosts))
 }
 
-/// Shows what is about to happen, and asks whether it may.
-fn ask_to_begin(orchestrator: &Orchestrator, hosts: &MultiHostProgress, in_full: &str) -> bool {
-    let question = summary_before(orchestrator, hosts, in_full);
+/// Asks the user to confirm `changes`. `dry_run_command` is the command that shows all details.
+pub fn confirm_changes(changes: &[String], dry_run_command: &str) -> bool {
+    let changes = changes.join("\n");
+    let question =
+        format!("This would be changed:\n{changes}\n{dry_run_command} shows it in full. ");
     output::suspend_live_lines(|| output::ask_yes_no(&question).unwrap_or(false))
 }
 
-/// Summary of what is about to happen, for the question.
-fn summary_before(orchestrator: &Orchestrator, hosts: &MultiHostProgress, in_full: &str) -> String {
-    let mut lines = vec!["This would be changed:".to_owned()];
+/// Returns one line for each pending change.
+fn pending_changes(
+    orchestrator: &Orchestrator,
+    hosts: &MultiHostProgress,
+    stale: &[StaleNode],
+) -> Vec<String> {
+    let mut lines = Vec::new();
     for (host, listed, end) in orchestrator.host_ends() {
         let steps = hosts.changes().get(&host).map_or(0, Vec::len);
         let what = match end {
@@ -321,26 +333,26 @@ fn summary_before(orchestrator: &Orchestrator, hosts: &MultiHostProgress, in_ful
         ));
     }
     lines.extend(prune::describe_departing(orchestrator));
-    lines.push(format!("{in_full} shows it in full. "));
-    lines.join("\n")
+    lines.extend(stale.iter().map(|node| format!("  {}", node.describe())));
+    lines
 }
 
 /// Prints how it went, and answers the exit code.
 pub fn print_report(
     output: &OutputArgs,
-    orchestrator: &Orchestrator,
+    results: &RunResults<'_>,
     hosts: &MultiHostProgress,
     plan: bool,
     file: &Path,
 ) -> Result<ExitCode> {
     match output.output {
         Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) => {
-            output::print_data(&as_data(orchestrator, hosts), format, |_| String::new())?;
+            output::print_data(&as_data(results, hosts), format, |_| String::new())?;
         }
         _ if output.events.is_some() => {}
-        _ => anstream::println!("{}", in_words(orchestrator, hosts, plan, file)),
+        _ => anstream::println!("{}", in_words(results, hosts, plan, file)),
     }
-    Ok(ExitCode::from(exit_code(orchestrator)))
+    Ok(ExitCode::from(exit_code(results)))
 }
 
 /// Exit code of a plan that would end with `code`: where that is success, `--exit-code` may ask
@@ -348,40 +360,44 @@ pub fn print_report(
 pub fn plan_exit_code(
     code: ExitCode,
     asks_for_changes: bool,
-    orchestrator: &Orchestrator,
+    results: &RunResults<'_>,
 ) -> ExitCode {
     if code != ExitCode::SUCCESS {
         return code;
     }
-    let changes = orchestrator
-        .host_ends()
+    let changes = results
+        .hosts
+        .iter()
+        .copied()
         .any(|(_, _, end)| matches!(end, Some(HostEnd::WouldChange)));
     exit::success_code(asks_for_changes, changes)
 }
 
 /// A refusal decides, or else the first failure; what was not started has no cause of its own.
-fn exit_code(orchestrator: &Orchestrator) -> u8 {
-    let failures = failed_hosts(orchestrator);
+fn exit_code(results: &RunResults<'_>) -> u8 {
+    let failures = failed_hosts(results);
     let cause = failures
         .iter()
         .find(|(_, e)| e.kind == ErrorKind::Refused)
         .or(failures.first());
-    let good = orchestrator.all_ended_well();
+    let good = results.all_succeeded();
     cause.map_or(u8::from(!good), |(_, e)| e.kind.exit_code())
 }
 
 /// The first failure, if not all hosts are as they should be.
-fn first_failure(orchestrator: &Orchestrator) -> Option<String> {
-    let causes = causes_in_words(orchestrator).into_iter();
-    let cause = causes.chain([count_ends(orchestrator)]).next();
-    cause.filter(|_| !orchestrator.all_ended_well())
+fn first_failure(results: &RunResults<'_>) -> Option<String> {
+    let causes = causes_in_words(results).into_iter();
+    let cause = causes.chain([count_ends(results)]).next();
+    cause.filter(|_| !results.all_succeeded())
 }
 
 /// The hosts that failed, and why: what broke, then what was refused, since that often follows from
 /// it.
-fn failed_hosts(orchestrator: &Orchestrator) -> Vec<(&str, &Error)> {
-    let failure = orchestrator
-        .host_ends()
+fn failed_hosts<'a>(results: &RunResults<'a>) -> Vec<(&'a str, &'a Error)> {
+    let failure = results
+        .hosts
+        .iter()
+        .copied()
         .filter_map(|(_, listed, end)| match end {
             Some(HostEnd::Failed { error, .. }) => Some((listed.name.as_str(), error)),
             _ => None,
@@ -391,12 +407,11 @@ fn failed_hosts(orchestrator: &Orchestrator) -> Vec<(&str, &Error)> {
     failures
 }
 
-fn as_data<'a>(
-    orchestrator: &'a Orchestrator,
-    hosts: &'a MultiHostProgress,
-) -> Vec<AppliedHost<'a>> {
-    orchestrator
-        .host_ends()
+fn as_data<'a>(results: &RunResults<'a>, hosts: &'a MultiHostProgress) -> Vec<AppliedHost<'a>> {
+    results
+        .hosts
+        .iter()
+        .copied()
         .map(|(host, listed, end)| applied_host(hosts, host, listed, end))
         .collect()
 }
@@ -446,14 +461,14 @@ fn removal_steps(end: Option<&HostEnd>) -> &[String] {
 
 /// The report for people: causes first, then what follows from them, then what was done.
 fn in_words(
-    orchestrator: &Orchestrator,
+    results: &RunResults<'_>,
     hosts: &MultiHostProgress,
     plan: bool,
     file: &Path,
 ) -> String {
-    let mut text = causes_in_words(orchestrator);
+    let mut text = causes_in_words(results);
     if plan {
-        for (host, listed, end) in orchestrator.host_ends() {
+        for (host, listed, end) in results.hosts.iter().copied() {
             if let (Some(HostEnd::WouldChange), Some(changes)) = (end, hosts.changes().get(&host)) {
                 text.push(format!(
                     "{} ({})",
@@ -473,12 +488,12 @@ fn in_words(
             }
         }
     }
-    for (_, _, end) in orchestrator.host_ends() {
+    for (_, _, end) in results.hosts.iter().copied() {
         text.extend_from_slice(removal_steps(end));
     }
-    text.extend(unlisted_nodes_in_words(orchestrator, file));
-    let mut counts = count_ends(orchestrator);
-    if !plan && !orchestrator.all_ended_well() {
+    text.extend(unlisted_nodes_in_words(results, file));
+    let mut counts = count_ends(results);
+    if !plan && !results.all_succeeded() {
         counts.push_str(" Running it again goes on from here.");
     }
     text.push(counts);
@@ -486,10 +501,12 @@ fn in_words(
 }
 
 /// Causes of failures, with hints, and the hosts that were not started because of them.
-pub fn causes_in_words(orchestrator: &Orchestrator) -> Vec<String> {
-    let mut text = failures_in_words(&failed_hosts(orchestrator));
-    let reasons = orchestrator
-        .host_ends()
+pub fn causes_in_words(results: &RunResults<'_>) -> Vec<String> {
+    let mut text = failures_in_words(&failed_hosts(results));
+    let reasons = results
+        .hosts
+        .iter()
+        .copied()
         .filter_map(|(_, listed, end)| match end {
             Some(HostEnd::NotStarted(why)) => Some((why, listed.name.as_str())),
             _ => None,
@@ -537,9 +554,9 @@ fn group_by_key<K: PartialEq, V>(pairs: impl Iterator<Item = (K, V)>) -> Vec<(K,
 }
 
 /// Nodes of the cluster that the file does not have, and how they are taken out.
-pub fn unlisted_nodes_in_words(orchestrator: &Orchestrator, file: &Path) -> Vec<String> {
+pub fn unlisted_nodes_in_words(results: &RunResults<'_>, file: &Path) -> Vec<String> {
     let mut text = Vec::new();
-    let strangers = orchestrator.unlisted_nodes();
+    let strangers = results.unlisted_nodes.clone();
     if strangers.is_none() {
         text.push(
             "Whether the cluster has nodes that are not in the file is unknown: none of its \
@@ -580,23 +597,25 @@ pub fn end_in_words(end: Option<&HostEnd>) -> &'static str {
 }
 
 /// Number of hosts, in all and by outcome.
-pub fn count_ends(orchestrator: &Orchestrator) -> String {
+pub fn count_ends(results: &RunResults<'_>) -> String {
     let parts: Vec<String> = OUTCOMES
         .iter()
-        .filter(|(_, text)| count_outcome(orchestrator, text) > 0)
-        .map(|(_, text)| format!("{} {text}", count_outcome(orchestrator, text)))
+        .filter(|(_, text)| count_outcome(results, text) > 0)
+        .map(|(_, text)| format!("{} {text}", count_outcome(results, text)))
         .collect();
     format!(
         "{}: {}.",
-        cluster::pluralize(orchestrator.host_ends().count(), "host"),
+        cluster::pluralize(results.hosts.len(), "host"),
         parts.join(", ")
     )
 }
 
 /// Number of the hosts whose end is told in these words.
-fn count_outcome(orchestrator: &Orchestrator, text: &str) -> usize {
-    orchestrator
-        .host_ends()
+fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
+    results
+        .hosts
+        .iter()
+        .copied()
         .filter(|(_, _, end)| end_in_words(*end) == text)
         .count()
 }
@@ -621,7 +640,7 @@ mod tests {
         orchestrator.handle_message(1, &FromNode::State(HostState::default()));
         orchestrator.handle_loss(2, Error::failed("cannot connect to h3").hint("is it up?"));
         let hosts = MultiHostProgress::new(names.into(), None, false);
-        insta::assert_snapshot!(in_words(&orchestrator, &hosts, false, Path::new("cluster.yaml")), @r"
+        insta::assert_snapshot!(in_words(&orchestrator.results(), &hosts, false, Path::new("cluster.yaml")), @r"
         h3: cannot connect to h3
           hint: is it up?
         h1: a new cluster would be started, but h3 cannot be asked whether there is one already
@@ -629,7 +648,10 @@ mod tests {
         not started: h2: it is not known which cluster it belongs to
         3 hosts: 2 failed, 1 not started. Running it again goes on from here.
         ");
-        assert_eq!(exit_code(&orchestrator), ErrorKind::Refused.exit_code());
+        assert_eq!(
+            exit_code(&orchestrator.results()),
+            ErrorKind::Refused.exit_code()
+        );
     }
 
     #[test]
@@ -665,6 +687,6 @@ mod tests {
         };
         let mut orchestrator = Orchestrator::new(vec![listed], 8, false);
         orchestrator.handle_loss(0, Error::failed("cannot connect to h1"));
-        assert_eq!(count_ends(&orchestrator), "1 host: 1 failed.");
+        assert_eq!(count_ends(&orchestrator.results()), "1 host: 1 failed.");
     }
 }

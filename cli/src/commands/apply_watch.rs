@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use engine::{Error, EventReporter, Result};
 use fleet::apply_status::{ApplyState, ApplyStatus};
-use fleet::protocol::NodeJob;
 use jiff::Timestamp;
+use lifecycle::job::cluster::WriteApplyStatus;
 
 use super::apply::ApplyCommand;
 use crate::exit;
@@ -185,9 +185,9 @@ impl ApplyWatch<'_> {
             return;
         };
         let reporter = EventReporter::default();
-        let written = remote.run_job_on_a_server(|_| NodeJob::NoteApply(status.clone()), &reporter);
+        let written = remote.run_on_a_server(|_| WriteApplyStatus(status.clone()), &reporter);
         match tokio::time::timeout(STATUS_LIMIT, written).await {
-            Ok(Ok(_)) => self.status = None,
+            Ok(Ok(())) => self.status = None,
             Ok(Err(e)) => tracing::info!("the status is written later: {}", e.chain()),
             Err(_) => tracing::info!("the status is written later: no server answers in time"),
         }

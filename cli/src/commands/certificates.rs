@@ -3,19 +3,15 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use cluster::Role;
-use engine::{Host, Result};
-use fleet::certificates::CertificateJob;
-use fleet::protocol::NodeJob;
-use lifecycle::certificate_renewal::{self, CertificateState};
+use engine::Result;
+use lifecycle::job::secrets::{RenewCertificates, SurveyCertificates};
+use lifecycle::restart::RestartK3s;
 use serde::Serialize;
 
 use super::args::ReachArgs;
-use crate::certificate_renewal::{HostRenewal, RenewalPlan, SurveyedHost, describe_survey};
-use crate::exit;
-use crate::output::{self, ProgressDisplay};
-use crate::remote::{RemoteHosts, parse_answer};
-use crate::signals::stop_on_signal;
+use crate::certificate_renewal::{Renewal, describe_survey, renew_all, restart_for};
+use crate::rollout::HostResult;
+use crate::{exit, local, output};
 
 /// Renew k3s's certificates, also where they have ended
 #[derive(Debug, Args)]
@@ -52,13 +48,18 @@ struct RenewCommand {
 /// Result for each host.
 #[derive(Debug, Serialize)]
 struct RenewalReport {
-    hosts: Vec<HostRenewal>,
+    hosts: Vec<HostResult<Renewal>>,
 }
 
 impl RenewalReport {
     fn describe(&self) -> String {
-        let mut lines: Vec<String> = self.hosts.iter().map(HostRenewal::describe).collect();
-        if self.hosts.iter().any(|host| host.renewed) {
+        let mut lines = vec![HostResult::describe_all(&self.hosts, Renewal::describe)];
+        if self
+            .hosts
+            .iter()
+            .flat_map(|host| &host.value)
+            .any(|host| host.renewed)
+        {
             lines.push(
                 "Kubeconfigs that you have fetched end a year after that: smartup kubeconfig \
                  fetches new ones."
@@ -78,49 +79,35 @@ impl CertificatesCommand {
 
 impl RenewCommand {
     async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let done = match self.reach.load_remote()? {
-            Some(remote) => self.renew_all(&remote).await,
-            None => self.renew_here(verbose).await,
+        let hosts = match self.reach.load_remote()? {
+            Some(remote) => renew_all(&remote, |what| self.agree(what)).await,
+            None => self.renew_here(verbose).await.map(|host| vec![host]),
         };
-        let failed = done
-            .as_ref()
-            .is_ok_and(|report| report.hosts.iter().any(|host| host.error.is_some()));
-        self.reach.output.print(done, RenewalReport::describe)?;
-        Ok(exit::report_code(!failed))
+        let succeeded = hosts.iter().all(|hosts| HostResult::all_succeeded(hosts));
+        let report = hosts.map(|hosts| RenewalReport { hosts });
+        self.reach.output.print(report, RenewalReport::describe)?;
+        Ok(exit::report_code(succeeded))
     }
 
-    async fn renew_here(&self, verbose: u8) -> Result<RenewalReport> {
-        let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
-        let host = Host::open(
-            progress.reporter(),
-            stop_on_signal()?,
-            certificate_renewal::LIMIT,
-        )
-        .await?;
-        let done = self.renew_on(&host).await;
-        drop(host);
-        progress.finish().await;
-        done
-    }
-
-    async fn renew_on(&self, host: &Host) -> Result<RenewalReport> {
-        let before = certificate_renewal::survey_certificates(host)?;
-        let together = before.state == CertificateState::Ended && before.role == Role::Server;
-        let renew = before.state != CertificateState::Good;
-        if renew {
-            let mut what = format!("{}\nk3s is restarted here.\n", describe_survey(&before));
-            if together {
+    async fn renew_here(&self, verbose: u8) -> Result<HostResult<Renewal>> {
+        let mut survey = local::query(SurveyCertificates).await?;
+        let restart = restart_for(&survey);
+        if let Some(restart) = restart {
+            let mut what = format!("{}\nk3s is restarted here.\n", describe_survey(&survey));
+            if restart == RestartK3s::Outage {
                 what.push_str(
-                    "If the cluster has other servers, run the same on them now: the API comes \
-                     back when most have restarted.\n",
+                    "Run the same command on the other servers now. The API returns after most \
+                     servers have restarted.\n",
                 );
             }
             self.agree(&what)?;
-            certificate_renewal::renew_certificates(host, together).await?;
+            survey = local::run(RenewCertificates(restart), &self.reach.output, verbose).await?;
         }
-        let after = certificate_renewal::survey_certificates(host)?;
-        let hosts = vec![HostRenewal::from_survey(&after.node, &after, renew)];
-        Ok(RenewalReport { hosts })
+        let node = survey.node.to_string();
+        Ok(HostResult::new(
+            &node,
+            Renewal::outcome(Ok(survey), restart.is_some()),
+        ))
     }
 
     /// Says what is about to be done, and asks unless that was agreed to.
@@ -130,21 +117,5 @@ impl RenewCommand {
             return Ok(());
         }
         output::require_consent(what)
-    }
-
-    async fn renew_all(&self, remote: &RemoteHosts) -> Result<RenewalReport> {
-        let specs = remote.cluster.hosts.iter();
-        let survey = NodeJob::Certificates(CertificateJob::Survey);
-        let answers = remote.run_job_on_all(specs.clone(), &survey).await;
-        let surveyed = specs.zip(answers).map(|(spec, (_, answer))| SurveyedHost {
-            spec,
-            survey: parse_answer(answer),
-        });
-        let plan = RenewalPlan::new(surveyed.collect())?;
-        if !plan.is_empty() {
-            self.agree(&plan.describe())?;
-        }
-        let hosts = plan.carry_out(remote).await;
-        Ok(RenewalReport { hosts })
     }
 }

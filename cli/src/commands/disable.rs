@@ -5,15 +5,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::Role;
-use engine::{Error, Host, Result};
-use fleet::protocol::NodeJob;
+use engine::{EventReporter, Result};
+use fleet::rolling::{self, RollingHost as _, Strategy};
+use lifecycle::job::operator::{DisableUpdates, ReleaseHost};
+use lifecycle::operator_install::DisableResult;
 
 use super::args::ReachArgs;
+use crate::local;
 use crate::output::{self, ProgressDisplay};
-use crate::remote::{RemoteHosts, parse_answer};
-use crate::signals::stop_on_signal;
-use lifecycle::operator_install::{self, DisableResult};
+use crate::remote::RemoteHosts;
+use crate::rollout::SurveyedHost;
 
 /// Take the maintenance operator out of the cluster
 ///
@@ -56,71 +57,57 @@ impl DisableCommand {
             ))?;
         }
         let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
+        let now = self.now;
+        let (disable, release) = (
+            DisableUpdates { manifest, now },
+            ReleaseHost { stop_k3s: self.k3s },
+        );
         let done = match &remote {
-            Some(remote) => self.over_ssh(remote, manifest, &progress).await,
-            None => self.disable_here(manifest.as_deref(), &progress).await,
+            Some(remote) => disable_all(remote, &disable, &release, &progress.reporter()).await,
+            None => disable_here(disable, release, progress.reporter()).await,
         };
         progress.finish().await;
         self.reach.output.print(done, in_words)?;
         Ok(ExitCode::SUCCESS)
     }
+}
 
-    async fn disable_here(
-        &self,
-        manifest: Option<&str>,
-        progress: &ProgressDisplay,
-    ) -> Result<DisableResult> {
-        let mut host = Host::open(
-            progress.reporter(),
-            stop_on_signal()?,
-            operator_install::TIMEOUT,
-        )
+async fn disable_here(
+    disable: DisableUpdates,
+    release: ReleaseHost,
+    reporter: EventReporter,
+) -> Result<DisableResult> {
+    let mut done = local::run_with(disable, reporter.clone()).await?;
+    done.gone.extend(local::run_with(release, reporter).await?);
+    Ok(done)
+}
+
+async fn disable_all(
+    remote: &RemoteHosts,
+    disable: &DisableUpdates,
+    release: &ReleaseHost,
+    reporter: &EventReporter,
+) -> Result<DisableResult> {
+    let hosts = remote.survey(&remote.cluster.hosts).await?;
+    let mut done = remote
+        .run_on_a_server(|_| disable.clone(), reporter)
         .await?;
-        let mut done = operator_install::disable_updates(&mut host, manifest, self.now).await?;
-        done.gone
-            .extend(operator_install::release_host(&host, self.k3s).await?);
-        Ok(done)
-    }
-
-    /// Agents before servers: they have nobody to speak to otherwise.
-    async fn over_ssh(
-        &self,
-        remote: &RemoteHosts,
-        manifest: Option<String>,
-        progress: &ProgressDisplay,
-    ) -> Result<DisableResult> {
-        let disable = |_| NodeJob::Disable {
-            manifest: manifest.clone(),
-            now: self.now,
-        };
-        let mut done: DisableResult = parse_answer(
-            remote
-                .run_job_on_a_server(disable, &progress.reporter())
-                .await,
-        )?;
-        let (job, mut failed) = (NodeJob::Disabled { k3s: self.k3s }, Vec::new());
-        for role in [Role::Agent, Role::Server] {
-            for (host, answer) in remote
-                .run_job_on_all(remote.cluster.hosts.iter().filter(|h| h.role == role), &job)
-                .await
-            {
-                match parse_answer::<Vec<String>>(answer) {
-                    Ok(gone) => done
-                        .gone
-                        .extend(gone.iter().map(|g| format!("{host}: {g}"))),
-                    Err(e) => failed.push(format!("{host}: {}", e.chain())),
-                }
-            }
-        }
-        if failed.is_empty() {
-            return Ok(done);
-        }
-        Err(Error::failed(format!(
-            "the operator is gone, but these hosts could not be seen to:\n  {}",
-            failed.join("\n  ")
-        ))
-        .hint("run the same command again when they can be reached"))
-    }
+    let release = async |host: &SurveyedHost<'_>| {
+        let changes = remote.call(host.spec, release).await?.into_iter();
+        Ok(changes
+            .map(|change| format!("{}: {change}", host.name()))
+            .collect::<Vec<_>>())
+    };
+    let outcomes = remote
+        .rollout(Strategy::Teardown)
+        .run(&hosts, release)
+        .await;
+    let released = rolling::require_all(outcomes).map_err(|e| {
+        e.within("the operator is uninstalled, but some hosts were not restored")
+            .hint("run the same command again when the hosts are reachable")
+    })?;
+    done.gone.extend(released.concat());
+    Ok(done)
 }
 
 fn in_words(done: &DisableResult) -> String {

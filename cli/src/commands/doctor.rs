@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use cluster::TcpPort;
 use cluster::file::HostSpec;
-use engine::{Context as _, Error, Result};
-use fleet::protocol::{self, FromNode, HostExamination, NodeJob, ProbeAnswer, ToNode};
+use cluster::{HostOptions, TcpPort};
+use engine::{Error, Result};
+use fleet::protocol::{self, FromNode, HostExamination, ProbeAnswer, ToNode};
 use fleet::session::{SessionInput, run_session};
 use futures::future::join_all;
 use lifecycle::doctor::{
@@ -130,7 +130,7 @@ impl DoctorCommand {
             let (common, target, job) = (
                 remote.common.clone(),
                 remote.ssh_target(host),
-                NodeJob::Doctor(Box::new(self.doctor_job(remote, host, password.clone()))),
+                remote.request(&self.doctor_job(remote, host, password.clone()))?,
             );
             talks.spawn(async move {
                 run_session(&common, &target, job, heard, |input| drop(said.send(input))).await;
@@ -148,8 +148,7 @@ impl DoctorCommand {
                 finding,
             };
             let understood = answer.and_then(|said| {
-                let findings: Vec<DoctorFinding> = serde_json::from_value(said.findings.clone())
-                    .context("its findings are not understood")?;
+                let findings: Vec<DoctorFinding> = said.findings.decode()?;
                 Ok((said, findings))
             });
             match understood {
@@ -229,6 +228,7 @@ impl DoctorCommand {
             port: remote.cluster.port,
             interface: host.interface.clone(),
             node_ip: host.node_ip,
+            k3s_args: HostOptions::from_spec(&remote.cluster, host).k3s_args,
             password,
         }
     }

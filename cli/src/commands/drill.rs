@@ -84,6 +84,7 @@ impl DrillCommand {
             output::require_terminal()?;
         }
         let remote = RemoteHosts::load(&self.file, &self.connect, true)?;
+        remote.survey(&remote.cluster.hosts).await?;
         let progress = ProgressDisplay::start(None, verbose > 0, false);
         let agree = |holder: &str| {
             self.yes || output::ask_yes_no(&self.confirm_question(&remote, holder)).unwrap_or(false)

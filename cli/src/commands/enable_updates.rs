@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use cluster::SshHost;
-use cluster::file::HostSpec;
-use engine::{Error, EventReporter, Host, Result, RunEvent, StepOutcome};
-use fleet::protocol::{EnableUpdatesJob, NodeJob};
+use engine::{Error, EventReporter, Result, RunEvent, StepOutcome};
+use lifecycle::job::operator::{EnableUpdates, InstallImage};
 
 use super::args::{ReachArgs, parse_duration};
+use crate::local;
 use crate::output::{self, ProgressDisplay};
-use crate::remote::{ConnectArgs, RemoteHosts, parse_answer};
-use crate::signals::stop_on_signal;
+use crate::remote::{ConnectArgs, RemoteHosts};
+use crate::rollout::SurveyedHost;
 use crate::upstream_cluster::upstream_hosts;
-use lifecycle::operator_install::{self, EnableResult, PlansRequest};
+use lifecycle::operator_install::{EnableResult, PlansRequest};
 use updates::{PlanNamespace, upgrade_plan};
 
 /// Bring the maintenance operator into the cluster, which keeps its nodes patched
@@ -93,25 +93,16 @@ impl EnableUpdatesCommand {
             None => PlansRequest::Unchanged,
         };
         let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
-        let done = if let Some(remote) = &remote {
-            let wish = EnableUpdatesJob {
-                manifest,
-                update_manager,
-                plans: plans.to_wire(),
-                timeout_s: self.timeout.as_secs().max(1),
-                goes_on: false,
-            };
-            over_ssh(remote, wish, &progress.reporter()).await
-        } else {
-            let host = Host::open(progress.reporter(), stop_on_signal()?, self.timeout).await?;
-            operator_install::enable_updates(
-                &host,
-                manifest.as_deref(),
-                update_manager.as_deref(),
-                &plans,
-                false,
-            )
-            .await
+        let job = EnableUpdates {
+            plans,
+            manifest,
+            update_manager,
+            timeout: self.timeout,
+            resumed: false,
+        };
+        let done = match &remote {
+            Some(remote) => over_ssh(remote, job, &progress.reporter()).await,
+            None => local::run_with(job, progress.reporter()).await,
         };
         progress.finish().await;
         self.reach.output.print(done, in_words)?;
@@ -121,37 +112,33 @@ impl EnableUpdatesCommand {
 
 async fn over_ssh(
     remote: &RemoteHosts,
-    wish: EnableUpdatesJob,
+    job: EnableUpdates,
     reporter: &EventReporter,
 ) -> Result<EnableResult> {
-    // an operator of somebody else's has an image of its own
-    if wish.manifest.is_none() {
-        put_images(remote, reporter).await?;
+    let hosts = remote.survey(&remote.cluster.hosts).await?;
+    // A custom manifest has its own image.
+    if job.manifest.is_none() {
+        put_images(remote, &hosts, reporter).await?;
     }
-    parse_answer(
-        remote
-            .run_job_on_a_server(
-                |goes_on| {
-                    NodeJob::EnableUpdates(EnableUpdatesJob {
-                        goes_on,
-                        ..wish.clone()
-                    })
-                },
-                reporter,
-            )
-            .await,
-    )
+    let job = |resumed| EnableUpdates {
+        resumed,
+        ..job.clone()
+    };
+    remote.run_on_a_server(job, reporter).await
 }
 
-/// Puts the operator's image on every host.
-async fn put_images(remote: &RemoteHosts, reporter: &EventReporter) -> Result<()> {
-    let hosts = &remote.cluster.hosts;
+/// Installs the operator's image on every host.
+async fn put_images(
+    remote: &RemoteHosts,
+    hosts: &[SurveyedHost<'_>],
+    reporter: &EventReporter,
+) -> Result<()> {
     let all =
         futures::future::join_all(hosts.iter().map(|host| put_image(remote, host, reporter))).await;
     let failed: Vec<_> = hosts
         .iter()
         .zip(all)
-        .filter_map(|(host, put)| Some(format!("{}: {}", host.host, put.err()?.chain())))
+        .filter_map(|(host, put)| Some(format!("{}: {}", host.spec.host, put.err()?.chain())))
         .collect();
     if failed.is_empty() {
         return Ok(());
@@ -164,19 +151,16 @@ async fn put_images(remote: &RemoteHosts, reporter: &EventReporter) -> Result<()
 }
 
 /// Puts the operator's image on one host, and reports that as a step.
-async fn put_image(remote: &RemoteHosts, host: &HostSpec, reporter: &EventReporter) -> Result<()> {
+async fn put_image(
+    remote: &RemoteHosts,
+    host: &SurveyedHost<'_>,
+    reporter: &EventReporter,
+) -> Result<()> {
+    host.reached()?;
+    let host = host.spec;
     let (step, began) = (format!("operator image on {}", host.host), Instant::now());
-    let new: bool = parse_answer(
-        remote
-            .run_job(
-                host,
-                NodeJob::Image {
-                    runtime: host.runtime,
-                },
-                &EventReporter::default(),
-            )
-            .await,
-    )?;
+    let runtime = host.runtime;
+    let new = remote.call(host, &InstallImage { runtime }).await?;
     let outcome = if new {
         StepOutcome::Changed
     } else {

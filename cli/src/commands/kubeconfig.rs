@@ -6,8 +6,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use cluster::{HostSpec, Role};
-use engine::{Context as _, Error, EventReporter, Result, read_optional};
-use fleet::protocol::{self, NodeJob};
+use engine::{Error, ErrorReason, Result, read_optional};
+use fleet::protocol;
+use lifecycle::job::cluster::GetKubeconfig;
 
 use crate::kubeconfig::{AdminAccess, EntryName, MergeChange, StoreResult, store_kubeconfig};
 use crate::remote::{ConnectArgs, RemoteHosts};
@@ -110,18 +111,13 @@ pub async fn admin_of_a_server(
 ) -> Result<(AdminAccess, &HostSpec)> {
     let mut failures = Vec::new();
     for server in remote.cluster.servers() {
-        let answer = remote
-            .run_job(server, NodeJob::Kubeconfig, &EventReporter::default())
-            .await;
-        match answer.and_then(|v| {
-            serde_json::from_value::<protocol::KubeconfigAnswer>(v)
-                .context("its answer is not understood")
-        }) {
+        match remote.call(server, &GetKubeconfig).await {
             Ok(protocol::KubeconfigAnswer { text, vip, port }) => {
                 let name = name.unwrap_or_else(|| EntryName::of_vip(vip.addr()));
                 let access = AdminAccess::parse(&text.0, vip.api_url(port), name)?;
                 return Ok((access, server));
             }
+            Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
             Err(e) => failures.push(format!("{}: {}", server.host, e.chain())),
         }
     }

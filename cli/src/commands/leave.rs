@@ -4,15 +4,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use engine::{Host, Result, UndoneChange};
-use fleet::protocol::LeaveOptions;
-use serde::Serialize;
+use engine::Result;
+use lifecycle::job::removal::LeaveCluster;
+use lifecycle::node_removal::RemovalOptions;
 
 use super::args::parse_duration;
 use super::reset::in_words;
-use crate::output::{self, OutputArgs, ProgressDisplay};
-use crate::signals::stop_on_signal;
-use lifecycle::node_removal::{self, SLACK};
+use crate::local;
+use crate::output::{self, OutputArgs};
 
 /// Take this server out of its cluster
 ///
@@ -45,18 +44,12 @@ pub struct RemovalArgs {
     pub packages: bool,
 }
 
-#[derive(Debug, Serialize)]
-struct LeaveResult {
-    done: Vec<String>,
-    undone: Vec<UndoneChange>,
-}
-
 impl RemovalArgs {
-    /// For the other side.
-    pub fn removal_options(&self) -> LeaveOptions {
-        LeaveOptions {
+    /// Returns the options for the removal jobs.
+    pub fn removal_options(&self) -> RemovalOptions {
+        RemovalOptions {
             force: self.force,
-            timeout_s: self.timeout.as_secs().max(1),
+            timeout: self.timeout,
             packages: self.packages,
         }
     }
@@ -69,22 +62,8 @@ impl LeaveCommand {
                 "This takes this host out of its cluster and undoes what smartup did here.\n",
             )?;
         }
-        let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);
-        let mut host = Host::open(
-            progress.reporter(),
-            stop_on_signal()?,
-            self.how.timeout + SLACK,
-        )
-        .await?;
-        let done = node_removal::leave_cluster(
-            &mut host,
-            self.how.removal_options().into(),
-            self.how.packages,
-        )
-        .await;
-        drop(host);
-        progress.finish().await;
-        let departure = done.map(|(done, undone)| LeaveResult { done, undone });
+        let job = LeaveCluster(self.how.removal_options());
+        let departure = local::run(job, &self.output, verbose).await;
         self.output.print(departure, |all| {
             format!("{}\n{}", all.done.join("\n"), in_words(&all.undone))
         })?;

@@ -74,14 +74,13 @@ async fn set_up(
         RunMode::Apply
     };
     let mut run = StepRun::new(&host, mode, parts.total());
-    run.run_part(&parts.prepare).await?;
     let disruption = if args.dry_run {
         Disruption::without_lease(&setup.membership)
     } else {
-        Disruption::begin_start(&host, &setup.membership, &parts.start).await?
+        Disruption::begin_setup(&host, &setup.membership, &parts).await?
     };
     let done = async {
-        for part in parts.all().into_iter().skip(1) {
+        for part in parts.all() {
             run.run_part(part).await?;
         }
         Ok(())
@@ -89,7 +88,7 @@ async fn set_up(
     .await;
     disruption.end(&host, done).await?;
     let summary = run.summary();
-    Ok((setup, host.facts.hostname.clone(), summary))
+    Ok((setup, host.facts.node_name()?.to_string(), summary))
 }
 
 /// The last of the events, as `smartup apply` has one for each host.

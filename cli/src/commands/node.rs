@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use lifecycle::remote_job;
+use lifecycle::job;
 
 /// Do a job that another host's smartup sends on stdin (for `smartup apply`)
 #[derive(Debug, Args)]
@@ -15,6 +15,6 @@ pub struct NodeCommand {
 
 impl NodeCommand {
     pub async fn run(self) -> ExitCode {
-        remote_job::run_remote_job(self.sent_by.as_deref()).await
+        job::serve_job(self.sent_by.as_deref()).await
     }
 }

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use engine::StateChange;
-use fleet::orchestrator::{HostEnd, Orchestrator};
+use fleet::orchestrator::{HostEnd, RunResults};
 
 use super::apply::{causes_in_words, count_ends, end_in_words, unlisted_nodes_in_words};
 use crate::output::MultiHostProgress;
@@ -32,32 +32,32 @@ struct ChangedHost<'a> {
 /// The plan for a file: counts, a table of the hosts, what keeps some from being changed, and each
 /// host's changes to be opened.
 pub fn plan_as_markdown(
-    orchestrator: &Orchestrator,
+    results: &RunResults<'_>,
     hosts: &MultiHostProgress,
     file: &Path,
 ) -> String {
     let mut parts = vec![
-        count_ends(orchestrator),
-        cut_lines(&host_table(orchestrator), MAX_PART),
+        count_ends(results),
+        cut_lines(&host_table(results), MAX_PART),
     ];
-    let causes = causes_in_words(orchestrator).join("\n");
+    let causes = causes_in_words(results).join("\n");
     if !causes.is_empty() {
         parts.push(fenced("", &cut_lines(&causes, MAX_PART)));
     }
-    let unlisted = unlisted_nodes_in_words(orchestrator, file).join("\n");
+    let unlisted = unlisted_nodes_in_words(results, file).join("\n");
     let unlisted = (!unlisted.is_empty()).then(|| fenced("", &cut_lines(&unlisted, MAX_UNLISTED)));
     let taken: usize = parts.iter().chain(&unlisted).map(|p| p.len() + 2).sum();
     parts.extend(fit_changes(
-        &changed_hosts(orchestrator, hosts),
+        &changed_hosts(results, hosts),
         MAX_LENGTH.saturating_sub(taken),
     ));
     parts.extend(unlisted);
     parts.join("\n\n")
 }
 
-fn host_table(orchestrator: &Orchestrator) -> String {
+fn host_table(results: &RunResults<'_>) -> String {
     let mut rows = vec!["| host | role | outcome |\n|---|---|---|".to_owned()];
-    for (_, listed, end) in orchestrator.host_ends() {
+    for (_, listed, end) in results.hosts.iter().copied() {
         rows.push(format!(
             "| `{}` | {} | {} |",
             listed.name,
@@ -69,17 +69,21 @@ fn host_table(orchestrator: &Orchestrator) -> String {
 }
 
 fn changed_hosts<'a>(
-    orchestrator: &'a Orchestrator,
+    results: &'a RunResults<'_>,
     hosts: &'a MultiHostProgress,
 ) -> Vec<ChangedHost<'a>> {
-    let changed = orchestrator.host_ends().filter_map(|(host, listed, end)| {
-        let steps = hosts.changes().get(&host)?;
-        matches!(end, Some(HostEnd::WouldChange)).then(|| ChangedHost {
-            name: &listed.name,
-            role: listed.role.in_file(listed.witness),
-            changes: steps.iter().flat_map(|(_, changes)| changes).collect(),
-        })
-    });
+    let changed = results
+        .hosts
+        .iter()
+        .copied()
+        .filter_map(|(host, listed, end)| {
+            let steps = hosts.changes().get(&host)?;
+            matches!(end, Some(HostEnd::WouldChange)).then(|| ChangedHost {
+                name: &listed.name,
+                role: listed.role.in_file(listed.witness),
+                changes: steps.iter().flat_map(|(_, changes)| changes).collect(),
+            })
+        });
     changed.collect()
 }
 
@@ -167,6 +171,8 @@ mod tests {
     use fleet::orchestrator::ListedHost;
     use proptest::prelude::*;
 
+    use fleet::orchestrator::Orchestrator;
+
     use super::*;
 
     /// A plan of hosts that would have these changes; of those without, `h0` fails.
@@ -198,7 +204,7 @@ mod tests {
             let (outcome, took) = (StepOutcome::WouldChange, Duration::ZERO);
             hosts.add_step(&mut orchestrator, host, "step", outcome, changes, took);
         }
-        plan_as_markdown(&orchestrator, &hosts, Path::new("cluster.yaml"))
+        plan_as_markdown(&orchestrator.results(), &hosts, Path::new("cluster.yaml"))
     }
 
     fn change(what: &str, diff: &str) -> StateChange {

@@ -3,17 +3,19 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use engine::{Error, EventReporter, Host, Result};
-use fleet::protocol::RemovalPart;
+use cluster::{HostSpec, Role};
+use engine::{Error, EventReporter, Result};
+use lifecycle::job::removal::RemoveNode;
+use lifecycle::node_removal::RemovalPart;
 use serde::Serialize;
 
 use super::args::ReachArgs;
 use super::leave::RemovalArgs;
 use crate::host_removal::{DepartingHost, remove_host};
+use crate::local;
 use crate::output::{self, ProgressDisplay};
 use crate::remote::RemoteHosts;
-use crate::signals::stop_on_signal;
-use lifecycle::node_removal::{self, SLACK};
+use crate::rollout::SurveyedHost;
 
 /// Take a host out of the cluster, also one that is dead for ever
 ///
@@ -69,17 +71,15 @@ impl RemoveCommand {
     }
 
     async fn remove_here(&self, reporter: EventReporter) -> Result<Vec<String>> {
-        let host = Host::open(reporter, stop_on_signal()?, self.how.timeout + SLACK).await?;
-        let mut done = node_removal::remove_node(
-            &host,
-            std::slice::from_ref(&self.host),
-            self.how.removal_options().into(),
-            RemovalPart::All,
-        )
-        .await?;
+        let job = RemoveNode {
+            called: vec![self.host.clone()],
+            options: self.how.removal_options(),
+            part: RemovalPart::All,
+        };
+        let mut done = local::run_with(job, reporter).await?;
         if !done.is_empty() {
             done.push(format!(
-                "If {} lives, undo there what smartup did: smartup reset",
+                "If {} is still running, run `smartup reset --removed` on that host.",
                 self.host
             ));
         }
@@ -92,11 +92,18 @@ impl RemoveCommand {
         reporter: &EventReporter,
     ) -> Result<Vec<String>> {
         let mut called = vec![self.host.clone()];
-        let mut hosts = remote.cluster.hosts.iter();
-        let reached = match hosts.find(|h| h.host.as_str() == self.host) {
-            Some(spec) => {
+        let is_departing = |host: &HostSpec| host.host.as_str().eq_ignore_ascii_case(&self.host);
+        let involved = remote.cluster.hosts.iter();
+        let involved = involved.filter(|host| host.role == Role::Server || is_departing(host));
+        let mut hosts = remote.survey(involved).await?.into_iter();
+        let reached = match hosts.find(|host| is_departing(host.spec)) {
+            Some(SurveyedHost { spec, info }) => {
                 called.extend(spec.node_ip.map(|a| a.to_string()));
-                remote.check_reachable(spec).await.map(|()| spec.clone())
+                match info {
+                    // A host that accepts logins must not be treated as dead.
+                    Err(e) if remote.check_reachable(spec).await.is_err() => Err(e),
+                    _ => Ok(spec.clone()),
+                }
             }
             None => Err(Error::failed("it is not in the file")),
         };

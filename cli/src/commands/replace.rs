@@ -1,5 +1,6 @@
 //! `smartup replace`: a new host comes into the cluster in the place of an old one.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,12 +8,13 @@ use std::process::ExitCode;
 use clap::Args;
 use cluster::{ClusterSpec, HostSpec, SshHost};
 use engine::{Context as _, Error, Result};
-use fleet::protocol::HostIdentity;
+use k3s::NodeInfo;
+use lifecycle::job::host::HostInfo;
 use serde::Serialize;
 
 use super::apply::set_up_hosts;
 use super::leave::RemovalArgs;
-use crate::cluster_nodes::{SeenNode, ask_node_name, identify_host, list_nodes, wait_until_ready};
+use crate::cluster_nodes::{ask_node_name, identify_host, list_nodes, wait_until_ready};
 use crate::host_removal::{DepartingHost, remove_host};
 use crate::input::{invalid_file, read_file};
 use crate::output::{self, OutputArgs, ProgressDisplay};
@@ -67,6 +69,12 @@ impl ReplaceCommand {
             // what cannot be written is said before anything is changed
             self.edited_file()?;
         }
+        let involved = remote
+            .cluster
+            .servers()
+            .chain([&replacement.old, &replacement.new]);
+        let involved: BTreeMap<&str, _> = involved.map(|host| (host.host.as_str(), host)).collect();
+        remote.survey(involved.into_values()).await?;
         let node = find_node(&remote, &replacement.old).await?;
         if let Some(node) = &node {
             replacement.old.role = node.role;
@@ -112,7 +120,7 @@ impl ReplaceCommand {
         &self,
         remote: &RemoteHosts,
         replacement: &HostReplacement,
-        node: Option<SeenNode>,
+        node: Option<NodeInfo>,
         only: &[String],
         verbose: u8,
     ) -> Result<Vec<String>> {
@@ -122,7 +130,8 @@ impl ReplaceCommand {
             is_written,
         } = replacement;
         set_up_hosts(remote, only, &self.output, verbose).await?;
-        wait_until_ready(remote, &[ask_node_name(remote, new).await?]).await?;
+        let new_node = ask_node_name(remote, new).await?;
+        wait_until_ready(remote, std::slice::from_ref(&new_node)).await?;
         let mut done = vec![format!("{} is in the cluster", new.host)];
         if !is_written {
             self.write_file(&self.edited_file()?)?;
@@ -132,6 +141,14 @@ impl ReplaceCommand {
                 new.host,
                 old.host
             ));
+        }
+        if node.as_ref().is_some_and(|node| new_node == node.name) {
+            // The old Node was removed as stale, and the name now belongs to the new host.
+            done.push(format!(
+                "{} was not changed; run `smartup reset --removed` there",
+                old.host
+            ));
+            return Ok(done);
         }
         let mut called = vec![old.host.to_string()];
         called.extend(node.map(|node| node.name));
@@ -274,7 +291,7 @@ async fn has_to_know_new(remote: &RemoteHosts, replacement: &HostReplacement) ->
     }
     // run again: the new one has joined, and the old one may have left in part
     if let Ok(name) = ask_node_name(remote, new).await
-        && list_nodes(remote).await?.iter().any(|n| n.name == name)
+        && list_nodes(remote).await?.iter().any(|n| name == n.name)
     {
         return Ok(false);
     }
@@ -299,21 +316,25 @@ async fn has_to_know_new(remote: &RemoteHosts, replacement: &HostReplacement) ->
 /// # Errors
 /// Refused when the old host is in another cluster; when it does not say what it is, and no node is
 /// called like it.
-async fn find_node(remote: &RemoteHosts, old: &HostSpec) -> Result<Option<SeenNode>> {
+async fn find_node(remote: &RemoteHosts, old: &HostSpec) -> Result<Option<NodeInfo>> {
     let nodes = list_nodes(remote).await?;
     let silence = match identify_host(remote, old).await {
-        Ok(HostIdentity {
-            name,
-            member: Some(_),
+        Ok(HostInfo {
+            member: Some(member),
             ..
-        }) => return Ok(nodes.into_iter().find(|n| n.name == name)),
+        }) => {
+            let is_own = |node: &NodeInfo| member.node.as_ref().is_some_and(|n| *n == node.name);
+            return Ok(nodes.into_iter().find(is_own));
+        }
         // it has left; its node may still be there
         Ok(_) => None,
         Err(e) if remote.check_reachable(old).await.is_err() => Some(e),
         Err(e) => return Err(e),
     };
     let address = old.addr().map(|a| a.to_string());
-    let of_name = nodes.iter().find(|n| n.name == old.host.as_str());
+    let of_name = nodes
+        .iter()
+        .find(|n| n.name.eq_ignore_ascii_case(old.host.as_str()));
     let node = of_name.or_else(|| nodes.iter().find(|n| Some(&n.address) == address.as_ref()));
     match (node, silence) {
         (None, Some(e)) => Err(Error::failed(format!(

@@ -1,38 +1,41 @@
 //! `smartup reset`: undoes what smartup did, here or on all hosts of a file.
 
-use std::path::Path;
+use std::cell::RefCell;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clap::Args;
 use cluster::Role;
-use cluster::file::HostSpec;
-use engine::{EventReporter, Host, HostLock, Result, UndoneChange, UndoneHow};
+use engine::{Error, EventReporter, Host, Result, UndoneChange, UndoneHow};
 use fleet::apply::HostNews;
-use fleet::orchestrator::{HostEnd, HostId};
-use fleet::protocol::NodeJob;
-use lifecycle::reset::{check_departure, describe_change, reset_host, undo_changes};
+use fleet::orchestrator::HostEnd;
+use fleet::rolling::{RollingHost as _, Strategy};
+use lifecycle::Membership;
+use lifecycle::job::cluster::ListNodes;
+use lifecycle::job::removal::ResetHost;
+use lifecycle::reset::{ResetMode, check_departure, describe_change};
 use serde::Serialize;
+use tokio_util::sync::CancellationToken;
 
 use super::args::ReachArgs;
 use crate::exit::report_code;
-use crate::output::{self, MultiHostProgress, ProgressDisplay};
-use crate::remote::{RemoteHosts, parse_answer};
-use crate::signals::stop_on_signal;
-use lifecycle::Membership;
+use crate::local;
+use crate::output::{self, MultiHostProgress};
+use crate::remote::RemoteHosts;
+use crate::rollout::{HostResult, SurveyedHost};
 
 /// Revert smartup's changes on this host, or with -f on all hosts
 ///
 /// Stops the services that smartup started, restores or removes its files, and reverts its firewall
 /// rules and kernel settings. Removes the pods and data of k3s if smartup set up k3s. Files that
 /// were edited since are kept and listed. Packages remain installed unless you pass --packages.
-/// With -f, agent nodes are reset first and the first server last.
+/// With -f, agent nodes are reset first, and the server that holds the VIP is reset last.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
     smartup reset --yes\n  \
     smartup reset --yes --packages\n  \
     smartup reset -f cluster.yaml")]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a flag")]
 pub struct ResetCommand {
     /// Do not ask
     #[arg(long)]
@@ -43,16 +46,16 @@ pub struct ResetCommand {
     /// Also when etcd loses its quorum by it: the cluster is given up
     #[arg(long, conflicts_with = "file")]
     force: bool,
+    /// The host was removed from its cluster: also keep an adopted k3s stopped, and delete its data
+    #[arg(long, conflicts_with_all = ["file", "force"])]
+    removed: bool,
     #[command(flatten)]
     reach: ReachArgs,
 }
 
-/// Report of one host of several: what was undone, or why not.
+/// The result of a reset on one host of several.
 #[derive(Debug, Serialize)]
 struct ResetReport {
-    host: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
     undone: Vec<UndoneChange>,
 }
 
@@ -64,10 +67,10 @@ impl ResetCommand {
         }
     }
 
-    /// Agents first; then the servers one by one, the one that the file has first as the last.
     async fn reset_all(&self, remote: &RemoteHosts, verbose: u8) -> Result<ExitCode> {
-        let hosts = &remote.cluster.hosts;
-        let names: Vec<String> = hosts.iter().map(|h| h.host.to_string()).collect();
+        let hosts = remote.survey(&remote.cluster.hosts).await?;
+        refuse_unlisted_servers(remote, &hosts).await?;
+        let names: Vec<String> = hosts.iter().map(|host| host.name().to_owned()).collect();
         if !self.yes {
             output::require_consent(&format!(
                 "This undoes what smartup did on {}, with the cluster and its data: {}\n",
@@ -75,134 +78,104 @@ impl ResetCommand {
                 names.join(", ")
             ))?;
         }
-        let shown = Arc::new(Mutex::new(MultiHostProgress::new(
-            names,
-            self.reach.output.events,
-            verbose > 0,
-        )));
-        let reset = async |id: HostId, host: &HostSpec| {
-            let (shown, of_host) = (&shown, shown.clone());
-            let reporter = EventReporter::new(move |event| {
-                lock_progress(&of_host).handle_news(id, &HostNews::Event(&event));
-            });
-            let answer = parse_answer::<Vec<UndoneChange>>(
-                remote
-                    .run_job(
-                        host,
-                        NodeJob::Reset {
-                            packages: self.packages,
-                        },
-                        &reporter,
-                    )
-                    .await,
-            );
-            let (end, undone) = match answer {
-                Ok(undone) => (HostEnd::Changed, undone),
-                Err(error) => (
-                    HostEnd::Failed {
-                        error,
-                        unknown: false,
-                    },
-                    Vec::new(),
-                ),
+        let events = self.reach.output.events;
+        let progress = RefCell::new(MultiHostProgress::new(names, events, verbose > 0));
+        let job = self.job(ResetMode::Force);
+        let reset = async |host: &SurveyedHost<'_>| {
+            let show =
+                |news: &HostNews<'_>| progress.borrow_mut().handle_news_of(host.name(), news);
+            let undone = match host.reached() {
+                Ok(_) => remote.run_watched(host.spec, &job, show).await,
+                Err(error) => Err(error),
             };
-            lock_progress(shown).handle_news(id, &HostNews::Ended(&end));
-            ResetReport::new(host, &end, undone)
+            let end = undone
+                .as_ref()
+                .map_or_else(HostEnd::from_error, |_| HostEnd::Changed);
+            show(&HostNews::Ended(&end));
+            undone.map(|undone| ResetReport { undone })
         };
-        let mut reports = futures::future::join_all(
-            hosts_of_role(hosts, Role::Agent).map(|(id, host)| reset(id, host)),
-        )
-        .await;
-        for (id, host) in hosts_of_role(hosts, Role::Server).rev() {
-            reports.push(reset(id, host).await);
-        }
-        lock_progress(&shown).finish();
-        let good = reports.iter().all(|r| r.error.is_none());
-        self.reach.output.print(Ok(reports), |all| {
-            all.iter()
-                .map(ResetReport::in_words)
-                .collect::<Vec<_>>()
-                .join("\n")
+        let outcomes = remote.rollout(Strategy::Teardown).run(&hosts, reset).await;
+        progress.borrow_mut().finish();
+        let results = HostResult::from_outcomes(outcomes);
+        let succeeded = HostResult::all_succeeded(&results);
+        self.reach.output.print(Ok(results), |all| {
+            HostResult::describe_all(all, ResetReport::in_words)
         })?;
-        Ok(report_code(good))
+        Ok(report_code(succeeded))
     }
 
     async fn reset_here(self, verbose: u8) -> Result<ExitCode> {
-        let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
-        let host = Host::open(
-            progress.reporter(),
-            stop_on_signal()?,
-            Duration::from_secs(300),
-        )
-        .await?;
-        let done = self.ask_and_undo(&host).await;
-        drop(host);
-        progress.finish().await;
+        let done = self.confirm_and_reset(verbose).await;
         self.reach.output.print(done, |all| in_words(all))?;
         Ok(ExitCode::SUCCESS)
     }
 
-    async fn ask_and_undo(&self, host: &Host) -> Result<Vec<UndoneChange>> {
+    async fn confirm_and_reset(&self, verbose: u8) -> Result<Vec<UndoneChange>> {
+        let (quiet, stop) = (EventReporter::default(), CancellationToken::new());
+        let host = Host::open(quiet, stop, Duration::ZERO).await?;
         if host.journal.entries().is_empty() {
-            host.reporter
-                .warn("smartup has changed nothing on this host", None);
+            anstream::eprintln!("warning: smartup has changed nothing on this host");
         } else {
             if !self.force {
-                check_departure(host).await?;
+                check_departure(&host).await?;
             }
             if !self.yes {
-                confirm_reset(host)?;
+                confirm_reset(&host)?;
             }
         }
-        if !self.force {
-            return reset_host(host, self.packages).await;
-        }
-        let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-        undo_changes(host, self.packages, &lock).await
+        let mode = if self.force {
+            ResetMode::Force
+        } else if self.removed {
+            ResetMode::Removed
+        } else {
+            ResetMode::KeepQuorum
+        };
+        local::run(self.job(mode), &self.reach.output, verbose).await
+    }
+
+    fn job(&self, mode: ResetMode) -> ResetHost {
+        let packages = self.packages;
+        ResetHost { packages, mode }
     }
 }
 
-/// Hosts of one role, by their places in the file.
-fn hosts_of_role(
-    hosts: &[HostSpec],
-    role: Role,
-) -> impl DoubleEndedIterator<Item = (HostId, &HostSpec)> {
-    hosts
-        .iter()
-        .enumerate()
-        .filter(move |(_, h)| h.role == role)
-}
-
-fn lock_progress(hosts: &Mutex<MultiHostProgress>) -> MutexGuard<'_, MultiHostProgress> {
-    hosts.lock().unwrap_or_else(PoisonError::into_inner)
+/// Refuses to reset servers while the cluster has a running server that cluster.yaml does not list.
+/// The remaining servers could lose their quorum.
+async fn refuse_unlisted_servers(remote: &RemoteHosts, hosts: &[SurveyedHost<'_>]) -> Result<()> {
+    let servers = hosts.iter().filter(|host| host.role() == Role::Server);
+    if servers.clone().any(|server| server.info.is_err()) {
+        // An unreachable server could be any node.
+        return Ok(());
+    }
+    let lists = remote
+        .call_all(servers.map(|server| server.spec), &ListNodes)
+        .await;
+    let nodes = lists.into_iter().find_map(|(_, nodes)| nodes.ok());
+    let is_listed = |name: &String, address: &String| {
+        hosts.iter().flat_map(|host| &host.info).any(|info| {
+            info.node.as_ref().is_some_and(|node| node == name)
+                || info.addresses.iter().any(|own| own.to_string() == *address)
+        })
+    };
+    let mut nodes = nodes.into_iter().flatten();
+    match nodes.find(|n| n.role == Role::Server && n.is_ready() && !is_listed(&n.name, &n.address))
+    {
+        Some(node) => Err(Error::refused(format!(
+            "{} is a running server of this cluster, but cluster.yaml does not list it",
+            node.name
+        ))
+        .hint(
+            "to delete the cluster, add the server to cluster.yaml. To remove single hosts, run \
+             `smartup remove -f FILE HOST`",
+        )),
+        None => Ok(()),
+    }
 }
 
 impl ResetReport {
-    fn new(host: &HostSpec, end: &HostEnd, undone: Vec<UndoneChange>) -> Self {
-        let error = if let HostEnd::Failed { error, .. } = end {
-            Some(error.chain())
-        } else {
-            None
-        };
-        Self {
-            host: host.host.to_string(),
-            error,
-            undone,
-        }
-    }
-
     fn in_words(&self) -> String {
-        let mut text = match &self.error {
-            Some(why) => format!("{}: {why}", self.host),
-            None => format!(
-                "{}: {} undone",
-                self.host,
-                cluster::pluralize(
-                    filter_changes(&self.undone, UndoneHow::Undone).count(),
-                    "change"
-                )
-            ),
-        };
+        let count = filter_changes(&self.undone, UndoneHow::Undone).count();
+        let mut text = format!("{} undone", cluster::pluralize(count, "change"));
         for kept in self.undone.iter().filter(|u| u.how == UndoneHow::Kept) {
             text.push_str("\n  kept: ");
             text.push_str(&kept.what);
@@ -214,8 +187,7 @@ impl ResetReport {
 fn confirm_reset(host: &Host) -> Result<()> {
     let entries = host.journal.entries();
     let mut text = format!(
-        "This takes {} from the cluster and undoes {}:\n",
-        host.facts.hostname,
+        "This removes this host from the cluster and reverts {}:\n",
         cluster::pluralize(entries.len(), "change")
     );
     for entry in entries.iter().rev() {

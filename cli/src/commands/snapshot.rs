@@ -12,29 +12,32 @@ use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand};
 use cluster::file::HostSpec;
 use cluster::{AgeRecipient, JoinTicket, JoinToken, Role};
-use engine::{Context as _, Error, EventReporter, Host, Result};
-use fleet::protocol::{NodeJob, WireSecret};
-use fleet::snapshot::SnapshotJob;
+use engine::{Context as _, Error, Result};
+use fleet::protocol::WireSecret;
+use jiff::Timestamp;
 use k3s::{EtcdSnapshot, SnapshotName};
-use lifecycle::format_table;
+use lifecycle::job::snapshot::{
+    BackUp, ExamineRestore, ListSnapshots, RejoinCluster, RestoreSnapshot, SaveSnapshot,
+    StopForRestore,
+};
 use lifecycle::snapshot::store::StoredName;
 use lifecycle::snapshot::{
-    self, BackupReport, FoundSnapshot, ListedSnapshot, RestoreResult, RestoreState, TokenKeeping,
+    self, BackupReport, FoundSnapshot, ListedSnapshot, RestoreResult, TokenKeeping,
 };
+use lifecycle::{age, format_table};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::apply::set_up_hosts;
 use super::args::{ReachArgs, parse_duration};
-use crate::output::{self, OutputArgs, ProgressDisplay};
-use crate::remote::{RemoteHosts, at_host, parse_answer};
+use crate::local;
+use crate::output::{self, OutputArgs};
+use crate::remote::RemoteHosts;
+use crate::restore::{ClusterRestore, wire_token};
 use crate::restore_plan::{
-    RestoreCandidate, RestorePlan, RestoreTarget, describe_loss, reported_state,
+    RestoreCandidate, RestorePlan, RestoreTarget, check_origin, describe_loss, reported_state,
 };
 use crate::signals::stop_on_signal;
 use crate::stored_snapshots::{FetchedSnapshot, list_stores};
-use lifecycle::age;
 
 /// Save the cluster's data, and bring it back after a disaster
 ///
@@ -93,6 +96,9 @@ struct BackupCommand {
 /// List the snapshots on this server, or on all servers of a file and in its stores
 #[derive(Debug, Args)]
 struct ListSnapshotsCommand {
+    /// Also list the snapshots of other clusters in the backup locations
+    #[arg(long, requires = "file")]
+    all: bool,
     #[command(flatten)]
     reach: ReachArgs,
 }
@@ -112,12 +118,15 @@ struct RestoreCommand {
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Open the token that is kept with the snapshot with this file of age's identities
-    #[arg(long, value_name = "FILE", conflicts_with = "token_file")]
+    #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
     /// A server of the file that is gone, and stays off until it has been set up anew (may be given
     /// several times)
     #[arg(long, value_name = "HOST", requires = "file")]
     without: Vec<String>,
+    /// Restore a snapshot that does not contain the CA key of the running cluster
+    #[arg(long)]
+    allow_other_cluster: bool,
     /// Do not ask; also where the cluster is healthy
     #[arg(long)]
     yes: bool,
@@ -215,41 +224,37 @@ fn print_snapshots(rows: Vec<SnapshotRow>, output: &OutputArgs) -> Result<()> {
     })
 }
 
-/// Collects the answers of several hosts; those that did not answer are told on stderr.
-fn collect_answers<T>(
-    answers: Vec<(String, Result<Value>)>,
-    rows: impl Fn(T) -> Vec<ListedSnapshot>,
-) -> (Vec<SnapshotRow>, bool)
-where
-    T: DeserializeOwned,
-{
-    let (mut all, mut whole) = (Vec::new(), true);
-    for (host, answer) in answers {
-        match parse_answer(answer) {
-            Ok(listed) => all.extend(rows(listed).into_iter().map(|listed| SnapshotRow {
-                host: Some(host.clone()),
+/// Returns the rows of all hosts, and true if every host succeeded. Errors are printed.
+fn collect_rows<T>(
+    results: Vec<(&HostSpec, Result<T>)>,
+    mut snapshots: impl FnMut(T) -> Vec<ListedSnapshot>,
+) -> (Vec<SnapshotRow>, bool) {
+    let (mut rows, mut complete) = (Vec::new(), true);
+    for (HostSpec { host, .. }, result) in results {
+        match result {
+            Ok(value) => rows.extend(snapshots(value).into_iter().map(|listed| SnapshotRow {
+                host: Some(host.to_string()),
                 listed,
             })),
             Err(e) => {
                 anstream::eprintln!("{host}: {}", e.chain());
-                whole = false;
+                complete = false;
             }
         }
     }
-    (all, whole)
+    (rows, complete)
 }
 
 impl SaveCommand {
     async fn run(self) -> Result<ExitCode> {
-        let mut recipients: Vec<String> = Vec::new();
+        let mut recipients: Vec<AgeRecipient> = Vec::new();
         if let Some(path) = &self.recipients_file {
             let text = read_secret(path, "recipients")?;
-            recipients.extend(
-                text.lines()
-                    .map(str::trim)
-                    .filter(|l| !l.is_empty() && !l.starts_with('#'))
-                    .map(str::to_owned),
-            );
+            for line in text.lines().map(str::trim) {
+                if !line.is_empty() && !line.starts_with('#') {
+                    recipients.push(line.parse()?);
+                }
+            }
             if recipients.is_empty() {
                 return Err(
                     Error::invalid(format!("{} has no recipients", path.display())).hint(
@@ -258,30 +263,25 @@ impl SaveCommand {
                 );
             }
         }
-        recipients.extend(self.recipient.iter().map(ToString::to_string));
-        let parsed = snapshot::parse_recipients(&recipients)?;
-        let remote = self.reach.load_remote()?;
-        if let Some(remote) = &remote
-            && recipients.is_empty()
-        {
-            recipients = remote.snapshot_recipients();
-        }
-        let (rows, whole) = match remote {
-            None => (
-                vec![SnapshotRow {
-                    host: None,
-                    listed: snapshot::save_snapshot(&self.name, &parsed).await?,
-                }],
-                true,
-            ),
+        recipients.extend(self.recipient);
+        let mut job = SaveSnapshot {
+            name: self.name,
+            recipients,
+        };
+        let (rows, whole) = match self.reach.load_remote()? {
+            None => {
+                let listed = local::query(job).await?;
+                (vec![SnapshotRow { host: None, listed }], true)
+            }
             Some(remote) => {
-                let job = NodeJob::Snapshot(SnapshotJob::Save {
-                    name: self.name.into(),
-                    recipients,
-                });
-                collect_answers(
-                    remote.run_job_on_all(remote.cluster.servers(), &job).await,
-                    |one: ListedSnapshot| vec![one],
+                remote.survey(remote.cluster.servers()).await?;
+                if job.recipients.is_empty() {
+                    job.recipients
+                        .clone_from(&remote.cluster.snapshot_recipients);
+                }
+                collect_rows(
+                    remote.call_all(remote.cluster.servers(), &job).await,
+                    |one| vec![one],
                 )
             }
         };
@@ -293,7 +293,12 @@ impl SaveCommand {
 impl BackupCommand {
     async fn run(self) -> Result<ExitCode> {
         let done = match self.reach.load_remote()? {
-            None => snapshot::back_up(self.if_due).await,
+            None => {
+                local::query(BackUp {
+                    if_due: self.if_due,
+                })
+                .await
+            }
             Some(remote) => back_up_from_elsewhere(&remote).await,
         };
         let report = done.as_ref().ok().and_then(Option::as_ref);
@@ -317,16 +322,15 @@ impl BackupCommand {
 
 /// Has the first server do it that can.
 async fn back_up_from_elsewhere(remote: &RemoteHosts) -> Result<Option<BackupReport>> {
+    remote.survey(remote.cluster.servers()).await?;
     let mut failure: Option<Error> = None;
     for server in remote.cluster.servers() {
         if let Some(earlier) = &failure {
             anstream::eprintln!("{}", earlier.chain());
         }
-        let job = NodeJob::Snapshot(SnapshotJob::BackUp);
-        let answer = remote.run_job(server, job, &EventReporter::default()).await;
-        match parse_answer(answer) {
+        match remote.call(server, &BackUp { if_due: false }).await {
             Err(e) if e.kind == engine::ErrorKind::Failed => {
-                failure = Some(at_host(&server.host.to_string(), e));
+                failure = Some(e.on_host(&server.host));
             }
             answer => return answer,
         }
@@ -334,23 +338,31 @@ async fn back_up_from_elsewhere(remote: &RemoteHosts) -> Result<Option<BackupRep
     Err(failure.unwrap_or_else(|| Error::invalid("the file has no server")))
 }
 
-/// The snapshots in the file's stores, as rows of the list.
-async fn list_stored(remote: &RemoteHosts) -> Result<(Vec<SnapshotRow>, bool)> {
+/// Lists the snapshots of `cluster` in the backup locations, or all snapshots if `cluster` is `None`.
+async fn list_stored(
+    remote: &RemoteHosts,
+    cluster: Option<&str>,
+) -> Result<(Vec<SnapshotRow>, bool)> {
     let (mut rows, mut whole) = (Vec::new(), true);
     for (url, listed) in list_stores(remote).await? {
         match listed {
-            Ok(listed) => rows.extend(listed.into_iter().map(|stored| SnapshotRow {
-                host: Some(url.clone()),
-                listed: ListedSnapshot {
-                    snapshot: EtcdSnapshot {
-                        name: stored.name.to_string(),
-                        path: stored.name.to_string().into(),
-                        size: stored.size,
-                        created: stored.name.taken,
-                    },
-                    token: TokenKeeping::Encrypted,
-                },
-            })),
+            Ok(listed) => rows.extend(
+                listed
+                    .into_iter()
+                    .filter(|stored| cluster.is_none_or(|id| stored.name.cluster == id))
+                    .map(|stored| SnapshotRow {
+                        host: Some(url.clone()),
+                        listed: ListedSnapshot {
+                            snapshot: EtcdSnapshot {
+                                name: stored.name.to_string(),
+                                path: stored.name.to_string().into(),
+                                size: stored.size,
+                                created: stored.name.taken,
+                            },
+                            token: TokenKeeping::Encrypted,
+                        },
+                    }),
+            ),
             Err(e) => {
                 anstream::eprintln!("{}", e.chain());
                 whole = false;
@@ -364,17 +376,25 @@ impl ListSnapshotsCommand {
     async fn run(self) -> Result<ExitCode> {
         let (rows, whole) = match self.reach.load_remote()? {
             None => (
-                snapshot::list_snapshots()?
+                local::query(ListSnapshots)
+                    .await?
+                    .snapshots
                     .into_iter()
                     .map(|listed| SnapshotRow { host: None, listed })
                     .collect(),
                 true,
             ),
             Some(remote) => {
-                let list = NodeJob::Snapshot(SnapshotJob::List);
-                let answers = remote.run_job_on_all(remote.cluster.servers(), &list).await;
-                let (mut rows, whole) = collect_answers(answers, |all: Vec<ListedSnapshot>| all);
-                let (stored, all_stores) = list_stored(&remote).await?;
+                let results = remote
+                    .call_all(remote.cluster.servers(), &ListSnapshots)
+                    .await;
+                let mut cluster = None;
+                let (mut rows, whole) = collect_rows(results, |server| {
+                    cluster = cluster.take().or(server.cluster);
+                    server.snapshots
+                });
+                let cluster = cluster.as_deref().filter(|_| !self.all);
+                let (stored, all_stores) = list_stored(&remote, cluster).await?;
                 rows.extend(stored);
                 (rows, whole && all_stores)
             }
@@ -428,13 +448,20 @@ impl RestoreCommand {
             .transpose()?;
         let token = token.map(|t| JoinToken::parse(&t)).transpose()?;
         let done = match self.reach.load_remote()? {
-            Some(remote) => match self.snapshot.parse::<StoredName>() {
-                Ok(name) => self.restore_stored(remote, &name, verbose).await,
-                Err(_) => {
-                    self.restore_all(&remote, &self.snapshot, token, self.yes)
+            Some(remote) => {
+                if let Ok(name) = self.snapshot.parse::<StoredName>() {
+                    self.restore_stored(remote, &name, token.as_ref(), verbose)
                         .await
+                } else {
+                    let source = SnapshotSource {
+                        path: &self.snapshot,
+                        token,
+                        created: None,
+                        on_new_hosts: false,
+                    };
+                    self.restore_all(&remote, source).await
                 }
-            },
+            }
             None => self.restore_here(token, verbose).await,
         };
         let done = done.map(|done| RestoreReport {
@@ -475,24 +502,21 @@ impl RestoreCommand {
     }
 
     async fn restore_here(&self, token: Option<JoinToken>, verbose: u8) -> Result<Vec<String>> {
-        let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
-        let host = Host::open(progress.reporter(), stop_on_signal()?, self.timeout).await?;
-        let done = self.restore_on(&host, token).await;
-        drop(host);
-        progress.finish().await;
-        done
-    }
-
-    async fn restore_on(&self, host: &Host, token: Option<JoinToken>) -> Result<Vec<String>> {
         snapshot::server_membership()?;
         k3s::EtcdSnapshot::find(&self.snapshot)?;
-        let mut seen = snapshot::examine_restore(host, &self.snapshot, token.as_ref()).await?;
+        let examine = |token: Option<&JoinToken>| {
+            local::query(ExamineRestore {
+                snapshot: self.snapshot.clone(),
+                token: token.map(wire_token),
+            })
+        };
+        let mut seen = examine(token.as_ref()).await?;
         let opened = self.open_token(seen.found.as_ref())?;
         let token = token.or(opened);
         if token.is_some() {
-            seen = snapshot::examine_restore(host, &self.snapshot, token.as_ref()).await?;
+            seen = examine(token.as_ref()).await?;
         }
-        let name = seen.node.clone();
+        let name = seen.node.to_string();
         let (role, others) = (seen.role.unwrap_or(Role::Server), seen.healthy.clone());
         let all = [RestoreCandidate {
             host: name.clone(),
@@ -501,12 +525,7 @@ impl RestoreCommand {
             seen: Ok(seen),
         }];
         let course = RestorePlan::of(&all, &self.snapshot, &[])?;
-        let Some(found) = all
-            .first()
-            .and_then(|o| o.seen.as_ref().ok()?.found.as_ref())
-        else {
-            return Ok(Vec::new());
-        };
+        let found = self.checked_snapshot(&all, &course, false)?;
         let after = format!(
             "then, on each other server, one after the other, and after that on each agent: \
              smartup snapshot rejoin{}",
@@ -530,13 +549,16 @@ impl RestoreCommand {
             lines.push(after);
             return Ok(lines);
         }
-        confirm_restore(
-            self.yes,
-            &course,
-            &describe_loss(found, jiff::Timestamp::now()).to_string(),
-        )?;
+        let loss = describe_loss(found.snapshot.created, Timestamp::now());
+        confirm_restore(self.yes, &course, &loss.to_string())?;
+        let job = RestoreSnapshot {
+            snapshot: self.snapshot.clone(),
+            token: token.as_ref().map(wire_token),
+            finish: true,
+            timeout: self.timeout,
+        };
         let RestoreResult { mut done, old, .. } =
-            snapshot::restore_snapshot(host, &self.snapshot, token, true).await?;
+            local::run(job, &self.reach.output, verbose).await?;
         done.extend(
             old.iter()
                 .map(|o| format!("{name}: its old data is in {}", o.display())),
@@ -545,11 +567,28 @@ impl RestoreCommand {
         Ok(done)
     }
 
+    /// Returns the snapshot that `plan` restores, after checking its origin.
+    fn checked_snapshot<'a>(
+        &self,
+        hosts: &'a [RestoreCandidate],
+        plan: &RestorePlan,
+        on_new_hosts: bool,
+    ) -> Result<&'a FoundSnapshot> {
+        let server = reported_state(hosts, plan.first);
+        let (server, found) = (server.and_then(|server| Some((server, server.found.as_ref()?))))
+            .ok_or_else(|| Error::failed("no server has the snapshot"))?;
+        if !self.allow_other_cluster && !on_new_hosts {
+            check_origin(server, found)?;
+        }
+        Ok(found)
+    }
+
     /// The whole cluster, from a store: also onto hosts that are new and empty.
     async fn restore_stored(
         &self,
         remote: RemoteHosts,
         name: &StoredName,
+        expected_token: Option<&JoinToken>,
         verbose: u8,
     ) -> Result<Vec<String>> {
         let identity = self.identity.as_ref().ok_or_else(|| {
@@ -559,12 +598,11 @@ impl RestoreCommand {
             )
         })?;
         let identities = age::AgeIdentity::parse_all(&read_secret(identity, "identities")?)?;
-        let hosts: Vec<&HostSpec> = remote.cluster.hosts.iter().collect();
-        let seen = self
-            .examine_hosts(&remote, &hosts, &self.snapshot, None)
-            .await;
-        let target = RestoreTarget::choose(&seen)?;
-        let server = hosts[target.server].clone();
+        let hosts = ClusterRestore::examine(&remote, &self.snapshot, self.allow_other_cluster)
+            .await?
+            .candidates;
+        let target = RestoreTarget::choose(&hosts)?;
+        let server = remote.cluster.hosts[target.server].clone();
         let day = name.taken.strftime("%Y-%m-%d %H:%M:%S UTC");
         let plan = if target.is_new {
             format!(
@@ -588,18 +626,24 @@ impl RestoreCommand {
         let stop = stop_on_signal()?;
         let restore = async {
             let fetched = FetchedSnapshot::fetch(&remote, name, &identities).await?;
+            if expected_token.is_some_and(|token| token.password() != fetched.token().password()) {
+                return Err(Error::refused(format!(
+                    "{name} was not taken with the token in --token-file"
+                ))
+                .hint("check the name of the snapshot and the token"));
+            }
             if target.is_new {
-                self.restore_on_new(remote, &server, &fetched, verbose)
+                self.restore_on_new(remote, &server, &fetched, name, verbose)
                     .await
             } else {
-                self.restore_fetched(&remote, &server, &fetched, self.yes)
+                self.restore_fetched(&remote, &server, &fetched, name, false)
                     .await
             }
         };
         tokio::select! {
             done = restore => done,
             () = stop.cancelled() => Err(Error::failed("stopped")
-                .hint("run the same command again: it goes on where it was")),
+                .hint("run the same command again to resume. On new hosts, add --allow-other-cluster")),
         }
     }
 
@@ -609,11 +653,17 @@ impl RestoreCommand {
         remote: &RemoteHosts,
         server: &HostSpec,
         fetched: &FetchedSnapshot,
-        agreed: bool,
+        name: &StoredName,
+        on_new_hosts: bool,
     ) -> Result<Vec<String>> {
         let path = fetched.send_to(remote, server).await?;
-        let token = Some(fetched.token().clone());
-        let done = self.restore_all(remote, &path, token, agreed).await;
+        let source = SnapshotSource {
+            path: &path,
+            token: Some(fetched.token().clone()),
+            created: Some(name.taken),
+            on_new_hosts,
+        };
+        let done = self.restore_all(remote, source).await;
         let removed = fetched.remove_from(remote, server).await;
         done.and_then(|done| removed.map(|()| done))
     }
@@ -624,6 +674,7 @@ impl RestoreCommand {
         remote: RemoteHosts,
         server: &HostSpec,
         fetched: &FetchedSnapshot,
+        name: &StoredName,
         verbose: u8,
     ) -> Result<Vec<String>> {
         let mut remote = remote.with_files()?;
@@ -631,204 +682,53 @@ impl RestoreCommand {
         remote.token = Some(WireSecret(fetched.token().password().to_owned()));
         set_up_hosts(&remote, &[], &self.reach.output, verbose).await?;
         remote.cluster.hosts = all;
-        let mut done = self.restore_fetched(&remote, server, fetched, true).await?;
+        let mut done = self
+            .restore_fetched(&remote, server, fetched, name, true)
+            .await?;
         set_up_hosts(&remote, &[], &self.reach.output, verbose).await?;
         done.push("the other hosts of the file have joined".into());
         Ok(done)
     }
 
-    /// The whole cluster.
+    /// Restores all hosts of cluster.yaml.
     async fn restore_all(
         &self,
         remote: &RemoteHosts,
-        snapshot: &str,
-        token: Option<JoinToken>,
-        agreed: bool,
+        source: SnapshotSource<'_>,
     ) -> Result<Vec<String>> {
-        let hosts: Vec<&HostSpec> = remote.cluster.hosts.iter().collect();
-        let mut all = self.examine_hosts(remote, &hosts, snapshot, None).await;
-        let found = all
-            .iter()
-            .find_map(|o| o.seen.as_ref().ok()?.found.as_ref());
-        let token = match token {
+        let replaces_ca = self.allow_other_cluster || source.on_new_hosts;
+        let mut restore = ClusterRestore::examine(remote, source.path, replaces_ca).await?;
+        let mut states = restore.candidates.iter().flat_map(|host| &host.seen);
+        let token = match source.token {
             Some(token) => Some(token),
-            None => self.open_token(found)?,
+            None => self.open_token(states.find_map(|state| state.found.as_ref()))?,
         };
         if let Some(token) = &token {
-            // only where the snapshot is: the token is the whole cluster
-            let with: Vec<usize> = (0..all.len())
-                .filter(|n| is_server_with_snapshot(&all[*n]))
-                .collect();
-            let specs: Vec<&HostSpec> = with.iter().map(|n| hosts[*n]).collect();
-            let answers = self
-                .examine_hosts(remote, &specs, snapshot, Some(token))
-                .await;
-            for (n, answer) in with.into_iter().zip(answers) {
-                all[n] = answer;
-            }
+            restore.try_token(token).await;
         }
-        let course = RestorePlan::of(&all, snapshot, &self.without)?;
-        let Some(found) = reported_state(&all, course.first).and_then(|s| s.found.as_ref()) else {
-            return Ok(Vec::new());
-        };
+        let plan = RestorePlan::of(&restore.candidates, source.path, &self.without)?;
+        let found = self.checked_snapshot(&restore.candidates, &plan, source.on_new_hosts)?;
         if self.dry_run {
-            return Ok(course.in_words(&all, found));
+            return Ok(plan.in_words(&restore.candidates, found));
         }
-        confirm_restore(
-            agreed,
-            &course,
-            &describe_loss(found, jiff::Timestamp::now()).to_string(),
-        )?;
-        let part = RestoreHosts {
-            remote,
-            hosts: &hosts,
-        };
-        let mut done = Vec::new();
-        for n in &course.stop {
-            done.extend(
-                part.run_snapshot_job::<Vec<String>>(*n, SnapshotJob::Stop, "stopping k3s")
-                    .await?,
-            );
-        }
-        let token = token.map(|t| WireSecret(t.expose().to_owned()));
-        let restore = SnapshotJob::Restore {
-            snapshot: snapshot.to_owned(),
-            token,
-        };
-        let RestoreResult {
-            done: restored,
-            old,
-            tickets,
-        } = part
-            .run_snapshot_job(course.first, restore, "restoring etcd from the snapshot")
-            .await?;
-        done.extend(restored);
-        let first = hosts.get(course.first).map_or("?", |h| h.host.as_str());
-        done.extend(
-            old.iter()
-                .map(|o| format!("{first}: its old data is in {}", o.display())),
+        let loss = describe_loss(
+            source.created.unwrap_or(found.snapshot.created),
+            Timestamp::now(),
         );
-        let rejoin = |role| SnapshotJob::Rejoin {
-            ticket: snapshot::ticket_for(&tickets, role),
-        };
-        for n in &course.rejoin {
-            done.extend(
-                part.run_snapshot_job::<Vec<String>>(
-                    *n,
-                    rejoin(Role::Server),
-                    "joining the restored cluster",
-                )
-                .await?,
-            );
-        }
-        let agents = course.agents.iter().map(|n| {
-            part.run_snapshot_job::<Vec<String>>(*n, rejoin(Role::Agent), "starting k3s anew")
-        });
-        for agent in futures::future::join_all(agents).await {
-            done.extend(agent?);
-        }
-        for n in &course.rejoin {
-            part.run_snapshot_job::<Vec<String>>(
-                *n,
-                SnapshotJob::Finish { forget: Vec::new() },
-                "finishing",
-            )
-            .await?;
-        }
-        let forget = course
-            .bare
-            .iter()
-            .filter_map(|n| reported_state(&all, *n))
-            .map(|s| s.node.clone())
-            .collect();
-        done.extend(
-            part.run_snapshot_job::<Vec<String>>(
-                course.first,
-                SnapshotJob::Finish { forget },
-                "finishing",
-            )
-            .await?,
-        );
-        if !course.bare.is_empty() {
-            done.push("hosts that are not set up join with: smartup apply".into());
-        }
-        let names = course
-            .absent
-            .iter()
-            .filter_map(|n| hosts.get(*n))
-            .map(|h| h.host.as_str());
-        done.extend(names.map(|h| {
-            format!(
-                "{h}: was left out; if it is gone for ever: smartup remove {h}; if it comes \
-                 back: smartup reset there first"
-            )
-        }));
-        Ok(done)
-    }
-
-    async fn examine_hosts(
-        &self,
-        remote: &RemoteHosts,
-        hosts: &[&HostSpec],
-        snapshot: &str,
-        token: Option<&JoinToken>,
-    ) -> Vec<RestoreCandidate> {
-        let token = token.map(|t| WireSecret(t.expose().to_owned()));
-        let job = NodeJob::Snapshot(SnapshotJob::Look {
-            snapshot: snapshot.to_owned(),
-            token,
-        });
-        let answers = remote.run_job_on_all(hosts.iter().copied(), &job).await;
-        answers
-            .into_iter()
-            .zip(hosts)
-            .map(|((host, answer), spec)| RestoreCandidate {
-                host,
-                role: spec.role,
-                witness: spec.witness,
-                seen: parse_answer::<RestoreState>(answer).map_err(|e| e.chain()),
-            })
-            .collect()
+        confirm_restore(self.yes || source.on_new_hosts, &plan, &loss.to_string())?;
+        restore.run(&plan, token.as_ref(), self.timeout).await
     }
 }
 
-/// True if the host is a server that has found the snapshot.
-fn is_server_with_snapshot(host: &RestoreCandidate) -> bool {
-    host.role == Role::Server && host.seen.as_ref().is_ok_and(|s| s.found.is_some())
-}
-
-/// The hosts at work.
-struct RestoreHosts<'a> {
-    remote: &'a RemoteHosts,
-    hosts: &'a [&'a HostSpec],
-}
-
-impl RestoreHosts<'_> {
-    async fn run_snapshot_job<T: DeserializeOwned>(
-        &self,
-        n: usize,
-        job: SnapshotJob,
-        what: &str,
-    ) -> Result<T> {
-        let spec = self
-            .hosts
-            .get(n)
-            .copied()
-            .ok_or_else(|| Error::failed("there is no such host"))?;
-        anstream::eprintln!("{}: {what}", spec.host);
-        parse_answer(
-            self.remote
-                .run_job(spec, NodeJob::Snapshot(job), &EventReporter::default())
-                .await,
-        )
-        .map_err(|e| {
-            let hint = e
-                .hint
-                .clone()
-                .unwrap_or_else(|| "run the same command again: it goes on where it was".into());
-            at_host(&spec.host.to_string(), e).hint(hint)
-        })
-    }
+/// A snapshot on a server.
+struct SnapshotSource<'a> {
+    /// The name or path on the server.
+    path: &'a str,
+    token: Option<JoinToken>,
+    /// The time of the snapshot, if the file on the server is an uploaded copy.
+    created: Option<Timestamp>,
+    /// True if this command created the cluster that is restored.
+    on_new_hosts: bool,
 }
 
 impl StopCommand {
@@ -839,16 +739,7 @@ impl StopCommand {
                  (smartup snapshot rejoin).\n",
             )?;
         }
-        let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);
-        let host = Host::open(
-            progress.reporter(),
-            stop_on_signal()?,
-            Duration::from_secs(300),
-        )
-        .await?;
-        let done = snapshot::stop_for_restore(&host).await;
-        drop(host);
-        progress.finish().await;
+        let done = local::run(StopForRestore, &self.output, verbose).await;
         print_done(done, &self.output)
     }
 }
@@ -861,11 +752,12 @@ impl RejoinCommand {
             .map(|f| read_secret(f, "ticket"))
             .transpose()?;
         let ticket = ticket.map(|t| JoinTicket::parse(&t)).transpose()?;
-        let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);
-        let host = Host::open(progress.reporter(), stop_on_signal()?, self.timeout).await?;
-        let done = snapshot::rejoin_cluster(&host, ticket, true).await;
-        drop(host);
-        progress.finish().await;
+        let job = RejoinCluster {
+            ticket: ticket.map(|t| t.expose()).transpose()?.map(WireSecret),
+            finish: true,
+            timeout: self.timeout,
+        };
+        let done = local::run(job, &self.output, verbose).await;
         print_done(done, &self.output)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use engine::Result;
-use fleet::protocol::NodeJob;
+use lifecycle::job::host::GetStatus;
 use lifecycle::status::{self, HostStatus};
 use serde_json::{Value, json};
 
@@ -60,11 +60,9 @@ impl StatusCommand {
                     exit::report_code(report.api_answers())
                 }
                 Some(remote) => {
-                    let told = remote
-                        .run_job_on_all(remote.cluster.hosts.iter(), &NodeJob::Status)
-                        .await;
+                    let told = remote.call_all(&remote.cluster.hosts, &GetStatus).await;
                     self.clear_screen();
-                    self.print_all(&told)?
+                    self.print_all(told)?
                 }
             };
             if !self.watch {
@@ -84,10 +82,13 @@ impl StatusCommand {
         }
     }
 
-    fn print_all(&self, answers: &[(String, Result<Value>)]) -> Result<ExitCode> {
+    fn print_all(
+        &self,
+        answers: Vec<(&cluster::HostSpec, Result<HostStatus>)>,
+    ) -> Result<ExitCode> {
         let all: Vec<(&str, Result<HostStatus, String>)> = answers
-            .iter()
-            .map(|(name, answer)| (name.as_str(), parse_status(answer)))
+            .into_iter()
+            .map(|(host, status)| (host.host.as_str(), status.map_err(|e| e.chain())))
             .collect();
         let data: Vec<Value> = all
             .iter()
@@ -101,14 +102,6 @@ impl StatusCommand {
             told.as_ref()
                 .is_ok_and(|told| told.report["api"]["answers"] == true)
         })))
-    }
-}
-
-fn parse_status(answer: &Result<Value>) -> Result<HostStatus, String> {
-    match answer {
-        Ok(value) => serde_json::from_value(value.clone())
-            .map_err(|e| format!("its answer is not understood: {e}")),
-        Err(e) => Err(e.chain()),
     }
 }
 

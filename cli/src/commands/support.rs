@@ -9,14 +9,14 @@ use clap::Args;
 use engine::{Context as _, Error, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use fleet::protocol::NodeJob;
 use jiff::Timestamp;
+use lifecycle::job::host::CollectSupport;
 use lifecycle::support::{Redactor, SupportFiles, collect_support, yaml_as_json};
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
 use crate::input::{into_invalid, read_file};
-use crate::remote::{ConnectArgs, RemoteHosts, parse_answer};
+use crate::remote::{ConnectArgs, RemoteHosts};
 use crate::signals::stop_on_signal;
 
 /// Texts by their paths in the archive.
@@ -105,16 +105,17 @@ impl SupportCommand {
                 redactor.redact(&spec.unwrap_or_else(|e| e.chain())),
             );
         }
-        let hosts = remote.selected_hosts(&self.only)?.into_iter();
-        for (host, answer) in remote.run_job_on_all(hosts, &NodeJob::Support).await {
-            let files = parse_answer(answer).unwrap_or_else(|e| {
+        let hosts = remote.selected_hosts(&self.only)?;
+        for (host, files) in remote.call_all(hosts, &CollectSupport).await {
+            let host = host.host.as_str();
+            let files = files.unwrap_or_else(|e| {
                 anstream::eprintln!(
                     "warning: nothing of {host} is packed: {}",
                     e.chain_with_hint()
                 );
                 SupportFiles::from([("missing.txt".into(), redactor.redact(&e.chain()))])
             });
-            add_host(&mut bundle, &host, files);
+            add_host(&mut bundle, host, files);
         }
         Ok(bundle)
     }

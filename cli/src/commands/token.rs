@@ -5,20 +5,18 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use cluster::JoinTicket;
-use cluster::file::HostSpec;
-use engine::{Error, Host, Result};
-use fleet::protocol::{NodeJob, WireSecret};
-use fleet::token::TokenJob;
-use lifecycle::token_rotation;
+use engine::Result;
+use fleet::protocol::WireSecret;
+use fleet::rolling::Outcome;
+use lifecycle::job::secrets::{AdoptTokens, BeginRotation, FinishRotation, SurveyTokens};
+use lifecycle::restart::RestartK3s;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::args::ReachArgs;
 use crate::input::read_secret;
-use crate::output::{self, ProgressDisplay};
-use crate::remote::RemoteHosts;
-use crate::server_rounds::{self, AGAIN, restart_servers, survey_servers};
-use crate::signals::stop_on_signal;
+use crate::rollout::HostResult;
+use crate::token_rotation::{Rotated, rotate_tokens};
+use crate::{exit, local, output};
 
 /// Change the secrets with which hosts join the cluster
 #[derive(Debug, Args)]
@@ -55,10 +53,33 @@ struct RotateCommand {
     reach: ReachArgs,
 }
 
-/// Report of what was done, host by host.
+/// The result for each host.
 #[derive(Debug, Serialize)]
 struct RotationReport {
-    done: Vec<String>,
+    hosts: Vec<HostResult<Rotated>>,
+    /// The servers on which the user must still run the command.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pending_servers: Vec<String>,
+}
+
+impl RotationReport {
+    fn describe(&self) -> String {
+        let hosts = HostResult::describe_all(&self.hosts, |_| "uses the new tokens".into());
+        match self
+            .hosts
+            .first()
+            .filter(|_| !self.pending_servers.is_empty())
+        {
+            Some(this) => format!(
+                "{hosts}\nThe other servers ({}) cannot restart until they have the new tokens. \
+                 Run this command on each of them:\n  \
+                 ssh {} smartup ticket --role server | smartup token rotate --yes --ticket -",
+                self.pending_servers.join(", "),
+                this.host
+            ),
+            None => hosts,
+        }
+    }
 }
 
 impl TokenCommand {
@@ -83,141 +104,43 @@ impl RotateCommand {
                 "This restarts k3s on this host with new secrets.\n"
             })?;
         }
-        let done = match &remote {
-            Some(remote) => rotate_all(remote).await,
+        let report = match &remote {
+            Some(remote) => rotate_tokens(remote).await.map(|hosts| RotationReport {
+                hosts,
+                pending_servers: Vec::new(),
+            }),
             None => self.rotate_here(ticket, verbose).await,
         };
-        self.reach
-            .output
-            .print(done.map(|done| RotationReport { done }), |report| {
-                report.done.join("\n")
-            })?;
-        Ok(ExitCode::SUCCESS)
+        let succeeded = report.iter().all(|r| HostResult::all_succeeded(&r.hosts));
+        self.reach.output.print(report, RotationReport::describe)?;
+        Ok(exit::report_code(succeeded))
     }
 
-    async fn rotate_here(&self, ticket: Option<JoinTicket>, verbose: u8) -> Result<Vec<String>> {
-        let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
-        let mut host = Host::open(
-            progress.reporter(),
-            stop_on_signal()?,
-            token_rotation::LIMIT,
-        )
-        .await?;
-        let done = rotate_on(&mut host, ticket).await;
-        drop(host);
-        progress.finish().await;
-        done
-    }
-}
-
-async fn rotate_on(host: &mut Host, ticket: Option<JoinTicket>) -> Result<Vec<String>> {
-    let survey = token_rotation::survey_host(host).await?;
-    let name = &survey.node;
-    if let Some(ticket) = ticket {
-        token_rotation::adopt_ticket(host, &ticket, &[]).await?;
-        token_rotation::restart_k3s(host).await?;
-        return Ok(vec![format!("{name} has the cluster's new secrets.")]);
-    }
-    token_rotation::begin_rotation(host, None, &[]).await?;
-    token_rotation::restart_k3s(host).await?;
-    token_rotation::finish_rotation()?;
-    let mut done = vec![format!("{name} has given the cluster new secrets.")];
-    let others: Vec<&str> = survey
-        .servers
-        .iter()
-        .filter(|server| *server != name)
-        .map(String::as_str)
-        .collect();
-    if !others.is_empty() {
-        done.push(format!(
-            "Now on the other servers ({}), which would not start again without them:\n  \
-             ssh {name} smartup ticket --role server | smartup token rotate --yes --ticket -",
-            others.join(", ")
-        ));
-    }
-    Ok(done)
-}
-
-async fn ask<T: DeserializeOwned>(
-    remote: &RemoteHosts,
-    spec: &HostSpec,
-    job: TokenJob,
-) -> Result<T> {
-    server_rounds::ask(remote, spec, NodeJob::Token(job)).await
-}
-
-async fn rotate_all(remote: &RemoteHosts) -> Result<Vec<String>> {
-    let otherwise = "a server that does not get the new secrets would not start again";
-    let servers = survey_servers(remote, otherwise).await?;
-    let begins = servers
-        .iter()
-        .find(|server| server.survey.begun)
-        .or(servers.iter().find(|server| !server.spec.witness))
-        .ok_or_else(|| Error::invalid("the file has no server"))?
-        .spec;
-    anstream::eprintln!("{}: giving the cluster new secrets", begins.host);
-    let token = remote.token.clone();
-    let recipients = remote.snapshot_recipients();
-    let begin = TokenJob::Begin {
-        token,
-        recipients: recipients.clone(),
-    };
-    let ticket: WireSecret = ask(remote, begins, begin).await?;
-    // at once, and before anybody restarts: until then a server that stops does not start again
-    let adopt = servers
-        .iter()
-        .filter(|s| s.spec.host != begins.host)
-        .map(|server| {
-            let adopt = TokenJob::Adopt {
-                ticket: ticket.clone(),
-                recipients: recipients.clone(),
-            };
-            ask::<()>(remote, server.spec, adopt)
-        });
-    let adopted = futures::future::join_all(adopt).await;
-    adopted
-        .into_iter()
-        .collect::<Result<Vec<()>>>()
-        .map_err(|e| e.hint(AGAIN))?;
-    restart_servers(remote, &servers).await?;
-    let mut done: Vec<String> = servers
-        .iter()
-        .map(|server| format!("{} has the new secrets.", server.spec.host))
-        .collect();
-    done.extend(rotate_agents(remote, begins).await?);
-    ask::<()>(remote, begins, TokenJob::Finish).await?;
-    Ok(done)
-}
-
-/// An agent goes on with its certificate, so one that is away now holds up nobody.
-async fn rotate_agents(remote: &RemoteHosts, server: &HostSpec) -> Result<Vec<String>> {
-    let agents: Vec<&HostSpec> = remote
-        .cluster
-        .hosts
-        .iter()
-        .filter(|host| host.role == cluster::Role::Agent)
-        .collect();
-    if agents.is_empty() {
-        return Ok(Vec::new());
-    }
-    let ticket: WireSecret = ask(remote, server, TokenJob::AgentTicket).await?;
-    let adopted = agents.into_iter().map(async |agent| {
-        let adopt = TokenJob::Adopt {
-            ticket: ticket.clone(),
-            recipients: Vec::new(),
-        };
-        let done = async {
-            ask::<()>(remote, agent, adopt).await?;
-            ask::<()>(remote, agent, TokenJob::Restart).await
-        };
-        match done.await {
-            Ok(()) => format!("{} has a new token.", agent.host),
-            Err(e) => format!(
-                "{} goes on with its certificate, and has no new token: {}",
-                agent.host,
-                e.chain()
-            ),
+    async fn rotate_here(&self, ticket: Option<JoinTicket>, verbose: u8) -> Result<RotationReport> {
+        let output = &self.reach.output;
+        let survey = local::query(SurveyTokens).await?;
+        let (recipients, mut pending_servers) = (Vec::new(), Vec::new());
+        if let Some(ticket) = &ticket {
+            let ticket = WireSecret(ticket.expose()?);
+            local::run(AdoptTokens { ticket, recipients }, output, verbose).await?;
+        } else {
+            let token = None;
+            local::run(BeginRotation { token, recipients }, output, verbose).await?;
+            pending_servers.extend(
+                survey
+                    .servers
+                    .into_iter()
+                    .filter(|name| survey.node != *name),
+            );
         }
-    });
-    Ok(futures::future::join_all(adopted).await)
+        local::run(RestartK3s::IfChanged, output, verbose).await?;
+        if ticket.is_none() {
+            local::query(FinishRotation).await?;
+        }
+        let outcome = Outcome::Done(Rotated { role: survey.role });
+        Ok(RotationReport {
+            hosts: vec![HostResult::new(survey.node.as_str(), outcome)],
+            pending_servers,
+        })
+    }
 }

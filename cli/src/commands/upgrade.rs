@@ -1,29 +1,31 @@
 //! `smartup upgrade`: another version of k3s, here or on all hosts of a file.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use cluster::{K3sMirror, Role};
-use engine::{Error, EventReporter, Host, Result, RunSummary};
-use fleet::apply::HostWork;
-use fleet::orchestrator::{HostEnd, HostId, Orchestrator};
-use fleet::protocol::{self, NodeJob};
-use k3s::{RunningNode, UpgradeLeg};
-use lifecycle::Membership;
-use lifecycle::status::HostStatus;
-use serde::Deserialize as _;
+use engine::{Error, EventReporter, Result, RunSummary};
+use fleet::orchestrator::{HostEnd, RunResults};
+use fleet::protocol::ClusterNode;
+use fleet::rolling::RollingHost as _;
+use k3s::{NodeInfo, RunningNode, UpgradeLeg};
+use lifecycle::job::cluster::ListNodes;
+use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 use serde_json::json;
 
 use super::apply;
 use super::args::{parse_checked, parse_duration};
 use super::local_run::say_how_it_ended;
-use crate::exit;
-use crate::output::{self, OutputArgs, OutputFormat, ProgressDisplay};
-use crate::remote::{ConnectArgs, RemoteHosts, parse_answer};
-use crate::signals::stop_on_signal;
+use crate::output::{self, MultiHostProgress, OutputArgs, OutputFormat, ProgressDisplay};
+use crate::remote::{ConnectArgs, RemoteHosts, listed_host};
+use crate::rolling_upgrade::RollingUpgrade;
+use crate::rollout::SurveyedHost;
+use crate::signals::stop_twice;
 use crate::upgrade_releases::{NewK3s, OfferedReleases};
+use crate::{exit, local};
 
 /// Run another version of k3s, on this host or on all
 ///
@@ -95,7 +97,9 @@ impl UpgradeCommand {
     }
 
     async fn upgrade_here(&self, mut releases: OfferedReleases, verbose: u8) -> Result<ExitCode> {
-        let path = releases.plan(nodes_from_here().await.as_deref()).await?;
+        let path = releases
+            .plan(running_nodes(local::query(ListNodes).await.ok().as_deref()).as_deref())
+            .await?;
         let [leg] = &path[..] else {
             return Err(Error::refused(format!(
                 "the way to k3s {} has {} parts, and each is for all servers: {}",
@@ -119,9 +123,10 @@ impl UpgradeCommand {
         let done = self.this_host(new, &progress).await;
         progress.finish().await;
         if self.output.events.is_some() {
-            say_how_it_ended(done.as_ref().map(|(_, summary)| *summary), self.dry_run);
+            say_how_it_ended(done.as_ref().map(|result| result.summary), self.dry_run);
         }
-        let (node, RunSummary { changed, unchanged }) = done?;
+        let UpgradeResult { node, summary, .. } = done?;
+        let RunSummary { changed, unchanged } = summary;
         let report = json!({
             "node": node,
             "k3s": version.as_str(),
@@ -141,30 +146,30 @@ impl UpgradeCommand {
         Ok(exit::success_code(self.exit_code, changed > 0))
     }
 
-    async fn this_host(
-        &self,
-        new: NewK3s,
-        progress: &ProgressDisplay,
-    ) -> Result<(String, RunSummary)> {
-        let timeout = self.timeout.unwrap_or(TIMEOUT);
-        let mut host = Host::open(progress.reporter(), stop_on_signal()?, timeout).await?;
-        let _lock = lifecycle::lock_host(&host, self.dry_run)?;
-        let version = new.version().clone();
-        let request = lifecycle::UpgradeRequest {
-            source: new.k3s_source(),
-            version,
-            ordered: false,
+    async fn this_host(&self, new: NewK3s, progress: &ProgressDisplay) -> Result<UpgradeResult> {
+        let (version, source) = (new.version().to_string(), new.k3s_source());
+        let job = |phase| UpgradeK3s {
+            phase,
+            role: None,
+            source: source.clone(),
+            version: version.clone(),
             drain: !self.no_drain,
-            within_update: false,
+            images: Vec::new(),
+            timeout: self.timeout.unwrap_or(TIMEOUT),
         };
-        let upgrade = lifecycle::HostUpgrade::of_this_host(&host, request).await?;
-        let found = upgrade.survey_changes(&host).await?;
-        let done = if self.dry_run || found.changed == 0 {
-            found
+        let found = local::run_with(job(self.first_phase()), progress.reporter()).await?;
+        if self.dry_run || found.summary.changed == 0 {
+            return Ok(found);
+        }
+        local::run_with(job(UpgradePhase::Apply), progress.reporter()).await
+    }
+
+    fn first_phase(&self) -> UpgradePhase {
+        if self.dry_run {
+            UpgradePhase::DryRun
         } else {
-            upgrade.carry_out(&mut host, timeout).await?
-        };
-        Ok((host.facts.hostname.clone(), done))
+            UpgradePhase::Check
+        }
     }
 
     /// All hosts of the file, over all releases that are on the way.
@@ -175,8 +180,12 @@ impl UpgradeCommand {
         mut releases: OfferedReleases,
         verbose: u8,
     ) -> Result<ExitCode> {
-        let nodes = nodes_from_server(&remote).await;
-        let path = releases.plan(nodes.as_deref()).await?;
+        remote.stop = stop_twice()?;
+        let quiet = EventReporter::default();
+        let nodes = remote.run_on_a_server(|_| ListNodes, &quiet).await.ok();
+        let path = releases
+            .plan(running_nodes(nodes.as_deref()).as_deref())
+            .await?;
         let in_words = self.speaks();
         if path.len() > 1 && in_words {
             anstream::println!("The way: {}.", describe_path(&path));
@@ -188,7 +197,12 @@ impl UpgradeCommand {
             if path.len() > 1 && in_words {
                 anstream::println!("\nk3s {}, {} of {}:", leg.version, n + 1, path.len());
             }
-            let turn = UpgradeTurn { leg, agreed, last };
+            let turn = UpgradeTurn {
+                leg,
+                agreed,
+                last,
+                nodes: nodes.as_deref(),
+            };
             let code = self
                 .upgrade_all(&mut remote, file, new, turn, verbose)
                 .await?;
@@ -219,54 +233,66 @@ impl UpgradeCommand {
         if let NewK3s::Binary(_, file) = new {
             remote.offer(file);
         }
-        let work: Vec<HostWork> = remote
-            .cluster
-            .hosts
-            .iter()
-            .filter(|host| turn.leg.agents || host.role == Role::Server)
-            .map(|host| {
-                let job = protocol::UpgradeJob {
-                    plan: self.dry_run,
-                    role: host.role,
-                    k3s: k3s.clone(),
-                    version: version.to_string(),
-                    drain: !self.no_drain,
-                    images: remote.image_archives(host),
-                    timeout_s: self
-                        .timeout
-                        .unwrap_or_else(|| host.timeout.get())
-                        .as_secs()
-                        .max(1),
-                };
-                remote.host_work(host, true, NodeJob::Upgrade(Box::new(job)))
-            })
-            .collect();
-        let connect = self.connect.as_ref();
-        let parallel =
-            connect.map_or_else(|| ConnectArgs::default().parallel(), ConnectArgs::parallel);
-        // one by one, unless the user knows that the others have room for the pods of more
-        let parallel_drains = connect.and_then(|c| c.parallel).map_or(1, usize::from);
-        let orchestrator = Orchestrator::new(apply::list_hosts(&work), parallel, self.dry_run)
-            .rolling(parallel_drains);
-        let agreed = (!self.dry_run).then_some(turn.agreed);
-        let (orchestrator, hosts) = apply::conduct_hosts(
+        let remote = &*remote;
+        let all = remote.survey(&remote.cluster.hosts).await?;
+        let unlisted = turn.nodes.map(|nodes| unlisted_nodes(nodes, &all));
+        let mut hosts = all;
+        hosts.retain(|host| turn.leg.agents || host.role() == Role::Server);
+        let names = hosts.iter().map(|host| host.name().to_owned()).collect();
+        let progress = RefCell::new(MultiHostProgress::new(
+            names,
+            self.output.events,
+            verbose > 0,
+        ));
+        let upgrade = RollingUpgrade {
             remote,
-            work,
-            orchestrator,
-            &self.output,
-            verbose,
-            agreed,
-            "smartup upgrade --dry-run",
-        )
-        .await?;
+            hosts: &hosts,
+            progress: &progress,
+            job: |host: &SurveyedHost<'_>, phase| UpgradeK3s {
+                phase,
+                role: Some(host.spec.role),
+                source: k3s.clone(),
+                version: version.to_string(),
+                drain: !self.no_drain,
+                images: remote.image_archives(host.spec),
+                timeout: self.timeout.unwrap_or_else(|| host.spec.timeout.get()),
+            },
+            // Nodes are drained one at a time, unless the user knows that the cluster has room.
+            parallel_drains: (self.connect.as_ref())
+                .and_then(|c| c.parallel)
+                .map_or(1, usize::from),
+        };
+        let plan = upgrade.check(self.first_phase()).await;
+        let order = plan.describe_order();
+        let confirm = |changes: &[String]| {
+            turn.agreed || apply::confirm_changes(changes, "smartup upgrade --dry-run")
+        };
+        let ends: Vec<HostEnd> = if self.dry_run {
+            upgrade.report(plan)
+        } else {
+            upgrade.apply(plan, confirm).await
+        };
+        let mut progress = progress.into_inner();
+        progress.finish();
+        let listed: Vec<_> = hosts
+            .iter()
+            .map(|host| listed_host(host.spec, true))
+            .collect();
+        let rows = listed.iter().zip(&ends).enumerate();
+        let results = RunResults {
+            hosts: rows
+                .map(|(id, (host, end))| (id, host, Some(end)))
+                .collect(),
+            unlisted_nodes: unlisted.as_ref().map(|nodes| nodes.iter().collect()),
+        };
         let in_words = self.speaks();
-        if !turn.last && !in_words && !self.dry_run && orchestrator.all_ended_well() {
-            // as data there is one report: the last part's, or that of the one that failed
+        if !turn.last && !in_words && !self.dry_run && results.all_succeeded() {
+            // Structured output contains only the report of the last or the failed version.
             return Ok(ExitCode::SUCCESS);
         }
-        let code = apply::print_report(&self.output, &orchestrator, &hosts, self.dry_run, file)?;
+        let code = apply::print_report(&self.output, &results, &progress, self.dry_run, file)?;
         if self.dry_run && in_words {
-            anstream::println!("{}", in_order(&orchestrator));
+            anstream::println!("{order}");
         }
         if another && turn.last && code == ExitCode::SUCCESS && in_words {
             anstream::println!(
@@ -275,7 +301,7 @@ impl UpgradeCommand {
                 file.display()
             );
         }
-        Ok(apply::plan_exit_code(code, self.exit_code, &orchestrator))
+        Ok(apply::plan_exit_code(code, self.exit_code, &results))
     }
 }
 
@@ -286,39 +312,36 @@ struct UpgradeTurn<'a> {
     agreed: bool,
     /// True for the last part.
     last: bool,
+    /// The nodes before the upgrade. `None` if no server could list the nodes.
+    nodes: Option<&'a [NodeInfo]>,
 }
 
-/// Nodes and their releases, as one of the file's servers knows them; None where none can say.
-async fn nodes_from_server(remote: &RemoteHosts) -> Option<Vec<RunningNode>> {
-    let answer = remote
-        .run_job_on_a_server(|_| NodeJob::Status, &EventReporter::default())
-        .await;
-    let told: HostStatus = parse_answer(answer).ok()?;
-    let nodes = told.report["nodes"].as_array()?;
-    nodes
+/// Returns the version of each node, or `None` if a version is unknown.
+fn running_nodes(nodes: Option<&[NodeInfo]>) -> Option<Vec<RunningNode>> {
+    nodes?
         .iter()
-        .map(|node| {
-            Some(RunningNode {
-                name: node["name"].as_str()?.to_owned(),
-                role: Role::deserialize(&node["role"]).ok()?,
-                version: node["version"].as_str()?.parse().ok()?,
-            })
+        .map(|node| RunningNode::try_from(node).ok())
+        .collect()
+}
+
+/// Returns the nodes that are none of `hosts`.
+fn unlisted_nodes(nodes: &[NodeInfo], hosts: &[SurveyedHost<'_>]) -> Vec<ClusterNode> {
+    let is_listed = |node: &NodeInfo| {
+        hosts.iter().any(|host| {
+            host.node().is_some_and(|name| *name == node.name)
+                || [&node.name, &node.address]
+                    .iter()
+                    .any(|id| id.eq_ignore_ascii_case(host.name()))
         })
-        .collect()
-}
-
-/// The same on a server itself; an agent follows its servers, whatever they run.
-async fn nodes_from_here() -> Option<Vec<RunningNode>> {
-    let membership = Membership::load().ok()??;
-    if membership.role == Role::Agent {
-        return None;
-    }
-    let client = lifecycle::node_removal::admin_client(None).await.ok()?;
-    let nodes = k3s::list_nodes(&client).await.ok()?;
-    nodes
-        .iter()
-        .map(|n| RunningNode::try_from(n).ok())
-        .collect()
+    };
+    let unlisted = nodes.iter().filter(|node| !is_listed(node)).cloned();
+    let convert = |node: NodeInfo| ClusterNode {
+        name: node.name,
+        role: node.role,
+        address: node.address,
+        has_attributes: false,
+    };
+    unlisted.map(convert).collect()
 }
 
 /// The way in words.
@@ -337,31 +360,3 @@ fn describe_leg(leg: &UpgradeLeg) -> String {
 
 /// Time limit, the same as apply's.
 const TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The hosts that would be changed, in their turn.
-fn in_order(orchestrator: &Orchestrator) -> String {
-    let mut turns: Vec<_> = orchestrator
-        .host_ends()
-        .filter(|(_, _, e)| matches!(e, Some(HostEnd::WouldChange)))
-        .collect();
-    turns.sort_by_key(|(host, listed, _)| {
-        (listed.role == Role::Agent, holds_vip(orchestrator, *host))
-    });
-    let names = turns.iter().map(|(host, listed, _)| {
-        let note = if holds_vip(orchestrator, *host) {
-            " (gives the VIP away first)"
-        } else {
-            ""
-        };
-        format!("{}{note}", listed.name)
-    });
-    match names.collect::<Vec<_>>().join(", ") {
-        none if none.is_empty() => "No host's turn would come.".into(),
-        turns => format!("In this order: {turns}."),
-    }
-}
-
-/// True if the host has said that it has the VIP.
-fn holds_vip(orchestrator: &Orchestrator, host: HostId) -> bool {
-    orchestrator.host_state(host).is_some_and(|s| s.holds_vip)
-}

@@ -495,7 +495,7 @@ mod tests {
     /// Host number `n`, a member where k3s runs, or one that is still to be one.
     fn host_findings(n: u8, role: Role, runs: bool) -> HostFindings {
         let said = HostExamination {
-            findings: serde_json::Value::Null,
+            findings: fleet::job::Payload::default(),
             member: runs.then(|| member(role)),
             cluster: runs.then(|| (vip().addr(), TcpPort::API)),
             holds_vip: runs && n == 1,

@@ -10,7 +10,7 @@ use engine::{Error, EventReporter, Result, RunEvent};
 use fleet::drill::{
     ApiQuestion as Asked, DrillFault, DrillJob, DrillOrder, DrillReply, ParticipantInfo,
 };
-use fleet::protocol::{self, FromNode, ToNode};
+use fleet::protocol::{FromNode, ToNode};
 use fleet::session::{SessionInput, run_session};
 use lifecycle::drill::{BOUND, LINK, TICK};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -606,15 +606,14 @@ impl<'a> DrillSession<'a> {
             self.input.clone(),
             line.talk,
         );
-        let job = protocol::NodeJob::Drill(DrillJob {
-            vip: self.remote.cluster.vip,
-        });
+        let job = self.remote.request(&DrillJob);
         self.talks.spawn(async move {
-            // the receiver is there as long as anybody waits for what is said
-            run_session(&common, &target, job, heard, |said| {
-                drop(input.send((host, talk, said)));
-            })
-            .await;
+            // Sending fails only if the drill is over.
+            let forward = |message| drop(input.send((host, talk, message)));
+            match job {
+                Ok(job) => run_session(&common, &target, job, heard, forward).await,
+                Err(error) => forward(SessionInput::Lost(error)),
+            }
         });
     }
 

@@ -93,6 +93,13 @@ impl MultiHostProgress {
         orchestrator.amend_end(host, end);
     }
 
+    /// Shows the progress of the host `name`.
+    pub fn handle_news_of(&mut self, name: &str, news: &HostNews<'_>) {
+        if let Some(host) = self.names.iter().position(|known| known == name) {
+            self.handle_news(host, news);
+        }
+    }
+
     /// Takes the news of a host.
     pub fn handle_news(&mut self, host: HostId, news: &HostNews<'_>) {
         match news {

@@ -417,3 +417,40 @@ fn killed_in_another_step(
     ensure!(code == 0 || found.is_some(), "exit code {code}");
     Ok(found)
 }
+
+#[test]
+fn removed_hosts_stay_stopped_and_lose_their_credentials() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(4))?;
+    let [h1, h2, h3, h4] = lab.hosts() else {
+        bail!("the lab has four hosts")
+    };
+    first_server(h1, &["--cluster-init"])?;
+    is_ready(h1, 1)?;
+    let config = format!(
+        "server: {}\ntoken: {TOKEN}\n{}",
+        url(h1),
+        kubelet_settings()
+    );
+    install(h2, "server", &[], "", &config)?;
+    agent(h3, h1)?;
+    is_ready(h1, 3)?;
+    let _control = Control::on(&lab, "h4", "")?;
+    let file = "/root/adopted.yaml";
+    done(h4, &["adopt", "--yes", "-f", file, "--vip", VIP, "h1"])?;
+
+    done(h1, &["remove", "--yes", "h3"])?;
+    done(h3, &["reset", "--yes", "--removed"])?;
+    done(h4, &["remove", "--yes", "-f", file, &h2.ipv4().to_string()])?;
+    for (host, unit) in [(h3, "k3s-agent"), (h2, "k3s")] {
+        let state = host.run(["systemctl", "show", "-P", "ActiveState,UnitFileState", unit])?;
+        ensure!(state == "inactive\ndisabled\n", "{unit}: {state}");
+        let left = host.sh(&format!(
+            "grep -rl {TOKEN} /etc /var/lib/rancher/k3s/server /var/lib/smartup || true
+             find /var/lib/rancher/k3s /etc/rancher -name '*.key' -o -name password -o -name db"
+        ))?;
+        ensure!(left.is_empty(), "{}: {left}", host.name());
+    }
+    ensure!(kubectl(h1, "get nodes -o name")?.trim() == "node/h1");
+    ensure!(common::members(h1)?.len() == 1);
+    Ok(())
+}

@@ -106,6 +106,12 @@ fn hosts_that_cannot() -> Result<()> {
     );
     for (host, was) in [h1, h2, h4].into_iter().zip(was) {
         ensure!(processes(host)? == was?, "{} was restarted", host.name());
+        let flags = host.sh("cat /etc/k3s/*.env")?;
+        ensure!(
+            !flags.contains("max-pods=91"),
+            "the refusal changed {}",
+            host.name()
+        );
     }
     h3.power_on()?;
     is_one_cluster(&[h1, h2, h3], &[h4, h6])?;

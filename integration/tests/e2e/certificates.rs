@@ -86,7 +86,7 @@ fn a_cluster_whose_certificates_have_ended_comes_back() -> Result<()> {
         .with_context(|| format!("{}\n{}", renewed.stdout, renewed.stderr))?;
     ensure!(renewed.code == 0, "{said}\n{}", renewed.stderr);
     ensure!(
-        renewed.stderr.contains("h4: certificates have ended on ")
+        renewed.stderr.contains("h4: certificates expired on ")
             && renewed.stderr.contains("at the same time"),
         "{}",
         renewed.stderr

@@ -168,10 +168,7 @@ fn a_value_that_k3s_ends_for_is_not_waited_for() -> Result<()> {
         ],
     )?;
     ensure!(
-        said.code == 1
-            && said
-                .stderr
-                .contains("has ended 3 times with the same words: "),
+        said.code == 1 && said.stderr.contains("exited 3 times with the same error: "),
         "{}: {}",
         said.code,
         said.stderr

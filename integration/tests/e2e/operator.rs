@@ -387,7 +387,7 @@ esac
 ";
     h1.write("/usr/local/bin/docker", 0o755, docker)?;
     let put = || {
-        let job = r#"{"say":"job","job":"image","runtime":"docker"}"#;
+        let job = r#"{"say":"job","job":"image","cluster":{"vip":"10.79.0.200"},"input":{"runtime":"docker"}}"#;
         let said = h1.sh(&format!(
             "rm -f /run/over; (echo '{job}'; until [ -e /run/over ]; do sleep 0.1; done) | (smartup node; touch /run/over)"
         ))?;

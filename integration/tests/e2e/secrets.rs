@@ -206,6 +206,7 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
     begun.kill()?;
     smartup(control, &rotate)?.checked()?;
     writes.are_kept(h1)?;
+    drop(writes);
 
     let new = cluster_secret(h1)?;
     ensure!(new != old);

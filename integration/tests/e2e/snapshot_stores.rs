@@ -61,8 +61,8 @@ fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
     ensure!(listed.to_string().contains(newest), "{listed}");
     ensure!(!listed.to_string().contains(foreign), "{listed}");
 
-    // all hosts are lost, and others have their places
-    for host in hosts {
+    // All servers are reinstalled. The agent node keeps running with the original CA.
+    for host in servers {
         host.power_cut()?;
         host.wipe()?;
         host.power_on()?;

@@ -434,7 +434,7 @@ fn through_a_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> R
         said.join("\n")
     );
     ensure!(
-        said.iter().any(|l| l.contains("the next server goes on")),
+        said.iter().any(|l| l.contains("the next server continues")),
         "{}",
         said.join("\n")
     );

@@ -473,7 +473,7 @@ fn what_does_not_work_is_put_back() -> Result<()> {
         &[
             "k3s-server.service has ended 3 times in a row",
             "the k3s before it was put back, and works",
-            "failed, which ends the roll-out",
+            "failed, which stops the rollout",
             "4 hosts: 1 failed, 3 not started.",
         ],
     )?;
@@ -574,7 +574,7 @@ fn what_does_not_work_is_put_back() -> Result<()> {
     says(
         &upgrade(&control, &next, &["--yes"])?,
         1,
-        &["not started: h1, h2, h4: h3 cannot be changed, and so nothing begins"],
+        &["not started: h1, h2, h4: h3 cannot be changed, so no host was changed"],
     )?;
     ensure!(traces(h2)?.0 == was.0, "h2 was restarted");
     Ok(())

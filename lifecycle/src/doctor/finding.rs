@@ -207,6 +207,18 @@ pub const CHECKS: &[DoctorCheck] = &[
         fine_when: "no snapshot restore is incomplete on this host",
     },
     DoctorCheck {
+        name: "identity",
+        scope: CheckScope::Membership,
+        fine_when: "the host still has the hostname with which it joined, and a server also has \
+            the same address",
+    },
+    DoctorCheck {
+        name: "cluster-settings",
+        scope: CheckScope::Membership,
+        fine_when: "the settings that k3s requires to match between servers are unchanged since \
+            the server joined, both on the host and in cluster.yaml (servers)",
+    },
+    DoctorCheck {
         name: "api-certificate",
         scope: CheckScope::Membership,
         fine_when: "the certificate that this server itself shows on the API's port names the \

@@ -9,6 +9,7 @@ mod certificates;
 mod etcd;
 mod examined_host;
 mod finding;
+mod identity;
 mod local;
 pub mod port_probe;
 mod snapshots;
@@ -47,6 +48,7 @@ enum DoctorProbe {
     Secrets,
     Snapshots,
     Restore,
+    Identity,
     ApiCertificate,
     Api,
     Nodes,
@@ -55,7 +57,7 @@ enum DoctorProbe {
 }
 
 impl DoctorProbe {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Host,
         Self::Fsync,
         Self::K3s,
@@ -71,6 +73,7 @@ impl DoctorProbe {
         Self::Secrets,
         Self::Snapshots,
         Self::Restore,
+        Self::Identity,
         Self::ApiCertificate,
         Self::Api,
         Self::Nodes,
@@ -112,6 +115,7 @@ impl DoctorProbe {
             Self::Secrets => &["secrets-encryption"],
             Self::Snapshots => &["snapshots"],
             Self::Restore => &["restore"],
+            Self::Identity => &["identity", "cluster-settings"],
             Self::ApiCertificate => &["api-certificate"],
             Self::Api => &["api", "clock-offset"],
             Self::Nodes => &["nodes", "vip-not-a-node"],
@@ -171,6 +175,7 @@ impl DoctorProbe {
             | Self::Wire
             | Self::Certificates
             | Self::Restore
+            | Self::Identity
             | Self::Api
             | Self::Nodes
                 if examined.membership.is_some() =>
@@ -249,6 +254,7 @@ impl DoctorProbe {
                 });
                 Ok(findings.collect())
             }
+            Self::Identity => identity::check_identity(examined),
             Self::Restore => {
                 let marker = k3s::restore::RestoreMarker::load()?;
                 Ok(vec![snapshots::check_restore(marker.as_ref())])

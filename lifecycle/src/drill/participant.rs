@@ -9,13 +9,10 @@ use std::time::Duration;
 
 use cluster::Role;
 use engine::{Context as _, Error, EventReporter, Host, HostLock, Result, UndoTimer, has_address};
-use fleet::drill::{
-    ApiQuestion, DrillFault, DrillJob, DrillOrder, DrillReply, HostHealth, ParticipantInfo,
-};
+use fleet::drill::{ApiQuestion, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo};
 use fleet::protocol::{ToNode, VrrpWire};
 use k3s::{ApiProbe, ClusterLease};
 use rustix::time::{ClockId, clock_gettime};
-use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -44,29 +41,20 @@ type Say = Arc<dyn Fn(DrillReply) + Send + Sync>;
 /// When this host is no member of the cluster, another run of smartup is under way on it, or an
 /// order cannot be followed.
 pub async fn take_part(
-    job: DrillJob,
     incoming: &mut UnboundedReceiver<ToNode>,
     stop: &CancellationToken,
     reporter: EventReporter,
     say: impl Fn(DrillReply) + Send + Sync + 'static,
-) -> Result<Value> {
+) -> Result<()> {
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let member = Membership::load()?
         .ok_or_else(|| Error::failed("smartup has not set up this host").hint("smartup apply"))?;
-    if member.vip.addr() != job.vip.addr() {
-        return Err(Error::invalid(format!(
-            "its cluster has the VIP {}, and the file {}",
-            member.vip.addr(),
-            job.vip.addr()
-        ))
-        .hint("check that -f names the right file, and this host's address and `vip` in it"));
-    }
     let host = Host::open(reporter, stop.clone(), Duration::from_secs(60)).await?;
     let say: Say = Arc::new(say);
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .context("cannot tell which boot this is")?;
     say(DrillReply::Here(ParticipantInfo {
-        name: host.facts.hostname.clone(),
+        name: host.facts.node_name()?.to_string(),
         role: member.role,
         address: member.node_ip,
         boot: boot.trim().to_owned(),
@@ -87,7 +75,7 @@ pub async fn take_part(
         () = stop.cancelled() => Ok(()),
     };
     let undone = part.finish_drill().await;
-    done.and(undone).map(|()| Value::Null)
+    done.and(undone)
 }
 
 /// This host's monotonic clock, in microseconds.
@@ -261,7 +249,7 @@ impl DrillParticipant {
         )
         .await?;
         let writer = ApiProbe::new(Path::new(k3s::paths::KUBELET_KUBECONFIG), base, ANSWER).await?;
-        let (node, say) = (self.host.facts.hostname.clone(), self.say.clone());
+        let (node, say) = (self.host.facts.node_name()?.to_string(), self.say.clone());
         let mut asking = JoinSet::new();
         asking.spawn(async move {
             let mut tick = tokio::time::interval(GAP);

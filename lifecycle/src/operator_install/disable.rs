@@ -21,7 +21,7 @@ use super::has_admission_policies;
 use super::labels::{UpdateLabels, sort_labels};
 use super::manifest::ManifestObject;
 use super::plans::current_namespace;
-use crate::node_removal;
+use crate::disruption;
 
 /// Result of disabling smart updates.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub async fn disable_updates(
     named: Option<&str>,
     now: bool,
 ) -> Result<DisableResult> {
-    let client = node_removal::admin_client(None).await?;
+    let client = disruption::admin_client(None).await?;
     if !now {
         host.deadline = Instant::now() + UPDATES;
         let_finish(&ApiObjects {
@@ -71,8 +71,7 @@ pub async fn disable_updates(
         ..ManifestOptions::default()
     };
     let manifest = choose_manifest(named, &options, placeholder_image)?;
-    let lease =
-        node_removal::acquire_cluster_lease(host, &client, "disabling smart updates").await?;
+    let lease = disruption::acquire_cluster_lease(host, &client, "disabling smart updates").await?;
     let done = async {
         let mut done = DisableResult::default();
         // while their controller lives: what it has put finalizers on, it takes off again

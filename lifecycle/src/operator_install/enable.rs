@@ -21,7 +21,7 @@ use super::deployment_status::{self, DeploymentStatus};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::{PlansRequest, apply_plan_objects, current_namespace, revoke_plans};
 use super::{has_admission_policies, named_or_vendors};
-use crate::node_removal;
+use crate::disruption;
 use crate::operator_image::operator_image;
 
 /// Number of a pod's last lines that are shown when it has failed.
@@ -67,7 +67,7 @@ pub async fn enable_updates(
     plans: &PlansRequest,
     goes_on: bool,
 ) -> Result<EnableResult> {
-    let client = node_removal::admin_client(None).await?;
+    let client = disruption::admin_client(None).await?;
     check_cluster_health(host, &client, goes_on).await?;
     let objects = ApiObjects {
         host,
@@ -102,8 +102,7 @@ pub async fn enable_updates(
         operator_image().map(|own| own.reference().clone())
     })?;
     let job = manifest.job()?.clone();
-    let lease =
-        node_removal::acquire_cluster_lease(host, &client, "enabling smart updates").await?;
+    let lease = disruption::acquire_cluster_lease(host, &client, "enabling smart updates").await?;
     let done = async {
         let mut enabled = EnableResult {
             job: job.name.clone(),

@@ -19,7 +19,7 @@ const ROLE: &str = "smartup-controller";
 const OTHERS: [&str; 3] = [names::NAMESPACE, "kube-system", "default"];
 
 /// Choice of the Plans that the operator is to carry out.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum PlansRequest {
     /// Those that it carries out now.
     Unchanged,
@@ -27,30 +27,6 @@ pub enum PlansRequest {
     None,
     /// Those in this namespace.
     In(PlanNamespace),
-}
-
-impl PlansRequest {
-    /// The choice as a job for another host has it.
-    pub fn to_wire(&self) -> Option<String> {
-        match self {
-            Self::Unchanged => None,
-            Self::None => Some(String::new()),
-            Self::In(namespace) => Some(namespace.to_string()),
-        }
-    }
-
-    /// Reads the choice from a job of another host's: a namespace, or nothing in its place for
-    /// none.
-    ///
-    /// # Errors
-    /// When it is no namespace.
-    pub fn from_wire(plans: Option<&str>) -> Result<Self> {
-        Ok(match plans {
-            None => Self::Unchanged,
-            Some("") => Self::None,
-            Some(namespace) => Self::In(namespace.parse()?),
-        })
-    }
 }
 
 /// Namespace whose Plans the operator carries out now.

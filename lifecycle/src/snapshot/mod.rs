@@ -2,7 +2,6 @@
 //! `smartup node` alike.
 
 mod backup;
-mod job;
 mod report;
 pub(crate) mod schedule;
 mod sealed_archive;
@@ -12,20 +11,17 @@ mod token_store;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, HostOptions, JoinTicket, JoinToken, Role};
-use engine::{Error, Host, HostLock, Result, StepPlan, read_optional, run_plans};
-use fleet::protocol::{JoinTickets, WireSecret};
+use cluster::{AgeRecipient, HostOptions, JoinTicket, JoinToken, NodeName, Role};
+use engine::{Error, ErrorReason, Host, HostLock, Result, StepPlan, read_optional, run_plans};
+use fleet::protocol::WireSecret;
 use k3s::restore::{
     ArchiveDataStep, ClusterResetStep, RestoreMarker, RestoreStage, StopUnitStep, WriteMarkerStep,
     old_data, restore_env_step,
 };
-use k3s::{
-    ClusterLease, EtcdSnapshot, ImageSources, LeaseHolder, Quorum, SnapshotFile, SnapshotName,
-};
+use k3s::{EtcdSnapshot, ImageSources, Quorum, SnapshotFile, SnapshotName};
 use kube::Client;
 
 pub use backup::{BackupReport, back_up, cluster_digits, newest_snapshots, start_new_lineage};
-pub use job::run_job;
 pub use report::{
     FittingToken, FoundSnapshot, ListedSnapshot, RestoreResult, RestoreState, TokenKeeping,
 };
@@ -33,6 +29,7 @@ pub use schedule::{load_schedule, schedule_plan};
 pub use sealed_archive::{OpenedSnapshot, open_snapshot};
 pub use token_store::{KeptToken, SnapshotTokensStep};
 
+use crate::disruption::acquire_cluster_lease;
 use crate::membership::Membership;
 use crate::setup::{HostSetup, SetupParts, SetupRequest, VrrpChoice};
 use crate::ticket::issue_tickets;
@@ -180,7 +177,10 @@ pub async fn examine_restore(
         .iter()
         .filter(|m| !m.learner && m.is_healthy() && m.address != own);
     Ok(RestoreState {
-        node: host.facts.hostname.clone(),
+        node: match &saved {
+            Some(membership) => membership.node_name(&host.facts)?,
+            None => host.facts.node_name()?,
+        },
         role,
         runs,
         quorum: (!members.is_empty()).then(|| Quorum::of(&members)),
@@ -207,6 +207,16 @@ fn examine_snapshot(snapshot: EtcdSnapshot, given: Option<&JoinToken>) -> Result
         Ok(file) => (None, fitting_token(file, given, plain, own.as_ref())),
         Err(e) => (Some(e.chain()), FittingToken::None),
     };
+    let fitting = match token {
+        FittingToken::Given => given,
+        FittingToken::Kept => plain,
+        FittingToken::Own => own.as_ref(),
+        FittingToken::None => None,
+    };
+    let of_this_cluster = match (&read, fitting) {
+        (Ok(file), Some(token)) => file.belongs_to_this_cluster(&snapshot.path, token)?,
+        _ => false,
+    };
     let sealed = if let KeptToken::Sealed(text) = kept {
         Some(text)
     } else {
@@ -217,6 +227,7 @@ fn examine_snapshot(snapshot: EtcdSnapshot, given: Option<&JoinToken>) -> Result
         snapshot,
         trouble,
         token,
+        of_this_cluster,
         sealed,
     })
 }
@@ -255,28 +266,24 @@ pub async fn stop_for_restore(host: &Host) -> Result<Vec<String>> {
         unit: k3s::paths::unit(Role::Server),
     });
     run_plans(host, &[&plan]).await?;
-    Ok(vec![format!("{}: k3s stopped", host.facts.hostname)])
+    Ok(vec![format!("{}: k3s stopped", host.facts.node_name()?)])
 }
 
 /// Checks, where the API answers, that no other operation of smartup's is under way.
 async fn nothing_else(host: &Host, client: &Client) -> Result<()> {
-    let holder = LeaseHolder {
-        host: host.facts.hostname.clone(),
-        pid: std::process::id(),
-        doing: "restoring a snapshot".into(),
-    };
-    match tokio::time::timeout(
-        Duration::from_secs(30),
-        ClusterLease::acquire(client, &holder, |what| host.report_waiting("lease", what)),
-    )
-    .await
-    {
+    let lease = acquire_cluster_lease(host, client, "restoring a snapshot");
+    match tokio::time::timeout(Duration::from_secs(30), lease).await {
         Ok(Ok(lease)) => {
             lease.release().await;
             Ok(())
         }
         Ok(Err(e)) if e.kind == engine::ErrorKind::Refused => Err(e),
-        // the API does not answer, or cannot write: nothing can be under way
+        // A restore must also work if the damaged data makes the API deny the request.
+        Ok(Err(e)) if !e.is(ErrorReason::ApiUnavailable) => {
+            let what = format!("continuing without the cluster Lease: {}", e.chain());
+            host.reporter.warn(what, None);
+            Ok(())
+        }
         Ok(Err(_)) | Err(_) => Ok(()),
     }
 }
@@ -398,10 +405,11 @@ pub async fn restore_snapshot(
         ..
     } = setup.plan_parts(host).await?;
     run_plans(host, &[&prepare, &start, &api, &node]).await?;
+    start_new_lineage().await?;
     if last {
         RestoreMarker::clear()?;
     }
-    let name = &host.facts.hostname;
+    let name = host.facts.node_name()?;
     Ok(RestoreResult {
         done: vec![if through {
             format!(
@@ -434,7 +442,7 @@ async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) 
         Ok(Ok(_)) => {
             let what = format!(
                 "another server than {} serves the cluster at {vip}",
-                host.facts.hostname
+                host.facts.node_name()?
             );
             Err(other_servers_error(what))
         }
@@ -459,7 +467,7 @@ pub async fn rejoin_cluster(
 ) -> Result<Vec<String>> {
     let membership = own_membership()?;
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let name = &host.facts.hostname;
+    let name = host.facts.node_name()?;
     let mut setup = HostSetup::resolve(host, rejoin_request(&membership, false, None)).await?;
     if let Some(ticket) = ticket {
         setup.accept_ticket(ticket)?;
@@ -474,9 +482,7 @@ pub async fn rejoin_cluster(
         );
     }
     if membership.role == Role::Agent {
-        host.systemd
-            .restart_unit(&k3s::paths::unit(Role::Agent))
-            .await?;
+        engine::mark_changed(&k3s::paths::unit(Role::Agent))?;
         return settle_in(host, &setup)
             .await
             .map(|()| vec![format!("{name}: k3s started anew")]);
@@ -537,12 +543,12 @@ async fn settle_in(host: &Host, setup: &HostSetup) -> Result<()> {
 ///
 /// # Errors
 /// When the API does not do it.
-pub async fn finish_restore(host: &Host, forget: &[String]) -> Result<Vec<String>> {
+pub async fn finish_restore(host: &Host, forget: &[NodeName]) -> Result<Vec<String>> {
     let mut done = Vec::new();
     if !forget.is_empty() {
         let client = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await?;
         for name in forget {
-            if k3s::delete_node_with_password(host, &client, name).await? {
+            if k3s::delete_node_with_password(host, &client, name.as_str()).await? {
                 done.push(format!("node {name} removed, with its password"));
             }
         }
@@ -557,29 +563,4 @@ pub async fn finish_restore(host: &Host, forget: &[String]) -> Result<Vec<String
 /// When it is no token.
 pub fn parse_token(secret: Option<WireSecret>) -> Result<Option<JoinToken>> {
     Ok(secret.map(|s| JoinToken::parse(&s.0)).transpose()?)
-}
-
-/// The ticket for a role.
-pub fn ticket_for(tickets: &JoinTickets, role: Role) -> WireSecret {
-    tickets.for_role(role).clone()
-}
-
-/// Names that others gave.
-///
-/// # Errors
-/// Invalid when one of them cannot be.
-pub fn parse_name(text: &str) -> Result<SnapshotName> {
-    text.parse()
-        .map_err(|why| Error::invalid(format!("the name of a snapshot {why}")))
-}
-
-/// Recipients that others gave.
-///
-/// # Errors
-/// Invalid when one of them is none.
-pub fn parse_recipients(texts: &[String]) -> Result<Vec<AgeRecipient>> {
-    Ok(texts
-        .iter()
-        .map(|text| text.parse())
-        .collect::<Result<_, cluster::InvalidInput>>()?)
 }

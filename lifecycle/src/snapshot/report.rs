@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::Role;
+use cluster::{NodeName, Role};
 use engine::{Error, Result};
 use fleet::protocol::JoinTickets;
 use k3s::restore::RestoreMarker;
@@ -34,8 +34,8 @@ pub enum TokenKeeping {
 /// State of a host before a restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreState {
-    /// Node's name.
-    pub node: String,
+    /// The node name.
+    pub node: NodeName,
     /// Part in the cluster; None = smartup has not set it up.
     pub role: Option<Role>,
     /// True if its k3s runs.
@@ -59,6 +59,8 @@ pub struct FoundSnapshot {
     pub trouble: Option<String>,
     /// The token that goes with it.
     pub token: FittingToken,
+    /// True if the snapshot contains the private key of this server's CA.
+    pub of_this_cluster: bool,
     /// True if Secrets are encrypted in it.
     pub encrypted_secrets: bool,
     /// The encrypted token that is kept with it, in base64.

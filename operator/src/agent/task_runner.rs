@@ -92,7 +92,7 @@ pub async fn run_task(
         Err(e) => {
             tracing::error!("{}", e.chain_with_hint());
             let why = shorten_text(&e.chain_with_hint());
-            if installs && (begun.is_none() || e.kind == ErrorKind::Refused) {
+            if installs && (begun.is_none() || e.left_host_unchanged()) {
                 TaskResult::Refused(why)
             } else {
                 TaskResult::Failed(why)

@@ -1,0 +1,93 @@
+//! Rotates the tokens of all hosts of cluster.yaml.
+
+use cluster::{AgeRecipient, Role};
+use engine::{Error, Result};
+use fleet::protocol::WireSecret;
+use fleet::rolling::{Outcome, RollingHost as _, Strategy};
+use lifecycle::job::secrets::{
+    AdoptTokens, BeginRotation, FinishRotation, IssueAgentToken, SurveyTokens,
+};
+use lifecycle::restart::RestartK3s;
+use serde::Serialize;
+use tokio::sync::OnceCell;
+
+use crate::remote::RemoteHosts;
+use crate::rollout::{HostResult, RESUME_HINT, SurveyedHost, require_all_servers};
+
+/// The result for a host that uses the new tokens.
+#[derive(Debug, Serialize)]
+pub struct Rotated {
+    /// The role of the host.
+    pub role: Role,
+}
+
+/// Rotates the tokens and restarts k3s on every host. A rotation stays open until every server has
+/// succeeded, so that the next run resumes with the same tokens.
+///
+/// # Errors
+/// Fails if a server is unreachable or does not accept the new tokens.
+pub async fn rotate_tokens(remote: &RemoteHosts) -> Result<Vec<HostResult<Rotated>>> {
+    let hosts = remote.survey(&remote.cluster.hosts).await?;
+    let consequence = "a server without the new tokens could not start again";
+    let servers = require_all_servers(remote, &hosts, consequence).await?;
+    let servers: Vec<_> = servers.into_iter().map(|server| server.spec).collect();
+    let surveys = remote.require_all(servers.clone(), &SurveyTokens).await?;
+    let interrupted = servers
+        .iter()
+        .zip(&surveys)
+        .find(|(_, survey)| survey.begun);
+    let leader = *(interrupted.map(|(server, _)| server))
+        .or(servers.iter().find(|server| !server.witness))
+        .ok_or_else(|| Error::invalid("cluster.yaml lists no server"))?;
+    let on_leader = |e: Error| e.on_host(&leader.host);
+
+    anstream::eprintln!("{}: generating new tokens", leader.host);
+    let recipients = &remote.cluster.snapshot_recipients;
+    let begin = BeginRotation {
+        token: remote.token.clone(),
+        recipients: recipients.clone(),
+    };
+    let ticket = remote.call(leader, &begin).await.map_err(on_leader)?;
+    // A server cannot start with the old token, so all servers get the new token before any restart.
+    let others = servers.iter().copied().filter(|s| s.host != leader.host);
+    let adopted = remote
+        .require_all(others, &adopt(&ticket, recipients))
+        .await;
+    adopted.map_err(|e| e.hint(RESUME_HINT))?;
+
+    let agent_ticket = OnceCell::new();
+    let restart = async |host: &SurveyedHost<'_>| {
+        host.reached()?;
+        if host.role() == Role::Agent {
+            let issue = async || {
+                remote
+                    .call(leader, &IssueAgentToken)
+                    .await
+                    .map_err(on_leader)
+            };
+            let ticket = agent_ticket.get_or_try_init(issue).await?;
+            remote.call(host.spec, &adopt(ticket, &[])).await?;
+        }
+        anstream::eprintln!("{}: restarting k3s", host.name());
+        remote.call(host.spec, &RestartK3s::IfChanged).await?;
+        Ok(Rotated { role: host.role() })
+    };
+    let outcomes = remote.rollout(Strategy::Restart).run(&hosts, restart).await;
+    let mut server_outcomes = outcomes
+        .iter()
+        .filter(|(host, _)| host.role() == Role::Server);
+    if server_outcomes.all(|(_, outcome)| matches!(outcome, Outcome::Done(_))) {
+        remote
+            .call(leader, &FinishRotation)
+            .await
+            .map_err(on_leader)?;
+    }
+    Ok(HostResult::from_outcomes(outcomes))
+}
+
+fn adopt(ticket: &WireSecret, recipients: &[AgeRecipient]) -> AdoptTokens {
+    AdoptTokens {
+        ticket: ticket.clone(),
+        recipients: recipients.to_vec(),
+    }
+}

@@ -1,0 +1,125 @@
+//! The wire format of a job. `lifecycle::job` defines the jobs and their result types.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use engine::{Context as _, Error, ErrorReason, Result};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// A job, with the cluster for which the job is intended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JobRequest {
+    /// The name that selects the job type on the host.
+    pub job: String,
+    /// The cluster for which the job is intended.
+    pub cluster: ClusterIdentity,
+    /// The parameters of the job.
+    pub input: Payload,
+}
+
+/// A serialized value whose type is determined by the job. `Debug` hides the content, which can
+/// include secrets.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Payload(serde_json::Value);
+
+impl Payload {
+    /// Serializes `value`.
+    ///
+    /// # Errors
+    /// Fails if `value` has no JSON representation, such as a path that is not UTF-8.
+    pub fn encode(value: &impl Serialize) -> Result<Self> {
+        let value = serde_json::to_value(value);
+        value.map(Self).context("cannot serialize a job message")
+    }
+
+    /// Deserializes the value.
+    ///
+    /// # Errors
+    /// Fails if the value does not have the type `T`.
+    pub fn decode<T: DeserializeOwned>(&self) -> Result<T> {
+        T::deserialize(&self.0).context("cannot parse a job message")
+    }
+}
+
+impl fmt::Debug for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(not shown)")
+    }
+}
+
+/// The values that distinguish a cluster from other clusters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterIdentity {
+    /// The virtual IP of the API.
+    pub vip: IpAddr,
+    /// The SHA-256 of the server CA certificate in hexadecimal. `None` if the CA is not known yet.
+    pub ca: Option<String>,
+}
+
+impl ClusterIdentity {
+    /// Checks that a host with the identity `actual` belongs to this cluster.
+    ///
+    /// # Errors
+    /// Refuses with [`ErrorReason::OtherCluster`] if the VIPs differ, or if both CAs are known and
+    /// differ.
+    pub fn check(&self, actual: &Self) -> Result<()> {
+        if actual.vip != self.vip {
+            let difference = format!("its VIP is {}, not {}", actual.vip, self.vip);
+            return Err(other_cluster_error(&difference));
+        }
+        match (&actual.ca, &self.ca) {
+            (Some(actual), Some(expected)) if actual != expected => Err(other_ca_error()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the refusal for a host whose CA differs from the CA of the cluster.
+pub fn other_ca_error() -> Error {
+    other_cluster_error("its CA differs from the CA of the other hosts")
+}
+
+fn other_cluster_error(difference: &str) -> Error {
+    Error::refused(format!("the host belongs to another cluster: {difference}"))
+        .with_reason(ErrorReason::OtherCluster)
+        .hint(
+            "check `vip` and the host's address in cluster.yaml, or delete the host's entry. The \
+             VIP of an existing cluster cannot be changed",
+        )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_different_vip_or_ca_is_another_cluster() {
+        let identity = |vip: &str, ca: Option<&str>| ClusterIdentity {
+            vip: vip.parse().unwrap(),
+            ca: ca.map(str::to_owned),
+        };
+        let expected = identity("10.0.0.10", Some("a"));
+        for (vip, ca, is_other) in [
+            ("10.0.0.10", Some("a"), false),
+            ("10.0.0.10", None, false),
+            ("10.0.0.10", Some("b"), true),
+            ("10.0.0.20", Some("a"), true),
+            ("10.0.0.20", None, true),
+        ] {
+            let reason = expected
+                .check(&identity(vip, ca))
+                .err()
+                .and_then(|e| e.reason);
+            assert_eq!(reason, is_other.then_some(ErrorReason::OtherCluster));
+        }
+    }
+
+    #[test]
+    fn debug_output_hides_the_payload() {
+        let payload = Payload::encode(&"s3cret").unwrap();
+        assert!(!format!("{payload:?}").contains("s3cret"));
+        assert_eq!(payload.decode::<String>().unwrap(), "s3cret");
+    }
+}

@@ -1,0 +1,144 @@
+//! Deletes the cluster's credentials from a removed host on which smartup did not install k3s.
+//!
+//! The journal does not cover the data and the configuration of such a host.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use cluster::{JoinToken, Role};
+use engine::{Context as _, Host, Result, UndoneChange, remove_tree, write_atomically};
+
+use crate::remove::stop_workloads;
+use crate::settings::paths;
+use crate::{AGENT_TOKEN, EnvFile};
+
+const UNITS: [&str; 3] = ["k3s.service", "k3s-server.service", "k3s-agent.service"];
+
+/// Directories whose entries with the given prefix can contain a token.
+const CONFIG_LOCATIONS: [(&str, &str); 5] = [
+    ("/etc/rancher", "k3s"),
+    ("/etc", "k3s"),
+    ("/etc/systemd/system", "k3s"),
+    ("/etc/default", "k3s"),
+    ("/etc/sysconfig", "k3s"),
+];
+
+/// The entries of `server` and `agent` that the administrator provides.
+const KEPT: [&str; 3] = ["images", "manifests", "static"];
+
+/// A shorter token could be an ordinary word, so it is replaced only on a line that names a token.
+const MIN_UNIQUE_LENGTH: usize = 8;
+
+/// Returns the passwords of the tokens that this host uses.
+pub fn known_tokens(role: Role) -> BTreeSet<String> {
+    let env = EnvFile::of_unit(role);
+    let configured = ["K3S_TOKEN", AGENT_TOKEN].map(|name| env.get(name));
+    let stored = [paths::NODE_TOKEN, paths::AGENT_TOKEN].map(|p| std::fs::read_to_string(p).ok());
+    let tokens = configured.into_iter().chain(stored).flatten();
+    let tokens = tokens.filter_map(|text| JoinToken::parse(&text).ok());
+    tokens.map(|token| token.password().to_owned()).collect()
+}
+
+/// Stops and disables every k3s unit on this host.
+///
+/// # Errors
+/// Fails if systemd cannot stop or disable a unit.
+pub async fn stop_all_units(host: &Host) -> Result<()> {
+    for unit in UNITS {
+        let state = host.systemd.unit_state(unit).await?;
+        if state.is_enabled() && state.file != "static" {
+            host.systemd.disable_unit(unit).await?;
+        }
+        if state.exists() && state.active != "inactive" {
+            host.systemd.stop_unit(unit).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Stops the pods, deletes the keys and the datastore of k3s, and removes `tokens` from the
+/// configuration. Local volumes, image archives and manifests are kept. k3s must be stopped.
+///
+/// # Errors
+/// Fails if a pod cannot be stopped or a file cannot be changed.
+pub async fn erase_credentials(tokens: &BTreeSet<String>) -> Result<UndoneChange> {
+    stop_workloads().await?;
+    let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
+    for directory in ["server", "agent"] {
+        let entries = entries_of(&Path::new(paths::DATA).join(directory))?.into_iter();
+        obsolete.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
+    }
+    for path in obsolete {
+        remove_tree(&path)?;
+    }
+    for (directory, prefix) in CONFIG_LOCATIONS {
+        for path in entries_of(Path::new(directory))? {
+            let name = path.file_name().unwrap_or_default();
+            if name.to_string_lossy().starts_with(prefix) {
+                redact_tree(&path, tokens)?;
+            }
+        }
+    }
+    Ok(UndoneChange::reverted(
+        "k3s is stopped and disabled, and its data, keys and tokens are deleted",
+    ))
+}
+
+/// Returns the entries of `directory`, or nothing if the directory does not exist.
+fn entries_of(directory: &Path) -> Result<Vec<PathBuf>> {
+    if !directory.is_dir() {
+        return Ok(Vec::new());
+    }
+    let entries = std::fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    entries.context(format!("cannot read {}", directory.display()))
+}
+
+fn redact_tree(path: &Path, tokens: &BTreeSet<String>) -> Result<()> {
+    let what = || format!("cannot read {}", path.display());
+    let metadata = path.symlink_metadata().context(what())?;
+    if metadata.is_dir() {
+        let entries = entries_of(path)?;
+        return entries
+            .iter()
+            .try_for_each(|entry| redact_tree(entry, tokens));
+    }
+    if metadata.is_file()
+        && let Ok(text) = String::from_utf8(std::fs::read(path).context(what())?)
+        && let redacted = redact(&text, tokens)
+        && redacted != text
+    {
+        let mode = metadata.permissions().mode() & 0o7777;
+        write_atomically(path, redacted.as_bytes(), mode)?;
+    }
+    Ok(())
+}
+
+fn redact(text: &str, tokens: &BTreeSet<String>) -> String {
+    let redact_line = |line: &str| {
+        let names_token = line.to_ascii_lowercase().contains("token");
+        let secrets = tokens.iter();
+        secrets
+            .filter(|token| names_token || token.len() >= MIN_UNIQUE_LENGTH)
+            .fold(line.to_owned(), |line, token| {
+                line.replace(token, "REMOVED")
+            })
+    };
+    text.split_inclusive('\n').map(redact_line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tokens_are_replaced() {
+        let tokens = ["a-long-secret".to_owned(), "k3s".to_owned()].into();
+        let text = "ExecStart=k3s server \\\n  'a-long-secret'\nagent-token: k3s\n";
+        assert_eq!(
+            redact(text, &tokens),
+            "ExecStart=k3s server \\\n  'REMOVED'\nagent-token: REMOVED\n"
+        );
+    }
+}

@@ -1,0 +1,35 @@
+//! Compares a member with the identity and the settings that were recorded when it joined.
+
+use cluster::Role;
+use engine::Result;
+
+use super::{DoctorFinding, ExaminedHost};
+use crate::immutable::{check_cluster_settings, settings_differences};
+use crate::setup::generate_token;
+
+const IDENTITY: &str = "identity";
+
+/// Returns the findings `identity` and, on a server, `cluster-settings`.
+pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let (member, facts) = (examined.member()?, &examined.host.facts);
+    let configured = examined.job.as_ref().and_then(|job| job.node_ip);
+    let address = configured.or(Some(member.node_ip).filter(|own| facts.has_address(*own)));
+    let identity = member.check_address(address).and(member.node_name(facts));
+    let mut findings = vec![match identity {
+        Ok(name) => DoctorFinding::ok(IDENTITY, format!("the host is still the node {name}")),
+        Err(e) => DoctorFinding::fail(IDENTITY, e.chain(), e.hint.unwrap_or_default()),
+    }];
+    if member.role == Role::Server {
+        // With cluster.yaml, the result is the same as in `plan`. Otherwise, the flags on disk count.
+        let listed = examined.job.iter().flat_map(|job| job.k3s_args.clone());
+        let declarative = examined.job.is_some();
+        let mut requested = member.k3s_settings(generate_token()?, listed.collect(), declarative);
+        requested.registered = true;
+        let (_, differences) = settings_differences(Some(member), &requested)?;
+        findings.push(check_cluster_settings(&differences).map_or_else(
+            || DoctorFinding::ok("cluster-settings", "the settings are unchanged"),
+            DoctorFinding::from,
+        ));
+    }
+    Ok(findings)
+}

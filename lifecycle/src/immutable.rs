@@ -1,0 +1,55 @@
+//! Detects changes to the k3s settings that are fixed for the life of a cluster.
+
+use cluster::{PreflightCheck, Role};
+use engine::{Error, HostOption, PreflightFinding, Result};
+use k3s::{ClusterSettings, EnvFile, K3sSettings, SettingDifference, UpstreamInstall};
+
+use crate::membership::Membership;
+
+/// Returns the settings with which a server would run, and their differences from the settings
+/// with which the server joined. An agent node has neither.
+pub(crate) fn settings_differences(
+    saved: Option<&Membership>,
+    requested: &K3sSettings,
+) -> Result<(Option<ClusterSettings>, Vec<SettingDifference>)> {
+    if requested.role == Role::Agent {
+        return Ok((None, Vec::new()));
+    }
+    let adopted = requested.adopts.then(UpstreamInstall::find).transpose()?;
+    let env = (adopted.flatten()).map_or_else(|| EnvFile::of_unit(Role::Server), |found| found.env);
+    let settings = ClusterSettings::from_flags(&requested.flags_in(&env));
+    let differences = match saved.and_then(|saved| saved.cluster_settings.as_ref()) {
+        _ if !requested.registered => Vec::new(),
+        Some(recorded) => recorded.differences(&settings),
+        None => ClusterSettings::from_flags(&env.flags()).differences(&settings),
+    };
+    Ok((Some(settings), differences))
+}
+
+/// Returns a failed check if there are differences.
+pub(crate) fn check_cluster_settings(
+    differences: &[SettingDifference],
+) -> Option<PreflightFinding> {
+    if differences.is_empty() {
+        return None;
+    }
+    let changes: Vec<String> = differences.iter().map(ToString::to_string).collect();
+    let flags: Vec<String> = differences
+        .iter()
+        .map(SettingDifference::recorded_flag)
+        .collect();
+    let error = Error::refused(format!(
+        "k3s requires the same value on all servers: {}",
+        changes.join(", ")
+    ))
+    .hint(format!(
+        "keep {} in {}. To use another network or domain, create a new cluster and move the \
+         workloads",
+        flags.join(" "),
+        HostOption::K3sArg
+    ));
+    Some(PreflightFinding::fail(
+        PreflightCheck::ClusterSettings,
+        &error,
+    ))
+}

@@ -1,0 +1,122 @@
+//! The job of `smartup doctor -f`.
+
+use std::sync::Arc;
+
+use cluster::Role;
+use engine::Result;
+use fleet::job::Payload;
+use fleet::protocol::{DoctorJob, FromNode, HostExamination, HostPort, ToNode, Transport};
+
+use super::host::k3s_runs;
+use super::setup::member_of;
+use super::{Job, JobContext};
+use crate::doctor::port_probe::{self, OpenPorts};
+use crate::doctor::{self, ExaminedHost};
+
+/// Runs the checks of this host, and then responds to clock and port probes until the workstation
+/// disconnects.
+impl Job for DoctorJob {
+    type Output = ();
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, context: &mut JobContext) -> Result<()> {
+        engine::use_cluster_file_syntax();
+        let (only, password) = (self.only.clone(), self.password.clone());
+        let examined = Arc::new(ExaminedHost::this_host(Some(self), context.stop.clone()).await?);
+        // The port check must run before smartup listens on the ports.
+        let findings = doctor::examine_host(&examined, &only).await;
+        let password = password.unwrap_or_default();
+        let doors = match &examined.place {
+            Some((_, address)) if !password.is_empty() && !k3s_runs(&examined.host).await? => {
+                let wanted = port_probe::required_ports(
+                    examined.role().unwrap_or(Role::Agent),
+                    examined.port(),
+                );
+                Some(OpenPorts::open(*address, &wanted, &password).await)
+            }
+            _ => None,
+        };
+        let open = doors.as_ref().map(|d| d.open.clone()).unwrap_or_default();
+        context.send(FromNode::Examined(Box::new(
+            describe_examined(&examined, Payload::encode(&findings)?, open).await?,
+        )));
+        while let Some(order) = context.incoming.recv().await {
+            match order {
+                ToNode::Clock => context.send(FromNode::Clock {
+                    unix_ms: jiff::Timestamp::now().as_millisecond(),
+                }),
+                ToNode::Knock { at } => context.send(FromNode::Knocked {
+                    answers: port_probe::probe_ports(&at, &password).await,
+                }),
+                _ => break,
+            }
+        }
+        drop(doors);
+        Ok(())
+    }
+}
+
+/// Returns the data that the workstation compares between hosts.
+async fn describe_examined(
+    examined: &ExaminedHost,
+    findings: Payload,
+    doors: Vec<HostPort>,
+) -> Result<HostExamination> {
+    let facts = engine::HostFacts::gather().await?;
+    let saved = examined.membership.as_ref();
+    let vip = examined.vip();
+    let ipv6 = examined.own_address().is_ipv6();
+    let pod_network = facts
+        .links
+        .iter()
+        .find(|l| l.name.as_str() == if ipv6 { "flannel-v6.1" } else { "flannel.1" });
+    Ok(HostExamination {
+        findings,
+        member: match vip {
+            Some(vip) => member_of(&examined.host, saved, vip, false)?,
+            None => None,
+        },
+        cluster: saved.map(|m| (m.vip.addr(), m.port)),
+        holds_vip: vip.is_some_and(|vip| facts.has_address(vip.addr())),
+        address: examined.place.as_ref().map(|(_, address)| *address),
+        pod_network: pod_network
+            .and_then(|l| l.addrs.first())
+            .map(ipnet::IpNet::addr),
+        runs: k3s_runs(&examined.host).await?,
+        shut: blocked_ports(examined, &doors).await?,
+        doors,
+    })
+}
+
+/// Returns the listening ports that this host's firewall blocks.
+async fn blocked_ports(examined: &ExaminedHost, doors: &[HostPort]) -> Result<Vec<HostPort>> {
+    if doors.is_empty() || !examined.firewall() {
+        return Ok(Vec::new());
+    }
+    let missing: Vec<firewall::RuleState> =
+        firewall::firewall_state(&examined.host, &examined.rules()?)
+            .await?
+            .into_iter()
+            .filter(|r| r.runtime == Some(false))
+            .collect();
+    Ok(doors
+        .iter()
+        .filter(|d| missing.iter().any(|r| rule_covers_port(&r.rule, **d)))
+        .copied()
+        .collect())
+}
+
+/// Returns true if the firewall rule applies to the port.
+fn rule_covers_port(rule: &firewall::FirewallRule, door: HostPort) -> bool {
+    match rule {
+        firewall::FirewallRule::Port { ports, protocol } => {
+            let transport = if *protocol == firewall::PortProtocol::Tcp {
+                Transport::Tcp
+            } else {
+                Transport::Udp
+            };
+            transport == door.transport && ports.covers(firewall::PortRange::single(door.port))
+        }
+        _ => false,
+    }
+}

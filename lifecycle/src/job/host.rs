@@ -1,0 +1,105 @@
+//! Jobs that report on a host.
+
+use std::net::IpAddr;
+
+use cluster::{NodeName, Role};
+use engine::{Host, Result};
+use serde::{Deserialize, Serialize};
+
+use super::{DEFAULT_TIMEOUT, Job, JobContext};
+use crate::membership::{Membership, host_ca};
+use crate::status::{self, HostStatus};
+use crate::support::{self, SupportFiles};
+
+/// The identity of a host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct HostInfo {
+    /// The node name for the current hostname. `None` if the hostname is not a valid node name.
+    pub node: Option<NodeName>,
+    /// All addresses of the host.
+    pub addresses: Vec<IpAddr>,
+    /// The host's membership. `None` if smartup has not set up the host.
+    pub member: Option<MemberInfo>,
+    /// The hash of the CA that k3s uses on the host. `None` if k3s has no data.
+    pub ca: Option<String>,
+    /// True if any k3s unit is running or starting.
+    pub runs_k3s: bool,
+}
+
+/// The membership of a host in a cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MemberInfo {
+    /// The role of the host.
+    pub role: Role,
+    /// The node name with which the host joined.
+    pub node: Option<NodeName>,
+    /// The address with which the host joined.
+    pub address: IpAddr,
+    /// True if the host holds the VIP.
+    pub holds_vip: bool,
+}
+
+/// Reports the identity of the host. A host of another cluster refuses this job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetHostInfo;
+
+impl Job for GetHostInfo {
+    type Output = HostInfo;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        let member = match Membership::load()? {
+            Some(membership) => Some(MemberInfo {
+                role: membership.role,
+                address: membership.node_ip,
+                holds_vip: host.facts.has_address(membership.vip.addr()),
+                node: membership.node_name,
+            }),
+            None => None,
+        };
+        let addresses = host.facts.links.iter().flat_map(|link| &link.addrs);
+        Ok(HostInfo {
+            node: host.facts.node_name().ok(),
+            addresses: addresses.map(ipnet::IpNet::addr).collect(),
+            member,
+            ca: host_ca()?,
+            runs_k3s: k3s_runs(&host).await?,
+        })
+    }
+}
+
+/// Reports the status of the host and of its cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetStatus;
+
+impl Job for GetStatus {
+    type Output = HostStatus;
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        status::describe_host(context.stop.clone()).await
+    }
+}
+
+/// Collects the files of a support bundle, with secrets redacted.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CollectSupport;
+
+impl Job for CollectSupport {
+    type Output = SupportFiles;
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        Box::pin(support::collect_support(context.stop.clone())).await
+    }
+}
+
+/// Returns true if any k3s unit is running or starting.
+pub(super) async fn k3s_runs(host: &Host) -> Result<bool> {
+    for unit in ["k3s-server.service", "k3s-agent.service", "k3s.service"] {
+        if host.systemd.is_running(unit).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,182 @@
+//! Jobs: the typed operations that smartup runs on one host.
+//!
+//! A command calls [`execute`] to run a job on this host. On another host, `smartup node` receives
+//! the job over SSH and calls the same function.
+
+pub mod cluster;
+mod doctor;
+pub mod host;
+pub mod operator;
+pub mod removal;
+pub mod secrets;
+mod server;
+mod setup;
+pub mod snapshot;
+pub mod upgrade;
+
+use std::time::Duration;
+
+use engine::{EventReporter, Host, Result};
+use fleet::drill::DrillJob;
+use fleet::job::{ClusterIdentity, JobRequest, Payload};
+use fleet::protocol::{DoctorJob, FromNode, SetupJob, ToNode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio_util::sync::CancellationToken;
+
+use crate::membership::{Membership, host_ca};
+use crate::restart::RestartK3s;
+pub use server::serve_job;
+
+/// The time that a job may wait for k3s or etcd, unless the job has its own timeout. The value is
+/// the default of `timeout` in cluster.yaml.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// An operation on one host.
+pub trait Job: NamedJob + Serialize + DeserializeOwned {
+    /// The result of the job.
+    type Output: Serialize + DeserializeOwned;
+
+    /// If true, a host of another cluster also runs the job. Only diagnostic jobs set this value.
+    const RUNS_IN_ANY_CLUSTER: bool = false;
+
+    /// Runs the job. Call [`execute`] instead, which checks the cluster's identity first.
+    ///
+    /// # Errors
+    /// The errors depend on the job.
+    fn run(self, context: &mut JobContext) -> impl Future<Output = Result<Self::Output>>;
+}
+
+/// A job type that `smartup node` accepts. The list in this module implements the trait.
+pub trait NamedJob {
+    /// The name of the job in the protocol and in the audit log.
+    const NAME: &'static str;
+}
+
+/// Names the jobs and generates their dispatcher. A duplicate name is an unreachable pattern.
+macro_rules! jobs {
+    ($($name:literal => $job:ty,)*) => {
+        $(impl NamedJob for $job {
+            const NAME: &'static str = $name;
+        })*
+
+        async fn dispatch(request: &JobRequest, context: &mut JobContext) -> Result<Payload> {
+            match request.job.as_str() {
+                $($name => execute_request::<$job>(request, context).await,)*
+                other => Err(engine::Error::invalid(format!("unknown job {other:?}"))),
+            }
+        }
+    };
+}
+
+jobs! {
+    "setup" => SetupJob,
+    "doctor" => DoctorJob,
+    "drill" => DrillJob,
+    "restart" => RestartK3s,
+    "upgrade" => upgrade::UpgradeK3s,
+    "host info" => host::GetHostInfo,
+    "status" => host::GetStatus,
+    "support" => host::CollectSupport,
+    "describe" => cluster::DescribeCluster,
+    "kubeconfig" => cluster::GetKubeconfig,
+    "list nodes" => cluster::ListNodes,
+    "set attributes" => cluster::SetAttributes,
+    "apply status" => cluster::WriteApplyStatus,
+    "reset" => removal::ResetHost,
+    "leave" => removal::LeaveCluster,
+    "remove" => removal::RemoveNode,
+    "forecast removals" => removal::ForecastRemovals,
+    "image" => operator::InstallImage,
+    "enable updates" => operator::EnableUpdates,
+    "disable updates" => operator::DisableUpdates,
+    "release host" => operator::ReleaseHost,
+    "token survey" => secrets::SurveyTokens,
+    "token begin" => secrets::BeginRotation,
+    "token adopt" => secrets::AdoptTokens,
+    "token issue" => secrets::IssueAgentToken,
+    "token finish" => secrets::FinishRotation,
+    "certificates survey" => secrets::SurveyCertificates,
+    "certificates renew" => secrets::RenewCertificates,
+    "encryption survey" => secrets::SurveyEncryption,
+    "encryption change" => secrets::ChangeEncryption,
+    "snapshot save" => snapshot::SaveSnapshot,
+    "snapshot backup" => snapshot::BackUp,
+    "snapshot list" => snapshot::ListSnapshots,
+    "snapshot examine" => snapshot::ExamineRestore,
+    "snapshot stop" => snapshot::StopForRestore,
+    "snapshot restore" => snapshot::RestoreSnapshot,
+    "snapshot rejoin" => snapshot::RejoinCluster,
+    "snapshot finish" => snapshot::FinishRestore,
+}
+
+/// Runs `job` on this host. `cluster` is the cluster for which the job is intended, or `None` if
+/// the user runs the command on this host.
+///
+/// # Errors
+/// Refuses if this host is a member of another cluster. Otherwise returns the error of the job.
+pub async fn execute<J: Job>(
+    job: J,
+    cluster: Option<&ClusterIdentity>,
+    context: &mut JobContext,
+) -> Result<J::Output> {
+    if let Some(expected) = cluster.filter(|_| !J::RUNS_IN_ANY_CLUSTER) {
+        // A cluster that smartup did not set up has a CA, but no recorded VIP.
+        expected.check(&ClusterIdentity {
+            vip: Membership::load()?.map_or(expected.vip, |membership| membership.vip.addr()),
+            ca: host_ca()?,
+        })?;
+    }
+    Box::pin(job.run(context)).await
+}
+
+async fn execute_request<J: Job>(
+    request: &JobRequest,
+    context: &mut JobContext,
+) -> Result<Payload> {
+    let job: J = request.input.decode()?;
+    Payload::encode(&execute(job, Some(&request.cluster), context).await?)
+}
+
+/// The environment of a running job.
+pub struct JobContext {
+    reporter: EventReporter,
+    stop: CancellationToken,
+    /// Messages from the workstation. The channel is closed in a local run.
+    incoming: UnboundedReceiver<ToNode>,
+    outgoing: UnboundedSender<FromNode>,
+}
+
+impl JobContext {
+    /// Creates the context for a command that the user runs on this host.
+    pub fn local(reporter: EventReporter, stop: CancellationToken) -> Self {
+        Self {
+            reporter,
+            stop,
+            incoming: unbounded_channel().1,
+            outgoing: unbounded_channel().0,
+        }
+    }
+
+    /// Gathers the facts of this host. All waits of the returned host share `timeout`.
+    pub(crate) async fn open_host(&self, timeout: Duration) -> Result<Host> {
+        Host::open(self.reporter.clone(), self.stop.clone(), timeout).await
+    }
+
+    fn send(&self, message: FromNode) {
+        // Sending fails only if the workstation has disconnected.
+        let _ = self.outgoing.send(message);
+    }
+}
+
+impl Job for DrillJob {
+    type Output = ();
+
+    async fn run(self, context: &mut JobContext) -> Result<()> {
+        let outgoing = context.outgoing.clone();
+        let reply = move |reply| drop(outgoing.send(FromNode::Drill(reply)));
+        let reporter = context.reporter.clone();
+        crate::drill::take_part(&mut context.incoming, &context.stop, reporter, reply).await
+    }
+}

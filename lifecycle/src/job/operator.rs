@@ -1,0 +1,84 @@
+//! Jobs that install and uninstall the operator.
+
+use std::time::Duration;
+
+use cluster::ContainerRuntime;
+use engine::Result;
+use serde::{Deserialize, Serialize};
+
+use super::{Job, JobContext};
+use crate::operator_image::{IMPORT_TIMEOUT, install_operator_image};
+use crate::operator_install::{self, DisableResult, EnableResult, PlansRequest, TIMEOUT};
+
+/// Installs the operator's image. Returns true if the image was missing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct InstallImage {
+    /// The container runtime. The default is the runtime of the host's setup, or containerd.
+    pub runtime: Option<ContainerRuntime>,
+}
+
+impl Job for InstallImage {
+    type Output = bool;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        install_operator_image(&context.open_host(IMPORT_TIMEOUT).await?, self.runtime).await
+    }
+}
+
+/// Installs the operator from a server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct EnableUpdates {
+    /// The namespace whose upgrade Plans the operator runs.
+    pub plans: PlansRequest,
+    /// The operator's manifest. The default is the server's manifest, or the built-in manifest.
+    pub manifest: Option<String>,
+    /// The `UpdateManager`. The default is the server's manifest, or an empty object.
+    pub update_manager: Option<String>,
+    /// The timeout of the installation.
+    pub timeout: Duration,
+    /// True if another server started the job and was lost. The cluster then gets time to recover.
+    pub resumed: bool,
+}
+
+impl Job for EnableUpdates {
+    type Output = EnableResult;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let host = context.open_host(self.timeout).await?;
+        let (manifest, manager) = (self.manifest.as_deref(), self.update_manager.as_deref());
+        operator_install::enable_updates(&host, manifest, manager, &self.plans, self.resumed).await
+    }
+}
+
+/// Uninstalls the operator from a server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DisableUpdates {
+    /// The installed manifest. The default is the server's manifest, or the built-in manifest.
+    pub manifest: Option<String>,
+    /// If true, the job does not wait for updates that are in progress.
+    pub now: bool,
+}
+
+impl Job for DisableUpdates {
+    type Output = DisableResult;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let mut host = context.open_host(TIMEOUT).await?;
+        operator_install::disable_updates(&mut host, self.manifest.as_deref(), self.now).await
+    }
+}
+
+/// Restores the host's own automatic updates. Returns a description of each change.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ReleaseHost {
+    /// If true, k3s is also stopped and disabled.
+    pub stop_k3s: bool,
+}
+
+impl Job for ReleaseHost {
+    type Output = Vec<String>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        operator_install::release_host(&context.open_host(TIMEOUT).await?, self.stop_k3s).await
+    }
+}

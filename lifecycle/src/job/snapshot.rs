@@ -1,0 +1,170 @@
+//! Jobs that save, list and restore etcd snapshots.
+
+use std::time::Duration;
+
+use cluster::{AgeRecipient, JoinTicket, NodeName};
+use engine::Result;
+use fleet::protocol::WireSecret;
+use k3s::SnapshotName;
+use serde::{Deserialize, Serialize};
+
+use super::{DEFAULT_TIMEOUT, Job, JobContext};
+use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
+
+/// The snapshots on a server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ServerSnapshots {
+    /// The ID of the server's cluster in the names of stored snapshots. `None` if k3s has no CA yet.
+    pub cluster: Option<String>,
+    /// The snapshots, oldest first.
+    pub snapshots: Vec<ListedSnapshot>,
+}
+
+/// Saves a snapshot and its token on the server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SaveSnapshot {
+    /// The prefix of the name.
+    pub name: SnapshotName,
+    /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
+    /// host's recorded recipients are used.
+    pub recipients: Vec<AgeRecipient>,
+}
+
+impl Job for SaveSnapshot {
+    type Output = ListedSnapshot;
+
+    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+        snapshot::save_snapshot(&self.name, &self.recipients).await
+    }
+}
+
+/// Saves, verifies and uploads a snapshot. Returns `None` if no backup is due.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BackUp {
+    /// If true, only the server that holds the VIP runs the backup, and only if a backup is due.
+    pub if_due: bool,
+}
+
+impl Job for BackUp {
+    type Output = Option<BackupReport>;
+
+    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+        snapshot::back_up(self.if_due).await
+    }
+}
+
+/// Lists the snapshots on the server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListSnapshots;
+
+impl Job for ListSnapshots {
+    type Output = ServerSnapshots;
+
+    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+        Ok(ServerSnapshots {
+            cluster: snapshot::cluster_digits(&snapshot::server_membership()?).ok(),
+            snapshots: snapshot::list_snapshots()?,
+        })
+    }
+}
+
+/// Reports what a restore would find on the host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExamineRestore {
+    /// The name or path of the snapshot.
+    pub snapshot: String,
+    /// The token of the snapshot. The default is the stored token, or the host's token.
+    pub token: Option<WireSecret>,
+}
+
+impl Job for ExamineRestore {
+    type Output = RestoreState;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let token = snapshot::parse_token(self.token)?;
+        snapshot::examine_restore(
+            &context.open_host(DEFAULT_TIMEOUT).await?,
+            &self.snapshot,
+            token.as_ref(),
+        )
+        .await
+    }
+}
+
+/// Stops k3s on a server until another server has been restored.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StopForRestore;
+
+impl Job for StopForRestore {
+    type Output = Vec<String>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        snapshot::stop_for_restore(&context.open_host(DEFAULT_TIMEOUT).await?).await
+    }
+}
+
+/// Restores a server as a cluster with one member.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RestoreSnapshot {
+    /// The name or path of the snapshot.
+    pub snapshot: String,
+    /// The token of the snapshot. The default is the stored token, or the host's token.
+    pub token: Option<WireSecret>,
+    /// If true, the job also removes the restore marker, so [`FinishRestore`] is not needed.
+    pub finish: bool,
+    /// The timeout of the job.
+    pub timeout: Duration,
+}
+
+impl Job for RestoreSnapshot {
+    type Output = RestoreResult;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let host = context.open_host(self.timeout).await?;
+        let token = snapshot::parse_token(self.token)?;
+        snapshot::restore_snapshot(&host, &self.snapshot, token, self.finish).await
+    }
+}
+
+/// Joins a server to the restored cluster, or restarts an agent node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RejoinCluster {
+    /// A join token of the restored cluster. The default is the host's current token.
+    pub ticket: Option<WireSecret>,
+    /// If true, the job also removes the restore marker, so [`FinishRestore`] is not needed.
+    pub finish: bool,
+    /// The timeout of the job.
+    pub timeout: Duration,
+}
+
+impl Job for RejoinCluster {
+    type Output = Vec<String>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let host = context.open_host(self.timeout).await?;
+        let ticket = self
+            .ticket
+            .map(|text| JoinTicket::parse(&text.0))
+            .transpose()?;
+        snapshot::rejoin_cluster(&host, ticket, self.finish).await
+    }
+}
+
+/// Removes the restore marker from a server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FinishRestore {
+    /// The nodes to delete, because their hosts were reinstalled after the snapshot.
+    pub stale_nodes: Vec<NodeName>,
+}
+
+impl Job for FinishRestore {
+    type Output = Vec<String>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        snapshot::finish_restore(
+            &context.open_host(DEFAULT_TIMEOUT).await?,
+            &self.stale_nodes,
+        )
+        .await
+    }
+}

@@ -1,0 +1,99 @@
+//! The job of `smartup upgrade`.
+
+use std::time::Duration;
+
+use cluster::{K3sSource, NodeName, Role};
+use engine::{Error, Result, RunSummary, StepPlan, run_plans};
+use fleet::protocol::ImageArchiveWire;
+use k3s::ImagesStep;
+use serde::{Deserialize, Serialize};
+
+use super::setup::{image_archives, receive_file, receive_images};
+use super::{Job, JobContext};
+use crate::lock::lock_host;
+use crate::upgrade::{HostUpgrade, UpgradeRequest};
+
+/// The phase of an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UpgradePhase {
+    /// Reports the changes.
+    DryRun,
+    /// Reports the changes, and refuses if another run is in progress on the host.
+    Check,
+    /// Upgrades k3s.
+    Apply,
+}
+
+/// The result of [`UpgradeK3s`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UpgradeResult {
+    /// The node name.
+    pub node: NodeName,
+    /// The number of steps that changed the host, or that would change the host.
+    pub summary: RunSummary,
+    /// True if the upgrade drains the node.
+    pub drains: bool,
+}
+
+/// Replaces k3s with another version, and rolls back if that version does not start.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UpgradeK3s {
+    /// The phase to run.
+    pub phase: UpgradePhase,
+    /// The host's role in cluster.yaml, or `None` if only this host is upgraded.
+    pub role: Option<Role>,
+    /// The source of the new binary.
+    pub source: K3sSource,
+    /// The new version, such as `v1.31.2+k3s1`.
+    pub version: String,
+    /// If true, the node is drained before its minor version changes.
+    pub drain: bool,
+    /// The image archives of an air-gapped host.
+    pub images: Vec<ImageArchiveWire>,
+    /// The time that the node may take to become healthy.
+    pub timeout: Duration,
+}
+
+impl Job for UpgradeK3s {
+    type Output = UpgradeResult;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let mut host = context.open_host(self.timeout).await?;
+        let _lock = lock_host(&host, self.phase == UpgradePhase::DryRun)?;
+        let request = UpgradeRequest {
+            source: self.source.clone(),
+            version: self.version.parse()?,
+            ordered: self.role.is_some(),
+            drain: self.drain,
+            within_update: false,
+        };
+        let upgrade = HostUpgrade::of_this_host(&host, request).await?;
+        let (role, drains) = (upgrade.membership.role, upgrade.drains);
+        if let Some(listed) = self.role.filter(|listed| *listed != role) {
+            let what = format!("the host has the role {role}, but cluster.yaml specifies {listed}");
+            return Err(Error::refused(what).hint("correct the role in cluster.yaml"));
+        }
+        let summary = if self.phase == UpgradePhase::Apply {
+            if self.role.is_some() && upgrade.replaces_binary(&host).await? {
+                if let K3sSource::Sent { path, sha256, .. } = &self.source {
+                    receive_file(&mut host, "the new k3s", path, sha256, context).await?;
+                }
+                // The new version can need the new images as soon as it starts.
+                let archives = image_archives(self.images);
+                receive_images(&mut host, &archives, context).await?;
+                let mut images = StepPlan::default();
+                let unit = k3s::paths::unit(role);
+                images.push(ImagesStep { archives, unit });
+                run_plans(&host, &[&images]).await?;
+            }
+            upgrade.carry_out(&mut host, self.timeout).await?
+        } else {
+            upgrade.survey_changes(&host).await?
+        };
+        Ok(UpgradeResult {
+            node: host.facts.node_name()?,
+            summary,
+            drains,
+        })
+    }
+}
