@@ -25,6 +25,7 @@ mod etcd_timing;
 mod firewall;
 mod groups;
 mod how_tos;
+mod identity;
 mod integrations;
 mod k3s;
 mod k3s_flags;

@@ -1,0 +1,226 @@
+//! Commands check the identity of the cluster and of its members before they change a host.
+
+use anyhow::{Result, bail, ensure};
+use integration::{Host, Lab, LabSpec, Outcome, until};
+use serde_json::Value;
+
+use crate::common::{
+    CLUSTER, Control, FILE, LONG, VIP, done, members, processes, side_by_side, smartup, status,
+    yaml,
+};
+
+const OTHER_VIP: &str = "10.79.0.201";
+
+/// Every command that changes hosts through cluster.yaml. `run` is missing because it runs the
+/// user's own shell command on any host.
+const CHANGING_COMMANDS: [&str; 14] = [
+    "apply --yes",
+    "apply --yes --prune",
+    "upgrade --yes --k3s /usr/local/bin/k3s",
+    "reset --yes",
+    "remove --yes h2",
+    "replace --yes h2 h3",
+    "token rotate --yes",
+    "certificates renew --yes",
+    "snapshot save",
+    "snapshot backup",
+    "snapshot restore --yes kept",
+    "enable-updates --yes",
+    "disable --yes --k3s",
+    "drill --yes",
+];
+
+/// Returns the processes, the configuration and the snapshots of a host. The uploaded binary is
+/// included only if `with_uploads` is true.
+fn state(host: &Host, with_uploads: bool) -> Result<String> {
+    let skipped = if with_uploads {
+        ""
+    } else {
+        "-path /var/lib/smartup/bin -prune -o"
+    };
+    let files = host.sh(&format!(
+        "find /etc/k3s /etc/keepalived /var/lib/smartup /var/lib/rancher/k3s/server/db/snapshots \
+             {skipped} -type f -printf '%p %s %T@\\n' 2> /dev/null | sort"
+    ))?;
+    Ok(format!("{:?}\n{files}", processes(host)?))
+}
+
+fn output(outcome: &Outcome) -> String {
+    format!("{}{}", outcome.stdout, outcome.stderr)
+}
+
+#[test]
+fn no_command_changes_a_host_of_another_cluster() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(3))?;
+    let [h1, h2, workstation] = lab.hosts() else {
+        bail!("the lab has three hosts")
+    };
+    side_by_side(
+        [(h1, VIP), (h2, OTHER_VIP)].map(|(host, vip)| move || done(host, &["init", "--vip", vip])),
+    )?;
+    // The new flag would restart k3s on h1 if `apply` did not check h2 first.
+    let file = yaml("k3sArgs: [--kubelet-arg=max-pods=91]", &CLUSTER[..2]);
+    Control::on(&lab, workstation.name(), &file)?;
+
+    for difference in ["VIP", "CA"] {
+        if difference == "CA" {
+            // This edit simulates a cluster that uses the same VIP in another network.
+            h2.sh(&format!(
+                "sed -i s/{OTHER_VIP}/{VIP}/ /var/lib/smartup/membership.json"
+            ))?;
+        }
+        let before = [state(h1, false)?, state(h2, difference == "VIP")?];
+        for command in CHANGING_COMMANDS {
+            let args: Vec<&str> = command.split(' ').chain(["-f", FILE]).collect();
+            let outcome = smartup(workstation, &args)?;
+            let text = output(&outcome);
+            let names_cause =
+                text.contains("another cluster") || text.contains("different clusters");
+            ensure!(
+                outcome.code == 4 && names_cause,
+                "{difference}: {command}: {outcome:?}"
+            );
+            let after = [state(h1, false)?, state(h2, difference == "VIP")?];
+            ensure!(
+                after == before,
+                "{difference}: {command}: {before:#?} became {after:#?}"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn members_keep_their_identity_and_reinstalled_hosts_rejoin() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(5))?;
+    let [h1, h2, h3, h4, workstation] = lab.hosts() else {
+        bail!("the lab has five hosts")
+    };
+    h3.run(["hostname", "Node-C"])?;
+    let control = Control::on(&lab, workstation.name(), &yaml("", &CLUSTER))?;
+    control.applied(&[])?;
+    wait_for_cluster(h2, &["h1", "h2", "node-c", "h4"], 3)?;
+    let plan = control.plan(&["--prune"])?;
+    ensure!(plan.code == 0, "node-c is a listed host: {plan:?}");
+
+    refuses_a_changed_cidr(&control, &[h1, h2, h3, h4])?;
+    refuses_a_changed_hostname(&control, h4)?;
+    reinstalled_hosts_rejoin(&lab, h2, [h1, h4])?;
+
+    // h1 cannot leave by itself while its etcd is down.
+    h1.run(["systemctl", "stop", "k3s-server"])?;
+    control.run("remove", &["--yes", "h1"])?.checked()?;
+    wait_for_cluster(h2, &["h2", "node-c", "h4"], 2)?;
+    h1.run(["test", "!", "-e", "/var/lib/rancher/k3s/server"])?;
+
+    // With two servers, a member that stayed behind would cost the quorum.
+    control.run("remove", &["--yes", "h3"])?.checked()?;
+    wait_for_cluster(h2, &["h2", "h4"], 1)
+}
+
+/// Waits until exactly `nodes` exist and are Ready, and etcd has `voters` healthy members.
+fn wait_for_cluster(server: &Host, nodes: &[&str], voters: usize) -> Result<()> {
+    until("the cluster is healthy", LONG, || {
+        let report = status(server)?;
+        let listed = report["nodes"].as_array().cloned().unwrap_or_default();
+        let names: Vec<&str> = listed.iter().filter_map(|n| n["name"].as_str()).collect();
+        let etcd = members(server)?;
+        ensure!(
+            names == nodes
+                && listed.iter().all(|node| node["ready"] == "True")
+                && etcd.len() == voters
+                && etcd
+                    .iter()
+                    .all(|m| m["learner"] == false && m["trouble"].is_null()),
+            "{report:#}"
+        );
+        Ok(Some(()))
+    })
+}
+
+fn refuses_a_changed_cidr(control: &Control<'_>, hosts: &[&Host]) -> Result<()> {
+    let states = || {
+        hosts
+            .iter()
+            .map(|host| state(host, true))
+            .collect::<Result<Vec<_>>>()
+    };
+    let before = states()?;
+    control.says(&yaml("k3sArgs: [--cluster-cidr=10.52.0.0/16]", &CLUSTER))?;
+    let doctor = control.run("doctor", &["--only", "cluster-settings"])?;
+    for (outcome, code) in [
+        (control.plan(&[])?, 4),
+        (control.apply(&[])?, 4),
+        (doctor, 1),
+    ] {
+        let difference = "--cluster-cidr would change from 10.42.0.0/16 to 10.52.0.0/16";
+        ensure!(
+            outcome.code == code && output(&outcome).contains(difference),
+            "{outcome:?}"
+        );
+    }
+    ensure!(states()? == before, "the refusal changed a host");
+    control.says(&yaml("", &CLUSTER))
+}
+
+fn refuses_a_changed_hostname(control: &Control<'_>, host: &Host) -> Result<()> {
+    host.run(["hostname", "renamed"])?;
+    for (outcome, code) in [
+        (control.apply(&[])?, 4),
+        (control.run("remove", &["--yes", host.name()])?, 4),
+        (control.run("doctor", &["--only", "identity"])?, 1),
+    ] {
+        let hint = format!("hostnamectl set-hostname {}", host.name());
+        ensure!(
+            outcome.code == code && output(&outcome).contains(&hint),
+            "{outcome:?}"
+        );
+    }
+    host.run(["hostname", host.name()])?;
+    control.is_settled()
+}
+
+fn reinstalled_hosts_rejoin(lab: &Lab, survivor: &Host, hosts: [&Host; 2]) -> Result<()> {
+    for host in hosts {
+        host.power_cut()?;
+        host.wipe()?;
+        host.power_on()?;
+    }
+    let control = Control::on(lab, "h5", &yaml("", &CLUSTER))?;
+    until("the remaining servers have a leader", LONG, || {
+        survivor.sh("k3s kubectl get nodes").map(Some)
+    })?;
+    let plan = control.plan(&["-o", "json"])?;
+    let report: Vec<Value> = serde_json::from_str(&plan.stdout)?;
+    let removes_node = |host: &&Value| {
+        let mut changes = host["changes"].as_array().into_iter().flatten();
+        changes.any(|change| change["step"] == "stale node")
+    };
+    let stale: Vec<&str> = report
+        .iter()
+        .filter(removes_node)
+        .filter_map(|h| h["host"].as_str())
+        .collect();
+    ensure!(plan.code == 3 && stale == hosts.map(Host::name), "{plan:?}");
+    control.applied(&[])?;
+    wait_for_cluster(survivor, &["h1", "h2", "node-c", "h4"], 3)
+}
+
+#[test]
+fn a_failed_agent_fails_the_token_rotation() -> Result<()> {
+    let lab = crate::common::small_cluster()?;
+    let [_, agent, workstation] = lab.hosts() else {
+        bail!("the lab has three hosts")
+    };
+    agent.sh("mkdir -p /run/systemd/system/k3s-agent.service.d
+         printf '[Service]\\nExecStartPre=/bin/false\\nRestart=no\\n' > /run/systemd/system/k3s-agent.service.d/fail.conf
+         systemctl daemon-reload")?;
+    let outcome = smartup(
+        workstation,
+        &["token", "rotate", "--yes", "-f", FILE, "-o", "json"],
+    )?;
+    let report: Value = serde_json::from_str(&outcome.stdout)?;
+    let failed = |index: usize| report["hosts"][index]["error"].is_string();
+    ensure!(outcome.code == 1 && !failed(0) && failed(1), "{outcome:?}");
+    Ok(())
+}
