@@ -216,7 +216,7 @@ pub async fn may_stop_here(host: &Host, node_ip: IpAddr) -> Result<()> {
     }
 }
 
-fn check_quorum(host: &Host, node_ip: IpAddr, members: &[MemberState]) -> Result<()> {
+pub(crate) fn check_quorum(host: &Host, node_ip: IpAddr, members: &[MemberState]) -> Result<()> {
     let healthy = members
         .iter()
         .any(|m| m.address == node_ip.to_string() && !m.learner && m.is_healthy());

@@ -32,7 +32,7 @@ use crate::settings::paths;
 use crate::skew::{
     ComparableVersion, RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
 };
-use crate::steps::StartStep;
+use crate::steps::{StartStep, check_quorum};
 use crate::{K3sFlags, unit};
 
 /// The version that shall run here, and what must be known of this host for it.
@@ -152,7 +152,12 @@ impl K3sUpgrade {
                     .map(RunningNode::try_from)
                     .collect::<Result<_>>()?;
                 may_change_server(&name, &self.version, &running)?;
-                may_change_etcd(&self.version, &etcd::etcd_members().await?)
+                let members = etcd::etcd_members().await?;
+                may_change_etcd(&self.version, &members).or_else(|error| {
+                    // A member that is down reports no version. The risk to quorum matters more.
+                    check_quorum(host, self.node_ip, &members)?;
+                    Err(error)
+                })
             }
             Role::Agent => {
                 let now = version_of(Path::new(paths::BINARY)).await;
