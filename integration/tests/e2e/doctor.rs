@@ -75,6 +75,21 @@ fn well_again(what: &str, mut look: impl FnMut() -> Result<Vec<Found>>) -> Resul
     done.with_context(|| format!("{last:#?}"))
 }
 
+/// A system pod whose image is missing fails the check until the pod is terminating.
+fn system_pod_without_image_is_reported(server: &Host) -> Result<()> {
+    let kubectl = "k3s kubectl -n kube-system";
+    server.sh(&format!(
+        "{kubectl} run broken --image=missing --image-pull-policy=Never"
+    ))?;
+    until("the pod waits for its image", LONG, || {
+        let pod = server.sh(&format!("{kubectl} get pod broken"))?;
+        Ok(pod.contains("ErrImageNeverPull").then_some(()))
+    })?;
+    only(&on(server)?, "fail", "system-pods", "ErrImageNeverPull")?;
+    server.sh(&format!("{kubectl} delete pod broken --wait=false"))?;
+    Ok(())
+}
+
 #[test]
 fn each_fault_is_found_by_its_check() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
@@ -236,17 +251,7 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     )?;
     h2.sh("sed -i '/^# mine$/d' /etc/sysctl.d/90-smartup.conf")?;
 
-    // A system pod whose image is missing fails the check until the pod is terminating.
-    let kubectl = "k3s kubectl -n kube-system";
-    h1.sh(&format!(
-        "{kubectl} run broken --image=missing --image-pull-policy=Never"
-    ))?;
-    until("the pod waits for its image", LONG, || {
-        let pod = h1.sh(&format!("{kubectl} get pod broken"))?;
-        Ok(pod.contains("ErrImageNeverPull").then_some(()))
-    })?;
-    only(&on(h1)?, "fail", "system-pods", "ErrImageNeverPull")?;
-    h1.sh(&format!("{kubectl} delete pod broken --wait=false"))?;
+    system_pod_without_image_is_reported(h1)?;
 
     // a certificate that has expired, and one that soon will
     let old = "/var/lib/rancher/k3s/server/tls/client-scheduler.crt";
