@@ -1,19 +1,21 @@
 //! A node: certificates from a server, containerd, kubelet, kube-proxy and the pod network.
 
 use crate::client::Remote;
+use crate::cluster_config::{ClusterConfig, joined};
 use crate::kubeconfig::{self, by_reference};
 use crate::layout::{folder, write};
 use crate::loadbalancer::LoadBalancer;
 use crate::process::kubernetes_component;
 use crate::settings::Node;
-use crate::{containerd, error, info, network, node_password, release};
+use crate::{
+    containerd, error, info, network, network_policy, node_config, node_password, release,
+};
 use anyhow::{Context as _, Result, anyhow, bail};
-use kube::api::{Patch, PatchParams};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Joins the cluster behind `url` and runs until the process ends. `ready` is called once all
-/// components run.
+/// components run. Without flannel, the network policy controller also requires a Ready node.
 ///
 /// # Errors
 /// What makes a real agent give up; a server that does not answer or refuses is asked again.
@@ -55,6 +57,8 @@ pub async fn run(
         }))
         .await;
     };
+    let addresses = node.ips(&config);
+    config.check_families(&addresses)?;
     let layout = &node.layout;
     let kubeconfig = |name: &str, client: &str| {
         let (path, client) = (
@@ -71,32 +75,40 @@ pub async fn run(
     let proxy = kubeconfig("kubeproxy", "kube-proxy")?;
     // The only one of the three that may read all nodes.
     let controller = kubeconfig("k3scontroller", "k3s-controller")?;
-    containerd::start(&node).await?;
+    containerd::start(&node, config.has_flannel()).await?;
     wait_for_api(&kubelet).await;
     start_kubelet(&node, &config, &kubelet).await?;
     start_kube_proxy(&node, &config, &proxy).await?;
-    let cluster_cidr = config["ClusterIPRange"]
-        .as_str()
-        .unwrap_or("10.42.0.0/16")
-        .to_owned();
-    tokio::spawn(network::keep(
+    if config.has_flannel() {
+        tokio::spawn(network::keep(
+            node.clone(),
+            config.cluster_cidrs.clone(),
+            controller.clone(),
+        ));
+    } else {
+        network::enable_forwarding();
+    }
+    tokio::spawn(node_config::publish(
         node.clone(),
-        cluster_cidr,
-        controller.clone(),
+        addresses,
+        kubelet.clone(),
+        args.to_vec(),
     ));
-    tokio::spawn(annotate(node.clone(), kubelet, args.to_vec()));
     if let Some((balancer, original)) = balancer {
         tokio::spawn(balancer.follow(original, controller));
+    }
+    if !config.has_flannel() && !config.disable_network_policy {
+        network_policy::wait_for_node(&node.name, &kubelet).await?;
     }
     ready();
     std::future::pending().await
 }
 
 /// Gets configuration and certificates, and writes the latter.
-async fn fetch(node: &Node, remote: &Remote) -> Result<serde_json::Value> {
-    let config = serde_json::from_slice(&remote.get("/v1-k3s/config", &[]).await?)?;
+async fn fetch(node: &Node, remote: &Remote) -> Result<ClusterConfig> {
+    let config: ClusterConfig = serde_json::from_slice(&remote.get("/v1-k3s/config", &[]).await?)?;
     let password = node_password::own().context("cannot read the node password")?;
-    let ip = node.ip.to_string();
+    let ip = joined(&node.ips(&config), ",");
     let headers = [
         ("k3s-Node-Name", node.name.as_str()),
         ("k3s-Node-Password", &password),
@@ -164,7 +176,7 @@ async fn wait_for_api(kubelet: &Path) {
     }
 }
 
-async fn start_kubelet(node: &Node, config: &serde_json::Value, kubeconfig: &Path) -> Result<()> {
+async fn start_kubelet(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -> Result<()> {
     let agent = |f: &str| node.layout.agent(f);
     folder(&agent("pod-manifests"))?;
     let text = serde_json::json!({
@@ -177,8 +189,8 @@ async fn start_kubelet(node: &Node, config: &serde_json::Value, kubeconfig: &Pat
         },
         "authorization": {"mode": "Webhook"},
         "cgroupDriver": "cgroupfs",
-        "clusterDNS": [config["ClusterDNS"]],
-        "clusterDomain": "cluster.local",
+        "clusterDNS": config.dns,
+        "clusterDomain": config.domain,
         "containerRuntimeEndpoint": format!("unix://{}", containerd::SOCKET),
         // The lab's hosts share the machine's disk, which may be nearly full.
         "evictionHard": {"imagefs.available": "1%", "nodefs.available": "1%"},
@@ -213,7 +225,7 @@ async fn start_kubelet(node: &Node, config: &serde_json::Value, kubeconfig: &Pat
         ("config-dir", folder.display().to_string()),
         ("hostname-override", node.name.clone()),
         ("kubeconfig", kubeconfig.display().to_string()),
-        ("node-ip", node.ip.to_string()),
+        ("node-ip", joined(&node.ips(config), ",")),
         ("node-labels", labels.join(",")),
         ("read-only-port", "0".to_owned()),
     ];
@@ -241,22 +253,12 @@ fn resolv_conf(made: &Path) -> Result<PathBuf> {
     Ok(made.to_owned())
 }
 
-async fn start_kube_proxy(
-    node: &Node,
-    config: &serde_json::Value,
-    kubeconfig: &Path,
-) -> Result<()> {
-    if config["DisableKubeProxy"] == true {
+async fn start_kube_proxy(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -> Result<()> {
+    if config.disable_kube_proxy {
         return Ok(());
     }
     let flags = [
-        (
-            "cluster-cidr",
-            config["ClusterIPRange"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned(),
-        ),
+        ("cluster-cidr", joined(&config.cluster_cidrs, ",")),
         // The machine's own limits are not a host's to change.
         ("conntrack-max-per-core", "0".to_owned()),
         ("conntrack-tcp-timeout-close-wait", "0s".to_owned()),
@@ -269,95 +271,9 @@ async fn start_kube_proxy(
     kubernetes_component("kube-proxy", &flags, &node.kube_proxy_args).await
 }
 
-/// Writes what k3s notes on its Node, as soon as there is one.
-async fn annotate(node: Node, kubelet: PathBuf, args: Vec<String>) {
-    let patch = serde_json::json!({"metadata": {"annotations": {
-        "k3s.io/hostname": node.name,
-        "k3s.io/internal-ip": node.ip.to_string(),
-        "k3s.io/node-args": serde_json::json!(redacted(&args)).to_string(),
-        "k3s.io/node-env": "{}",
-    }}});
-    loop {
-        if let Ok(client) = kubeconfig::client(&kubelet).await {
-            let api: kube::Api<k8s_openapi::api::core::v1::Node> = kube::Api::all(client);
-            if api
-                .patch(&node.name, &PatchParams::default(), &Patch::Merge(&patch))
-                .await
-                .is_ok()
-            {
-                return;
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-}
-
-/// As in k3s: the values of the long secret flags are stars; those of the short ones are not.
-fn redacted(args: &[String]) -> Vec<String> {
-    let secret = |name: &str| {
-        matches!(
-            name.trim_start_matches('-'),
-            "token" | "agent-token" | "datastore-endpoint"
-        )
-    };
-    let mut out = Vec::new();
-    let mut hide = false;
-    for word in args {
-        let (name, value) = word
-            .split_once('=')
-            .map_or((word.as_str(), None), |(n, v)| (n, Some(v)));
-        if hide {
-            out.push("********".to_owned());
-            hide = false;
-        } else if word.starts_with('-') && value.is_some() {
-            out.push(name.to_owned());
-            out.push(
-                if secret(name) {
-                    "********"
-                } else {
-                    value.unwrap_or_default()
-                }
-                .to_owned(),
-            );
-        } else {
-            hide = word.starts_with("--") && secret(name);
-            out.push(word.clone());
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn arguments_without_their_secrets() {
-        let args = [
-            "server",
-            "--token",
-            "s",
-            "--agent-token=s",
-            "-t",
-            "s",
-            "--tls-san=a",
-        ]
-        .map(String::from);
-        assert_eq!(
-            redacted(&args),
-            [
-                "server",
-                "--token",
-                "********",
-                "--agent-token",
-                "********",
-                "-t",
-                "s",
-                "--tls-san",
-                "a"
-            ]
-        );
-    }
 
     #[test]
     fn taints_are_parsed() {

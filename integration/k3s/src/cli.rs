@@ -2,6 +2,7 @@
 //! environment variables as fallback, parsing ends at the first word that is no flag.
 
 use std::collections::BTreeMap;
+use std::str::FromStr;
 
 /// What a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,17 @@ const fn default(name: &'static str, value: &'static str) -> Flag {
     }
 }
 
+/// The default of `--write-kubeconfig`.
+pub const DEFAULT_KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
+
+const DATA_DIR: Flag = Flag {
+    name: "data-dir",
+    alias: "d",
+    kind: Kind::One,
+    env: "K3S_DATA_DIR",
+    value: "/var/lib/rancher/k3s",
+};
+
 /// Flags that `server` and `agent` share.
 const NODE: &[Flag] = &[
     Flag {
@@ -70,13 +82,7 @@ const NODE: &[Flag] = &[
         env: "K3S_URL",
         value: "",
     },
-    Flag {
-        name: "data-dir",
-        alias: "d",
-        kind: Kind::One,
-        env: "",
-        value: "/var/lib/rancher/k3s",
-    },
+    DATA_DIR,
     Flag {
         name: "token",
         alias: "t",
@@ -114,14 +120,17 @@ const SERVER: &[Flag] = &[
     default("https-listen-port", "6443"),
     flag("bind-address", Kind::One),
     flag("advertise-address", Kind::One),
-    default("cluster-cidr", "10.42.0.0/16"),
-    default("service-cidr", "10.43.0.0/16"),
+    flag("cluster-cidr", Kind::Many),
+    flag("service-cidr", Kind::Many),
+    flag("cluster-dns", Kind::Many),
+    default("cluster-domain", "cluster.local"),
+    default("flannel-backend", "vxlan"),
     Flag {
         name: "write-kubeconfig",
         alias: "o",
         kind: Kind::One,
         env: "K3S_KUBECONFIG_OUTPUT",
-        value: "/etc/rancher/k3s/k3s.yaml",
+        value: DEFAULT_KUBECONFIG,
     },
     Flag {
         name: "write-kubeconfig-mode",
@@ -136,11 +145,14 @@ const SERVER: &[Flag] = &[
     flag("kube-scheduler-arg", Kind::Many),
     flag("etcd-arg", Kind::Many),
     flag("etcd-s3", Kind::Bool),
+    env("etcd-s3-access-key", Kind::One, "AWS_ACCESS_KEY_ID"),
+    env("etcd-s3-secret-key", Kind::One, "AWS_SECRET_ACCESS_KEY"),
     flag("disable", Kind::Many),
     flag("disable-agent", Kind::Bool),
     flag("disable-apiserver", Kind::Bool),
     flag("disable-controller-manager", Kind::Bool),
     flag("disable-kube-proxy", Kind::Bool),
+    flag("disable-network-policy", Kind::Bool),
     flag("disable-scheduler", Kind::Bool),
     flag("secrets-encryption", Kind::Bool),
     default("secrets-encryption-provider", "aescbc"),
@@ -154,13 +166,7 @@ const SNAPSHOT: &[Flag] = &[
         env: "K3S_CONFIG_FILE",
         value: "/etc/rancher/k3s/config.yaml",
     },
-    Flag {
-        name: "data-dir",
-        alias: "d",
-        kind: Kind::One,
-        env: "",
-        value: "/var/lib/rancher/k3s",
-    },
+    DATA_DIR,
     env("node-name", Kind::One, "K3S_NODE_NAME"),
     Flag {
         name: "etcd-server",
@@ -195,13 +201,7 @@ const SNAPSHOT: &[Flag] = &[
 
 /// Flags of a command that asks a server.
 const ASKING: &[Flag] = &[
-    Flag {
-        name: "data-dir",
-        alias: "d",
-        kind: Kind::One,
-        env: "",
-        value: "/var/lib/rancher/k3s",
-    },
+    DATA_DIR,
     Flag {
         name: "token",
         alias: "t",
@@ -235,13 +235,7 @@ const TOKEN: &[Flag] = &[
 ];
 
 const CERTIFICATE: &[Flag] = &[
-    Flag {
-        name: "data-dir",
-        alias: "d",
-        kind: Kind::One,
-        env: "",
-        value: "/var/lib/rancher/k3s",
-    },
+    DATA_DIR,
     Flag {
         name: "service",
         alias: "s",
@@ -357,13 +351,15 @@ impl Parsed {
     /// Parses `args` (without the program and the command).
     ///
     /// # Errors
-    /// The messages of k3s's flag library: an unknown flag, a missing value, a bad boolean.
+    /// The messages of k3s's flag library: an unknown flag, a missing value, a bad boolean, or
+    /// both the name and the alias of one flag.
     pub fn parse(
         command: Command,
         args: &[String],
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, String> {
         let mut parsed = Self::default();
+        let mut spellings = BTreeMap::new();
         let mut words = args.iter();
         while let Some(word) = words.next() {
             let Some(body) = word.strip_prefix('-').filter(|b| !b.is_empty()) else {
@@ -381,6 +377,13 @@ impl Parsed {
             let Some(flag) = command.find(name) else {
                 return Err(format!("flag provided but not defined: -{name}"));
             };
+            if let Some(other) = spellings.insert(flag.name, name)
+                && other != name
+            {
+                return Err(format!(
+                    "Cannot use two forms of the same flag: {name} {other}"
+                ));
+            }
             let value = match (flag.kind, inline) {
                 (Kind::Bool, None) => "true".to_owned(),
                 (Kind::Bool, Some(v)) => match v.as_str() {
@@ -402,7 +405,10 @@ impl Parsed {
             if !flag.repeatable() {
                 values.clear();
             }
-            values.push(value);
+            // An empty value adds nothing, but still overrides the variable and the default.
+            if !value.is_empty() {
+                values.push(value);
+            }
         }
         parsed.rest.extend(words.cloned());
         for flag in command.flags() {
@@ -423,11 +429,7 @@ impl Parsed {
 
     /// The value of a flag, if it has a non-empty one.
     pub fn one(&self, name: &str) -> Option<&str> {
-        self.values
-            .get(name)?
-            .last()
-            .map(String::as_str)
-            .filter(|v| !v.is_empty())
+        self.values.get(name)?.last().map(String::as_str)
     }
 
     /// Whether a boolean flag is set.
@@ -447,6 +449,20 @@ impl Parsed {
             .flat_map(|v| v.split(','))
             .map(|v| v.trim().to_owned())
             .filter(|v| !v.is_empty())
+            .collect()
+    }
+
+    /// Parses each comma-separated value of a repeatable flag.
+    ///
+    /// # Errors
+    /// A value is invalid. The message names the flag and the value.
+    pub fn parsed_list<T: FromStr>(&self, name: &str) -> anyhow::Result<Vec<T>> {
+        self.comma_separated(name)
+            .iter()
+            .map(|text| {
+                text.parse()
+                    .map_err(|_| anyhow::anyhow!("invalid {name}: {text}"))
+            })
             .collect()
     }
 }
@@ -485,6 +501,16 @@ mod tests {
     fn environment_is_the_fallback() {
         assert_eq!(parse(&[]).unwrap().one("token"), Some("from-env"));
         assert_eq!(parse(&["--token=x"]).unwrap().one("token"), Some("x"));
+        assert_eq!(
+            parse(&["--token=x", "--token="]).unwrap().one("token"),
+            None
+        );
+    }
+
+    #[test]
+    fn a_flag_has_only_one_spelling_per_command_line() {
+        assert!(parse(&["-t=a", "--token=b"]).is_err());
+        assert!(parse(&["-token=a", "--token=b"]).is_ok());
     }
 
     #[test]

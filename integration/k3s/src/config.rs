@@ -1,177 +1,202 @@
-//! `config.yaml` and `config.yaml.d/*.yaml`: their values become flags in front of those given.
+//! The config file and its drop-ins. k3s converts their keys to flags, and inserts the flags before
+//! the command line (`pkg/configfilearg/parser.go`).
 
 use crate::cli::Command;
-use serde_json::Value;
+use crate::yaml::{self, Value};
+use anyhow::{Context as _, Result};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// Which file the arguments or the environment name; else the default.
-pub fn file(args: &[String], environment: Option<String>) -> PathBuf {
-    let mut found = None;
-    let mut words = args.iter();
-    while let Some(word) = words.next() {
-        match word.as_str() {
-            "--config" | "-config" | "-c" | "--c" => found = words.next().cloned(),
-            w => {
-                for prefix in ["--config=", "-config=", "-c="] {
-                    if let Some(v) = w.strip_prefix(prefix) {
-                        found = Some(v.to_owned());
-                    }
-                }
+/// Returns the config file: `K3S_CONFIG_FILE` (`variable`), the first `--config` or `-c`, or the
+/// default. The path is empty if the flag has no value.
+pub fn file(args: &[String], variable: Option<String>) -> PathBuf {
+    let from_args = || {
+        args.iter().enumerate().find_map(|(index, word)| {
+            match ["--config", "-c"]
+                .into_iter()
+                .find_map(|flag| word.strip_prefix(flag))?
+            {
+                "" => Some(args.get(index + 1).cloned().unwrap_or_default()),
+                rest => rest.strip_prefix('=').map(ToOwned::to_owned),
             }
-        }
-    }
-    found
-        .or(environment)
+        })
+    };
+    variable
+        .filter(|path| !path.is_empty())
+        .or_else(from_args)
         .unwrap_or_else(|| "/etc/rancher/k3s/config.yaml".to_owned())
         .into()
 }
 
-/// The arguments with the files' values put in front of them.
+/// Returns the merged keys of `file` and its drop-ins as `--key=value`, including unknown keys.
 ///
 /// # Errors
-/// A file that is there but cannot be read, or is no YAML map.
-pub fn inject(command: Command, args: Vec<String>, file: &Path) -> anyhow::Result<Vec<String>> {
-    let mut texts = Vec::new();
+/// A file cannot be read or is not a YAML mapping. As in k3s, a YAML error does not name the file.
+pub fn flags(file: &Path) -> Result<Vec<String>> {
+    let mut merged = Vec::new();
     for path in files(file)? {
-        let text = std::fs::read_to_string(&path)?;
-        texts.push((path, text));
-    }
-    let mut merged: Vec<(String, Value)> = Vec::new();
-    for (path, text) in texts {
-        if text.trim().is_empty() {
-            continue;
+        let text = match std::fs::read_to_string(&path) {
+            // After a dangling symbolic link, k3s silently ignores all files.
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            read => read.with_context(|| format!("open {}", path.display()))?,
+        };
+        for (key, value) in yaml::entries(&text)? {
+            merge(&mut merged, &key.text(), value);
         }
-        let map: serde_json::Map<String, Value> = serde_saphyr::from_str(&text)
-            .map_err(|e| anyhow::anyhow!("failed to parse {}: {e}", path.display()))?;
-        merge(&mut merged, map);
     }
-    Ok(argv(command, &merged, args))
+    Ok(merged
+        .iter()
+        .flat_map(|(key, items)| {
+            let dashes = if key.len() == 1 { "-" } else { "--" };
+            items
+                .iter()
+                .map(move |item| format!("{dashes}{key}={}", item.text()))
+        })
+        .collect())
 }
 
-fn files(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    if file.exists() {
-        found.push(file.to_owned());
+/// Removes the flags that `command` does not know, with a warning. An agent keeps such flags, and
+/// therefore fails to start.
+pub fn without_unknown(command: Command, mut flags: Vec<String>) -> Vec<String> {
+    if command != Command::Agent {
+        flags.retain(|flag| {
+            let name = flag.split('=').next().unwrap_or_default();
+            let known = command.find(name.trim_start_matches('-')).is_some();
+            if !known {
+                crate::warning!("Unknown flag {name} found in config.yaml, skipping");
+            }
+            known
+        });
     }
-    let mut folder = file.as_os_str().to_owned();
-    folder.push(".d");
-    if let Ok(entries) = std::fs::read_dir(&folder) {
-        let mut more: Vec<PathBuf> = entries
-            .map(|e| Ok(e?.path()))
-            .collect::<std::io::Result<_>>()?;
-        more.retain(|p| p.extension().is_some_and(|e| e == "yaml" || e == "yml"));
-        more.sort();
-        found.extend(more);
+    flags
+}
+
+/// Returns `file` if it exists, followed by the drop-ins in byte order.
+fn files(file: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    if file.as_os_str().is_empty() {
+        return Ok(found);
+    }
+    let mut directory = file.as_os_str().to_owned();
+    directory.push(".d");
+    match std::fs::read_dir(&directory) {
+        Err(e) if e.kind() == ErrorKind::NotFound => {}
+        entries => {
+            for entry in entries? {
+                let entry = entry?;
+                if !entry.file_type()?.is_dir() && has_extension(&entry.path(), &["yaml", "yml"]) {
+                    found.push(entry.path());
+                }
+            }
+        }
+    }
+    found.sort();
+    if file.try_exists()? {
+        found.insert(0, file.to_owned());
     }
     Ok(found)
 }
 
-/// The last value of a key wins; `key+` appends.
-fn merge(into: &mut Vec<(String, Value)>, map: serde_json::Map<String, Value>) {
-    for (key, value) in map {
-        let (key, append) = match key.strip_suffix('+') {
-            Some(k) => (k.to_owned(), true),
-            None => (key, false),
-        };
-        match into.iter_mut().find(|(k, _)| *k == key) {
-            Some((_, old)) if append => {
-                let mut list = as_list(old);
-                list.extend(as_list(&value));
-                *old = Value::Array(list);
+/// Returns whether the file name ends in one of the lowercase `extensions`, in any case.
+pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.rsplit_once('.')
+        .is_some_and(|(_, extension)| extensions.contains(&extension.to_lowercase().as_str()))
+}
+
+/// `key` replaces the earlier items, and `key+` appends. A key keeps its first position.
+fn merge(merged: &mut Vec<(String, Vec<Value>)>, key: &str, value: Value) {
+    let name = key.strip_suffix('+').unwrap_or(key);
+    let items = match value {
+        Value::List(items) => items,
+        single => vec![single],
+    };
+    match merged.iter_mut().find(|(known, _)| known == name) {
+        None => merged.push((name.to_owned(), items)),
+        Some((_, earlier)) if name == key => *earlier = items,
+        // A null on either side of an append is an empty list.
+        Some((_, earlier)) => {
+            if *earlier == [Value::Null] {
+                earlier.clear();
             }
-            Some((_, old)) => *old = value,
-            None => into.push((key, value)),
+            if items != [Value::Null] {
+                earlier.extend(items);
+            }
         }
     }
-}
-
-fn as_list(value: &Value) -> Vec<Value> {
-    match value {
-        Value::Array(list) => list.clone(),
-        other => vec![other.clone()],
-    }
-}
-
-fn argv(command: Command, merged: &[(String, Value)], args: Vec<String>) -> Vec<String> {
-    let mut all = Vec::new();
-    for (key, value) in merged {
-        let Some(flag) = command.find(key) else {
-            crate::warning!("Unknown flag --{key} found in config.yaml, skipping");
-            continue;
-        };
-        // A repeatable flag on the command line replaces the file's list.
-        if flag.repeatable() && args.iter().any(|a| names(a, flag.name)) {
-            continue;
-        }
-        for v in as_list(value) {
-            let text = match v {
-                Value::String(s) => s,
-                other => other.to_string(),
-            };
-            all.push(format!("--{}={text}", flag.name));
-        }
-    }
-    all.extend(args);
-    all
-}
-
-fn names(word: &str, flag: &str) -> bool {
-    let body = word.trim_start_matches('-');
-    word.starts_with('-') && body.split('=').next() == Some(flag)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Parsed;
+    use crate::node_config::node_args;
+
+    fn words(text: &str) -> Vec<String> {
+        text.split_whitespace().map(String::from).collect()
+    }
 
     #[test]
     fn files_become_flags() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("config.yaml");
-        std::fs::write(
-            &file,
-            "token: secret\ndocker: true\ntls-san:\n  - a\n  - b\nhttps-listen-port: 9443\n",
-        )
-        .unwrap();
-        std::fs::create_dir(dir.path().join("config.yaml.d")).unwrap();
-        std::fs::write(
-            dir.path().join("config.yaml.d/10.yaml"),
-            "token: other\ntls-san+: [c]\nstrange: 1\n",
-        )
-        .unwrap();
-        let got = inject(
-            Command::Server,
-            vec!["--node-name".into(), "x".into()],
-            &file,
-        )
-        .unwrap();
-        let mut head = got[..got.len() - 2].to_vec();
-        head.sort();
+        std::fs::create_dir_all(dir.path().join("config.yaml.d/directory.yaml")).unwrap();
+        for (name, text) in [
+            ("", "token: a\ndocker: yes\ntls-san: [a, b]\nnode-label:\n"),
+            (".d/10.yaml", "token: b\ntls-san+: [c]\nstrange: 1\n"),
+            (".d/9.YML", "token: c\nnode-label+: x=y\n"),
+            (".d/99.txt", "token: d\n"),
+        ] {
+            std::fs::write(dir.path().join(format!("config.yaml{name}")), text).unwrap();
+        }
+        let all = flags(&dir.path().join("config.yaml")).unwrap();
         assert_eq!(
-            head,
-            [
-                "--docker=true",
-                "--https-listen-port=9443",
-                "--tls-san=a",
-                "--tls-san=b",
-                "--tls-san=c",
-                "--token=other"
-            ]
+            all.join(" "),
+            "--token=c --docker=true --tls-san=a --tls-san=b --tls-san=c --node-label=x=y \
+             --strange=1"
         );
-        assert_eq!(got[got.len() - 2..], ["--node-name", "x"]);
-        let got = inject(Command::Server, vec!["--tls-san=z".into()], &file).unwrap();
-        assert!(!got.contains(&"--tls-san=a".to_owned()));
+        let args = [
+            without_unknown(Command::Server, all.clone()),
+            words("--tls-san=z --token=z"),
+        ];
+        let server = Parsed::parse(Command::Server, &args.concat(), |_| None).unwrap();
+        assert_eq!(server.many("tls-san"), ["a", "b", "c", "z"]);
+        assert_eq!(server.one("token"), Some("z"));
+        let agent = without_unknown(Command::Agent, all);
+        assert!(Parsed::parse(Command::Agent, &agent, |_| None).is_err());
     }
 
     #[test]
     fn which_file() {
-        let args = |a: &[&str]| a.iter().map(ToString::to_string).collect::<Vec<_>>();
-        assert_eq!(file(&args(&["-c", "/x"]), None), Path::new("/x"));
+        assert_eq!(file(&words("-c /x -c /y"), None), Path::new("/x"));
+        assert_eq!(file(&words("--config=/y"), None), Path::new("/y"));
         assert_eq!(
-            file(&args(&["--config=/y"]), Some("/z".into())),
-            Path::new("/y")
+            file(&words("--config=/y"), Some("/z".into())),
+            Path::new("/z")
         );
-        assert_eq!(file(&[], Some("/z".into())), Path::new("/z"));
-        assert_eq!(file(&[], None), Path::new("/etc/rancher/k3s/config.yaml"));
+        assert_eq!(
+            file(&words("-cluster-init"), Some(String::new())),
+            Path::new("/etc/rancher/k3s/config.yaml")
+        );
+    }
+
+    /// Each `expected.json` is the annotation `k3s.io/node-args` that k3s's own parser produces.
+    #[test]
+    fn node_args_match_k3s() {
+        let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../k3s/testdata/configs");
+        let mut compared = 0;
+        for entry in std::fs::read_dir(cases).unwrap() {
+            let case = entry.unwrap().path();
+            if !case.is_dir() {
+                continue;
+            }
+            let read = |name: &str| std::fs::read_to_string(case.join(name)).unwrap();
+            let given: Vec<String> = read("args").lines().map(String::from).collect();
+            let from_files = flags(&case.join("config.yaml")).unwrap();
+            let args = [&given[..1], &from_files[..], &given[1..]].concat();
+            let expected: Vec<String> = serde_json::from_str(&read("expected.json")).unwrap();
+            assert_eq!(node_args(&args), expected, "{}", case.display());
+            compared += 1;
+        }
+        assert!(compared > 0);
     }
 }

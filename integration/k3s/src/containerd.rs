@@ -16,13 +16,14 @@ pub const SOCKET: &str = "/run/k3s/containerd/containerd.sock";
 /// `agent/images` has it.
 const PAUSE: &str = "rancher/mirrored-pause:3.10.2";
 
-/// Starts it, waits for it, and imports the images.
+/// Starts containerd, waits for it, and imports the images. Without `flannel`, containerd uses the
+/// standard CNI directories.
 ///
 /// # Errors
 /// It cannot be started, or does not answer within 60 s.
-pub async fn start(node: &Node) -> Result<()> {
+pub async fn start(node: &Node, flannel: bool) -> Result<()> {
     let config = node.layout.agent("etc/containerd/config.toml");
-    write(&config, toml(node).as_bytes(), 0o600)?;
+    write(&config, toml(node, flannel).as_bytes(), 0o600)?;
     // A socket of an earlier life must not pass for ours.
     if Path::new(SOCKET).exists() {
         std::fs::remove_file(SOCKET)?;
@@ -103,8 +104,15 @@ async fn import(node: &Node) -> Result<()> {
 }
 
 /// Renders the configuration in version 2, which both containerd 1.7 (Debian 13) and 2.x read.
-fn toml(node: &Node) -> String {
-    let programs = kubernetes("");
+fn toml(node: &Node, flannel: bool) -> String {
+    let (programs, cni) = if flannel {
+        (kubernetes(""), node.layout.agent("etc/cni/net.d"))
+    } else {
+        (
+            PathBuf::from("/opt/cni/bin"),
+            PathBuf::from("/etc/cni/net.d"),
+        )
+    };
     format!(
         r#"version = 2
 
@@ -137,7 +145,7 @@ fn toml(node: &Node) -> String {
         opt = node.layout.agent("containerd").display(),
         selinux = node.selinux,
         programs = programs.display(),
-        cni = node.layout.agent("etc/cni/net.d").display(),
+        cni = cni.display(),
         runc = kubernetes("runc").display(),
         snapshotter = node.snapshotter,
     )

@@ -1,5 +1,6 @@
 //! kube-apiserver, kube-controller-manager and kube-scheduler.
 
+use crate::cluster_config::{ClusterConfig, joined};
 use crate::kubeconfig::by_reference;
 use crate::layout::Layout;
 use crate::process::kubernetes_component;
@@ -16,12 +17,8 @@ pub struct ControlPlane<'a> {
     pub layout: &'a Layout,
     /// Shown in the `kubernetes` endpoints.
     pub advertise: IpAddr,
-    /// The API's port.
-    pub port: u16,
-    /// Of pods.
-    pub cluster_cidr: &'a str,
-    /// Of services.
-    pub service_cidr: &'a str,
+    /// The port, the networks and the domain.
+    pub cluster: &'a ClusterConfig,
     /// Where etcd listens.
     pub etcd: &'a str,
 }
@@ -29,7 +26,7 @@ pub struct ControlPlane<'a> {
 impl ControlPlane<'_> {
     /// The API as the components on this host reach it.
     pub fn url(&self) -> String {
-        format!("https://{LOOPBACK}:{}", self.port)
+        format!("https://{LOOPBACK}:{}", self.cluster.port)
     }
 
     /// Writes `server/cred/*.kubeconfig`.
@@ -60,14 +57,12 @@ impl ControlPlane<'_> {
     /// It cannot be started.
     pub async fn api_server(&self, extra: &[String]) -> Result<()> {
         let tls = |f: &str| self.layout.tls(f);
+        let issuer = format!("https://kubernetes.default.svc.{}", self.cluster.domain);
         let flags = [
             ("advertise-address", self.advertise.to_string()),
             ("allow-privileged", "true".into()),
             ("anonymous-auth", "false".into()),
-            (
-                "api-audiences",
-                "https://kubernetes.default.svc.cluster.local,k3s".into(),
-            ),
+            ("api-audiences", format!("{issuer},k3s")),
             ("authorization-mode", "Node,RBAC".into()),
             ("bind-address", LOOPBACK.to_string()),
             ("client-ca-file", path(&tls("client-ca.crt"))),
@@ -108,17 +103,17 @@ impl ControlPlane<'_> {
             ),
             ("requestheader-group-headers", "X-Remote-Group".into()),
             ("requestheader-username-headers", "X-Remote-User".into()),
-            ("secure-port", self.port.to_string()),
-            (
-                "service-account-issuer",
-                "https://kubernetes.default.svc.cluster.local".into(),
-            ),
+            ("secure-port", self.cluster.port.to_string()),
+            ("service-account-issuer", issuer),
             ("service-account-key-file", path(&tls("service.pub"))),
             (
                 "service-account-signing-key-file",
                 path(&tls("service.key")),
             ),
-            ("service-cluster-ip-range", self.service_cidr.to_owned()),
+            (
+                "service-cluster-ip-range",
+                joined(&self.cluster.service_cidrs, ","),
+            ),
             ("storage-backend", "etcd3".into()),
             ("tls-cert-file", path(&tls("serving-kube-apiserver.crt"))),
             (
@@ -141,7 +136,7 @@ impl ControlPlane<'_> {
             ("authentication-kubeconfig", kubeconfig.clone()),
             ("authorization-kubeconfig", kubeconfig.clone()),
             ("bind-address", "127.0.0.1".into()),
-            ("cluster-cidr", self.cluster_cidr.to_owned()),
+            ("cluster-cidr", joined(&self.cluster.cluster_cidrs, ",")),
             ("cluster-signing-cert-file", path(&tls("client-ca.crt"))),
             ("cluster-signing-key-file", path(&tls("client-ca.key"))),
             ("configure-cloud-routes", "false".into()),
@@ -157,7 +152,10 @@ impl ControlPlane<'_> {
                 "service-account-private-key-file",
                 path(&tls("service.key")),
             ),
-            ("service-cluster-ip-range", self.service_cidr.to_owned()),
+            (
+                "service-cluster-ip-range",
+                joined(&self.cluster.service_cidrs, ","),
+            ),
             ("use-service-account-credentials", "true".into()),
         ];
         kubernetes_component("kube-controller-manager", &flags, extra).await

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
 use rustls::{
     DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,
 };
@@ -104,14 +104,16 @@ impl ClientCertVerifier for Verifier {
 /// The listener's TLS: HTTP/2 and HTTP/1.1.
 ///
 /// # Errors
-/// The certificate or key (PEM) cannot be used.
-pub fn server_tls(verifier: Arc<Verifier>, cert: &[u8], key: &[u8]) -> Result<ServerConfig> {
-    let chain = CertificateDer::pem_slice_iter(cert).collect::<Result<Vec<_>, _>>()?;
+/// The crypto provider supports no TLS version.
+pub fn server_tls(
+    verifier: Arc<Verifier>,
+    certificate: Arc<dyn ResolvesServerCert>,
+) -> Result<ServerConfig> {
     let mut config =
         ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, PrivateKeyDer::from_pem_slice(key)?)?;
+            .with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }

@@ -1,11 +1,13 @@
 //! The lab's own `k3s`: k3s's command line, files, endpoints and failures, over a real
 //! Kubernetes and a real etcd, for hosts that no real k3s can be brought to.
 
+mod addons;
 mod agent;
 mod bootstrap;
 mod certificates;
 mod cli;
 mod client;
+mod cluster_config;
 mod config;
 mod containerd;
 mod control_plane;
@@ -20,6 +22,8 @@ mod loadbalancer;
 mod log;
 mod manifests;
 mod network;
+mod network_policy;
+mod node_config;
 mod node_password;
 mod nodes;
 mod notify;
@@ -29,11 +33,13 @@ mod process;
 mod proxy;
 mod release;
 mod server;
+mod serving;
 mod settings;
 mod snapshot;
 mod supervisor;
 mod token;
 mod tokens;
+mod yaml;
 
 use anyhow::{Context as _, Result, bail};
 use cli::{Command, Parsed};
@@ -144,9 +150,13 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
         args = hidden(command, &args)?;
     }
     let environment = |name: &str| std::env::var(name).ok();
+    // The Node's annotation also contains the keys that a server skips.
+    let mut reported = vec![command.name().to_owned()];
     if command.reads_the_configuration() {
         let file = config::file(&args, environment("K3S_CONFIG_FILE"));
-        args = config::inject(command, args, &file)?;
+        let from_files = config::flags(&file)?;
+        reported.extend(from_files.iter().chain(&args).cloned());
+        args = [config::without_unknown(command, from_files), args].concat();
     }
     let flags = match Parsed::parse(command, &args, environment) {
         Ok(flags) => flags,
@@ -170,18 +180,8 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
         .build()?;
     let work = async move {
         match command {
-            Command::Server => {
-                let shown: Vec<String> = std::iter::once(command.name().to_owned())
-                    .chain(args)
-                    .collect();
-                server::run(&flags, &shown).await
-            }
-            Command::Agent => {
-                let shown: Vec<String> = std::iter::once(command.name().to_owned())
-                    .chain(args)
-                    .collect();
-                join(&flags, &shown).await
-            }
+            Command::Server => Box::pin(server::run(&flags, &reported)).await,
+            Command::Agent => Box::pin(join(&flags, &reported)).await,
             Command::Snapshot => snapshot::command(&verb, &flags).await,
             Command::Token => tokens::command(&verb, &flags).await,
             Command::Certificate => certificates::command(&verb, &flags),
@@ -240,7 +240,7 @@ fn kubectl(args: &[String]) -> Result<()> {
     command.args(args).env(release::VARIABLE, release::name());
     command.envs(process::go_runtime());
     if std::env::var_os("KUBECONFIG").is_none_or(|v| v.is_empty()) {
-        command.env("KUBECONFIG", "/etc/rancher/k3s/k3s.yaml");
+        command.env("KUBECONFIG", cli::DEFAULT_KUBECONFIG);
     }
     bail!("exec kubectl: {}", command.exec())
 }

@@ -1,87 +1,93 @@
-//! `server/manifests`: applied at start and whenever a file changes; deleting one deletes
-//! nothing in the cluster.
+//! Watches `server/manifests`. A file is applied at startup and after each change. Deleting a file
+//! deletes nothing in the cluster.
 
-use crate::layout::Layout;
-use crate::process::{kubernetes, run};
-use crate::{error, info};
+use crate::addons::Addons;
+use crate::config::has_extension;
+use crate::error;
+use crate::layout::{Layout, write};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
 
-/// How often k3s looks.
-const PERIOD: Duration = Duration::from_secs(15);
-/// After a failure, for instance while a CRD is not established.
-const RETRY: Duration = Duration::from_secs(3);
+/// A scan only reads the directory. k3s scans every 15 s.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay before an unchanged file is retried after a failure. Each attempt runs kubectl.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// What agents may read with k3s's own certificate: a kubelet's lets it see its own Node only.
 const ROLE_BINDINGS: &str = include_str!("rolebindings.yaml");
 
-type Seen = BTreeMap<PathBuf, (SystemTime, u64)>;
+/// The modification time and the size of a file.
+type Stamp = (SystemTime, u64);
 
-/// Keeps the cluster in step with the folder, for ever; files named as what `--disable` names
-/// are left out.
-pub async fn keep(layout: Layout, disabled: Vec<String>) {
-    let folder = layout.server("manifests");
-    if let Err(e) = crate::layout::write(
-        &folder.join("rolebindings.yaml"),
-        ROLE_BINDINGS.as_bytes(),
-        0o600,
-    ) {
-        error!("{e:#}");
-    }
-    let kubeconfig = layout.cred("admin.kubeconfig").display().to_string();
-    let kubectl = kubernetes("kubectl");
-    let mut applied = Seen::new();
-    loop {
-        let found = scan(&folder, &disabled);
-        let mut failed = false;
-        for (path, stamp) in &found {
-            if applied.get(path) == Some(stamp) {
-                continue;
-            }
-            let shown = path.display().to_string();
-            // Its cache would lie in `/`.
-            let apply = [
-                "--cache-dir=/run/k3s/kubectl",
-                "--kubeconfig",
-                &kubeconfig,
-                "apply",
-                "--filename",
-                &shown,
-            ];
-            match run(&kubectl, &apply).await {
-                Ok(_) => {
-                    info!("Applied manifest {shown}");
-                    applied.insert(path.clone(), *stamp);
-                }
-                Err(e) => {
-                    error!("Failed to process config: failed to process {shown}: {e:#}");
-                    failed = true;
-                }
-            }
-        }
-        applied.retain(|path, _| found.contains_key(path));
-        tokio::time::sleep(if failed { RETRY } else { PERIOD }).await;
+/// The outcome of the last attempt to process a file.
+struct Attempt {
+    stamp: Stamp,
+    /// `None` after a success.
+    retry_at: Option<Instant>,
+}
+
+impl Attempt {
+    fn is_due(&self, stamp: Stamp) -> bool {
+        self.stamp != stamp || self.retry_at.is_some_and(|time| time <= Instant::now())
     }
 }
 
-fn scan(folder: &std::path::Path, disabled: &[String]) -> Seen {
-    let mut found = Seen::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
+/// Applies the directory until the process ends. Files that `disabled` names are removed together
+/// with their objects.
+pub async fn keep(layout: Layout, client: kube::Client, node: String, disabled: Vec<String>) {
+    let directory = layout.server("manifests");
+    let packaged = directory.join("rolebindings.yaml");
+    if let Err(e) = write(&packaged, ROLE_BINDINGS.as_bytes(), 0o600) {
+        error!("{e:#}");
+    }
+    let addons = Box::pin(Addons::start(&layout, client, node)).await;
+    // The files that exist at startup are applied once even if their checksums are unchanged.
+    let mut forced = scan(&directory);
+    let mut attempts: BTreeMap<PathBuf, Attempt> = BTreeMap::new();
+    loop {
+        let found = scan(&directory);
+        attempts.retain(|path, _| found.contains_key(path));
+        for (path, stamp) in found {
+            if attempts.get(&path).is_some_and(|last| !last.is_due(stamp)) {
+                continue;
+            }
+            let result = if is_disabled(&directory, &path, &disabled) {
+                Box::pin(addons.remove(&path)).await
+            } else {
+                Box::pin(addons.deploy(&path, forced.contains_key(&path))).await
+            };
+            let retry_at = if let Err(e) = result {
+                let shown = path.display();
+                error!("Failed to process config: failed to process {shown}: {e:#}");
+                Some(Instant::now() + RETRY_DELAY)
+            } else {
+                forced.remove(&path);
+                None
+            };
+            attempts.insert(path, Attempt { stamp, retry_at });
+        }
+        tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+}
+
+/// Returns the manifests in `root` and its subdirectories.
+fn scan(root: &Path) -> BTreeMap<PathBuf, Stamp> {
+    let mut found = BTreeMap::new();
+    let mut directories = vec![root.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(&directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let (path, Ok(meta)) = (entry.path(), std::fs::metadata(entry.path())) else {
                 continue;
             };
             if meta.is_dir() {
-                folders.push(path);
-            } else if path
-                .extension()
-                .is_some_and(|e| e == "yaml" || e == "yml" || e == "json")
-                && !skipped(&path)
-                && !path
-                    .file_stem()
-                    .is_some_and(|stem| disabled.iter().any(|d| stem == d.as_str()))
+                directories.push(path);
+            } else if has_extension(&path, &["yaml", "yml", "json"])
+                && !is_skipped(&path)
                 && let Ok(time) = meta.modified()
             {
                 found.insert(path, (time, meta.len()));
@@ -91,11 +97,22 @@ fn scan(folder: &std::path::Path, disabled: &[String]) -> Seen {
     found
 }
 
-/// `x.yaml.skip` beside `x.yaml` keeps k3s from applying it.
-fn skipped(path: &std::path::Path) -> bool {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".skip");
-    PathBuf::from(name).exists()
+/// k3s skips hidden files, and `x.yaml` if `x.yaml.skip` exists.
+fn is_skipped(path: &Path) -> bool {
+    let mut marker = path.as_os_str().to_owned();
+    marker.push(".skip");
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with('.') || PathBuf::from(marker).exists()
+}
+
+/// `--disable` matches a file name without its extension, or a subdirectory of `root`.
+fn is_disabled(root: &Path, path: &Path, disabled: &[String]) -> bool {
+    disabled.iter().any(|name| {
+        path.file_stem().is_some_and(|stem| stem == name.as_str())
+            || path
+                .parent()
+                .is_some_and(|parent| parent.starts_with(root.join(name)))
+    })
 }
 
 #[cfg(test)]
@@ -108,23 +125,31 @@ mod tests {
         std::fs::create_dir(dir.path().join("sub")).unwrap();
         for f in [
             "a.yaml",
-            "b.yml",
+            "b.YML",
             "c.json",
             "d.txt",
             "e.yaml",
             "e.yaml.skip",
             "sub/f.yaml",
-            "g.yaml",
+            ".g.yaml",
         ] {
             std::fs::write(dir.path().join(f), "x").unwrap();
         }
-        let names: Vec<_> = scan(dir.path(), &["g".to_owned()])
+        let names: Vec<_> = scan(dir.path())
             .into_keys()
             .map(|p| p.strip_prefix(dir.path()).unwrap().to_owned())
             .collect();
         assert_eq!(
             names,
-            ["a.yaml", "b.yml", "c.json", "sub/f.yaml"].map(PathBuf::from)
+            ["a.yaml", "b.YML", "c.json", "sub/f.yaml"].map(PathBuf::from)
         );
+    }
+
+    #[test]
+    fn disable_matches_files_and_directories() {
+        let root = Path::new("/m");
+        let disabled = |path: &str| is_disabled(root, &root.join(path), &["g".to_owned()]);
+        assert!(disabled("g.yaml") && disabled("sub/g.yaml") && disabled("g/a.yaml"));
+        assert!(!disabled("g.v1.yaml") && !disabled("go/a.yaml"));
     }
 }

@@ -30,8 +30,16 @@ struct Peer {
     address: String,
 }
 
-/// Keeps the pod network of this host up, for ever.
-pub async fn keep(node: Node, cluster_cidr: String, kubeconfig: PathBuf) {
+/// Keeps the pod network of this host up until the process ends. Pods get only IPv4 addresses.
+pub async fn keep(node: Node, cluster_cidrs: Vec<ipnet::IpNet>, kubeconfig: PathBuf) {
+    let Some(cluster_cidr) = cluster_cidrs
+        .iter()
+        .find(|cidr| cidr.addr().is_ipv4())
+        .map(ToString::to_string)
+    else {
+        error!("flannel: the stand-in has no IPv6 pod network");
+        return;
+    };
     loop {
         if let Err(e) = keep_once(&node, &cluster_cidr, &kubeconfig).await {
             error!("flannel: {e:#}");
@@ -44,10 +52,8 @@ async fn keep_once(node: &Node, cluster_cidr: &str, kubeconfig: &Path) -> Result
     let api: kube::Api<NodeObject> = kube::Api::all(kubeconfig::client(kubeconfig).await?);
     let own = loop {
         let found = kubeconfig::soon(api.get_opt(&node.name)).await?;
-        if let Some(cidr) = found.and_then(|n| n.spec?.pod_cidr) {
-            break cidr
-                .parse::<ipnet::Ipv4Net>()
-                .with_context(|| format!("pod CIDR {cidr}"))?;
+        if let Some(subnet) = found.as_ref().and_then(pod_subnet) {
+            break subnet;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
@@ -127,11 +133,20 @@ fn note(peers: &mut BTreeMap<String, Peer>, object: &NodeObject, own: &str) {
     }
 }
 
+/// Returns the node's IPv4 pod network.
+fn pod_subnet(object: &NodeObject) -> Option<ipnet::Ipv4Net> {
+    let spec = object.spec.as_ref()?;
+    spec.pod_cidr
+        .iter()
+        .chain(spec.pod_cidrs.iter().flatten())
+        .find_map(|cidr| cidr.parse().ok())
+}
+
 fn peer(object: &NodeObject) -> Option<Peer> {
     let annotations = object.metadata.annotations.as_ref()?;
     let data: serde_json::Value = serde_json::from_str(annotations.get(BACKEND_DATA)?).ok()?;
     Some(Peer {
-        subnet: object.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()?,
+        subnet: pod_subnet(object)?,
         mac: data["VtepMAC"].as_str()?.to_owned(),
         address: annotations.get(PUBLIC_IP)?.clone(),
     })
@@ -186,15 +201,20 @@ async fn device(node: &Node, own: ipnet::Ipv4Net) -> Result<String> {
     )
     .await?;
     run("ip", &["link", "set", DEVICE, "up"]).await?;
-    write_sysctl("net/ipv4/ip_forward");
-    // Not on every kernel: bridged traffic then passes iptables unseen, which is all right here.
-    write_sysctl("net/bridge/bridge-nf-call-iptables");
+    enable_forwarding();
     let shown: serde_json::Value =
         serde_json::from_str(&run("ip", &["-j", "link", "show", DEVICE]).await?)?;
     Ok(shown[0]["address"]
         .as_str()
         .context("flannel.1 has no address")?
         .to_owned())
+}
+
+/// Sets the kernel parameters that every pod network needs.
+pub fn enable_forwarding() {
+    write_sysctl("net/ipv4/ip_forward");
+    // Not on every kernel: bridged traffic then passes iptables unseen, which is all right here.
+    write_sysctl("net/bridge/bridge-nf-call-iptables");
 }
 
 fn write_sysctl(name: &str) {

@@ -1,7 +1,8 @@
 //! `k3s server`.
 
-use crate::cli::Parsed;
+use crate::cli::{DEFAULT_KUBECONFIG, Parsed};
 use crate::client::Remote;
+use crate::cluster_config::ClusterConfig;
 use crate::control_plane::{ControlPlane, LOOPBACK};
 use crate::etcd::{self, Etcd, Members};
 use crate::identity::{Verifier, server_tls};
@@ -10,6 +11,7 @@ use crate::loadbalancer::{self, LoadBalancer};
 use crate::passwd::Passwords;
 use crate::pki::{BOOTSTRAP, Sans, ensure_server};
 use crate::proxy::Proxy;
+use crate::serving::ServingCertificate;
 use crate::settings::{Node, component_args, token};
 use crate::supervisor::{Supervisor, listen};
 use crate::token::Token;
@@ -18,10 +20,9 @@ use crate::{
     passwd, snapshot, warning,
 };
 use anyhow::{Context as _, Result, anyhow, bail};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
@@ -49,11 +50,8 @@ enum Datastore {
 pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     let node = Node::new(flags).await?;
     let layout = &node.layout;
-    let port: u16 = flags
-        .one("https-listen-port")
-        .unwrap_or("6443")
-        .parse()
-        .context("invalid https-listen-port")?;
+    let cluster = ClusterConfig::new(flags, node.ip)?;
+    let port = cluster.port;
     let given = token(flags, "token", "token-file")?;
     let agent_token = token(flags, "agent-token", "agent-token-file")?;
     let bind = flags
@@ -66,17 +64,17 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         .map(str::parse::<IpAddr>)
         .transpose()
         .context("invalid advertise-address")?;
-    let service_cidr = flags.one("service-cidr").unwrap_or_default();
     info!("Starting k3s {} (1d4adb03)", crate::release::name());
     prepare_folders(layout)?;
     let reset = flags.is("cluster-reset");
     check_reset(layout, reset, flags)?;
 
-    let datastore = bootstrap(layout, flags, given.as_deref(), reset)
+    let datastore = bootstrap(layout, flags, &cluster, given.as_deref(), reset)
         .await
         .map_err(|e| anyhow!("starting kubernetes: preparing server: {e:#}"))?;
-    let (api, members) = sans(&node, flags, advertise, service_cidr)?;
-    ensure_server(layout, &api, &members).context("starting kubernetes: preparing server")?;
+    let (api_names, members) = sans(&node, flags, advertise, &cluster)?;
+    ensure_server(layout, &Sans::new(&api_names), &members)
+        .context("starting kubernetes: preparing server")?;
     let mut etcd = match datastore {
         Datastore::Sqlite => None,
         _ => Some(Etcd::new(
@@ -103,9 +101,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     let plane = ControlPlane {
         layout,
         advertise: advertise.unwrap_or(node.ip),
-        port,
-        cluster_cidr: flags.one("cluster-cidr").unwrap_or_default(),
-        service_cidr,
+        cluster: &cluster,
         etcd: match etcd {
             Some(_) => etcd::ENDPOINT,
             None => kine::ENDPOINT,
@@ -134,11 +130,8 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         kubeconfig::client(&layout.cred("admin.kubeconfig")).await?
     };
     let verifier = Verifier::new(&std::fs::read(layout.tls("client-ca.crt"))?)?;
-    let tls = server_tls(
-        verifier.clone(),
-        &std::fs::read(layout.tls("serving-kube-apiserver.crt"))?,
-        &std::fs::read(layout.tls("serving-kube-apiserver.key"))?,
-    )?;
+    let serving = ServingCertificate::new(layout, &api_names)?;
+    let tls = server_tls(verifier.clone(), serving.clone())?;
     let supervisor = Arc::new(Supervisor {
         layout: layout.clone(),
         passwords: RwLock::new(passwords.clone()),
@@ -148,20 +141,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
             .to_owned(),
         proxy: Proxy::new(layout, format!("{LOOPBACK}:{port}"))?,
         etcd: etcd.clone(),
-        config: serde_json::json!({
-            "AdvertisePort": port,
-            "HTTPSPort": port,
-            "ClusterDomain": "cluster.local",
-            "ClusterDNS": dns_address(service_cidr)?,
-            "ClusterIPRange": plane.cluster_cidr,
-            "ServiceIPRange": service_cidr,
-            "ClusterIPRanges": [go_network(plane.cluster_cidr)?],
-            "ServiceIPRanges": [go_network(service_cidr)?],
-            "FlannelBackend": flags.one("flannel-backend").unwrap_or("vxlan"),
-            "EmbeddedRegistry": flags.is("embedded-registry"),
-            "DisableKubeProxy": flags.is("disable-kube-proxy"),
-            "EncryptSecrets": flags.is("secrets-encryption"),
-        }),
+        config: serde_json::to_value(&cluster)?,
         node: node.name.clone(),
         ready: AtomicBool::new(false),
         kube: kube.clone(),
@@ -196,6 +176,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         kine::start(layout)?;
     }
     if witness {
+        tokio::spawn(serving.share(kube.clone()));
         info!("k3s is up and running");
         notify::ready().context("cannot notify systemd")?;
         nodes::keep(kube, node.name, etcd, true).await;
@@ -211,6 +192,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     notify::ready().context("cannot notify systemd")?;
     // The two need roles that the API makes for itself after its start, and end without them.
     wait_for(&kube, "/readyz").await;
+    tokio::spawn(serving.share(kube.clone()));
     if !flags.is("disable-controller-manager") {
         plane
             .controller_manager(&component_args(flags, "kube-controller-manager-arg"))
@@ -223,6 +205,8 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     }
     tokio::spawn(manifests::keep(
         layout.clone(),
+        kube.clone(),
+        node.name.clone(),
         flags.comma_separated("disable"),
     ));
     tokio::spawn(encryption::announce(
@@ -248,27 +232,22 @@ fn sans(
     node: &Node,
     flags: &Parsed,
     advertise: Option<IpAddr>,
-    service_cidr: &str,
-) -> Result<(Sans, Sans)> {
-    let own = [
+    cluster: &ClusterConfig,
+) -> Result<(Vec<String>, Sans)> {
+    let mut own = vec![
         "127.0.0.1".to_owned(),
         "::1".to_owned(),
         "localhost".to_owned(),
         node.name.clone(),
-        node.ip.to_string(),
     ];
-    let service = [
-        "kubernetes",
-        "kubernetes.default",
-        "kubernetes.default.svc",
-        "kubernetes.default.svc.cluster.local",
-    ];
-    let mut all = own.to_vec();
-    all.extend(service.map(ToOwned::to_owned));
-    all.extend([LOOPBACK.to_string(), first_host(service_cidr)?]);
+    own.extend(node.ips(cluster).iter().map(ToString::to_string));
+    let mut all = own.clone();
+    all.extend(["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(String::from));
+    all.push(format!("kubernetes.default.svc.{}", cluster.domain));
+    all.extend([LOOPBACK.to_string(), cluster.api_address()?.to_string()]);
     all.extend(flags.comma_separated("tls-san"));
     all.extend(advertise.map(|a| a.to_string()));
-    Ok((Sans::new(all), Sans::new(own)))
+    Ok((all, Sans::new(own)))
 }
 
 fn prepare_folders(layout: &Layout) -> Result<()> {
@@ -319,6 +298,7 @@ fn check_reset(layout: &Layout, reset: bool, flags: &Parsed) -> Result<()> {
 async fn bootstrap(
     layout: &Layout,
     flags: &Parsed,
+    cluster: &ClusterConfig,
     token: Option<&str>,
     reset: bool,
 ) -> Result<Datastore> {
@@ -342,7 +322,7 @@ async fn bootstrap(
     let remote = Remote::connect(url, token, "server", None).await?;
     info!("Managed etcd cluster not yet initialized");
     let agent_token = crate::settings::token(flags, "agent-token", "agent-token-file")?;
-    compare_config(url, agent_token.as_deref().unwrap_or(token), flags).await?;
+    compare_config(url, agent_token.as_deref().unwrap_or(token), cluster).await?;
     let answer: BTreeMap<String, keys::SharedFile> =
         serde_json::from_slice(&remote.get("/v1-k3s/server-bootstrap", &[]).await?)?;
     for (name, path) in BOOTSTRAP {
@@ -358,18 +338,21 @@ async fn bootstrap(
     Ok(Datastore::Join(Box::new(remote)))
 }
 
-/// Refuses to join servers that do not encrypt Secrets as this one does.
-async fn compare_config(url: &str, token: &str, flags: &Parsed) -> Result<()> {
+/// Refuses to join a cluster whose critical settings differ. Only the first join is checked.
+async fn compare_config(url: &str, token: &str, own: &ClusterConfig) -> Result<()> {
     let remote = Remote::connect(url, token, "node", None).await?;
-    let theirs: serde_json::Value = match remote.get("/v1-k3s/config", &[]).await {
+    let theirs: ClusterConfig = match remote.get("/v1-k3s/config", &[]).await {
         Ok(text) => serde_json::from_slice(&text)?,
         Err(e) => {
             warning!("Skipping cluster configuration validation: {e:#}");
             return Ok(());
         }
     };
-    if theirs["EncryptSecrets"].as_bool().unwrap_or_default() != flags.is("secrets-encryption") {
-        warning!("critical configuration mismatched: secrets-encryption");
+    let differences = own.critical_differences(&theirs);
+    for flag in &differences {
+        warning!("critical configuration mismatched: {flag}");
+    }
+    if !differences.is_empty() {
         bail!(
             "failed to validate server configuration: critical configuration value mismatch between servers"
         );
@@ -466,41 +449,28 @@ fn write_kubeconfig(layout: &Layout, flags: &Parsed, api: &str) -> Result<()> {
         error!("Failed to write kubeconfig: {e:#}");
         return Ok(());
     }
+    // The umask does not apply to the requested mode.
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    if let Err(e) = link_kubeconfig(path, Path::new(DEFAULT_KUBECONFIG)) {
+        error!("Failed to write kubeconfig symlink: {e}");
+    }
     info!("Wrote kubeconfig {}", path.display());
     info!("Run: k3s kubectl");
     Ok(())
 }
 
-fn nth_host(cidr: &str, n: usize) -> Result<String> {
-    let net: ipnet::IpNet = cidr
-        .parse()
-        .with_context(|| format!("invalid service-cidr: {cidr}"))?;
-    Ok(net
-        .hosts()
-        .nth(n)
-        .with_context(|| format!("service-cidr {cidr} is too small"))?
-        .to_string())
-}
-
-fn first_host(cidr: &str) -> Result<String> {
-    nth_host(cidr, 0)
-}
-
-fn dns_address(cidr: &str) -> Result<String> {
-    nth_host(cidr, 9)
-}
-
-/// A network as k3s's own types are written: the mask is in base64.
-fn go_network(cidr: &str) -> Result<serde_json::Value> {
-    let network: ipnet::IpNet = cidr.parse()?;
-    let mask = match network.netmask() {
-        IpAddr::V4(mask) => mask.octets().to_vec(),
-        IpAddr::V6(mask) => mask.octets().to_vec(),
-    };
-    Ok(serde_json::json!({
-        "IP": network.network(),
-        "Mask": STANDARD.encode(mask),
-    }))
+/// Replaces `default` with a symbolic link to `kubeconfig`, unless the paths are equal.
+fn link_kubeconfig(kubeconfig: &Path, default: &Path) -> std::io::Result<()> {
+    if kubeconfig == default {
+        return Ok(());
+    }
+    if default.symlink_metadata().is_ok() {
+        std::fs::remove_file(default)?;
+    }
+    if let Some(parent) = default.parent() {
+        std::fs::create_dir_all(parent)?;
+    }
+    std::os::unix::fs::symlink(kubeconfig, default)
 }
 
 #[cfg(test)]
@@ -509,15 +479,14 @@ mod tests {
     use crate::cli::Command;
 
     #[test]
-    fn service_addresses() {
-        assert_eq!(first_host("10.43.0.0/16").unwrap(), "10.43.0.1");
-        assert_eq!(dns_address("10.43.0.0/16").unwrap(), "10.43.0.10");
-        assert!(first_host("nonsense").is_err());
-        let network = go_network("10.43.0.0/16").unwrap();
-        assert_eq!(
-            network.to_string(),
-            r#"{"IP":"10.43.0.0","Mask":"//8AAA=="}"#
-        );
+    fn a_custom_kubeconfig_replaces_the_default_with_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (custom, default) = (dir.path().join("custom"), dir.path().join("k3s.yaml"));
+        std::fs::write(&default, "old").unwrap();
+        link_kubeconfig(&default, &default).unwrap();
+        assert!(default.is_file());
+        link_kubeconfig(&custom, &default).unwrap();
+        assert_eq!(std::fs::read_link(&default).unwrap(), custom);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! A parsed command line as what it means.
 
 use crate::cli::Parsed;
+use crate::cluster_config::{ClusterConfig, joined};
 use crate::layout::Layout;
 use crate::process;
 use anyhow::{Context as _, Result, bail};
@@ -15,6 +16,8 @@ pub struct Node {
     pub name: String,
     /// The address that others reach it by.
     pub ip: IpAddr,
+    /// The address of the other IP family.
+    second_ip: Option<SecondIp>,
     /// The interface that carries the pod network.
     pub iface: String,
     /// `key=value`
@@ -31,6 +34,14 @@ pub struct Node {
     pub selinux: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+enum SecondIp {
+    /// From `--node-ip`.
+    Configured(IpAddr),
+    /// Detected on the host, and used only in a dual-stack cluster.
+    Detected(IpAddr),
+}
+
 impl Node {
     /// # Errors
     /// An address or name that is none; no default route to take the address from.
@@ -39,7 +50,7 @@ impl Node {
             bail!("failed to start container runtime: this host has no Docker");
         }
         let layout = Layout::new(flags.one("data-dir").unwrap_or_default());
-        let (ip, iface) = addresses(flags).await?;
+        let (ip, second_ip, iface) = addresses(flags).await?;
         let mut name = match flags.one("node-name") {
             Some(n) => n.to_lowercase(),
             None => rustix::system::uname().nodename().to_str()?.to_lowercase(),
@@ -55,6 +66,7 @@ impl Node {
             layout,
             name,
             ip,
+            second_ip,
             iface,
             labels: flags.many("node-label").to_vec(),
             taints: flags.many("node-taint").to_vec(),
@@ -63,6 +75,15 @@ impl Node {
             snapshotter: flags.one("snapshotter").unwrap_or("overlayfs").to_owned(),
             selinux: flags.is("selinux"),
         })
+    }
+
+    /// Returns the node's addresses in `cluster`, starting with the primary address.
+    pub fn ips(&self, cluster: &ClusterConfig) -> Vec<IpAddr> {
+        match self.second_ip {
+            Some(SecondIp::Configured(second)) => vec![self.ip, second],
+            Some(SecondIp::Detected(second)) if cluster.is_dual_stack() => vec![self.ip, second],
+            _ => vec![self.ip],
+        }
     }
 }
 
@@ -76,31 +97,35 @@ pub fn component_args(flags: &Parsed, name: &str) -> Vec<String> {
         .collect()
 }
 
-/// The token that flags, environment or a file give; empty means none.
+/// Returns the token from the flag `file` if that flag is set, and otherwise from the flag `value`.
+/// An empty token is `None`.
 ///
 /// # Errors
 /// The file cannot be read.
 pub fn token(flags: &Parsed, value: &str, file: &str) -> Result<Option<String>> {
-    if let Some(token) = flags.one(value) {
-        return Ok(Some(token.to_owned()));
-    }
     let Some(path) = flags.one(file) else {
-        return Ok(None);
+        return Ok(flags.one(value).map(ToOwned::to_owned));
     };
     let text = std::fs::read_to_string(path).with_context(|| format!("open {path}"))?;
     Ok(Some(text.trim().to_owned()).filter(|t| !t.is_empty()))
 }
 
-/// The node's address and the interface of its pod network.
-async fn addresses(flags: &Parsed) -> Result<(IpAddr, String)> {
-    let given = flags.comma_separated("node-ip");
-    let given = match given.first() {
-        Some(text) => Some(
-            text.parse::<IpAddr>()
-                .with_context(|| format!("invalid node-ip: {text}"))?,
-        ),
-        None => None,
-    };
+/// Returns the addresses of `--node-ip`. The kubelet accepts one address per IP family.
+fn configured_ips(flags: &Parsed) -> Result<Vec<IpAddr>> {
+    let given: Vec<IpAddr> = flags.parsed_list("node-ip")?;
+    let ipv4 = given.iter().filter(|ip| ip.is_ipv4()).count();
+    if ipv4 > 1 || given.len() - ipv4 > 1 {
+        bail!(
+            "bad --node-ip {:?}: must contain either a single IP or a dual-stack pair of IPs",
+            joined(&given, ",")
+        );
+    }
+    Ok(given)
+}
+
+/// Returns the node's addresses and the interface of its pod network.
+async fn addresses(flags: &Parsed) -> Result<(IpAddr, Option<SecondIp>, String)> {
+    let given = configured_ips(flags)?;
     let named = flags.one("flannel-iface").map(ToOwned::to_owned);
     let interfaces: serde_json::Value =
         serde_json::from_str(&process::run("ip", &["-j", "addr", "show"]).await?)?;
@@ -111,14 +136,14 @@ async fn addresses(flags: &Parsed) -> Result<(IpAddr, String)> {
     {
         bail!("unable to find interface: route ip+net: no such network interface: {name}");
     }
-    if let Some(ip) = given {
+    if let Some(&ip) = given.first() {
         let iface = match named {
             Some(name) => name,
             None if ip.is_loopback() => "lo".to_owned(),
             None => holder(&interfaces, ip)
                 .with_context(|| format!("no interface has the address {ip}"))?,
         };
-        return Ok((ip, iface));
+        return Ok((ip, given.get(1).copied().map(SecondIp::Configured), iface));
     }
     // As in k3s, the default route must exist, even if flannel has an interface of its own.
     let mut device = None;
@@ -129,11 +154,14 @@ async fn addresses(flags: &Parsed) -> Result<(IpAddr, String)> {
     }
     let device = device
         .context("no default routes found in \"/proc/net/route\" or \"/proc/net/ipv6_route\"")?;
-    let ip =
-        first_address(&interfaces, named.as_deref().unwrap_or(&device)).with_context(|| {
-            format!("unable to select an IP from default routes: {device} has no address")
-        })?;
-    Ok((ip, named.unwrap_or(device)))
+    let iface = named.unwrap_or(device);
+    let ip = first_address(&interfaces, &iface).with_context(|| {
+        format!("unable to select an IP from default routes: {iface} has no address")
+    })?;
+    let second = each_address(&interfaces)
+        .find(|(name, other)| *name == iface && other.is_ipv4() != ip.is_ipv4())
+        .map(|(_, other)| SecondIp::Detected(other));
+    Ok((ip, second, iface))
 }
 
 fn each_address(interfaces: &serde_json::Value) -> impl Iterator<Item = (&str, IpAddr)> {
@@ -162,4 +190,32 @@ fn first_address(interfaces: &serde_json::Value, name: &str) -> Option<IpAddr> {
     each_address(interfaces)
         .find(|(n, _)| *n == name)
         .map(|(_, a)| a)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::Command;
+
+    fn flags(args: &[&str]) -> Parsed {
+        let args: Vec<String> = args.iter().map(ToString::to_string).collect();
+        Parsed::parse(Command::Agent, &args, |_| None).unwrap()
+    }
+
+    #[test]
+    fn a_node_has_one_address_per_family() {
+        let dual = configured_ips(&flags(&["--node-ip=10.0.0.1,fd00::1"])).unwrap();
+        assert_eq!(dual.len(), 2);
+        assert!(configured_ips(&flags(&["--node-ip=10.0.0.1", "--node-ip=10.0.0.1"])).is_err());
+    }
+
+    #[test]
+    fn the_token_file_overrides_the_token() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "from-file\n").unwrap();
+        let from_file = format!("--token-file={}", file.path().display());
+        let read = |args: &[&str]| token(&flags(args), "token", "token-file").unwrap().unwrap();
+        assert_eq!(read(&[&from_file, "--token=flag"]), "from-file");
+        assert_eq!(read(&[&from_file, "--token-file=", "--token=flag"]), "flag");
+    }
 }
