@@ -106,6 +106,6 @@ pub async fn wait_until_ready(remote: &RemoteHosts, names: &[NodeName]) -> Resul
 }
 
 /// True if a node of this name is among them, and Ready.
-pub fn is_node_ready(nodes: &[NodeInfo], name: &str) -> bool {
+fn is_node_ready(nodes: &[NodeInfo], name: &str) -> bool {
     nodes.iter().any(|n| n.name == name && n.is_ready())
 }

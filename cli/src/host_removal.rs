@@ -227,6 +227,7 @@ mod tests {
                 address,
                 holds_vip: false,
             }),
+            adopted: false,
             ca: None,
             runs_k3s: true,
         };

@@ -5,19 +5,24 @@ mod certificate_renewal;
 mod clock;
 mod cluster_nodes;
 mod cluster_upgrade;
+mod cni;
 mod commands;
 mod dead_members;
 mod doctor;
 mod drill;
 mod exit;
 mod file_watch;
+mod generated_config;
 mod host_removal;
 mod input;
 mod kubeconfig;
 mod local;
+mod manifests;
+mod named_files;
 mod node_attributes;
 mod operator_setup;
 mod output;
+mod payload;
 mod prompt_target;
 mod prune;
 mod reinstalled_hosts;
@@ -65,6 +70,10 @@ fn main() -> ExitCode {
         }
     };
     let done = runtime.block_on(async {
+        // Many commands do not need k3s on this host. A job that needs k3s reports the error.
+        if let Err(error) = Box::pin(k3s::Installation::load()).await {
+            tracing::debug!("cannot identify the k3s installation: {}", error.chain());
+        }
         let done = Box::pin(commands::run_command(cli)).await;
         let typed: Vec<_> = std::env::args_os().skip(1).collect();
         let what = format!("smartup {}", typed.join(OsStr::new(" ")).display());

@@ -53,7 +53,8 @@ fn refuse_custom_operator(preview: EnablePreview) -> Result<EnablePreview> {
 }
 
 /// Applies the `updates` key after all hosts have succeeded, and adds the result to the report of
-/// a server. `agreed` is true if no prompt is needed, and `None` for a plan.
+/// a server. `agreed` is true if no prompt is needed, and `None` for a plan. If `awaits_cni` is
+/// true, the operator is installed without waiting for its pods.
 ///
 /// # Errors
 /// Fails if the user cannot be prompted.
@@ -63,6 +64,7 @@ pub async fn enable_from_config(
     hosts: &mut MultiHostProgress,
     timeout: Option<Duration>,
     agreed: Option<bool>,
+    awaits_cni: bool,
 ) -> Result<()> {
     let start = Instant::now();
     let (Some(spec), Some((id, server))) =
@@ -97,6 +99,7 @@ pub async fn enable_from_config(
                 timeout: timeout.unwrap_or_else(|| server.timeout.get()),
                 // Hosts that this run has restarted get time to become healthy.
                 resumed: orchestrator.has_started(),
+                awaits_cni,
             };
             let mut remote = remote.clone();
             remote.stop = stop_twice()?;

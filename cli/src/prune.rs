@@ -11,7 +11,7 @@ use k3s::NodeInfo;
 use lifecycle::job::removal::ForecastRemovals;
 use lifecycle::node_removal::RemovalOptions;
 
-use crate::cluster_nodes::{ask_node_name, is_node_ready, list_nodes, wait_until_ready};
+use crate::cluster_nodes::{ask_node_name, list_nodes, wait_until_ready};
 use crate::host_removal::{DepartingHost, remove_host};
 use crate::output::{self, MultiHostProgress};
 use crate::prompt_target;
@@ -253,11 +253,11 @@ async fn remove_node(
 /// Checks that a node whose host cannot be reached is dead: of one that lives etcd would lose a
 /// member, and its k3s would go on.
 fn refuse_live_node(nodes: &[NodeInfo], name: &str, why: &Error) -> Result<()> {
-    if !is_node_ready(nodes, name) {
+    if !nodes.iter().any(|n| n.name == name && n.is_running()) {
         return Ok(());
     }
     Err(Error::refused(format!(
-        "the node is Ready, but its host is unreachable: {}",
+        "the node is running, but its host is unreachable: {}",
         why.chain()
     ))
     .hint(

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use clap::Args;
 use cluster::file::{ClusterSpec, HostSpec};
-use cluster::{AuthPass, HostOptions, JoinToken, K3sSource, RegistriesConfig, Role};
+use cluster::{AuthPass, HostOptions, JoinToken, K3sSource, Role};
 use engine::{Error, ErrorReason, EventReporter, Result};
 use fleet::apply::{HostNews, HostWork};
 use fleet::job::{ClusterIdentity, JobRequest, Payload};
@@ -26,8 +26,10 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio_util::sync::CancellationToken;
 
-use crate::input::{into_invalid, invalid_file, load_cluster, read_secret};
+use crate::input::{into_invalid, load_cluster, read_secret};
+use crate::named_files::{combine_errors, read_registries};
 use crate::output;
+use crate::payload::PayloadFiles;
 
 /// Hint for when no server of the file answers.
 pub const UNREACHABLE_HINT: &str = "check that the servers are running and reachable over SSH, or run `smartup doctor -f \
@@ -102,13 +104,16 @@ pub struct RemoteHosts {
     /// Files that hosts may want, by their paths.
     files: BTreeMap<PathBuf, LocalFile>,
     registries: BTreeMap<PathBuf, WireSecret>,
+    /// The content for `env`, `files` and `manifests`. Empty before [`Self::with_files`].
+    pub payload_files: PayloadFiles,
     /// The schedule of snapshots, with the keys of its stores.
     snapshot_schedule: Option<ScheduleWire>,
     /// True if hosts are taken over from k3s's own installer.
     pub adopts: bool,
-    /// True if nodes that the file does not list leave the cluster.
+    /// If true, unlisted nodes leave the cluster, and the objects of removed manifests are deleted.
     pub prunes: bool,
-    /// True if a setup of all hosts also upgrades k3s and applies the `updates` key.
+    /// True if a setup of all hosts also upgrades k3s, waits for the manifests and applies the
+    /// `updates` key.
     pub reconciles_cluster: bool,
     /// The node that a new host takes the place of, with the options of its removal.
     pub replaces: Option<(String, RemovalOptions)>,
@@ -168,6 +173,7 @@ impl RemoteHosts {
             auth_pass,
             files: BTreeMap::new(),
             registries: BTreeMap::new(),
+            payload_files: PayloadFiles::default(),
             snapshot_schedule: None,
             adopts: false,
             prunes: false,
@@ -179,8 +185,8 @@ impl RemoteHosts {
         })
     }
 
-    /// With the files that hosts get: k3s, images, registries.yaml. Each is read once, however many
-    /// hosts want it.
+    /// Reads the files that hosts receive: k3s, images, registries.yaml, and the sources of `env`,
+    /// `files` and `manifests`. Each file is read once.
     ///
     /// # Errors
     /// When one cannot be read or is not valid.
@@ -203,14 +209,12 @@ impl RemoteHosts {
                 && let Entry::Vacant(entry) =
                     self.registries.entry(resolve_path(&self.folder, path))
             {
-                let path = entry.key().display().to_string();
-                let text = std::fs::read_to_string(entry.key())
-                    .map_err(|e| Error::invalid(format!("cannot read {path}")).because(e))?;
-                let registries = RegistriesConfig::parse(&text)
-                    .map_err(|problems| invalid_file(&path, &problems))?;
+                let registries = read_registries(entry.key())?;
                 entry.insert(WireSecret(registries.expose().to_owned()));
             }
         }
+        self.payload_files = PayloadFiles::read(&self.cluster, &self.folder)
+            .map_err(|errors| combine_errors(&errors))?;
         if let Some(schedule) = self.cluster.snapshot_schedule.clone() {
             let keys = schedule.targets.iter().map(|store| {
                 let path = resolve_path(&self.folder, &store.key_file);
@@ -235,7 +239,9 @@ impl RemoteHosts {
 
     /// The files that hosts get, where they are here.
     pub fn file_paths(&self) -> impl Iterator<Item = PathBuf> {
-        self.files.keys().chain(self.registries.keys()).cloned()
+        let sources = self.payload_files.sources();
+        let others = self.files.keys().chain(self.registries.keys()).cloned();
+        others.chain(sources.map(|source| self.local_path(source)))
     }
 
     /// The hosts' own k3s, as the file has them: whether one of them is another than this.
@@ -293,7 +299,7 @@ impl RemoteHosts {
             .filter(|h| selected(h) || h.role == Role::Server)
             .map(|host| {
                 let selected = selected(host);
-                let mut setup = self.setup_job(host, plan || !selected);
+                let mut setup = self.setup_job(host, plan || !selected)?;
                 setup.upgrade_to = upgrade_to.map(ToString::to_string);
                 if let Some(timeout) = timeout {
                     setup.timeout_s = timeout.as_secs().max(1);
@@ -341,8 +347,8 @@ impl RemoteHosts {
         })
     }
 
-    fn setup_job(&self, host: &HostSpec, plan: bool) -> SetupJob {
-        SetupJob {
+    fn setup_job(&self, host: &HostSpec, plan: bool) -> Result<SetupJob> {
+        Ok(SetupJob {
             plan,
             options: HostOptions {
                 adopts: self.adopts,
@@ -357,6 +363,7 @@ impl RemoteHosts {
                     .get(&resolve_path(&self.folder, path))
                     .cloned()
             }),
+            payload: self.payload_files.payload(&self.cluster, host)?,
             snapshot_schedule: match host.role {
                 Role::Server => self.snapshot_schedule.clone(),
                 Role::Agent => None,
@@ -364,7 +371,7 @@ impl RemoteHosts {
             ignore: host.ignore.clone(),
             timeout_s: host.timeout.get().as_secs().max(1),
             upgrade_to: None,
-        }
+        })
     }
 
     /// The stores of snapshots that the file names, ready to be asked.
@@ -608,7 +615,7 @@ fn is_named(host: &HostSpec, name: &str) -> bool {
 
 /// A path of the file's: `~` is the user's home, and what is relative is meant from the file's
 /// `folder`.
-fn resolve_path(folder: &Path, path: &Path) -> PathBuf {
+pub fn resolve_path(folder: &Path, path: &Path) -> PathBuf {
     match (path.strip_prefix("~"), std::env::home_dir()) {
         (Ok(rest), Some(home)) => home.join(rest),
         _ => folder.join(path),

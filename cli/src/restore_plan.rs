@@ -312,6 +312,7 @@ mod tests {
             same_cluster: true,
             encrypted_secrets: true,
             encrypted_token: None,
+            changed_settings: Vec::new(),
         }
     }
 
@@ -324,6 +325,7 @@ mod tests {
             healthy: vec![],
             marker: None,
             found: None,
+            fixed_settings: Vec::new(),
         }
     }
 
@@ -343,6 +345,20 @@ mod tests {
         ];
         said(&mut all[1]).found = Some(found());
         all
+    }
+
+    #[test]
+    fn a_fixed_setting_matters_only_if_the_snapshot_changes_it() {
+        let server = RestoreState {
+            fixed_settings: vec![k3s::KeptSetting::Token],
+            ..seen(Some(Role::Server))
+        };
+        let mut snapshot = found();
+        snapshot.changed_settings.push(k3s::KeptSetting::AgentToken);
+        snapshot.check_settings(&server).unwrap();
+        snapshot.changed_settings.push(k3s::KeptSetting::Token);
+        let error = snapshot.check_settings(&server).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
     }
 
     fn said(of: &mut RestoreCandidate) -> &mut RestoreState {

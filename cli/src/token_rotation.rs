@@ -104,6 +104,14 @@ async fn choose_leader<'a>(
     let servers = require_all_servers(remote, hosts, consequence).await?;
     let servers: Vec<_> = servers.into_iter().map(|server| server.spec).collect();
     let surveys = remote.require_all(servers.clone(), &SurveyTokens).await?;
+    // The survey refuses if smartup cannot change the token of an adopted agent node.
+    let adopted_agents = hosts.iter().filter(|host| {
+        let info = host.info.as_ref();
+        host.role() == Role::Agent && info.is_ok_and(|info| info.adopted && info.member.is_some())
+    });
+    remote
+        .require_all(adopted_agents.map(|host| host.spec), &SurveyTokens)
+        .await?;
     let interrupted = servers
         .iter()
         .zip(&surveys)

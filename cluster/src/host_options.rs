@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AgeRecipient, ClusterSpec, ContainerRuntime, HostSpec, InterfaceName, K3sSource, Role, TcpPort,
-    Vip,
+    AgeRecipient, ClusterSpec, ContainerRuntime, HostSpec, InterfaceName, K3sConfig, K3sSource,
+    Role, TcpPort, Vip,
 };
 
 /// Options of a host that reach its setup as they were given. None of them is a secret.
@@ -33,10 +33,11 @@ pub struct HostOptions {
     pub runtime: Option<ContainerRuntime>,
     /// Source of the k3s binary.
     pub k3s: K3sSource,
-    /// True if the firewall is smartup's to set.
-    pub firewall: bool,
-    /// More flags for k3s.
-    pub k3s_args: Vec<String>,
+    /// True if smartup manages the firewall. `None` selects the default, which is true except on an
+    /// adopted host.
+    pub firewall: Option<bool>,
+    /// The user's k3s settings.
+    pub k3s_config: K3sConfig,
     /// True if a new cluster encrypts Secrets in etcd; None = as k3s's flags say it, or yes. A host
     /// that joins does as the cluster does.
     pub secrets_encryption: Option<bool>,
@@ -58,8 +59,8 @@ impl HostOptions {
             node_ip: None,
             runtime: None,
             k3s: K3sSource::Host,
-            firewall: true,
-            k3s_args: Vec::new(),
+            firewall: None,
+            k3s_config: K3sConfig::default(),
             secrets_encryption: None,
             snapshot_recipients: Vec::new(),
         }
@@ -77,8 +78,8 @@ impl HostOptions {
             node_ip: host.node_ip,
             runtime: host.runtime,
             k3s: host.k3s.clone(),
-            firewall: host.firewall.unwrap_or(true),
-            k3s_args: host.k3s_args.iter().map(ToString::to_string).collect(),
+            firewall: host.firewall,
+            k3s_config: host.k3s_config.clone(),
             secrets_encryption: cluster.secrets_encryption,
             snapshot_recipients: cluster.snapshot_recipients.clone(),
         }

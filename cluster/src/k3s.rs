@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::InvalidInput;
 use crate::names::string_serde;
+use crate::{InvalidInput, check_setting, k3s_keys};
 
 /// A release of k3s, as in `v1.31.2+k3s1`; pinned to one binary where the SHA-256 of that follows,
 /// as in `v1.31.2+k3s1@sha256:0123…`. The release becomes a part of a URL.
@@ -99,125 +99,45 @@ impl FromStr for K3sMirror {
     }
 }
 
-/// Flags that smartup sets itself, or that would place things where it does not find them, and what
-/// to do instead.
-const NOT_YOURS: [(&[&str], &str); 7] = [
-    (
-        &["https-listen-port"],
-        "smartup manages the API port; set `port` in cluster.yaml, or use --port with `smartup \
-         init`",
-    ),
-    (
-        &["data-dir", "d"],
-        "smartup requires the default data directory; to store the data elsewhere, make \
-         /var/lib/rancher/k3s a mount point or a symbolic link",
-    ),
-    (
-        &["write-kubeconfig", "o"],
-        "smartup requires the default kubeconfig path; use `smartup kubeconfig` to write a copy \
-         elsewhere",
-    ),
-    (
-        &["node-name", "with-node-id"],
-        "the node name must match the hostname; change the hostname with `hostnamectl \
-         set-hostname NAME`",
-    ),
-    (
-        &["server", "s", "cluster-init"],
-        "smartup manages this flag, because smartup chooses the server that initializes the \
-         cluster",
-    ),
-    (
-        &["cluster-reset", "cluster-reset-restore-path"],
-        "this flag would reset the cluster every time k3s starts; use `smartup snapshot restore` \
-         instead",
-    ),
-    (
-        &["config", "c"],
-        "smartup does not read k3s configuration files; pass the settings as flags instead",
-    ),
-];
-
-/// Flags of k3s whose value is a secret, and what takes their place. What stands on a command line
-/// can be read by everybody on the host, and is shown in diffs.
-const SECRETS: [(&[&str], &str); 6] = [
-    (
-        &[
-            "token",
-            "t",
-            "token-file",
-            "agent-token",
-            "agent-token-file",
-        ],
-        "use a token file instead",
-    ),
-    (
-        &["etcd-s3-access-key"],
-        "set AWS_ACCESS_KEY_ID in /etc/k3s/k3s-server.env instead",
-    ),
-    (
-        &["etcd-s3-secret-key"],
-        "set AWS_SECRET_ACCESS_KEY in /etc/k3s/k3s-server.env instead",
-    ),
-    (
-        &["etcd-s3-session-token"],
-        "set AWS_SESSION_TOKEN in /etc/k3s/k3s-server.env instead",
-    ),
-    (
-        &["datastore-endpoint"],
-        "set K3S_DATASTORE_ENDPOINT in /etc/k3s/k3s-server.env instead",
-    ),
-    (
-        &["vpn-auth"],
-        "set K3S_VPN_AUTH in /etc/k3s/k3s-server.env instead",
-    ),
-];
-
-/// A flag for k3s with its value, as in `--disable=traefik`.
+/// A k3s setting in the form of a flag, for example `--disable=traefik`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct K3sArg(String);
+
+impl K3sArg {
+    /// Returns the config key and the value. The value of a flag without `=` is `true`.
+    pub(crate) fn setting(&self) -> (&str, &str) {
+        let flag = self.0.trim_start_matches('-');
+        let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
+        (k3s_keys::canonical(key), value)
+    }
+}
 
 impl FromStr for K3sArg {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let bad = |why: &str| Err(InvalidInput::new("k3s flag", s, why));
-        // first of all, since what is not shown must not be shown for another reason either
-        let flag = s
-            .trim_start_matches('-')
-            .split(|c: char| c == '=' || c.is_whitespace())
-            .next()
-            .unwrap_or_default();
-        let secret = SECRETS.iter().find(|(flags, _)| flags.contains(&flag));
-        if let Some((_, instead)) = secret.filter(|_| s.starts_with('-')) {
-            return Err(InvalidInput::invalid_secret(
-                "k3s flag",
-                format!("--{flag} would expose a secret to all users of the host; {instead}"),
-            ));
-        }
-        // k3s takes one dash as well as two
-        let name = s
-            .trim_start_matches('-')
-            .split('=')
-            .next()
-            .unwrap_or_default();
+        // k3s accepts one dash or two dashes.
+        let flag = s.trim_start_matches('-');
+        // This check is first, because the other errors print the value, which can be a secret.
+        let (key, value) = flag
+            .split_once(|c: char| c == '=' || c.is_whitespace())
+            .unwrap_or((flag, "true"));
+        check_setting(key, value)?;
+        let name = flag.split_once('=').map_or(flag, |(name, _)| name);
         if !s.starts_with('-')
             || name.is_empty()
             || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
         {
             return bad("must have the form --flag or --flag=value, for example --disable=traefik");
         }
-        // systemd's releases differ in how they read a backslash within quotes
-        if s.contains(|c: char| c.is_control() || c == '\\') {
-            return bad(
-                "must not contain backslashes or control characters, because systemd does not \
-                 preserve them",
-            );
+        if name == flag && k3s_keys::is_list(name) {
+            return bad("requires a value, in the form --flag=value");
         }
-        match NOT_YOURS.iter().find(|(names, _)| names.contains(&name)) {
-            Some((_, why)) => bad(why),
-            None => Ok(Self(s.to_owned())),
+        if s.contains(char::is_control) {
+            return bad("must not contain control characters");
         }
+        Ok(Self(s.to_owned()))
     }
 }
 
@@ -250,16 +170,25 @@ mod tests {
             "--disable=traefik".parse::<K3sArg>().unwrap().as_str(),
             "--disable=traefik"
         );
-        for good in ["--a=b c", "--a=100%", "--a={\"b\": 'c'}", "--a=$HOME"] {
+        for good in [
+            "--a=b c",
+            "--a=100%",
+            "--a={\"b\": 'c'}",
+            "--a=$HOME",
+            "--a=b\\c",
+            "--node-name=cp1",
+            "-d=/data",
+            "--write-kubeconfig=/root/kubeconfig",
+        ] {
             assert_eq!(good.parse::<K3sArg>().unwrap().as_str(), good);
         }
-        for bad in ["", "--", "traefik", "--a b", "--a\n", "--a=\n", "--a=b\\c"] {
+        for bad in ["", "--", "traefik", "--a b", "--a\n", "--a=\n", "--disable"] {
             assert!(bad.parse::<K3sArg>().is_err(), "{bad}");
         }
         for not_yours in [
             "--https-listen-port=6443",
             "-https-listen-port=6443",
-            "-d=/data",
+            "-d=data",
             "--with-node-id",
             "--server=https://h1:6443",
         ] {

@@ -8,11 +8,14 @@ pub mod file;
 mod host_options;
 mod image_archive;
 mod k3s;
+mod k3s_config;
+pub mod k3s_keys;
 mod k3s_source;
 mod names;
 mod nearest;
 mod node_attributes;
 mod node_service;
+mod payload;
 mod plural;
 mod role;
 mod secret;
@@ -31,11 +34,16 @@ pub use file::{ClusterSpec, HostSpec, RegistriesConfig};
 pub use host_options::HostOptions;
 pub use image_archive::ImageArchive;
 pub use k3s::{K3sArg, K3sMirror, K3sVersion};
+pub use k3s_config::{K3sConfig, K3sValue, check_setting};
 pub use k3s_source::K3sSource;
 pub use names::{ClusterName, InterfaceName, NodeName, TcpPort};
 pub use nearest::nearest_word;
 pub use node_attributes::{LabelKey, LabelValue, NodeAttributes, Taint, TaintEffect};
 pub use node_service::NodeService;
+pub use payload::{
+    ADDON_PREFIX, EnvValue, EnvVariable, FileSpec, HostFile, HostPayload, Manifest, ManifestSpec,
+    SecretText, addon_name, check_manifest, check_variable,
+};
 pub use plural::pluralize;
 pub use role::{ContainerRuntime, RequestedRole, Role};
 pub use secret::{AuthPass, JoinToken};

@@ -16,6 +16,7 @@ contents:
   # kubectl smartup
   - {src: smartup, dst: /usr/bin/kubectl-smartup, type: symlink}
   - {src: share, dst: /usr/share/smartup, type: tree}
+  - {src: smart-updates, dst: /usr/share/smart-updates, type: tree}
   - {src: man/*, dst: /usr/share/man/man1/}
   - {src: completions/smartup, dst: /usr/share/bash-completion/completions/smartup}
   - {src: completions/smartup.fish, dst: /usr/share/fish/vendor_completions.d/smartup.fish}

@@ -49,7 +49,7 @@ impl NetworkLink {
 /// Facts about a host: interfaces, routes, memory, SELinux.
 #[derive(Debug, Clone)]
 pub struct HostFacts {
-    /// The raw hostname. The field is private because only [`Self::node_name`] identifies a node.
+    /// The raw hostname. The field is private because only a validated name identifies a node.
     hostname: String,
     /// All interfaces.
     pub links: Vec<NetworkLink>,
@@ -116,11 +116,11 @@ impl HostFacts {
         })
     }
 
-    /// The host's name as a node's.
+    /// Returns the hostname as a node name. The k3s setting `node-name` overrides this default.
     ///
     /// # Errors
-    /// When Kubernetes would not take it.
-    pub fn node_name(&self) -> Result<NodeName> {
+    /// Fails if the hostname is not a valid node name.
+    pub fn host_name(&self) -> Result<NodeName> {
         let name: NodeName = self.hostname.parse().map_err(|e| {
             Error::from(e).hint("set a unique hostname with `hostnamectl set-hostname NAME`")
         })?;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
@@ -31,8 +31,10 @@ pub struct FileStep {
     pub path: PathBuf,
     /// Content that it should have.
     pub content: FileContent,
-    /// Permission bits; the owner is root.
+    /// Permission bits.
     pub mode: u32,
+    /// The user ID and the group ID. `None` requires the user root and accepts any group.
+    pub owner: Option<(u32, u32)>,
     /// Hides secrets, line by line, before a diff is shown; None = none is shown.
     pub mask: Option<fn(&str) -> String>,
     /// The unit that must be told when the file changes.
@@ -46,6 +48,7 @@ impl FileStep {
             path: path.into(),
             content: FileContent::Exactly(content.into()),
             mode: 0o644,
+            owner: None,
             mask: Some(str::to_owned),
             read_by: None,
         }
@@ -55,6 +58,13 @@ impl FileStep {
     #[must_use]
     pub fn with_mode(mut self, mode: u32) -> Self {
         self.mode = mode;
+        self
+    }
+
+    /// Sets the user ID and the group ID of the file. The default owner is root.
+    #[must_use]
+    pub fn with_owner(mut self, uid: u32, gid: u32) -> Self {
+        self.owner = Some((uid, gid));
         self
     }
 
@@ -115,10 +125,15 @@ impl FileStep {
                 self.mode
             ))),
             // whoever owns it can read and change it, whatever its mode
-            Some(f) if f.uid != 0 => Some(StateChange::new(format!(
-                "change the owner of {path} to root"
-            ))),
-            Some(_) => None,
+            Some(f) => match self.owner {
+                None if f.uid != 0 => Some(StateChange::new(format!(
+                    "change the owner of {path} to root"
+                ))),
+                Some((uid, gid)) if (f.uid, f.gid) != (uid, gid) => Some(StateChange::new(
+                    format!("change the owner of {path} to {uid}:{gid}"),
+                )),
+                _ => None,
+            },
         }
     }
 
@@ -171,7 +186,7 @@ impl Step for FileStep {
         if let Some(unit) = &self.read_by {
             systemd::mark_changed(unit)?;
         }
-        write_atomically(&self.path, &wanted, self.mode)?;
+        write_with_owner(&self.path, &wanted, self.mode, self.owner)?;
         selinux::restore_context(host.selinux(), &self.path).await
     }
 }
@@ -203,7 +218,24 @@ pub fn read_optional(path: &Path) -> Result<Option<FileState>> {
 /// # Errors
 /// When any of that fails; the old file is then still there.
 pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> Result<()> {
-    replace_file(path, mode, |file| file.write_all(content)).map_err(|e| {
+    write_with_owner(path, content, mode, None)
+}
+
+/// Writes a file atomically. The owner is set before the file becomes visible at `path`.
+fn write_with_owner(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    owner: Option<(u32, u32)>,
+) -> Result<()> {
+    let written = replace_file(path, mode, |file| {
+        file.write_all(content)?;
+        match owner {
+            Some((uid, gid)) => fchown(&*file, Some(uid), Some(gid)),
+            None => Ok(()),
+        }
+    });
+    written.map_err(|e| {
         let hint = match e.kind() {
             ErrorKind::StorageFull => {
                 Some("free up disk space, then run the command again".to_owned())
@@ -293,7 +325,7 @@ pub fn remove_empty_folder(path: &Path) -> Result<()> {
 }
 
 /// Makes a folder and those above it, each written to the journal first.
-fn make_folders(dir: &Path, journal: &Journal) -> Result<()> {
+pub(crate) fn make_folders(dir: &Path, journal: &Journal) -> Result<()> {
     let missing: Vec<&Path> = dir.ancestors().take_while(|d| !d.exists()).collect();
     for d in missing.into_iter().rev() {
         journal.record(UndoRecord::Directory { path: d.to_owned() })?;
@@ -385,6 +417,23 @@ mod tests {
             "change the owner of /f to root"
         );
         assert_eq!(step.find_drift(None, b"x").unwrap().description, "write /f");
+    }
+
+    #[test]
+    fn an_explicit_owner_includes_the_group() {
+        let step = FileStep::new("/f", "x").with_owner(1000, 50);
+        let drifts = |uid, gid| {
+            let now = FileState {
+                content: b"x".to_vec(),
+                mode: 0o644,
+                uid,
+                gid,
+            };
+            step.find_drift(Some(&now), b"x").is_some()
+        };
+        assert!(!drifts(1000, 50));
+        assert!(drifts(0, 50));
+        assert!(drifts(1000, 0));
     }
 
     #[test]

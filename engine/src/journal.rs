@@ -49,6 +49,13 @@ pub enum UndoRecord {
         /// SHA-256 of what was installed.
         after: String,
     },
+    /// A symbolic link was created.
+    Symlink {
+        /// The path of the link.
+        path: PathBuf,
+        /// The target of the link. A link that points elsewhere is not removed.
+        target: PathBuf,
+    },
     /// A directory was created.
     Directory {
         /// Path of the directory.
@@ -62,11 +69,6 @@ pub enum UndoRecord {
         enabled: bool,
         /// True if it ran before.
         active: bool,
-    },
-    /// A unit of somebody else's was stopped, or has another file, since smartup's does its work.
-    ReplacedUnit {
-        /// Name of the unit.
-        unit: String,
     },
     /// A kernel setting was changed until the next boot (the file for after it is a `File`).
     Sysctl {

@@ -31,10 +31,12 @@ mod remove_tree;
 mod restore_file;
 mod selinux;
 mod step;
+mod symlink;
 mod systemd;
 mod transient;
 mod undo;
 mod undo_timer;
+mod unit_command;
 mod wait;
 
 pub use addresses::{has_address, has_address_at};
@@ -63,9 +65,11 @@ pub use preflight::{CheckVerdict, PreflightFinding, PreflightReport, host_checks
 pub use remove_tree::remove_tree;
 pub use restore_file::RestoreFileStep;
 pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plans};
+pub use symlink::SymlinkStep;
 pub use systemd::{
     OnChange, ReloadUnitStep, Systemd, UnitState, UnitStep, UnitUptime, last_lines, mark_changed,
 };
 pub use undo::{UndoOptions, UndoOutcome, UndoneChange, undo_all};
 pub use undo_timer::UndoTimer;
+pub use unit_command::UnitCommand;
 pub use wait::ProbeResult;

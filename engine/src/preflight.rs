@@ -119,7 +119,12 @@ impl PreflightReport {
 const MIB: u64 = 1024 * 1024;
 
 /// The checks of the host itself; `family` is an address of the family that the cluster uses.
-pub fn host_checks(host: &Host, family: IpAddr) -> Vec<PreflightFinding> {
+/// `node_name` is the name under which k3s registers this host.
+pub fn host_checks(
+    host: &Host,
+    family: IpAddr,
+    node_name: crate::Result<cluster::NodeName>,
+) -> Vec<PreflightFinding> {
     let facts = &host.facts;
     let mut found = vec![
         if facts.root {
@@ -138,7 +143,7 @@ pub fn host_checks(host: &Host, family: IpAddr) -> Vec<PreflightFinding> {
                 &Error::failed("the init system is not systemd"),
             )
         },
-        match facts.node_name() {
+        match node_name {
             Ok(name) => {
                 PreflightFinding::ok(PreflightCheck::Hostname, format!("the node name is {name}"))
             }

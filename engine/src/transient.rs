@@ -12,7 +12,7 @@ type Command = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32, i32);
     interface = "org.freedesktop.systemd1.Service",
     default_service = "org.freedesktop.systemd1"
 )]
-trait Service {
+pub(crate) trait Service {
     #[zbus(property(emits_changed_signal = "false"))]
     fn exec_start(&self) -> zbus::Result<Vec<Command>>;
     #[zbus(property(emits_changed_signal = "false"))]

@@ -10,6 +10,7 @@ use crate::checksum::sha256_hex;
 use crate::files::temporary_path;
 use crate::install::{copy_atomically, hash, kept_path};
 use crate::kernel::sysctl_path;
+use crate::symlink::undo_symlink;
 use crate::{
     Context as _, FileState, Host, JournalEntry, Result, UndoRecord, audit_changes, read_optional,
     remove_file, run_command, selinux, write_atomically,
@@ -63,12 +64,26 @@ impl UndoneChange {
 }
 
 /// The options of [`undo_all`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct UndoOptions {
+    /// The installed files ([`UndoRecord::Installed`]) that keep their current content. The backups
+    /// of these files are deleted.
+    pub keep: Vec<PathBuf>,
     /// If true, the packages that smartup installed are removed.
     pub packages: bool,
-    /// If true, the units that smartup replaced are enabled and started again.
-    pub restart_replaced_units: bool,
+    /// The unit that is neither stopped nor disabled, even if smartup started the unit.
+    pub keep_unit: Option<String>,
+}
+
+impl UndoOptions {
+    /// True if [`Self::keep`] or [`Self::keep_unit`] exempts this record from the undo.
+    pub fn keeps(&self, record: &UndoRecord) -> bool {
+        match record {
+            UndoRecord::Installed { path, .. } => self.keep.contains(path),
+            UndoRecord::Unit { unit, .. } => self.keep_unit.as_ref() == Some(unit),
+            _ => false,
+        }
+    }
 }
 
 /// Takes back everything in the journal, newest first, and then forgets it. `other` takes back what
@@ -114,20 +129,28 @@ where
                 }
                 one
             }
+            UndoRecord::Installed { path, .. } if options.keeps(&entry.undo) => {
+                // Each upgrade adds a record, but the file is reported only once.
+                if !edited.insert(path.clone()) {
+                    continue;
+                }
+                remove_file(&temporary_path(path))?;
+                UndoneChange::left_in_place(format!("file {} (still in use)", path.display()))
+            }
             UndoRecord::Installed { path, original, .. } => {
                 undo_installed(host, path, original.as_deref(), |sum| {
                     has_installed(&entries, path, sum)
                 })
                 .await?
             }
+            UndoRecord::Symlink { path, target } => undo_symlink(path, target)?,
             UndoRecord::Directory { path } => undo_folder(path)?,
+            UndoRecord::Unit { .. } if options.keeps(&entry.undo) => continue,
             UndoRecord::Unit {
                 unit,
                 enabled,
                 active,
             } => undo_unit(host, unit, *enabled, *active).await?,
-            // when all that it needs is as it was
-            UndoRecord::ReplacedUnit { .. } => continue,
             UndoRecord::Sysctl { key, before } => undo_sysctl(key, before)?,
             UndoRecord::Module { module } => undo_module(module).await?,
             UndoRecord::Package { package } if options.packages => match host.facts.manager {
@@ -147,18 +170,6 @@ where
         done.push(one);
     }
     host.systemd.daemon_reload().await?;
-    for entry in &entries {
-        if let UndoRecord::ReplacedUnit { unit } = &entry.undo
-            && options.restart_replaced_units
-        {
-            host.report_waiting("undo", format!("{unit} to restart"));
-            host.systemd.enable_unit(unit).await?;
-            host.systemd.restart_unit(unit).await?;
-            done.push(UndoneChange::reverted(format!(
-                "unit {unit} enabled and restarted"
-            )));
-        }
-    }
     remove_file(&Path::new(Host::STATE).join(Host::DOWNLOAD))?;
     for folder in [kept_path(""), Path::new(Host::STATE).join(Host::UPDATES)] {
         if folder.exists() {

@@ -19,6 +19,7 @@ mod ssh;
 mod state;
 mod steps;
 mod undo;
+mod vrrp;
 mod zone_file;
 
 pub use change::BY;
@@ -28,3 +29,4 @@ pub use rule::{FirewallRule, FirewallRules, PortProtocol, PortRange};
 pub use state::{RuleState, firewall_state};
 pub use steps::{is_left_alone, plan};
 pub use undo::undo_change;
+pub use vrrp::vrrp_plan;

@@ -26,6 +26,8 @@ pub struct NodeFilter {
     pub pods: Vec<IpNet>,
     /// Networks in which servers are, and may reach etcd before they are nodes.
     pub servers: Vec<IpNet>,
+    /// True if the filter also restricts flannel's VXLAN port.
+    pub flannel: bool,
 }
 
 impl NodeFilter {
@@ -87,6 +89,7 @@ impl NodeFilter {
             nodes6,
             pods: self.pods.iter().map(source_network).collect(),
             servers: self.servers.iter().map(source_network).collect(),
+            flannel: self.flannel,
         }
     }
 }

@@ -45,16 +45,16 @@ impl FirewallRules {
                 port_rule(api, api, PortProtocol::Tcp),
                 port_rule(ETCD.0, ETCD.1, PortProtocol::Tcp),
                 port_rule(KUBELET, KUBELET, PortProtocol::Tcp),
-                port_rule(VXLAN, VXLAN, PortProtocol::Udp),
             ],
-            Role::Agent => vec![
-                port_rule(KUBELET, KUBELET, PortProtocol::Tcp),
-                port_rule(VXLAN, VXLAN, PortProtocol::Udp),
-            ],
+            Role::Agent => vec![port_rule(KUBELET, KUBELET, PortProtocol::Tcp)],
         };
-        rules.extend(self.services.iter().map(|service| match service {
-            NodeService::Wireguard => port_rule(WIREGUARD.0, WIREGUARD.1, PortProtocol::Udp),
-            NodeService::EmbeddedRegistry => port_rule(REGISTRY, REGISTRY, PortProtocol::Tcp),
+        if !self.services.contains(&NodeService::ExternalCni) {
+            rules.push(port_rule(VXLAN, VXLAN, PortProtocol::Udp));
+        }
+        rules.extend(self.services.iter().filter_map(|service| match service {
+            NodeService::Wireguard => Some(port_rule(WIREGUARD.0, WIREGUARD.1, PortProtocol::Udp)),
+            NodeService::EmbeddedRegistry => Some(port_rule(REGISTRY, REGISTRY, PortProtocol::Tcp)),
+            NodeService::ExternalCni => None,
         }));
         rules.extend(
             self.trusted
@@ -259,6 +259,16 @@ mod tests {
             rules.summary_text(),
             "10250/tcp, 8472/udp, 51820-51821/udp, 5001/tcp"
         );
+    }
+
+    #[test]
+    fn vxlan_stays_closed_without_flannel() {
+        let rules = FirewallRules {
+            services: [NodeService::ExternalCni].into(),
+            trusted: vec![],
+            ..rules(Role::Agent)
+        };
+        assert_eq!(rules.summary_text(), "10250/tcp");
     }
 
     #[test]

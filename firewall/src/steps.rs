@@ -329,7 +329,7 @@ async fn missing_rules(
     Ok(states)
 }
 
-fn describe_missing(state: &RuleState) -> StateChange {
+pub(crate) fn describe_missing(state: &RuleState) -> StateChange {
     let zone = state.zone.as_deref().unwrap_or_default();
     let when = match (state.runtime, state.permanent) {
         (Some(true), _) => " (permanent configuration)",
@@ -360,7 +360,11 @@ async fn refuse_conflict(firewalld: &Firewalld<'_>, state: &RuleState) -> Result
 }
 
 /// Adds what is missing where it is missing, each written to the journal first.
-async fn add_rules(host: &Host, firewalld: &Firewalld<'_>, missing: Vec<RuleState>) -> Result<()> {
+pub(crate) async fn add_rules(
+    host: &Host,
+    firewalld: &Firewalld<'_>,
+    missing: Vec<RuleState>,
+) -> Result<()> {
     for state in missing.into_iter().filter(RuleState::is_missing) {
         let RuleState {
             zone: Some(zone),

@@ -6,6 +6,10 @@
 //! its vote in etcd, which takes one learner at a time; then the agents, several at a time. All new
 //! hosts are prepared at once (packages, files, firewall), so that only k3s's own start is waited
 //! for.
+//!
+//! If the API certificate of an adopted cluster lacks the VIP, a single server restarts to add the
+//! VIP. That server goes first, because the other servers wait for the new certificate. As soon as
+//! the API of the first server is ready, an adoption starts all servers that need no restart.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
@@ -219,6 +223,12 @@ impl HostProgress {
         self.state.as_ref().is_some_and(|state| state.holds_vip)
     }
 
+    /// Returns true if the host is a member whose API certificate lacks the VIP.
+    fn lacks_vip_san(&self) -> bool {
+        let member = self.state.as_ref().and_then(|state| state.member.as_ref());
+        self.listed.runs_api() && member.is_some_and(|m| m.ca.is_some() && m.lacks_vip_san)
+    }
+
     /// True if the host said that this is its name.
     fn has_host_name(&self, name: &str) -> bool {
         self.node_name().is_some_and(|own| own.as_str() == name)
@@ -255,6 +265,13 @@ enum PlacementStage {
     Done,
 }
 
+/// The command that a run belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Apply,
+    Adopt,
+}
+
 /// Decides who does what when.
 #[derive(Debug)]
 pub struct Orchestrator {
@@ -262,8 +279,11 @@ pub struct Orchestrator {
     /// Number of agents that join or change at the same time.
     parallel: usize,
     plan: bool,
+    operation: Operation,
     placing: PlacementStage,
     first_server: Option<HostId>,
+    /// The server that restarts to add the VIP to the API certificate.
+    vip_san_server: Option<HostId>,
     vrrp: Option<VrrpWire>,
     etcd: Option<EtcdTiming>,
     /// The cluster's secret, as its file has it.
@@ -286,8 +306,10 @@ impl Orchestrator {
             progress: hosts.into_iter().map(HostProgress::new).collect(),
             parallel: parallel.max(1),
             plan,
+            operation: Operation::Apply,
             placing: PlacementStage::Open,
             first_server: None,
+            vip_san_server: None,
             vrrp: None,
             etcd: None,
             token: None,
@@ -312,6 +334,18 @@ impl Orchestrator {
     #[must_use]
     pub fn pruning(mut self, prunes: bool) -> Self {
         self.prunes = prunes;
+        self
+    }
+
+    /// Makes the run an adoption if `adopts` is true. An adoption keeps the etcd timing, and changes
+    /// no host unless every host has passed its checks.
+    #[must_use]
+    pub fn adopting(mut self, adopts: bool) -> Self {
+        self.operation = if adopts {
+            Operation::Adopt
+        } else {
+            Operation::Apply
+        };
         self
     }
 
@@ -398,7 +432,9 @@ impl Orchestrator {
 
     /// True if nothing can begin, or go on.
     pub fn has_to_stop(&self) -> bool {
-        self.invalid_host().is_some() || self.prune_refusal().is_some()
+        self.invalid_host().is_some()
+            || self.blocking_failure().is_some()
+            || self.prune_refusal().is_some()
     }
 
     /// True if the user agreed, and the changes began.
@@ -587,6 +623,9 @@ impl Orchestrator {
         if let Some(orders) = self.abort_for_invalid_host() {
             return orders;
         }
+        if let Some(why) = self.blocking_failure() {
+            return self.give_up_hosts((0..self.progress.len()).collect(), &why);
+        }
         if let Some(error) = self.prune_refusal() {
             return self.give_up_hosts((0..self.progress.len()).collect(), &error.chain());
         }
@@ -597,7 +636,11 @@ impl Orchestrator {
                 self.progress[*n].is_pending_server() && self.progress[*n].cluster_ca().is_some()
             })
             .collect();
-        members.sort_by_key(|n| position(Role::Server, self.progress[*n].holds_vip()));
+        members.sort_by_key(|n| {
+            let host = &self.progress[*n];
+            let order = position(Role::Server, host.holds_vip());
+            (Some(*n) != self.vip_san_server, host.lacks_vip_san(), order)
+        });
         let new = numbers.clone().filter(|n| {
             self.progress[*n].is_pending_server()
                 && self.progress[*n].cluster_ca().is_none()
@@ -651,6 +694,21 @@ impl Orchestrator {
             .iter()
             .find(|s| s.is_invalid())
             .map(|s| s.listed.name.as_str())
+    }
+
+    /// Returns the reason why no change may start, if a host that all other hosts depend on has
+    /// failed. The checks of the other hosts continue, so that one run reports all problems.
+    fn blocking_failure(&self) -> Option<String> {
+        let failed = |host: &&HostProgress| matches!(host.end, Some(HostEnd::Failed { .. }));
+        let (host, problem) = match self.operation {
+            Operation::Adopt => (self.progress.iter().find(failed)?, "cannot be adopted"),
+            Operation::Apply => (
+                self.progress.get(self.vip_san_server?).filter(failed)?,
+                "cannot add the VIP to the API certificate",
+            ),
+        };
+        let name = &host.listed.name;
+        Some(format!("{name} {problem}, so no host was changed"))
     }
 
     /// Stops all hosts if the failure of any host shows that cluster.yaml is wrong.
@@ -739,6 +797,7 @@ impl Orchestrator {
         if self.started {
             orders.extend(self.ask_for_tickets());
             orders.extend(self.next_server());
+            orders.extend(self.start_servers_without_restart());
             orders.extend(self.start_agents());
         }
         orders
@@ -830,6 +889,16 @@ impl Orchestrator {
                 }
                 return Vec::new();
             }
+            // One restart is enough, because k3s shares the certificate names between the servers.
+            // After an interruption, the server that has restarted may not have shared the VIP yet.
+            let is_added = self.listed_servers().any(|(_, s)| {
+                s.listed.runs_api() && s.cluster_ca().is_some() && !s.lacks_vip_san()
+            });
+            self.vip_san_server = self
+                .listed_servers()
+                .filter(|(_, s)| !is_added && s.is_pending() && s.lacks_vip_san())
+                .min_by_key(|(_, s)| s.holds_vip())
+                .map(|(host, _)| host);
             self.placing = PlacementStage::Measuring;
             let mut orders = self.request_timing();
             if !orders.is_empty() {
@@ -862,6 +931,10 @@ impl Orchestrator {
     /// goes for all of them then. All members have to have the same, so k3s's own stays unless all
     /// of them are to be changed.
     fn request_timing(&mut self) -> Vec<HostOrder> {
+        if self.operation == Operation::Adopt {
+            // A new timing would restart every server.
+            return Vec::new();
+        }
         let servers: Vec<&HostProgress> = self.progress.iter().filter(|s| s.is_server()).collect();
         self.etcd = servers
             .iter()
@@ -927,6 +1000,7 @@ impl Orchestrator {
                     vrrp,
                     etcd,
                     token: self.token.clone().filter(|_| first),
+                    adds_vip_san: Some(host) == self.vip_san_server,
                 }),
             });
         }
@@ -1125,6 +1199,23 @@ impl Orchestrator {
         }
     }
 
+    /// Starts all servers whose adoption needs no restart, after one server has shown that the API
+    /// responds through the VIP. These servers cannot affect the quorum of etcd.
+    fn start_servers_without_restart(&mut self) -> Vec<HostOrder> {
+        if !self.line.iter().any(|n| self.progress[*n].joined) {
+            return Vec::new();
+        }
+        let mut hosts = self.line.clone();
+        hosts.retain(|n| {
+            let host = &self.progress[*n];
+            let survey = host.survey.as_ref();
+            host.is_pending()
+                && !host.is_going()
+                && survey.is_some_and(|survey| survey.adopts_without_restart)
+        });
+        hosts.into_iter().map(|n| self.start_host(n)).collect()
+    }
+
     fn why_no_tickets(&self) -> String {
         match self.first_server {
             Some(n) => format!(
@@ -1250,6 +1341,7 @@ mod tests {
             vrrp: None,
             etcd: Some(EtcdTiming::K3S),
             encrypts_secrets: true,
+            lacks_vip_san: false,
         };
         FromNode::State(HostState {
             member: Some(member),
@@ -1263,6 +1355,7 @@ mod tests {
             unchanged: 1,
             needs_join_token,
             needs_upgrade: false,
+            adopts_without_restart: false,
             nodes: Vec::new(),
         })
     }
@@ -1898,6 +1991,106 @@ mod tests {
         assert_eq!(refusal(&[], false, false), "none", "multicast");
     }
 
+    /// The state of a member that another tool installed.
+    fn installed(lacks_vip_san: bool, holds_vip: bool) -> FromNode {
+        let FromNode::State(mut state) = member(Some("ca"), false) else {
+            unreachable!()
+        };
+        state.holds_vip = holds_vip;
+        state.member = state.member.map(|member| ClusterMember {
+            etcd: None,
+            lacks_vip_san,
+            ..member
+        });
+        FromNode::State(state)
+    }
+
+    /// Returns the hosts that are ordered to add the VIP to the certificate.
+    fn vip_san_servers(orders: &[HostOrder]) -> Vec<HostId> {
+        let adds = |o: &&HostOrder| matches!(&o.say, ToNode::Begin(begin) if begin.adds_vip_san);
+        orders.iter().filter(adds).map(|o| o.host).collect()
+    }
+
+    #[test]
+    fn an_adoption_restarts_one_server_first_and_keeps_the_etcd_timing() {
+        let mut c = Orchestrator::new(listed(3, 0), 8, false).adopting(true);
+        let FromNode::State(mut timed) = installed(true, true) else {
+            unreachable!()
+        };
+        timed.member.as_mut().unwrap().etcd = Some(EtcdTiming::K3S);
+        c.handle_message(0, &FromNode::State(timed));
+        c.handle_message(1, &installed(true, true));
+        let orders = c.handle_message(2, &installed(true, false));
+        assert_eq!(words(&orders), ["h1: begin", "h2: begin", "h3: begin"]);
+        assert_eq!(vip_san_servers(&orders), [2]);
+        let keeps_timing = |o: &HostOrder| matches!(&o.say, ToNode::Begin(b) if b.etcd.is_none());
+        assert!(orders.iter().all(keeps_timing));
+        for host in 0..3 {
+            c.handle_message(host, &surveyed(1, false));
+        }
+        assert_eq!(words(&c.start_changes()), ["h3: go"]);
+        assert_eq!(words(&c.handle_message(2, &done())), ["h1: go"]);
+        assert_eq!(words(&c.handle_message(0, &done())), ["h2: go"]);
+    }
+
+    #[test]
+    fn servers_without_a_restart_are_adopted_together_after_the_first() {
+        let mut c = Orchestrator::new(listed(4, 0), 8, false).adopting(true);
+        for host in 0..4 {
+            c.handle_message(host, &installed(true, false));
+        }
+        for host in 0..4 {
+            let survey = SetupSurvey {
+                changed: 1,
+                adopts_without_restart: host >= 2,
+                ..SetupSurvey::default()
+            };
+            c.handle_message(host, &FromNode::Surveyed(survey));
+        }
+        assert_eq!(words(&c.start_changes()), ["h1: go"]);
+        assert!(c.handle_message(0, &FromNode::Voted).is_empty());
+        assert_eq!(words(&c.handle_message(0, &joined())), ["h3: go", "h4: go"]);
+        assert_eq!(words(&c.handle_message(0, &done())), ["h2: go"]);
+    }
+
+    #[test]
+    fn a_resumed_adoption_restarts_no_second_server() {
+        let mut c = Orchestrator::new(listed(3, 0), 8, false).adopting(true);
+        let orders: Vec<HostOrder> = (0..3)
+            .flat_map(|host| c.handle_message(host, &installed(host != 1, false)))
+            .collect();
+        assert!(vip_san_servers(&orders).is_empty());
+        for host in 0..3 {
+            c.handle_message(host, &surveyed(1, false));
+        }
+        assert_eq!(words(&c.start_changes()), ["h2: go"]);
+    }
+
+    #[test]
+    fn an_adoption_checks_all_hosts_and_changes_none_after_a_failure() {
+        let mut c = Orchestrator::new(listed(1, 1), 8, false).adopting(true);
+        c.handle_loss(1, Error::failed("no route to host"));
+        let orders = c.handle_message(0, &installed(true, false));
+        assert_eq!(words(&orders), ["h1: begin"]);
+        c.handle_message(0, &surveyed(1, false));
+        assert!(c.has_to_stop());
+        assert_eq!(words(&c.start_changes()), ["h1: stop"]);
+    }
+
+    #[test]
+    fn no_server_waits_for_a_certificate_from_a_failed_server() {
+        let mut hosts = listed(3, 0);
+        hosts[0].selected = false;
+        let mut c = Orchestrator::new(hosts, 8, false);
+        let orders: Vec<HostOrder> = (0..3)
+            .flat_map(|host| c.handle_message(host, &installed(true, false)))
+            .collect();
+        assert_eq!(vip_san_servers(&orders), [1]);
+        c.handle_message(1, &failed());
+        c.handle_message(2, &surveyed(1, false));
+        assert_eq!(words(&c.start_changes()), ["h1: stop", "h3: stop"]);
+    }
+
     /// What a simulated host is before, and where it fails.
     #[derive(Debug, Clone)]
     struct Fake {
@@ -1986,6 +2179,49 @@ mod tests {
             }
             prop_assert!(firsts <= 1);
             prop_assert!(c.is_over(), "{c:?}");
+        }
+
+        /// In any order of messages, an adoption measures nothing and restarts at most one server.
+        /// That server goes first, and no host starts if any host has failed its checks.
+        #[test]
+        fn an_adoption_is_ordered(
+            hosts in prop::collection::vec((any::<[bool; 2]>(), 0_u8..10, any::<u8>()), 1..7),
+            servers in 1_usize..4,
+        ) {
+            let servers = servers.min(hosts.len());
+            let mut c = Orchestrator::new(listed(servers, hosts.len() - servers), 2, false).adopting(true);
+            let mut arrival: Vec<HostId> = (0..hosts.len()).collect();
+            arrival.sort_by_key(|host| hosts[*host].2);
+            let mut placements = Vec::new();
+            for &host in &arrival {
+                let ([lacks, holds], fate, _) = hosts[host];
+                let message = if fate == 0 { failed() } else { installed(lacks, holds) };
+                placements.extend(c.handle_message(host, &message));
+            }
+            prop_assert!(placements.iter().all(|o| matches!(&o.say, ToNode::Begin(b) if b.etcd.is_none())));
+            let chosen = vip_san_servers(&placements);
+            let lacking: Vec<HostId> = (0..servers).filter(|host| hosts[*host].0[0] && hosts[*host].1 != 0).collect();
+            let is_added = hosts[..servers].iter().any(|([lacks, _], fate, _)| !lacks && *fate != 0);
+            prop_assert_eq!(chosen.len(), usize::from(!is_added && !lacking.is_empty()));
+            prop_assert!(chosen.iter().all(|host| lacking.contains(host)));
+            for order in &placements {
+                let message = if hosts[order.host].1 == 1 { failed() } else { surveyed(1, false) };
+                c.handle_message(order.host, &message);
+            }
+            let (mut orders, mut started) = (VecDeque::from(c.start_changes()), Vec::new());
+            while let Some(order) = orders.pop_front() {
+                if matches!(order.say, ToNode::Go) {
+                    started.push(order.host);
+                    orders.extend(c.handle_message(order.host, &done()));
+                }
+            }
+            if hosts.iter().any(|(_, fate, _)| *fate < 2) {
+                prop_assert!(started.is_empty());
+            } else {
+                prop_assert_eq!(started.len(), hosts.len());
+                prop_assert!(started.starts_with(&chosen));
+            }
+            prop_assert!(c.is_over());
         }
     }
 }

@@ -38,13 +38,15 @@
 //! The end of the node's input means that the control side has gone: the step under way ends, and
 //! nothing new starts.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cluster::{
-    AdvertInterval, AuthPass, EtcdTiming, HostOptions, InterfaceName, JoinTicket, NodeName,
-    PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings, VrrpVersion,
+    AdvertInterval, AuthPass, EnvVariable, EtcdTiming, HostOptions, HostPayload, InterfaceName,
+    JoinTicket, K3sConfig, NodeName, PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings,
+    VrrpVersion,
 };
 use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
@@ -108,8 +110,8 @@ pub struct DoctorJob {
     pub interface: Option<InterfaceName>,
     /// The node's own address; None = the interface's.
     pub node_ip: Option<IpAddr>,
-    /// The k3s flags that cluster.yaml specifies for the host.
-    pub k3s_args: Vec<String>,
+    /// The k3s settings that cluster.yaml specifies for the host.
+    pub k3s_config: K3sConfig,
     /// Password that the host's own doors answer, which nobody else knows; None = it opens none.
     pub password: Option<String>,
 }
@@ -189,6 +191,8 @@ pub struct HostExamination {
     pub address: Option<IpAddr>,
     /// Address in the pod network; None = k3s has not made one.
     pub pod_network: Option<IpAddr>,
+    /// True if the cluster uses a CNI plugin other than flannel.
+    pub external_cni: bool,
     /// True if k3s runs here.
     pub runs: bool,
     /// The ports that smartup itself listens on, since k3s does not run.
@@ -213,6 +217,9 @@ pub struct SetupJob {
     pub images: Vec<ImageArchiveWire>,
     /// k3s's registries.yaml; None = as it was before smartup wrote one.
     pub registries: Option<WireSecret>,
+    /// The environment variables, files and manifests that cluster.yaml specifies for the host.
+    #[serde(default)]
+    pub payload: HostPayload,
     /// Snapshots that a server keeps elsewhere; None = it does not.
     pub snapshot_schedule: Option<ScheduleWire>,
     /// Checks that may fail.
@@ -247,6 +254,9 @@ pub struct HostPlacement {
     pub etcd: Option<EtcdTiming>,
     /// The cluster's secret, for the server that starts it; None = as before, or a new one.
     pub token: Option<WireSecret>,
+    /// True if this server restarts k3s to add the VIP to the certificate of the API.
+    #[serde(default)]
+    pub adds_vip_san: bool,
 }
 
 /// [`VrrpSettings`] on its way.
@@ -357,13 +367,39 @@ pub enum FromNode {
     Failed(WireFailure),
 }
 
-/// The description of a cluster that was created by the k3s installer.
+/// The description of a cluster that another tool installed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterDescription {
     /// The API's port.
     pub port: TcpPort,
     /// The cluster's nodes, servers first.
-    pub nodes: Vec<ClusterNode>,
+    pub nodes: Vec<DescribedNode>,
+    /// The proxy variables of the described server, and its secret settings as variables. The
+    /// tokens are not included.
+    pub env: BTreeMap<String, EnvVariable>,
+    /// True if keepalived on the described server already serves the VIP with unicast VRRP.
+    pub unicast: bool,
+    /// True if the described server has a registries.yaml.
+    pub has_registries: bool,
+}
+
+/// A node in a [`ClusterDescription`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DescribedNode {
+    /// The name of the Node.
+    pub name: String,
+    /// Server or agent.
+    pub role: Role,
+    /// True for a server that runs etcd but no API server.
+    pub witness: bool,
+    /// The first internal IP address of the Node. Empty if the Node has no such address.
+    pub address: String,
+    /// True if the container runtime is Docker.
+    pub docker: bool,
+    /// The settings from the annotations of the Node, without secret keys and unknown keys.
+    pub config: K3sConfig,
+    /// The keys in the annotations that k3s does not know.
+    pub ignored: Vec<String>,
 }
 
 /// State of a host.
@@ -395,6 +431,9 @@ pub struct ClusterMember {
     pub etcd: Option<EtcdTiming>,
     /// True for a server that encrypts all Secrets in etcd.
     pub encrypts_secrets: bool,
+    /// True for an adopted server that runs the API with a certificate that lacks the VIP.
+    #[serde(default)]
+    pub lacks_vip_san: bool,
 }
 
 /// Survey of what a setup would change.
@@ -409,6 +448,9 @@ pub struct SetupSurvey {
     /// True if k3s must be upgraded before the host is set up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_upgrade: bool,
+    /// True if the adoption of this host neither restarts k3s nor reloads keepalived.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub adopts_without_restart: bool,
     /// On a server whose API answers, the cluster's nodes.
     pub nodes: Vec<ClusterNode>,
 }
@@ -573,13 +615,22 @@ mod tests {
     fn setup_line(k3s: &impl Serialize) -> Payload {
         let recipient = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
         let images = json!([{ "path": "/var/tmp/images", "sha256": "ab", "suffix": ".tar" }]);
+        let config = json!({ "debug": "true", "disable": ["traefik"] });
+        let file = json!({
+            "path": "/etc/a", "content": "b", "owner": "root:root", "mode": 420, "secret": false
+        });
+        let payload = json!({
+            "env": { "A": { "value": "b", "secret": true } },
+            "files": [file],
+            "manifests": [{ "addon": "smartup-a", "content": "b" }]
+        });
         let job = json!({
             "plan": true,
             "role": "server", "witness": false, "adopts": true,
             "vip": "10.0.0.10/24", "port": 6443, "auth_pass": "mypasswd", "unicast": ["10.0.0.11"],
             "interface": "eth0", "node_ip": "10.0.0.11", "runtime": "docker",
             "k3s": k3s, "images": images, "registries": "mirrors: {}",
-            "firewall": true, "k3s_args": ["--disable=traefik"], "secrets_encryption": null,
+            "firewall": true, "k3s_config": config, "payload": payload, "secrets_encryption": null,
             "snapshot_recipients": [recipient], "snapshot_schedule": null,
             "ignore": ["clock-offset"], "timeout_s": 600
         });

@@ -1,4 +1,4 @@
-//! cluster.yaml, registries.yaml, tickets, tokens, and the words of the command line.
+//! cluster.yaml, registries.yaml, manifests, tokens, and the words of the command line.
 #![no_main]
 
 use base64::Engine as _;
@@ -22,6 +22,9 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         }
         Some((b'd', text)) => secrets(text),
         Some((b'e', text)) => words(text),
+        Some((b'f', text)) => {
+            let _ = cluster::check_manifest(text);
+        }
         _ => return Corpus::Reject,
     }
     Corpus::Keep
@@ -33,6 +36,10 @@ fn cluster_file(text: &str) {
         Ok(spec) => {
             assert!(spec.servers().count() > 0);
             spec.warnings();
+            for host in &spec.hosts {
+                let keys = host.k3s_config.iter().count();
+                assert_eq!(host.k3s_config.to_yaml().lines().count(), keys);
+            }
         }
         Err(problems) => check_problems(&problems, text),
     }
@@ -100,4 +107,7 @@ fn words(text: &str) {
     round_trip::<ContainerRuntime>(text);
     round_trip::<PreflightCheck>(text);
     let _ = text.parse::<ImageArchive>();
+    if let Ok(name) = cluster::addon_name(text.as_ref()) {
+        assert!(name.parse::<NodeName>().is_ok() && !name.contains('.'));
+    }
 }

@@ -63,7 +63,7 @@ fn own_files(json: &str) {
     same_again::<RestoreMarker>(json);
     if let Some(membership) = same_again::<Membership>(json) {
         let token = JoinToken::parse("s3cret").expect("a token");
-        let settings = membership.k3s_settings(token, k3s::K3sFlags::default(), false);
+        let settings = membership.k3s_settings(token, cluster::K3sConfig::default(), false);
         assert_eq!(
             settings.role == Role::Server,
             membership.role == Role::Server

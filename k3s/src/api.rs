@@ -171,9 +171,8 @@ impl JoinTarget {
             ))
             .because(e)
             .hint(
-                "if the VIP is missing from the certificate, repair one server at a time: (1) add \
-                 the k3s flag --tls-san=VIP, (2) stop k3s, (3) run `k3s certificate rotate`, (4) \
-                 start k3s",
+                "if the VIP is missing from the certificate, add the VIP to the k3s setting \
+                 `tls-san` on one existing server, and restart k3s on that server",
             )
         })?;
         match answer.status() {
@@ -243,7 +242,7 @@ impl JoinTarget {
 }
 
 /// Builds a client that goes through no proxy, and has a time limit.
-fn build_client(builder: reqwest::ClientBuilder) -> Result<Client> {
+pub(crate) fn build_client(builder: reqwest::ClientBuilder) -> Result<Client> {
     builder
         .no_proxy()
         .timeout(LIMIT)

@@ -16,19 +16,21 @@ use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, Response, Url};
 use sha2::{Digest as _, Sha256};
 
-use crate::settings::paths;
+use crate::{Installation, paths};
 
 /// URL of k3s's own releases.
 const OWN_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
 
-/// Path of the k3s that is on this host.
+/// Returns the k3s binary on this host. The binary of the k3s unit takes precedence over `PATH`.
 ///
 /// # Errors
 /// When there is none.
 pub fn host_binary() -> Result<PathBuf> {
-    let usual = ["/usr/local/bin/k3s", "/usr/bin/k3s"];
-    which::which("k3s")
-        .ok()
+    let usual = [paths::DEFAULT_BINARY, "/usr/bin/k3s"];
+    Installation::current()
+        .map(|k3s| k3s.binary.clone())
+        .filter(|binary| binary.exists())
+        .or_else(|| which::which("k3s").ok())
         .or_else(|| usual.into_iter().map(PathBuf::from).find(|p| p.exists()))
         .ok_or_else(|| {
             Error::invalid("k3s is not installed on this host").hint(format!(
@@ -47,7 +49,7 @@ pub(crate) fn binary_path(source: &K3sSource) -> Result<PathBuf> {
     match source {
         K3sSource::Host => host_binary(),
         K3sSource::File(_) | K3sSource::Sent { .. } | K3sSource::Release { .. } => {
-            Ok(paths::BINARY.into())
+            Ok(paths::binary())
         }
     }
 }
@@ -106,24 +108,24 @@ pub async fn source_version(source: &K3sSource) -> Option<String> {
 
 /// The k3s that will run, where it is now; None while it is not on this host.
 pub async fn source_program(source: &K3sSource) -> Option<PathBuf> {
-    let installed = Path::new(paths::BINARY);
+    let installed = paths::binary();
     match source {
         K3sSource::Host => host_binary().ok(),
         K3sSource::File(path) => Some(path.clone()),
         K3sSource::Sent { path, .. } if path.exists() => Some(path.clone()),
-        K3sSource::Sent { sha256, size, .. } => has_content(installed, sha256, *size)
+        K3sSource::Sent { sha256, size, .. } => has_content(&installed, sha256, *size)
             .unwrap_or(false)
-            .then(|| installed.to_owned()),
-        K3sSource::Release { version, .. } => says_version(installed, version)
-            .await
-            .then(|| installed.to_owned()),
+            .then_some(installed),
+        K3sSource::Release { version, .. } => {
+            says_version(&installed, version).await.then_some(installed)
+        }
     }
 }
 
 /// True if the release is at k3s's place: by what the program there says, and by its content. That
 /// is the pinned one, or else, where smartup has installed a k3s here, one that it has.
 async fn is_installed(host: &Host, version: &K3sVersion) -> bool {
-    let binary = Path::new(paths::BINARY);
+    let binary = &paths::binary();
     if !says_version(binary, version).await {
         return false;
     }
@@ -171,7 +173,7 @@ impl Step for BinaryStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let target = Path::new(paths::BINARY);
+        let target = &paths::binary();
         Ok(match &self.source {
             K3sSource::Host => {
                 host_binary()?;
@@ -202,7 +204,7 @@ impl Step for BinaryStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let target = Path::new(paths::BINARY);
+        let target = &paths::binary();
         match &self.source {
             K3sSource::Host => Ok(()),
             K3sSource::File(file) => install_file(host, file, target, 0o755, &self.unit).await,
@@ -247,7 +249,7 @@ pub fn checksum_of(list: &str, name: &str) -> Option<String> {
 
 /// Returns the CA certificates of this host's cluster.
 fn cluster_cas() -> Vec<Certificate> {
-    let found = [paths::SERVER_CA, paths::AGENT_CA].map(fs::read);
+    let found = [paths::server_ca(), paths::agent_ca()].map(fs::read);
     let bundles = found.iter().flatten();
     let certificates = bundles.filter_map(|pem| Certificate::from_pem_bundle(pem).ok());
     certificates.flatten().collect()

@@ -9,10 +9,7 @@ use engine::{Context as _, Host, Result, replace_file, resolve_in};
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::pem::Pem;
 
-/// Folder of a server's own certificates.
-pub const SERVER_CERTIFICATES: &str = "/var/lib/rancher/k3s/server/tls";
-/// Folder of every node's own certificates.
-pub const NODE_CERTIFICATES: &str = "/var/lib/rancher/k3s/agent";
+use crate::paths;
 
 /// k3s renews certificates when it starts, those with less than 120 days left (90 before May 2025),
 /// of 365. Nothing but a start does it (k3s issue 10865).
@@ -56,7 +53,7 @@ pub fn read_certificates(folders: &[PathBuf]) -> (Vec<StoredCertificate>, Vec<St
             let path = entry.path();
             match entry.file_type() {
                 // the agent's folder also holds containerd's images
-                Ok(kind) if kind.is_dir() && path.starts_with(SERVER_CERTIFICATES) => {
+                Ok(kind) if kind.is_dir() && path.starts_with(paths::server_certificates()) => {
                     open.push(path);
                 }
                 Ok(kind) if kind.is_file() && path.extension().is_some_and(|e| e == "crt") => {
@@ -107,7 +104,7 @@ const VITAL: [&str; 3] = [
 /// Time at which the host whose root is seen as `root` cannot talk to others any more, since a
 /// certificate or its authority ends; None where none can be read.
 pub fn vital_certificates_end(root: &Path) -> Option<Timestamp> {
-    let data = resolve_in(root, Path::new(crate::paths::DATA));
+    let data = resolve_in(root, &paths::data());
     let read = VITAL
         .iter()
         .flat_map(|file| parse_certificates(&data.join(file)));
@@ -124,7 +121,7 @@ pub struct RenewableCertificates(Vec<StoredCertificate>);
 impl RenewableCertificates {
     /// Reads them.
     pub fn read() -> Self {
-        let folders = [SERVER_CERTIFICATES, NODE_CERTIFICATES].map(PathBuf::from);
+        let folders = [paths::server_certificates(), paths::node_certificates()];
         let in_vain = fs::read_to_string(in_vain_file()).unwrap_or_default();
         let (mut found, _) = read_certificates(&folders);
         found.retain(|c| !c.authority && !in_vain.lines().any(|line| line == in_vain_line(c)));

@@ -25,7 +25,11 @@ impl ClusterNetwork {
             .starts_with("wireguard")
             .then_some(NodeService::Wireguard);
         let registry = embedded_registry.then_some(NodeService::EmbeddedRegistry);
-        wireguard.into_iter().chain(registry).collect()
+        let external = (backend == "none").then_some(NodeService::ExternalCni);
+        [wireguard, registry, external]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Reads what a server answers to an agent (`/v1-k3s/config`); None where that has no networks.
@@ -92,6 +96,17 @@ mod tests {
             network.services,
             BTreeSet::from([NodeService::Wireguard, NodeService::EmbeddedRegistry])
         );
+    }
+
+    #[test]
+    fn only_the_backend_none_requires_an_external_cni() {
+        assert_eq!(
+            ClusterNetwork::services_of("none", false),
+            BTreeSet::from([NodeService::ExternalCni])
+        );
+        for backend in ["", "vxlan", "host-gw"] {
+            assert!(ClusterNetwork::services_of(backend, false).is_empty());
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use cluster::{K3sSource, PreflightCheck};
 use engine::{Error, HostOption, PreflightFinding, Result};
 
 use crate::skew::ComparableVersion;
-use crate::{EnvFile, K3sFlags, K3sSettings, source_version};
+use crate::{K3sFlags, K3sSettings, source_version};
 
 /// The first minor version whose kubelet refuses control groups of v1 unless it is told otherwise
 /// (kubelet's `failCgroupV1`).
@@ -20,7 +20,7 @@ pub async fn control_groups(
     settings: &K3sSettings,
     source: &K3sSource,
 ) -> Option<PreflightFinding> {
-    let flags = settings.flags_in(&EnvFile::of_unit(settings.role));
+    let flags = settings.predict().ok()?.flags();
     // k3s is started for its version only where that matters
     let starts = if is_unified() || allows_v1(&flags) {
         Ok(())

@@ -7,13 +7,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use cluster::{JoinToken, Role};
-use engine::{Context as _, Host, Result, UndoneChange, remove_tree, write_atomically};
+use engine::{
+    Context as _, Host, Result, UndoneChange, remove_file, remove_tree, write_atomically,
+};
 
+use crate::config::drop_in_directory;
 use crate::remove::stop_workloads;
-use crate::settings::paths;
-use crate::{AGENT_TOKEN, EnvFile};
-
-const UNITS: [&str; 3] = ["k3s.service", "k3s-server.service", "k3s-agent.service"];
+use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, effective_settings, paths};
 
 /// Directories whose entries with the given prefix can contain a token.
 const CONFIG_LOCATIONS: [(&str, &str); 5] = [
@@ -30,12 +30,19 @@ const KEPT: [&str; 3] = ["images", "manifests", "static"];
 /// A shorter token could be an ordinary word, so it is replaced only on a line that names a token.
 const MIN_UNIQUE_LENGTH: usize = 8;
 
-/// Returns the passwords of the tokens that this host uses.
+/// Returns the passwords of the tokens that this host uses or stores. Unreadable sources are
+/// skipped, so that a host with a broken configuration can still be removed.
 pub fn known_tokens(role: Role) -> BTreeSet<String> {
-    let env = EnvFile::of_unit(role);
-    let configured = ["K3S_TOKEN", AGENT_TOKEN].map(|name| env.get(name));
-    let stored = [paths::NODE_TOKEN, paths::AGENT_TOKEN].map(|p| std::fs::read_to_string(p).ok());
-    let tokens = configured.into_iter().chain(stored).flatten();
+    let read = |path: PathBuf| std::fs::read_to_string(path).ok();
+    let mut found = Vec::from([paths::node_token(), paths::agent_token()].map(read));
+    // The environment file can contain a token that a config file overrides.
+    let env = EnvFile::parse(&read(paths::env(role)).unwrap_or_default());
+    found.extend(["K3S_TOKEN", AGENT_TOKEN].map(|name| env.get(name)));
+    if let Ok(settings) = effective_settings(role) {
+        found.push(settings.token().ok().flatten());
+        found.push(settings.agent_token().ok().flatten());
+    }
+    let tokens = found.into_iter().flatten();
     let tokens = tokens.filter_map(|text| JoinToken::parse(&text).ok());
     tokens.map(|token| token.password().to_owned()).collect()
 }
@@ -45,7 +52,7 @@ pub fn known_tokens(role: Role) -> BTreeSet<String> {
 /// # Errors
 /// Fails if systemd cannot stop or disable a unit.
 pub async fn stop_all_units(host: &Host) -> Result<()> {
-    for unit in UNITS {
+    for unit in &paths::known_units() {
         let state = host.systemd.unit_state(unit).await?;
         if state.is_enabled() && state.file != "static" {
             host.systemd.disable_unit(unit).await?;
@@ -62,11 +69,14 @@ pub async fn stop_all_units(host: &Host) -> Result<()> {
 ///
 /// # Errors
 /// Fails if a pod cannot be stopped or a file cannot be changed.
-pub async fn erase_credentials(tokens: &BTreeSet<String>) -> Result<UndoneChange> {
+pub async fn erase_credentials(host: &Host, tokens: &BTreeSet<String>) -> Result<UndoneChange> {
     stop_workloads().await?;
+    if let Some(k3s) = Installation::current() {
+        erase_from_installation(host, &k3s, tokens).await?;
+    }
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
     for directory in ["server", "agent"] {
-        let entries = entries_of(&Path::new(paths::DATA).join(directory))?.into_iter();
+        let entries = entries_of(&paths::data().join(directory))?.into_iter();
         obsolete.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
     }
     for path in obsolete {
@@ -83,6 +93,30 @@ pub async fn erase_credentials(tokens: &BTreeSet<String>) -> Result<UndoneChange
     Ok(UndoneChange::reverted(
         "stopped and disabled k3s, and deleted its data, keys and tokens",
     ))
+}
+
+/// Removes the credentials from the files that the unit and the settings of `k3s` name. These files
+/// can be outside the standard locations.
+async fn erase_from_installation(
+    host: &Host,
+    k3s: &Installation,
+    tokens: &BTreeSet<String>,
+) -> Result<()> {
+    // The drop-in can hide a token file of the administrator.
+    remove_file(&k3s.drop_in(DropIn::Kept))?;
+    let settings = k3s.settings().unwrap_or_default();
+    let path_of = |key: &str| settings.value(key).map(|path| Path::new("/").join(path));
+    if let Some(kubeconfig) = path_of("write-kubeconfig").filter(|path| path.is_file()) {
+        remove_file(&kubeconfig)?;
+    }
+    let unit = host.systemd.unit_state(&k3s.unit).await?;
+    let mut files = vec![k3s.config_file.clone(), drop_in_directory(&k3s.config_file)];
+    files.extend(k3s.command.environment_files.iter().cloned());
+    files.extend(unit.fragment.into_iter().chain(unit.drop_ins));
+    files.extend(path_of("token-file"));
+    files.extend(path_of("agent-token-file"));
+    let mut existing = files.iter().filter(|path| path.exists());
+    existing.try_for_each(|path| redact_tree(path, tokens))
 }
 
 /// Returns the entries of `directory`, or nothing if the directory does not exist.

@@ -6,8 +6,8 @@ use std::path::Path;
 use engine::{Error, Result};
 
 use crate::api_error::describe_api_error;
+use crate::paths;
 use crate::ready::api_client;
-use crate::settings::paths;
 use crate::skew::ComparableVersion;
 
 /// Metric in which an API server counts requests for what will be removed

@@ -99,8 +99,8 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
             CA_VALIDATION,
             "certificate is valid for",
             "the VIP is missing from the certificate of the server",
-            "on one server at a time: (1) add the k3s flag --tls-san=VIP, (2) stop k3s, (3) run \
-             `k3s certificate rotate`, (4) start k3s"
+            "add the VIP to the k3s setting `tls-san` on one existing server, and restart k3s on \
+             that server"
                 .into(),
         ),
         (
@@ -134,8 +134,9 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
             "the k3s flags of this server differ from the flags of the cluster",
             format!(
                 "use the same k3s flags as on the other servers ({}). The output of `journalctl \
-                 -u k3s-server` lists the flags that differ",
-                HostOption::K3sArg
+                 -u {}` lists the flags that differ",
+                HostOption::K3sArg,
+                crate::paths::unit(cluster::Role::Server)
             ),
         ),
         (

@@ -1,12 +1,12 @@
 //! Environment files of systemd's units.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use cluster::Role;
 use engine::{FileContent, FileStep};
 
-use crate::settings::paths;
-use crate::{K3sFlags, UpstreamInstall};
+use crate::{K3sFlags, paths};
 
 /// A unit's environment file, line by line: what is not ours stays as it is.
 ///
@@ -24,16 +24,9 @@ impl EnvFile {
         Self(lines.map(str::to_owned).collect())
     }
 
-    /// Environment of k3s's unit in this role: as smartup has written it, or somebody by hand as in
-    /// the reference, or else as k3s's own installer has left it; nothing where k3s is not set up.
+    /// Reads the environment file of a managed unit. The result is empty if the file is missing.
     pub fn of_unit(role: Role) -> Self {
-        if let Ok(text) = std::fs::read_to_string(paths::env(role)) {
-            return Self::parse(&text);
-        }
-        let upstream = UpstreamInstall::find().ok().flatten();
-        upstream
-            .filter(|install| install.role == role)
-            .map_or_else(Self::default, |install| install.env)
+        Self::parse(&std::fs::read_to_string(paths::env(role)).unwrap_or_default())
     }
 
     /// The step that edits this file of k3s's unit in this role: from its text, if it is there, to
@@ -56,32 +49,38 @@ impl EnvFile {
             .unwrap_or_default()
     }
 
-    /// Those of them that came from a cluster's file, as a comment says.
-    pub fn flags_of_file(&self) -> K3sFlags {
-        self.get(FLAGS_OF_FILE)
-            .map(|flags| K3sFlags::parse(&flags))
-            .unwrap_or_default()
-    }
-
     /// Sets k3s's flags.
     pub fn set_flags(&mut self, flags: &K3sFlags) {
         self.set(FLAGS, &flags.to_string());
     }
 
-    /// Notes which of them came from a cluster's file, in any order.
-    pub fn set_flags_of_file(&mut self, flags: &K3sFlags) {
-        if self.flags_of_file().has_same(flags) {
-            return;
-        }
-        match flags.to_string() {
-            none if none.is_empty() => self.unset(FLAGS_OF_FILE),
-            flags => self.set(FLAGS_OF_FILE, &flags),
-        }
-    }
-
     /// The value of a variable; the last line counts, as it does for systemd.
     pub fn get(&self, key: &str) -> Option<String> {
         self.0.iter().rev().find_map(|l| value_of(l, key))
+    }
+
+    /// Returns all variables as systemd reads them, including values that span several lines.
+    /// Comments and lines without a valid variable name are skipped.
+    pub fn variables(&self) -> BTreeMap<String, String> {
+        let text = self.text();
+        let mut variables = BTreeMap::new();
+        let mut rest = text.as_str();
+        while let Some((line, following)) = rest.split_once('\n') {
+            let is_comment = line.trim_start().starts_with(['#', ';']);
+            let Some((name, _)) = line.split_once('=').filter(|_| !is_comment) else {
+                rest = following;
+                continue;
+            };
+            let (value, tail) = take_value(&rest[name.len() + 1..]);
+            let name = name.trim();
+            if name.starts_with(|c: char| !c.is_ascii_digit())
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+            {
+                variables.insert(name.to_owned(), value);
+            }
+            rest = tail;
+        }
+        variables
     }
 
     /// Sets a variable: in its last line, or at the end. Earlier lines of the same variable, which
@@ -165,9 +164,44 @@ fn mask_addresses(line: &str) -> String {
 
 /// The variable that smartup's unit passes to k3s as its flags.
 const FLAGS: &str = "K3S_EXTRA_FLAGS";
-/// A comment for systemd, called like the key in the cluster's file. In the same file as the flags
-/// themselves, both are always of one run.
-const FLAGS_OF_FILE: &str = "# k3sArgs";
+
+/// Reads the value at the start of `text`, up to the first line break that is neither quoted nor
+/// escaped. Returns the value and the text after that line break.
+fn take_value(text: &str) -> (String, &str) {
+    let mut value = String::new();
+    // The length of `value` without unquoted trailing whitespace.
+    let mut length = 0;
+    let mut quote = None;
+    // After the first unquoted character, quotes have no special meaning.
+    let mut is_bare = false;
+    let mut characters = text.chars();
+    while let Some(c) = characters.next() {
+        match (quote, c) {
+            (None, '\n') => break,
+            (None, ' ' | '\t') => {
+                value.extend(is_bare.then_some(c));
+                continue;
+            }
+            (None, '"' | '\'') if !is_bare => quote = Some(c),
+            (Some(open), _) if open == c => quote = None,
+            (None | Some('"'), '\\') => {
+                is_bare = quote.is_none();
+                match characters.next() {
+                    None | Some('\n') => {}
+                    Some(next) if is_bare || "\"\\`$".contains(next) => value.push(next),
+                    Some(next) => value.extend([c, next]),
+                }
+            }
+            _ => {
+                is_bare = quote.is_none();
+                value.push(c);
+            }
+        }
+        length = value.len();
+    }
+    value.truncate(length);
+    (value, characters.as_str())
+}
 
 fn value_of(line: &str, key: &str) -> Option<String> {
     let rest = line
@@ -262,7 +296,37 @@ mod tests {
             let mut env = EnvFile::parse("K3S_TOKEN=x");
             env.set("A", value);
             assert_eq!(env.get("A").as_deref(), Some(value), "{}", env.text());
+            assert_eq!(env.variables()["A"], value);
         }
+    }
+
+    #[test]
+    fn variables_are_read_as_systemd_reads_them() {
+        let text = r#"# A='comment
+; B=comment
+export C=ignored
+D=first
+ D = it's  last
+E="--a \
+--b=\"c\" \d"
+F='one
+two'
+G=
+"#;
+        let variables = EnvFile::parse(text).variables();
+        let found: Vec<(&str, &str)> = variables
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .collect();
+        assert_eq!(
+            found,
+            [
+                ("D", "it's  last"),
+                ("E", r#"--a --b="c" \d"#),
+                ("F", "one\ntwo"),
+                ("G", "")
+            ]
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::settings::paths;
+use crate::paths;
 
 /// etcd answers within milliseconds; a member that needs longer than this cannot be counted on.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -288,8 +288,7 @@ impl From<EtcdError> for engine::Error {
                  with `smartup status` and repair them",
             ),
             EtcdError::Unreachable { .. } => Some(
-                "check that k3s-server.service is running on that server and that the firewall \
-                 allows 2379/tcp",
+                "check that k3s is running on that server and that the firewall allows 2379/tcp",
             ),
             _ => None,
         };
@@ -332,15 +331,14 @@ impl EtcdClient {
     /// # Errors
     /// [`EtcdError::NoCertificate`] until k3s has written it.
     pub fn connect_here() -> Result<Self, EtcdError> {
-        let tls = Path::new(paths::DATA).join("server/tls/etcd");
+        let tls = paths::data().join("server/tls/etcd");
         let (ca, certificate, key) = (
             read_certificate(&tls.join("server-ca.crt"))?,
             read_certificate(&tls.join("client.crt"))?,
             read_certificate(&tls.join("client.key"))?,
         );
         let local = format!("https://127.0.0.1:{CLIENT_PORT}");
-        let StartedBeside { name, others } =
-            StartedBeside::read(&Path::new(paths::ETCD).join("config"))?;
+        let StartedBeside { name, others } = StartedBeside::read(&paths::etcd().join("config"))?;
         Ok(Self {
             tls: client_tls(&ca, &certificate, &key),
             local,

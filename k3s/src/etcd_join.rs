@@ -1,6 +1,5 @@
 //! A server's way into etcd: after those that join just now, and until it has a vote.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -9,7 +8,7 @@ use engine::{Error, ErrorKind, Host, ProbeResult, Result, Step, StepState, last_
 
 use crate::JoinTarget;
 use crate::etcd::{EtcdClient, EtcdError};
-use crate::settings::paths;
+use crate::paths;
 use crate::startup_watch::StartupWatch;
 
 /// Time for which etcd may refuse a joiner as "unhealthy cluster". After another one's promotion it
@@ -32,7 +31,7 @@ pub(crate) async fn wait_for_etcd_turn(
     step: &str,
     cluster: &JoinTarget,
 ) -> Result<()> {
-    if Path::new(paths::ETCD).join("member").exists() {
+    if paths::etcd().join("member").exists() {
         return Ok(());
     }
     host.wait_for(

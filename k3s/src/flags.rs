@@ -1,10 +1,9 @@
 //! k3s's command line flags, as a set that can be merged and compared.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::fmt;
 
-use cluster::{EtcdTiming, Role};
+use cluster::EtcdTiming;
 
 /// k3s's command line flags, as they stand in `K3S_EXTRA_FLAGS`. systemd splits that at white space
 /// that is not in quotes.
@@ -35,7 +34,7 @@ const REPEATABLE: [&str; 17] = [
 
 /// A flag without its value; of etcd's options each is a flag of its own:
 /// `--etcd-arg=heartbeat-interval`.
-fn flag_name(flag: &str) -> &str {
+pub(crate) fn flag_name(flag: &str) -> &str {
     let of_etcd = flag
         .strip_prefix(ETCD)
         .and_then(|option| option.find('='))
@@ -43,13 +42,6 @@ fn flag_name(flag: &str) -> &str {
     &flag[..of_etcd.or_else(|| flag.find('=')).unwrap_or(flag.len())]
 }
 
-/// Flags from which each node's firewall follows.
-const NETWORK: [&str; 4] = [
-    "--cluster-cidr",
-    "--service-cidr",
-    "--flannel-backend",
-    "--embedded-registry",
-];
 const ETCD: &str = "--etcd-arg=";
 const HEARTBEAT: &str = "--etcd-arg=heartbeat-interval";
 const ELECTION: &str = "--etcd-arg=election-timeout";
@@ -115,17 +107,6 @@ impl K3sFlags {
         self.0.retain(|f| !other.0.contains(f));
     }
 
-    /// Those that count only when a node registers; and on a server also what must not change after
-    /// that.
-    #[must_use]
-    pub fn for_registration(&self, role: Role) -> K3sFlags {
-        self.0
-            .iter()
-            .filter(|flag| is_registration_flag(flag, role))
-            .cloned()
-            .collect()
-    }
-
     /// The last value of a flag.
     pub fn value(&self, name: &str) -> Option<&str> {
         self.values(name).last()
@@ -189,16 +170,6 @@ impl K3sFlags {
         self.0.iter().any(|f| self::flag_name(f) == name)
     }
 
-    /// True if they say something of the cluster's network ([`crate::ClusterNetwork`]).
-    pub fn say_network(&self) -> bool {
-        NETWORK.iter().any(|name| self.has(name))
-    }
-
-    /// True if both have the same flags, in any order.
-    pub fn has_same(&self, other: &K3sFlags) -> bool {
-        self.0.iter().collect::<BTreeSet<_>>() == other.0.iter().collect::<BTreeSet<_>>()
-    }
-
     /// True if there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -222,15 +193,6 @@ impl K3sFlags {
             })
             .map(|(a, b)| (a.clone(), b.clone()))
             .collect()
-    }
-}
-
-/// True if a flag has to be there when a node of this role registers.
-fn is_registration_flag(flag: &str, role: Role) -> bool {
-    match flag_name(flag) {
-        "--node-label" | "--node-taint" => true,
-        SECRETS_ENCRYPTION => role == Role::Server,
-        _ => false,
     }
 }
 

@@ -44,8 +44,6 @@ pub fn read_env_file(text: &str) {
     let flags = file.flags();
     again.set_flags(&flags);
     assert_eq!(again.flags(), flags);
-    again.set_flags_of_file(&flags);
-    assert!(again.flags_of_file().has_same(&flags));
     text.lines().for_each(|line| drop(EnvFile::mask(line)));
     again.unset("K3S_TOKEN");
     assert_eq!(again.get("K3S_TOKEN"), None);
@@ -79,7 +77,6 @@ pub fn read_output(text: &str) {
     shared_files::parse_secrets(&shared_files::SharedFiles::parse(text.as_bytes()));
     ClusterNetwork::from_config(text.as_bytes());
     preflight::parse_listeners(text);
-    unit::exec_program(text);
     unit::exec_flags(text);
     role_flags::flag_complaint(text);
     binary::checksum_of(text, "k3s");

@@ -11,7 +11,7 @@ use engine::{
     mark_changed, replace_file,
 };
 
-use crate::settings::paths;
+use crate::paths;
 
 /// Sources of this host's images, as a cluster's file says it.
 #[derive(Debug, Clone, Default)]
@@ -33,13 +33,13 @@ pub struct ImageArchive {
     pub suffix: String,
 }
 
-/// Prefix of smartup's archives in [`paths::IMAGES`].
+/// Prefix of smartup's archives in [`paths::images`].
 const PREFIX: &str = "smartup-images-";
 
 impl ImageArchive {
     /// Path in k3s's folder. The name says what is in it, so it need not be read again.
     pub fn path(&self) -> PathBuf {
-        Path::new(paths::IMAGES).join(format!("{PREFIX}{}{}", self.sha256, self.suffix))
+        paths::images().join(format!("{PREFIX}{}{}", self.sha256, self.suffix))
     }
 }
 
@@ -64,7 +64,7 @@ impl ImagesStep {
 
     fn obsolete_archives(&self) -> Result<Vec<PathBuf>> {
         let wanted: Vec<PathBuf> = self.archives.iter().map(ImageArchive::path).collect();
-        Ok(of_smartup(Path::new(paths::IMAGES))?
+        Ok(of_smartup(&paths::images())?
             .into_iter()
             .filter(|path| !wanted.contains(path))
             .collect())
@@ -75,7 +75,7 @@ impl ImagesStep {
     /// # Errors
     /// When one cannot be removed.
     pub fn remove_archives() -> Result<UndoneChange> {
-        let archives = of_smartup(Path::new(paths::IMAGES))?;
+        let archives = of_smartup(&paths::images())?;
         archives
             .iter()
             .try_for_each(|path| engine::remove_file(path))?;
@@ -133,8 +133,11 @@ impl Step for ImagesStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        fs::create_dir_all(paths::IMAGES)
-            .context(format!("cannot create the directory {}", paths::IMAGES))?;
+        let directory = paths::images();
+        fs::create_dir_all(&directory).context(format!(
+            "cannot create the directory {}",
+            directory.display()
+        ))?;
         for archive in self.missing_archives() {
             host.journal.record(UndoRecord::Other {
                 component: Self::BY.into(),

@@ -1,7 +1,8 @@
 //! k3s on a host: its binary, unit and environment, how it is started and when it is ready, and how
 //! all of it is undone.
 
-mod adoption;
+mod addons;
+mod adopted;
 mod api;
 mod api_error;
 mod binary;
@@ -9,12 +10,16 @@ mod bootstrap_token;
 mod certificates;
 mod cluster_network;
 mod cluster_settings;
+mod cni;
+mod config;
+mod config_plan;
 mod control_groups;
 mod crash_loop;
 mod credentials;
 mod delete_node;
 mod deprecated_apis;
 mod diagnose;
+mod discovery;
 mod drain;
 mod env_file;
 mod etcd;
@@ -24,13 +29,18 @@ mod etcd_timing_probe;
 mod flags;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod hand_back;
 mod images;
+mod installation;
+mod kept_settings;
 mod lease;
 mod node_addresses;
 mod node_attributes;
 mod node_health;
 mod node_patch;
+mod own_flags;
 mod packet_filter;
+pub mod paths;
 mod preflight;
 mod probe;
 mod quorum;
@@ -54,9 +64,11 @@ mod token_rotation;
 mod unit;
 mod upgrade;
 mod upgrade_path;
-mod upstream_install;
+mod vip_certificate;
 mod volumes;
 
+pub use addons::{Addon, AddonWarning, clear_addon_checksum, delete_addon, list_addons};
+pub use adopted::adoption_required;
 pub use api::{JoinAnswer, JoinTarget};
 pub use api_error::{api_failure, describe_api_error, is_transient};
 pub use binary::{
@@ -65,11 +77,16 @@ pub use binary::{
 };
 pub use bootstrap_token::{create_bootstrap_token, revoke_bootstrap_tokens};
 pub use certificates::{
-    NODE_CERTIFICATES, RenewableCertificates, SERVER_CERTIFICATES, StoredCertificate, note_renewal,
-    read_certificates, vital_certificates_end,
+    RenewableCertificates, StoredCertificate, note_renewal, read_certificates,
+    vital_certificates_end,
 };
 pub use cluster_network::ClusterNetwork;
 pub use cluster_settings::{ClusterSettings, SettingDifference};
+pub use cni::reports_missing_cni;
+pub use config::{
+    EffectiveSettings, SettingSource, SettingSources, read_drop_in, reported_settings,
+};
+pub use config_plan::{configured_node_ips, planned_installation};
 pub use control_groups::control_groups;
 pub use credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use delete_node::{NodeDeletion, delete_node, delete_node_with_password};
@@ -87,26 +104,31 @@ pub use etcd::{
 };
 pub use etcd_timing_probe::measure_etcd_timing;
 pub use flags::K3sFlags;
+pub use hand_back::HandBack;
 pub use images::{ImageArchive, ImageSources, ImagesStep};
+pub use installation::{DropIn, ENV_FILE, Installation, Origin, effective_settings, node_name};
+pub use kept_settings::KeptSetting;
 pub use lease::{ClusterLease, LeaseHolder, OperationWatch};
 pub use node_addresses::watch_node_addresses;
 pub use node_attributes::{changes_of_a_new_node, set_attributes};
 pub use node_health::MIN_UPTIME;
 pub use node_patch::patch_node;
-pub use preflight::{ClusterPreflight, check_fsync, cluster_preflight, preflight};
+pub use preflight::{
+    ClusterPreflight, check_fsync, cluster_preflight, other_role_error, preflight,
+};
 pub use probe::ApiProbe;
 pub use quorum::{Quorum, no_space_error};
 pub use ready::{NodeInfo, api_client, check_api, list_nodes};
 pub use release_channels::ReleaseChannels;
 pub use remove::undo_k3s;
 pub use restart::{outage_restart_plan, restart_plan};
-pub use role_flags::flags_of_the_other_role;
+pub use role_flags::{check_agent_files, flags_of_the_other_role, unknown_flags};
 pub use secrets_encryption::{
     SecretsEncryption, StoredSecrets, check_secrets_encryption, enable_secrets_encryption,
     encrypt_stored_secrets, generate_secrets_key, prepare_secrets_encryption, prepared_key,
     secrets_encryption_step,
 };
-pub use settings::{K3sSettings, paths};
+pub use settings::K3sSettings;
 pub use skew::{ComparableVersion, RunningNode};
 pub use snapshot::{EtcdSnapshot, SnapshotName, list_snapshots, save_snapshot, snapshot_folder};
 pub use snapshot_file::SnapshotFile;
@@ -116,5 +138,5 @@ pub use upgrade::{
     K3sUpgrade, another_version, ask_patiently, check_joiner_version, version_to_upgrade,
 };
 pub use upgrade_path::{UpgradeLeg, plan_upgrade_path};
-pub use upstream_install::UpstreamInstall;
+pub use vip_certificate::serves_address;
 pub use volumes::volumes_on;

@@ -3,7 +3,6 @@
 //! A Node stays Ready for 50 s after its kubelet has stopped, so the Ready condition alone does not
 //! show that a restart succeeded.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::Role;
@@ -13,8 +12,8 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::Api;
 
 use crate::api_error::api_failure;
+use crate::paths;
 use crate::ready::api_client;
-use crate::settings::paths;
 
 /// How long a restarted k3s must stay active. k3s reports readiness before it has started the
 /// kubelet and flannel, and exits within a few seconds if either rejects the configuration.
@@ -55,12 +54,12 @@ fn is_fresh(lease_age: Option<SignedDuration>, uptime: UnitUptime) -> bool {
 /// this host's clock, so the clocks of other hosts do not matter.
 async fn lease_age(host: &Host, role: Role) -> Result<Option<SignedDuration>> {
     let kubeconfig = match role {
-        Role::Server => paths::KUBECONFIG,
-        Role::Agent => paths::KUBELET_KUBECONFIG,
+        Role::Server => paths::kubeconfig(Role::Server),
+        Role::Agent => paths::kubelet_kubeconfig(),
     };
-    let client = api_client(Path::new(kubeconfig), None).await?;
+    let client = api_client(&kubeconfig, None).await?;
     let lease = Api::<Lease>::namespaced(client, "kube-node-lease")
-        .get_opt(host.facts.node_name()?.as_str())
+        .get_opt(crate::node_name(&host.facts)?.as_str())
         .await
         .map_err(|e| api_failure("cannot read the Lease of the node", &e))?;
     let renewed = lease.and_then(|lease| lease.spec?.renew_time);

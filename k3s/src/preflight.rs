@@ -2,16 +2,19 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::{ContainerRuntime, JoinToken, PreflightCheck, Role};
+use cluster::{ContainerRuntime, JoinToken, PreflightCheck, Role, k3s_keys};
 use engine::{Context as _, Error, Host, HostOption, PreflightFinding, Result};
 
-use crate::settings::{K3sSettings, paths};
+use crate::config_plan::{ConfigPlan, HostConfig};
+use crate::settings::K3sSettings;
 use crate::unit::{self, find_vendor_unit};
-use crate::upstream_install::config_files;
-use crate::{ClusterNetwork, EnvFile, JoinAnswer, UpstreamInstall};
+use crate::{
+    ClusterNetwork, EffectiveSettings, EnvFile, Installation, JoinAnswer, K3sFlags, Origin,
+    adopted, paths,
+};
 
 /// TCP ports that every node listens on.
 const PORTS_AGENT: [u16; 1] = [10250];
@@ -27,16 +30,19 @@ const FSYNC_LIMIT: Duration = Duration::from_millis(10);
 /// # Errors
 /// When systemd does not answer; what a check finds is in its finding.
 pub async fn preflight(host: &Host, settings: &K3sSettings) -> Result<Vec<PreflightFinding>> {
-    let mut found = vec![
-        if settings.adopts {
-            check_adoption()
-        } else {
-            check_foreign_k3s(host, settings.role).await
-        },
-        check_role(settings),
-    ];
-    if let Some(vendor) = find_vendor_unit(host, settings.role).await? {
-        found.push(vendor_flags(&vendor, settings));
+    let config = check_config(settings);
+    let is_adopted = Installation::is_adopted();
+    let mut found = vec![match &config {
+        Err(e) => PreflightFinding::fail(PreflightCheck::ExistingK3s, e),
+        Ok(_) if is_adopted => adopted::check_installation(host, settings).await,
+        Ok(_) => check_foreign_k3s(host, settings.role).await,
+    }];
+    if is_adopted {
+        return Ok(found);
+    }
+    found.push(check_role(settings));
+    if let (Some(vendor), Ok(config)) = (find_vendor_unit(host, settings.role).await?, &config) {
+        found.push(vendor_flags(&vendor, config));
     }
     if settings.runtime == ContainerRuntime::Docker {
         found.push(
@@ -84,7 +90,7 @@ pub struct ClusterPreflight {
 /// # Errors
 /// As [`preflight`].
 pub async fn cluster_preflight(host: &Host, settings: &K3sSettings) -> Result<ClusterPreflight> {
-    if settings.first || takes_part(host, settings).await? {
+    if settings.first || Installation::is_adopted() || takes_part(host, settings).await? {
         return Ok(ClusterPreflight::default());
     }
     Ok(check_join(host, settings).await)
@@ -93,17 +99,9 @@ pub async fn cluster_preflight(host: &Host, settings: &K3sSettings) -> Result<Cl
 /// True if k3s runs here as part of a cluster. It may be on its way down: the ports are its own
 /// until then, and a run that was cut short may have left it in the middle of a restart.
 async fn takes_part(host: &Host, settings: &K3sSettings) -> Result<bool> {
-    let mut units = vec![paths::unit(settings.role)];
-    if settings.adopts {
-        units.push(UpstreamInstall::unit(settings.role).into());
-    }
-    for unit in units {
-        let state = host.systemd.active_state(&unit).await?;
-        if !matches!(state.as_str(), "inactive" | "failed") {
-            return Ok(paths::ca(settings.role).exists());
-        }
-    }
-    Ok(false)
+    let unit = paths::unit(settings.role);
+    let state = host.systemd.active_state(&unit).await?;
+    Ok(!matches!(state.as_str(), "inactive" | "failed") && paths::ca(settings.role).exists())
 }
 
 /// A server that is busy, or gives up the VIP just now, cuts a connection off or does not answer in
@@ -217,35 +215,44 @@ async fn other_kubernetes(host: &Host) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// The first file by which somebody has configured k3s.
-fn foreign_config(config: &Path) -> Option<PathBuf> {
-    config_files(config).into_iter().next()
-}
-
-/// k3s as its own installer has left it, which is to be taken over.
-fn check_adoption() -> PreflightFinding {
-    match UpstreamInstall::find() {
-        Ok(Some(_)) => PreflightFinding::ok(
-            PreflightCheck::ExistingK3s,
-            "the settings of the existing k3s installation will be kept",
-        ),
-        Ok(None) => PreflightFinding::ok(
-            PreflightCheck::ExistingK3s,
-            "k3s is already managed by smartup, or is not installed",
-        ),
-        Err(e) => PreflightFinding::fail(PreflightCheck::ExistingK3s, &e),
+/// Plans the configuration of k3s, and checks that smartup can work with the result.
+fn check_config(settings: &K3sSettings) -> Result<ConfigPlan> {
+    let present = HostConfig::read(settings.role)?;
+    if present.installation.origin == Origin::Managed {
+        check_owned_keys(&present.file_settings()?, settings)?;
     }
+    let config = present.plan(settings)?;
+    config.effective.check_supported()?;
+    Ok(config)
 }
 
-/// Returns the hint for a conflicting unit or configuration file. If the host `is_configured` as a
+/// Checks that the config files of a managed host leave smartup's own settings alone. A key in a
+/// config file overrides the variable in smartup's environment file.
+fn check_owned_keys(files: &EffectiveSettings, settings: &K3sSettings) -> Result<()> {
+    let port = settings.port.to_string();
+    for key in files.keys() {
+        let is_harmless = match key {
+            "https-listen-port" => files.value(key) == Some(port.as_str()),
+            "cluster-init" => !files.is_true(key),
+            _ if key.starts_with("disable-") => settings.witness || !files.is_true(key),
+            _ => false,
+        };
+        if !is_harmless && let (Some(why), Some(file)) = (k3s_keys::owned(key), files.source(key)) {
+            return Err(Error::refused(format!(
+                "cannot use the k3s setting `{key}` in {file}: {why}"
+            ))
+            .hint(format!("remove `{key}` from {file}")));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the hint for a conflicting unit. If the host `is_configured` as a
 /// node, the uninstall script of k3s would delete the data of that node, so the hint recommends the
 /// `cleanup` instead.
 fn foreign_k3s_hint(is_configured: bool, cleanup: &str) -> String {
     if is_configured {
-        format!(
-            "if `smartup adopt` was interrupted, run `smartup adopt` again. Otherwise, {cleanup}. \
-             Do not uninstall k3s, because that deletes the data of this node"
-        )
+        format!("{cleanup}. Do not uninstall k3s, because that deletes the data of this node")
     } else {
         "to manage an existing k3s cluster with smartup, run `smartup adopt`. To create a new \
          cluster instead, first uninstall the existing Kubernetes (for k3s, run \
@@ -258,20 +265,6 @@ fn foreign_k3s_hint(is_configured: bool, cleanup: &str) -> String {
 async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
     let is_configured = paths::env(Role::Server).exists() || paths::env(Role::Agent).exists();
     let hint = |cleanup: String| foreign_k3s_hint(is_configured, &cleanup);
-    if let Some(config) = foreign_config(Path::new(paths::UPSTREAM_CONFIG)) {
-        return PreflightFinding::fail(
-            PreflightCheck::ExistingK3s,
-            &Error::refused(format!(
-                "found a k3s configuration that smartup does not manage: {}",
-                config.display()
-            ))
-            .hint(hint(format!(
-                "move the settings that you need to {}, then delete {}",
-                HostOption::K3sArg,
-                config.display()
-            ))),
-        );
-    }
     match other_kubernetes(host).await {
         Ok(None) => {}
         Ok(Some(unit)) => {
@@ -308,14 +301,8 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
         Role::Server
     };
     if paths::env(other).exists() {
-        return role_refusal(
-            format!(
-                "this host already has the {other} role ({})",
-                paths::env(other).display()
-            ),
-            "to change the role, first run `smartup remove --local NODE` on another server. Then run \
-             `smartup reset --local` on this host, which deletes its k3s data",
-        );
+        let evidence = paths::env(other).display().to_string();
+        return PreflightFinding::fail(PreflightCheck::Role, &other_role_error(other, &evidence));
     }
     let env = EnvFile::of_unit(settings.role);
     let joined = env.get("K3S_URL").is_some_and(|u| !u.is_empty());
@@ -340,6 +327,17 @@ fn check_role(settings: &K3sSettings) -> PreflightFinding {
     )
 }
 
+/// Returns the error for a host that already has `role`. `evidence` names a unit or a file.
+pub fn other_role_error(role: Role, evidence: &str) -> Error {
+    Error::refused(format!(
+        "this host already has the {role} role ({evidence})"
+    ))
+    .hint(
+        "to change the role, first run `smartup remove --local NODE` on another server. Then run \
+         `smartup reset --local` on this host, which deletes its k3s data",
+    )
+}
+
 /// The finding that this host cannot have the role that is asked for.
 fn role_refusal(what: String, hint: &str) -> PreflightFinding {
     PreflightFinding::fail(
@@ -348,8 +346,12 @@ fn role_refusal(what: String, hint: &str) -> PreflightFinding {
     )
 }
 
-fn vendor_flags(vendor: &unit::VendorUnit, settings: &K3sSettings) -> PreflightFinding {
-    let conflicts = settings.flags().find_conflicts(&vendor.flags);
+fn vendor_flags(vendor: &unit::VendorUnit, config: &ConfigPlan) -> PreflightFinding {
+    let configured = config.drop_in.to_flags();
+    // A unit passes a boolean flag without a value.
+    let configured = configured.iter().map(|flag| flag.trim_end_matches("=true"));
+    let flags: K3sFlags = config.own_flags.iter().chain(configured).collect();
+    let conflicts = flags.find_conflicts(&vendor.flags);
     match conflicts.first() {
         None => PreflightFinding::ok(
             PreflightCheck::VendorUnit,
@@ -379,13 +381,16 @@ fn check_leftovers(host: &Host, ca: Option<&[u8]>) -> PreflightFinding {
     let ours = host.journal.entries().iter().any(
         |e| matches!(&e.undo, engine::UndoRecord::Other { component, .. } if component == "k3s"),
     );
-    for path in [paths::SERVER_CA, paths::AGENT_CA] {
+    for path in [paths::server_ca(), paths::agent_ca()] {
         let Ok(found) = fs::read(path) else { continue };
         let same = ca.map_or(ours || paths::env(Role::Server).exists(), |ca| {
             ca.trim_ascii() == found.trim_ascii()
         });
         if !same {
-            let what = format!("{} contains the data of another cluster", paths::DATA);
+            let what = format!(
+                "{} contains the data of another cluster",
+                paths::data().display()
+            );
             let hint = "to keep the data, move the directory elsewhere. To delete the data, run \
             `smartup reset --local` on this host. Then run the command again";
             return PreflightFinding::fail(
@@ -394,17 +399,18 @@ fn check_leftovers(host: &Host, ca: Option<&[u8]>) -> PreflightFinding {
             );
         }
     }
-    if Path::new(paths::DATA).join("server/db/state.db").exists() {
+    if paths::data().join("server/db/state.db").exists() {
         let what = format!(
             "{}/server/db/state.db contains the data of a single-server k3s cluster that uses \
              SQLite instead of etcd",
-            paths::DATA
+            paths::data().display()
         );
         return PreflightFinding::fail(
             PreflightCheck::DataDir,
-            &Error::refused(what).hint(
-                "if you no longer need the data, move /var/lib/rancher/k3s to another location",
-            ),
+            &Error::refused(what).hint(format!(
+                "if you no longer need the data, move {} to another location",
+                paths::data().display()
+            )),
         );
     }
     PreflightFinding::ok(
@@ -552,18 +558,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drop_in_alone_configures_k3s_too() {
-        let folder = tempfile::tempdir().unwrap();
-        let config = folder.path().join("config.yaml");
-        let drop_ins = folder.path().join("config.yaml.d");
-        assert_eq!(foreign_config(&config), None);
-        fs::create_dir(&drop_ins).unwrap();
-        fs::write(drop_ins.join("README"), "").unwrap();
-        assert_eq!(foreign_config(&config), None);
-        fs::write(drop_ins.join("50-old.yaml"), "").unwrap();
-        assert_eq!(foreign_config(&config), Some(drop_ins.join("50-old.yaml")));
-        fs::write(&config, "").unwrap();
-        assert_eq!(foreign_config(&config), Some(config.clone()));
+    fn a_config_file_must_not_override_the_settings_of_smartup() {
+        let accepts = |text: &str| {
+            let sources = crate::SettingSources {
+                argv: vec!["server".into()],
+                env: Vec::new(),
+                files: vec![(paths::DEFAULT_CONFIG.into(), text.into())],
+            };
+            let settings = crate::settings::tests::settings(Role::Server, true);
+            check_owned_keys(&sources.evaluate().unwrap(), &settings).is_ok()
+        };
+        assert!(accepts(
+            "node-name: a\nhttps-listen-port: 9443\ndisable-helm-controller: true"
+        ));
+        for text in [
+            "t: a",
+            "token: ''",
+            "agent-token-file: /a",
+            "server: https://a",
+            "cluster-init: true",
+            "https-listen-port: 6443",
+            "disable-apiserver: true",
+        ] {
+            assert!(!accepts(text), "{text}");
+        }
     }
 
     #[test]

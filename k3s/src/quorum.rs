@@ -6,7 +6,7 @@ use engine::{Error, HostOption, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::etcd::MemberState;
-use crate::settings::paths;
+use crate::paths;
 
 /// etcd's voters, and how many of them are healthy. Learners have no vote and do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,11 +145,21 @@ pub fn no_space_error(members: &[MemberState]) -> Option<Error> {
             "etcd rejects writes because its database has reached the quota (NOSPACE alarm)",
         )
         .hint(format!(
-            "raise the quota on one server at a time: (1) add \
-             --etcd-arg=quota-backend-bytes=BYTES to K3S_EXTRA_FLAGS in {}, (2) run `systemctl \
-             restart --no-block k3s-server`, which also clears the alarm. To make the new quota \
-             permanent, also set the flag with {}",
-            paths::env(cluster::Role::Server).display(),
+            "raise the quota on one server at a time: (1) add {}, (2) run `systemctl restart \
+             --no-block {}`, which also clears the alarm. To make the new quota permanent, also \
+             set the flag with {}",
+            if crate::Installation::is_adopted() {
+                format!(
+                    "quota-backend-bytes=BYTES to etcd-arg in {}",
+                    paths::config_file().display()
+                )
+            } else {
+                format!(
+                    "--etcd-arg=quota-backend-bytes=BYTES to K3S_EXTRA_FLAGS in {}",
+                    paths::env(cluster::Role::Server).display()
+                )
+            },
+            paths::unit(cluster::Role::Server),
             HostOption::K3sArg
         ))
     })

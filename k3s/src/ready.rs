@@ -1,7 +1,7 @@
 //! Clients of the API, and the steps that wait until it and the node are ready.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -14,9 +14,10 @@ use kube::{Client, Config};
 use serde::{Deserialize, Serialize};
 
 use crate::api_error::{api_failure, describe_api_error};
+use crate::cni::{has_run_flannel, reports_missing_cni};
 use crate::node_attributes::FROM_FILE;
 use crate::node_health::missing_evidence;
-use crate::settings::paths;
+use crate::paths;
 use crate::skew::ComparableVersion;
 use crate::startup_watch::StartupWatch;
 
@@ -83,6 +84,16 @@ impl NodeInfo {
         self.ready == "True"
     }
 
+    /// Returns true if the kubelet runs, but the node is not Ready because it has no CNI plugin.
+    pub fn awaits_cni(&self) -> bool {
+        reports_missing_cni(&self.ready, self.reason.as_deref())
+    }
+
+    /// Returns true if the node is Ready, or only waits for a CNI plugin.
+    pub fn is_running(&self) -> bool {
+        self.is_ready() || self.awaits_cni()
+    }
+
     fn from_node(node: &Node) -> Self {
         let labels = node.metadata.labels.as_ref();
         let role = labels.map_or(Role::Agent, Role::of_node);
@@ -143,7 +154,7 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeInfo>> {
 /// # Errors
 /// When it does not answer, or not with a version.
 pub async fn server_version(role: Role, url: &str) -> Result<ComparableVersion> {
-    let client = api_client(paths::kubeconfig(role), Some(url)).await?;
+    let client = api_client(&paths::kubeconfig(role), Some(url)).await?;
     let info = client.apiserver_version().await.map_err(|e| {
         Error::failed(format!(
             "cannot read the version of the API server at {url}: {}",
@@ -225,8 +236,17 @@ pub(crate) struct NodeStep {
     /// True if all servers of the cluster start.
     pub(crate) after_outage: bool,
     /// If k3s restarts after this time, the step also waits until k3s has stayed up. `None` for a
-    /// node that joins for the first time.
+    /// node that joins for the first time, and during an adoption.
     pub(crate) planned_at: Option<Instant>,
+    /// If true, the step also accepts a node that waits for a CNI plugin, unless flannel has run on
+    /// the node. The kubelet must still have renewed its Lease.
+    pub(crate) external_cni: bool,
+}
+
+/// True if the node is Ready, or waits for a CNI plugin that k3s does not provide.
+fn has_started(node: &Node, external_cni: bool) -> bool {
+    let info = NodeInfo::from_node(node);
+    info.is_ready() || (external_cni && info.awaits_cni() && !has_run_flannel(node))
 }
 
 /// The client in `kept`, or a new one that is kept from now on: a TLS handshake for each look would
@@ -243,7 +263,7 @@ async fn cached_client<'a>(
 }
 
 /// The kubeconfig of a role, or why there is none yet.
-fn role_kubeconfig(role: Role) -> Result<&'static Path, String> {
+fn role_kubeconfig(role: Role) -> Result<PathBuf, String> {
     let path = paths::kubeconfig(role);
     if path.exists() {
         Ok(path)
@@ -267,7 +287,7 @@ impl ApiStep {
             Ok(path) => path,
             Err(missing) => return Some(missing),
         };
-        let Ok(client) = cached_client(kept, path, self.vip_url.as_deref()).await else {
+        let Ok(client) = cached_client(kept, &path, self.vip_url.as_deref()).await else {
             return Some(format!("the kubeconfig {} is incomplete", path.display()));
         };
         let error = get_ok(client, "/readyz").await.err()?;
@@ -287,10 +307,10 @@ impl NodeStep {
             Ok(path) => path,
             Err(missing) => return Ok(Some(missing)),
         };
-        let name = host.facts.node_name()?;
+        let name = crate::node_name(&host.facts)?;
         let mut pauses = PAUSES.into_iter();
-        let node = loop {
-            let Ok(client) = cached_client(kept, path, None).await else {
+        let object = loop {
+            let Ok(client) = cached_client(kept, &path, None).await else {
                 return Ok(Some(format!(
                     "the kubeconfig {} is incomplete",
                     path.display()
@@ -300,7 +320,7 @@ impl NodeStep {
                 .get_opt(name.as_str())
                 .await
             {
-                Ok(Some(node)) => break NodeInfo::from_node(&node),
+                Ok(Some(node)) => break node,
                 Ok(None) => return Ok(Some(format!("node {name} is not registered"))),
                 Err(e) => {
                     *kept = None;
@@ -316,13 +336,14 @@ impl NodeStep {
                 }
             }
         };
+        let node = NodeInfo::from_node(&object);
         if let Some(wanted) = self.version.as_ref().filter(|v| v.as_str() != node.version) {
             return Ok(Some(format!(
                 "node {name} still reports k3s {} instead of {wanted}",
                 node.version
             )));
         }
-        if !node.is_ready() {
+        if !has_started(&object, self.external_cni) {
             let why = node.reason.as_deref().unwrap_or("no reason reported");
             return Ok(Some(format!("node {name} is not Ready: {why}")));
         }
@@ -402,6 +423,28 @@ impl Step for NodeStep {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_cni_is_accepted_only_without_flannel() {
+        let node = |status: &str, message: &str, annotation: &str| -> Node {
+            serde_json::from_value(serde_json::json!({
+                "metadata": { "annotations": { annotation: "" } },
+                "status": {
+                    "conditions": [{ "type": "Ready", "status": status, "message": message }],
+                },
+            }))
+            .unwrap()
+        };
+        let (missing, flannel) = (
+            "NetworkPluginNotReady",
+            "flannel.alpha.coreos.com/public-ip",
+        );
+        assert!(has_started(&node("True", "", flannel), false));
+        assert!(has_started(&node("False", missing, "other"), true));
+        assert!(!has_started(&node("False", missing, "other"), false));
+        assert!(!has_started(&node("False", missing, flannel), true));
+        assert!(!has_started(&node("False", "PLEG", "other"), true));
+    }
 
     #[test]
     fn a_connection_that_broke_is_told_from_one_that_was_refused() {

@@ -11,11 +11,10 @@ use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::packet_filter::remove_rules;
-use crate::settings::paths;
-use crate::settings::paths::KUBELET;
+use crate::paths::{self, KUBELET};
 
-/// Folders in which k3s and its pods mount.
-const MOUNTS: [&str; 4] = ["/run/k3s", paths::DATA, KUBELET, "/run/flannel"];
+/// Directories below which k3s and its pods create mounts, in addition to the data directory.
+const MOUNTS: [&str; 3] = ["/run/k3s", KUBELET, "/run/flannel"];
 
 /// The beginning of the network namespaces that the CNI plugins mount.
 const NAMESPACES: &str = "/run/netns/cni-";
@@ -50,17 +49,19 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
         .map(|e| e.path())
         .collect();
     let absent = string_list(data, "absent");
+    // The lists describe the recorded directory, even if the k3s settings have changed since.
+    let data_dir = data["data_dir"].as_str().unwrap_or(paths::DEFAULT_DATA);
     // a data folder that was there, such as one with images for a host without a registry, is as it
     // was; one that somebody has moved to another disk since, and linked, has the cluster's keys
     // there
-    if data["present"].is_array() && !absent.contains(&paths::DATA) {
+    if data["present"].is_array() && !absent.contains(&data_dir) {
         let present: BTreeSet<PathBuf> = string_list(data, "present")
             .into_iter()
             .map(PathBuf::from)
             .collect();
-        paths.extend(added_since(Path::new(paths::DATA), &present)?);
-    } else if Path::new(paths::DATA).is_symlink() {
-        paths.extend(FOLDERS.map(|folder| Path::new(paths::DATA).join(folder)));
+        paths.extend(added_since(Path::new(data_dir), &present)?);
+    } else if Path::new(data_dir).is_symlink() {
+        paths.extend(FOLDERS.map(|folder| Path::new(data_dir).join(folder)));
     }
     // after what is in them: one may be a link by now
     paths.extend(absent.into_iter().map(PathBuf::from));
@@ -99,7 +100,7 @@ fn string_list<'a>(data: &'a serde_json::Value, key: &str) -> Vec<&'a str> {
 /// Somebody's list of imported images, which k3s keeps up to date, is empty again: the images are
 /// gone.
 fn forget_imported() -> Result<()> {
-    let list = Path::new(paths::IMPORTED);
+    let list = &paths::imported();
     if fs::metadata(list).is_ok_and(|meta| meta.len() > 0) {
         fs::write(list, "").context(format!("cannot truncate {}", list.display()))?;
     }
@@ -263,7 +264,10 @@ fn unmount_all() -> Result<()> {
         .map(unescape_mount)
         .collect();
     // the table has them by their real paths, whatever links lead there
-    let folders = MOUNTS.map(|folder| fs::canonicalize(folder).unwrap_or_else(|_| folder.into()));
+    let folders = MOUNTS.into_iter().map(PathBuf::from).chain([paths::data()]);
+    let folders: Vec<PathBuf> = folders
+        .map(|folder| fs::canonicalize(&folder).unwrap_or(folder))
+        .collect();
     mounts.retain(|mount| is_below(mount, &folders) || mount.starts_with(NAMESPACES));
     // the innermost first; what is a mount of the host's own (a disk at /var/lib/rancher/k3s) stays
     for mount in mounts.iter().rev() {

@@ -7,9 +7,10 @@ use async_trait::async_trait;
 use cluster::Role;
 use engine::{Host, OnChange, ProbeResult, Result, Step, StepPlan, StepState, UnitStep};
 
+use crate::cni::may_use_external_cni;
 use crate::etcd;
+use crate::paths;
 use crate::ready::{ApiStep, NodeStep};
-use crate::settings::paths;
 use crate::skew::ComparableVersion;
 use crate::startup_watch::StartupWatch;
 use crate::steps::StartStep;
@@ -43,6 +44,7 @@ pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
         version: None,
         after_outage: true,
         planned_at: Some(Instant::now()),
+        external_cni: may_use_external_cni(role),
     });
     plan
 }
@@ -52,7 +54,9 @@ pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
 pub(crate) fn ready_plan(role: Role, url: &str, version: Option<ComparableVersion>) -> StepPlan {
     let mut plan = StepPlan::default();
     if role == Role::Server {
-        plan.push(EtcdHealthyStep);
+        if !crate::Installation::of_role(role).uses_sqlite() {
+            plan.push(EtcdHealthyStep);
+        }
         for step in ApiStep::own_then_vip(url, false) {
             plan.push(step);
         }
@@ -62,6 +66,7 @@ pub(crate) fn ready_plan(role: Role, url: &str, version: Option<ComparableVersio
         version,
         after_outage: false,
         planned_at: Some(Instant::now()),
+        external_cni: may_use_external_cni(role),
     });
     plan
 }

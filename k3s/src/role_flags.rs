@@ -7,6 +7,7 @@ use cluster::{Role, nearest_word};
 use engine::{Error, Result, run_command};
 
 use crate::K3sFlags;
+use crate::config_plan::HostConfig;
 
 /// k3s unpacks itself when it runs for the first time.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -52,7 +53,7 @@ pub async fn flags_of_the_other_role(k3s: &Path, role: Role, flags: &K3sFlags) -
 ///
 /// # Errors
 /// Invalid when k3s does not take the value of one.
-pub(crate) async fn unknown_flags(k3s: &Path, role: Role, flags: &K3sFlags) -> Result<K3sFlags> {
+pub async fn unknown_flags(k3s: &Path, role: Role, flags: &K3sFlags) -> Result<K3sFlags> {
     let (mut unknown, mut known) = (Vec::new(), flags.iter().collect::<Vec<_>>());
     while !known.is_empty() {
         let words: Vec<&str> = [role.as_str()]
@@ -79,6 +80,32 @@ pub(crate) async fn unknown_flags(k3s: &Path, role: Role, flags: &K3sFlags) -> R
         known = rest;
     }
     Ok(unknown.into_iter().collect())
+}
+
+/// Checks that the binary `k3s` knows every key in the config files of an agent node. A server
+/// skips an unknown key, but an agent exits.
+///
+/// # Errors
+/// Returns `Refused` for an unknown key. The error names the file.
+pub async fn check_agent_files(k3s: &Path) -> Result<()> {
+    let files = HostConfig::read(Role::Agent)?.file_settings()?;
+    // The values can be secrets, and a command line is public. 0 is valid for every type of flag.
+    let placeholder = |key: &str| match key {
+        // k3s unpacks itself into this directory, even for `--help`.
+        "data-dir" => format!("--{key}={}", crate::paths::data().display()),
+        _ => format!("--{key}=0"),
+    };
+    let flags: K3sFlags = files.keys().map(placeholder).collect();
+    let unknown = unknown_flags(k3s, Role::Agent, &flags).await?;
+    let Some(key) = unknown.iter().next().map(name_of) else {
+        return Ok(());
+    };
+    let file = files.source(key).map(ToString::to_string);
+    let file = file.unwrap_or_default();
+    Err(Error::refused(format!(
+        "k3s does not start on an agent node with the setting `{key}` in {file}"
+    ))
+    .hint(format!("remove `{key}` from {file}")))
 }
 
 const UNDEFINED: &str = "flag provided but not defined: -";

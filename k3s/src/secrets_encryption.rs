@@ -15,7 +15,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cluster::{K3sSource, Role, TcpPort};
 use engine::{
-    Context as _, Error, ErrorKind, FileStep, Host, ProbeResult, Result, encode_hex, read_optional,
+    Context as _, Error, ErrorKind, Host, ProbeResult, Result, StepPlan, encode_hex, read_optional,
     remove_file, write_atomically,
 };
 use k8s_openapi::api::core::v1::Secret;
@@ -26,10 +26,13 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::etcd::proto;
+use crate::kept_settings::{KeptSetting, KeptValues};
+use crate::paths;
 use crate::server_api::ServerApi;
-use crate::settings::paths;
 use crate::skew::ComparableVersion;
-use crate::{EnvFile, EtcdClient, api_client, describe_api_error, source_version};
+use crate::{
+    EnvFile, EtcdClient, api_client, describe_api_error, effective_settings, source_version,
+};
 
 /// The configuration that kube-apiserver encrypts with, and k3s's note of it: its stage, and the
 /// hash of the former. All servers have the same. k3s takes them from etcd when it starts, once
@@ -67,7 +70,7 @@ pub enum SecretsEncryption {
 }
 
 fn server_path(name: &str) -> PathBuf {
-    Path::new(paths::DATA).join("server").join(name)
+    paths::data().join("server").join(name)
 }
 
 fn read_config() -> Result<Option<String>> {
@@ -150,7 +153,8 @@ fn state_text(stage: &str, provider: &str, key: &str) -> String {
 /// Checks that this server's k3s can begin to encrypt while it runs.
 ///
 /// # Errors
-/// Refused when it is too old, or somebody has begun by hand.
+/// Refuses if k3s is too old, if the encryption was started manually, or if smartup cannot change
+/// the setting `secrets-encryption`.
 pub async fn check_secrets_encryption() -> Result<SecretsEncryption> {
     let version: Option<ComparableVersion> = source_version(&K3sSource::Host)
         .await
@@ -161,6 +165,9 @@ pub async fn check_secrets_encryption() -> Result<SecretsEncryption> {
             "this k3s version cannot enable encryption of Secrets in a running cluster",
         )
         .hint(format!("upgrade k3s to {OLDEST} or later first")));
+    }
+    if !effective_settings(Role::Server)?.is_true("secrets-encryption") {
+        KeptSetting::SecretsEncryption.require_changeable(Role::Server)?;
     }
     match SecretsEncryption::of_this_server()? {
         SecretsEncryption::StartedManually => Err(Error::refused(
@@ -212,25 +219,28 @@ pub fn prepare_secrets_encryption(key: Option<&str>) -> Result<()> {
         remove_file(&config)?;
         return remove_file(&state);
     };
-    let flags = EnvFile::of_unit(Role::Server).flags();
-    let provider = flags.value("--secrets-encryption-provider");
+    let settings = effective_settings(Role::Server)?;
+    let provider = settings.value("secrets-encryption-provider");
     let provider = provider.unwrap_or("aescbc");
     let note = state_text(JOINING, provider, key);
     write_atomically(&state, note.as_bytes(), 0o600)?;
     write_atomically(&config, config_text(provider, key, false).as_bytes(), 0o600)
 }
 
-/// The step that has k3s use its configuration for Secrets from its next start on. k3s is not
-/// restarted by it.
-pub fn secrets_encryption_step() -> FileStep {
-    EnvFile::edit_step(Role::Server, |now| {
+/// Returns the plan that sets `secrets-encryption`. k3s uses the setting after its next restart.
+pub fn secrets_encryption_step() -> StepPlan {
+    let values = KeptValues {
+        secrets_encryption: Some(true),
+        ..KeptValues::default()
+    };
+    let managed = EnvFile::edit_step(Role::Server, |now| {
         let mut env = EnvFile::parse(now.unwrap_or_default());
         let mut flags = env.flags();
         flags.set_secrets_encryption(true);
         env.set_flags(&flags);
         env.text()
-    })
-    .read_by(paths::unit(Role::Server))
+    });
+    values.plan(Role::Server, managed.read_by(paths::unit(Role::Server)))
 }
 
 /// Has this server's k3s encrypt what it writes from now on. All servers must know the key.
@@ -337,7 +347,10 @@ impl StoredSecrets {
 async fn wait_until_encrypting(host: &Host, client: &Client) -> Result<()> {
     let probe = SecretName {
         namespace: "kube-system".into(),
-        name: format!("smartup-encryption-probe-{}", host.facts.node_name()?),
+        name: format!(
+            "smartup-encryption-probe-{}",
+            crate::node_name(&host.facts)?
+        ),
     };
     let api: Api<Secret> = Api::namespaced(client.clone(), &probe.namespace);
     let secret = Secret {

@@ -9,7 +9,7 @@ use engine::{Context as _, Error, Result};
 use reqwest::{Certificate, Client, StatusCode};
 use serde_json::Value;
 
-use crate::settings::paths;
+use crate::paths;
 
 /// The k3s of this server, which takes the cluster's secret for an administrator's.
 pub(crate) struct ServerApi {
@@ -23,8 +23,8 @@ impl ServerApi {
     /// # Errors
     /// When k3s has not written its token yet.
     pub(crate) fn of_this_server(node_ip: IpAddr, port: TcpPort) -> Result<Self> {
-        let token =
-            fs::read(paths::NODE_TOKEN).context(format!("cannot read {}", paths::NODE_TOKEN))?;
+        let path = paths::node_token();
+        let token = fs::read(&path).context(format!("cannot read {}", path.display()))?;
         Ok(Self {
             at: SocketAddr::new(node_ip, port.get()),
             token: JoinToken::parse(&String::from_utf8_lossy(&token))?,
@@ -48,10 +48,11 @@ impl ServerApi {
         limit: Duration,
         what: &str,
     ) -> Result<()> {
-        let ca = fs::read(paths::SERVER_CA).context(format!("cannot read {}", paths::SERVER_CA))?;
+        let ca_file = paths::server_ca();
+        let ca = fs::read(&ca_file).context(format!("cannot read {}", ca_file.display()))?;
         let roots = Certificate::from_pem_bundle(&ca).context(format!(
             "{} is not a valid CA certificate",
-            paths::SERVER_CA
+            ca_file.display()
         ))?;
         let client = Client::builder()
             .no_proxy()

@@ -1,86 +1,27 @@
-//! Settings and paths of k3s on a host.
+//! Settings of k3s on a host.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::str::FromStr;
 
-use cluster::{ContainerRuntime, EtcdTiming, InterfaceName, JoinToken, Role, TcpPort, Vip};
+use cluster::{
+    ContainerRuntime, EtcdTiming, InterfaceName, JoinToken, K3sConfig, NodeService, Role, TcpPort,
+    Vip, k3s_keys,
+};
+use engine::{Host, Result};
 use ipnet::IpNet;
 
-use crate::{ClusterNetwork, EnvFile, ImageSources, JoinTarget, K3sFlags};
+use crate::config::parse_bool;
+use crate::config_plan::{ENCRYPTION, HostConfig, NETWORK_POLICY, items_of};
+use crate::{
+    ClusterNetwork, EffectiveSettings, ImageSources, JoinTarget, K3sFlags, effective_settings,
+};
 
-/// Paths of k3s and the reference.
-pub mod paths {
-    use std::path::{Path, PathBuf};
-
-    use cluster::Role;
-
-    /// Folder of the kubelet, which k3s's kubelet uses as well.
-    pub const KUBELET: &str = "/var/lib/kubelet";
-    /// k3s's data.
-    pub const DATA: &str = "/var/lib/rancher/k3s";
-    /// The folder whose archives of images k3s imports when it starts.
-    pub const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
-    /// List of the image archives that k3s has imported already; only where somebody made this
-    /// file.
-    pub const IMPORTED: &str = "/var/lib/rancher/k3s/agent/images/.cache.json";
-    /// Passwords of the servers and of the agents.
-    pub const PASSWD: &str = "/var/lib/rancher/k3s/server/cred/passwd";
-    /// Token that joiners need: `K10<hash>::server:<secret>`.
-    pub const NODE_TOKEN: &str = "/var/lib/rancher/k3s/server/node-token";
-    /// Token that agents need; a file of its own where `K3S_AGENT_TOKEN` is set, otherwise the same
-    /// secret.
-    pub const AGENT_TOKEN: &str = "/var/lib/rancher/k3s/server/agent-token";
-    /// The CA that the API's certificate is signed by, as `/cacerts` answers it.
-    pub const SERVER_CA: &str = "/var/lib/rancher/k3s/server/tls/server-ca.crt";
-    /// The same on an agent.
-    pub const AGENT_CA: &str = "/var/lib/rancher/k3s/agent/server-ca.crt";
-    /// etcd's data: there from the first start of a server.
-    pub const ETCD: &str = "/var/lib/rancher/k3s/server/db/etcd";
-    /// Configuration of the registries from which k3s pulls images instead of their own, and how it
-    /// logs in there.
-    pub const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
-    /// The administrator's kubeconfig on a server.
-    pub const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
-    /// The credential of an agent's k3s itself, which may read all nodes. A kubelet's may not, from
-    /// Kubernetes 1.32 on.
-    pub const AGENT_KUBECONFIG: &str = "/var/lib/rancher/k3s/agent/k3scontroller.kubeconfig";
-    /// The kubelet's credential, which may read and renew what belongs to its own node.
-    pub const KUBELET_KUBECONFIG: &str = "/var/lib/rancher/k3s/agent/kubelet.kubeconfig";
-    /// Upstream's configuration file, which smartup does not use.
-    pub const UPSTREAM_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
-    /// Path of the binary when smartup installs it.
-    pub const BINARY: &str = "/usr/local/bin/k3s";
-
-    /// The CA of the cluster that k3s has become part of in this role; there from then on.
-    pub fn ca(role: Role) -> &'static Path {
-        Path::new(if role == Role::Server {
-            SERVER_CA
-        } else {
-            AGENT_CA
-        })
-    }
-
-    /// Kubeconfig with which this host asks the API in this role.
-    pub fn kubeconfig(role: Role) -> &'static Path {
-        Path::new(if role == Role::Server {
-            KUBECONFIG
-        } else {
-            AGENT_KUBECONFIG
-        })
-    }
-
-    /// The unit of a role, in the reference's names (7.4.1).
-    pub fn unit(role: Role) -> String {
-        format!("k3s-{role}.service")
-    }
-
-    /// The unit's environment (7.4.1).
-    pub fn env(role: Role) -> PathBuf {
-        format!("/etc/k3s/k3s-{role}.env").into()
-    }
-}
+/// The keys of the pod networks and of the service networks, in the order of [`default_cidrs`].
+pub(crate) const CIDR_KEYS: [&str; 2] = ["cluster-cidr", "service-cidr"];
 
 /// Settings of k3s on this host.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct K3sSettings {
     /// Server or agent.
@@ -111,100 +52,81 @@ pub struct K3sSettings {
     /// = as it is. All servers have it alike, and one that runs must not change it by itself: the
     /// others could not read what it writes.
     pub secrets_encryption: Option<bool>,
-    /// More flags of the user's, after smartup's own.
-    pub args: K3sFlags,
-    /// True if `args` are all that the user wants, as they are in a cluster's file: what it had
-    /// before, and has no more, goes away.
+    /// The user's k3s settings.
+    pub config: K3sConfig,
+    /// The user's environment variables for k3s. The values can be secrets.
+    pub env: BTreeMap<String, String>,
+    /// True if `config` and `env` are complete, as in cluster.yaml. Otherwise, the settings and the
+    /// variables of earlier runs persist.
     pub declarative: bool,
-    /// Flags that k3s does not take in this role; an earlier run may have set them.
-    pub left_out: K3sFlags,
-    /// True if k3s as its own installer has left it is taken over here.
+    /// The global addresses of `interface`, without the VIP.
+    pub addresses: Vec<IpAddr>,
+    /// The network of the cluster, if known. Only an agent node uses this field, because the
+    /// settings of an agent node do not describe the network.
+    pub network: Option<ClusterNetwork>,
+    /// True during `smartup adopt`.
     pub adopts: bool,
-    /// True if this host's node has registered: labels and taints among the flags do nothing from
-    /// then on, and stay as they are.
+    /// True if this adopted server restarts to add the VIP to the certificate of the cluster.
+    pub adds_vip_san: bool,
+    /// True if k3s on this host has joined the cluster.
     pub registered: bool,
 }
 
 impl K3sSettings {
-    /// The flags that k3s needs beyond the environment: there is no variable for them.
-    pub fn flags(&self) -> K3sFlags {
-        let mut flags = K3sFlags::default();
-        if self.role == Role::Server {
-            if self.first {
-                flags.add("--cluster-init");
-            }
-            flags.add(&format!("--tls-san={}", self.vip.addr()));
-            flags.add(&format!("--https-listen-port={}", self.port));
-            if let Some(timing) = self.etcd {
-                flags.set_etcd_timing(timing);
-            }
-            if self.witness {
-                for flag in WITNESS {
-                    flags.add(flag);
-                }
-            }
-        }
-        flags.add(&format!("--node-ip={}", self.node_ip));
-        flags.add(&format!("--flannel-iface={}", self.interface));
-        if self.runtime == ContainerRuntime::Docker {
-            flags.add("--docker");
-        }
-        if self.node_ip.is_ipv6() && self.role == Role::Server {
-            // k3s's own defaults are IPv4 and do not go with an IPv6 node
-            for net in default_cidrs(true) {
-                let name = if net.prefix_len() == 56 {
-                    "--cluster-cidr"
-                } else {
-                    "--service-cidr"
-                };
-                flags.add(&format!("{name}={net}"));
-            }
-        }
-        flags.merge(&self.args);
-        flags
+    /// Returns the settings that k3s will use after this setup. The result lacks the etcd timing
+    /// that smartup adds to an adopted server.
+    ///
+    /// # Errors
+    /// Returns `Refused` if the host's own configuration overrides a setting in `config`. Fails if
+    /// the configuration is unreadable or invalid, or if a dual-stack node lacks an address.
+    pub fn predict(&self) -> Result<EffectiveSettings> {
+        Ok(HostConfig::read(self.role)?.plan(self)?.effective)
     }
 
-    /// The flags that k3s will run with: those that `env` has, and these.
-    pub fn flags_in(&self, env: &EnvFile) -> K3sFlags {
-        let mut flags = env.flags();
-        let mut wanted = self.flags();
-        wanted.remove_all(&self.idle_flags(env));
-        if self.declarative {
-            let mut gone = env.flags_of_file();
-            gone.remove_all(&wanted);
-            if self.registered {
-                gone.remove_all(&gone.for_registration(self.role));
-            }
-            flags.remove_all(&gone);
-        }
-        flags.remove_all(&self.left_out);
-        flags.merge(&wanted);
-        if let Some(on) = self.secrets_encryption {
-            flags.set_secrets_encryption(on);
-        }
-        flags
+    /// Returns the value of `secrets-encryption` in `config`.
+    pub fn requested_encryption(&self) -> Option<bool> {
+        K3sFlags::from_iter(self.config.to_flags()).secrets_encryption()
     }
 
-    /// Those of the flags in `env` that are there because of a cluster's file.
-    pub fn flags_of_file(&self, env: &EnvFile) -> K3sFlags {
-        let mut flags = self.args.clone();
-        flags.remove_all(&self.idle_flags(env));
-        if self.registered {
-            flags.merge(&env.flags_of_file().for_registration(self.role));
-        }
-        flags
-    }
-
-    /// Those of the user's flags that do nothing, since the node has registered without them: they
-    /// are not set.
-    pub fn idle_flags(&self, env: &EnvFile) -> K3sFlags {
-        let mut idle = if self.registered {
-            self.args.for_registration(self.role)
-        } else {
-            K3sFlags::default()
+    /// Warns about settings that have no effect or that can stop k3s.
+    ///
+    /// # Errors
+    /// Fails if [`Self::predict`] fails.
+    pub fn report_warnings(&self, host: &Host) -> Result<()> {
+        let (present, predicted) = (effective_settings(self.role)?, self.predict()?);
+        let warn = |what: &str, hint: &str| {
+            host.reporter.warn(what.to_owned(), Some(hint.to_owned()));
         };
-        idle.remove_all(&env.flags());
-        idle
+        if self.registered && present.values("node-taint") != predicted.values("node-taint") {
+            warn(
+                "the change to the k3s setting `node-taint` has no effect, because the node has \
+                 already joined the cluster",
+                "set `taints` in cluster.yaml, or use `kubectl taint node`",
+            );
+        }
+        if self.role == Role::Agent {
+            return Ok(());
+        }
+        if self.registered && self.requested_encryption() == Some(!present.is_true(ENCRYPTION)) {
+            warn(
+                "the k3s setting `secrets-encryption` is ignored, because the server has already \
+                 joined the cluster",
+                "set `secretsEncryption: true` in cluster.yaml to enable encryption on all servers \
+                 together",
+            );
+        }
+        if self.first
+            && !self.registered
+            && predicted.value("flannel-backend") == Some("none")
+            && !predicted.is_true(NETWORK_POLICY)
+        {
+            warn(
+                "flannel is disabled and the network policy controller is enabled, so k3s exits \
+                 if no CNI is installed within 15 minutes",
+                "set the k3s setting `disable-network-policy` to true before you create the cluster",
+            );
+        }
+        Ok(())
     }
 
     /// URL with which joiners reach the API: through the VIP.
@@ -221,60 +143,68 @@ impl K3sSettings {
         }
     }
 
-    /// The cluster's network, by the flags that k3s will run with. Those of a cluster's file count
-    /// on agents too, which do not take them.
-    pub fn network(&self, env: &EnvFile) -> ClusterNetwork {
-        let flags = self.flags_in(env);
-        ClusterNetwork {
-            cidrs: self.network_cidrs(&flags),
-            services: ClusterNetwork::services_of(
-                flags.value("--flannel-backend").unwrap_or_default(),
-                flags.has("--embedded-registry"),
-            ),
+    /// Returns the network of the cluster. `predicted` is the result of [`Self::predict`].
+    pub fn cluster_network(&self, predicted: &EffectiveSettings) -> ClusterNetwork {
+        let known = self.network.clone().filter(|_| self.role == Role::Agent);
+        known.unwrap_or_else(|| network_of(&predicted.to_config(), self.node_ip.is_ipv6()))
+    }
+
+    /// On an agent node, moves the network settings of the servers from `config` to `network`. The
+    /// parts of the network that `config` does not specify stay as they are.
+    pub fn take_network_keys(&mut self) {
+        if self.role == Role::Server {
+            return;
+        }
+        let config = &self.config;
+        let specified = network_of(config, self.node_ip.is_ipv6());
+        let network = self.network.get_or_insert_with(|| specified.clone());
+        let mut cidrs = CIDR_KEYS
+            .into_iter()
+            .flat_map(|key| parse_items::<IpNet>(&items_of(config, key)));
+        if cidrs.any(|cidr| !network.cidrs.contains(&cidr)) {
+            network.cidrs = specified.cidrs;
+        }
+        network.services.retain(|service| {
+            let key = if *service == NodeService::EmbeddedRegistry {
+                "embedded-registry"
+            } else {
+                "flannel-backend"
+            };
+            config.get(key).is_none()
+        });
+        network.services.extend(specified.services);
+        for key in k3s_keys::NETWORK {
+            self.config.remove(key);
         }
     }
+}
 
-    fn network_cidrs(&self, flags: &K3sFlags) -> Vec<IpNet> {
-        ["--cluster-cidr", "--service-cidr"]
-            .into_iter()
-            .zip(default_cidrs(self.node_ip.is_ipv6()))
-            .flat_map(|(name, default)| flag_cidrs(flags, name, default))
-            .collect()
+/// Returns the network that the settings of a server describe.
+fn network_of(config: &K3sConfig, ipv6: bool) -> ClusterNetwork {
+    let mut cidrs = Vec::new();
+    for (key, default) in CIDR_KEYS.into_iter().zip(default_cidrs(ipv6)) {
+        let specified: Vec<IpNet> = parse_items(&items_of(config, key));
+        cidrs.extend(specified.is_empty().then_some(default));
+        cidrs.extend(specified);
+    }
+    let registry = config.value("embedded-registry").and_then(parse_bool);
+    ClusterNetwork {
+        cidrs,
+        services: ClusterNetwork::services_of(
+            config.value("flannel-backend").unwrap_or_default(),
+            registry == Some(true),
+        ),
     }
 }
 
-/// The networks that a flag names, or the default where it names none.
-fn flag_cidrs(flags: &K3sFlags, name: &str, default: IpNet) -> Vec<IpNet> {
-    let given: Vec<IpNet> = flags
-        .values(name)
-        .flat_map(|v| v.split(','))
-        .filter_map(|c| c.parse().ok())
-        .collect();
-    if given.is_empty() {
-        vec![default]
-    } else {
-        given
-    }
+/// Parses the items of a list, and skips invalid items.
+pub(crate) fn parse_items<T: FromStr>(items: &[String]) -> Vec<T> {
+    items.iter().filter_map(|item| item.parse().ok()).collect()
 }
-
-/// Flags of a server that runs etcd alone (k3s, "Managing Server Roles"), and that no pods come to
-/// but those that go everywhere.
-///
-/// Its cloud controller cannot be disabled, since all servers have to have that alike. It would
-/// lead at times, and k3s ends when a leader does not reach the API: the witness would be lost with
-/// the server whose API it happened to ask. So it neither leads nor controls anything.
-const WITNESS: [&str; 6] = [
-    "--disable-apiserver",
-    "--disable-controller-manager",
-    "--disable-scheduler",
-    "--kube-cloud-controller-manager-arg=leader-elect=false",
-    "--kube-cloud-controller-manager-arg=controllers=-route",
-    "--node-taint=node-role.kubernetes.io/etcd=true:NoExecute",
-];
 
 /// k3s's defaults for IPv4 (pods 10.42.0.0/16, services 10.43.0.0/16), and unique local ones of the
 /// same pattern for IPv6.
-fn default_cidrs(ipv6: bool) -> [IpNet; 2] {
+pub(crate) fn default_cidrs(ipv6: bool) -> [IpNet; 2] {
     use std::net::{Ipv4Addr, Ipv6Addr};
     if ipv6 {
         [
@@ -309,49 +239,54 @@ pub(crate) mod tests {
             runtime: ContainerRuntime::Containerd,
             etcd: None,
             secrets_encryption: None,
-            args: K3sFlags::default(),
+            config: K3sConfig::default(),
+            env: BTreeMap::new(),
             declarative: false,
-            left_out: K3sFlags::default(),
+            addresses: Vec::new(),
+            network: None,
+            adds_vip_san: false,
             registered: false,
         }
     }
 
-    #[test]
-    fn the_vip_is_never_the_nodes_address_and_always_in_the_certificate() {
-        let flags = settings(Role::Server, true).flags().to_string();
-        assert_eq!(
-            flags,
-            "--cluster-init --tls-san=10.0.0.10 --https-listen-port=9443 --node-ip=10.0.0.11 --flannel-iface=eth0"
-        );
-        let flags = settings(Role::Agent, false).flags().to_string();
-        assert_eq!(flags, "--node-ip=10.0.0.11 --flannel-iface=eth0");
+    /// Converts flags that are separated by spaces.
+    pub(crate) fn config(flags: &str) -> K3sConfig {
+        let words = flags.split_whitespace();
+        let args: Vec<cluster::K3sArg> = words.map(|flag| flag.parse().unwrap()).collect();
+        K3sConfig::from_args(&args)
     }
 
     #[test]
-    fn networks_follow_the_users_flags() {
-        let cidrs = |s: &K3sSettings, env: &str| {
-            s.network(&EnvFile::parse(env))
-                .cidrs
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
+    fn the_network_follows_the_settings() {
+        let cidrs = |flags: &str, ipv6| {
+            let cidrs = network_of(&config(flags), ipv6).cidrs;
+            cidrs.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        let mut s = settings(Role::Server, true);
-        assert_eq!(cidrs(&s, ""), ["10.42.0.0/16", "10.43.0.0/16"]);
+        assert_eq!(cidrs("", false), ["10.42.0.0/16", "10.43.0.0/16"]);
+        assert_eq!(cidrs("", true), ["fd00:42::/56", "fd00:43::/112"]);
         assert_eq!(
-            cidrs(&s, "K3S_EXTRA_FLAGS=--service-cidr=10.98.0.0/16"),
+            cidrs("--service-cidr=10.98.0.0/16", false),
             ["10.42.0.0/16", "10.98.0.0/16"]
         );
-        s.args = K3sFlags::parse("--cluster-cidr=10.99.0.0/16 --cluster-cidr=fd00:99::/56");
         assert_eq!(
-            cidrs(&s, ""),
+            cidrs("--cluster-cidr=10.99.0.0/16,fd00:99::/56", false),
             ["10.99.0.0/16", "fd00:99::/56", "10.43.0.0/16"]
         );
-        s.args = K3sFlags::parse("--flannel-backend=wireguard-native --embedded-registry");
-        let network = s.network(&EnvFile::parse(""));
-        assert_eq!(network.services.len(), 2);
-        s.node_ip = "fd00::11".parse().unwrap();
-        s.args = K3sFlags::default();
-        assert_eq!(cidrs(&s, ""), ["fd00:42::/56", "fd00:43::/112"]);
+        let flags = config("--flannel-backend=wireguard-native --embedded-registry");
+        assert_eq!(network_of(&flags, false).services.len(), 2);
+    }
+
+    #[test]
+    fn an_agent_node_keeps_the_parts_of_the_network_that_the_config_omits() {
+        let learned = "--service-cidr=10.98.0.0/16 --flannel-backend=wireguard-native";
+        let mut agent = K3sSettings {
+            config: config("--cluster-cidr=10.42.0.0/16 --embedded-registry --debug"),
+            network: Some(network_of(&config(learned), false)),
+            ..settings(Role::Agent, false)
+        };
+        agent.take_network_keys();
+        let expected = config(&format!("{learned} --embedded-registry"));
+        assert_eq!(agent.network, Some(network_of(&expected, false)));
+        assert_eq!(agent.config, config("--debug"));
     }
 }

@@ -10,8 +10,7 @@ use engine::{Context as _, Error, Result, run_command};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::settings::paths;
-use crate::{EnvFile, host_binary};
+use crate::{effective_settings, host_binary, paths};
 
 /// Prefix of a snapshot's name; k3s adds the node and the time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +108,7 @@ impl EtcdSnapshot {
         let path = if called.contains('/') {
             PathBuf::from(called)
         } else {
-            snapshot_folder().join(called)
+            snapshot_folder()?.join(called)
         };
         Self::at_path(&path)?.ok_or_else(|| {
             Error::invalid(format!(
@@ -131,15 +130,15 @@ fn time_in_name(name: &str) -> Option<Timestamp> {
     Timestamp::from_second(digits.parse().ok()?).ok()
 }
 
-/// Folder of this server's snapshots: `--etcd-snapshot-dir`, or `server/db/snapshots` in its data.
-pub fn snapshot_folder() -> PathBuf {
-    EnvFile::of_unit(Role::Server)
-        .flags()
-        .value("--etcd-snapshot-dir")
-        .map_or_else(
-            || Path::new(paths::DATA).join("server/db/snapshots"),
-            PathBuf::from,
-        )
+/// Returns the directory of this server's snapshots: the k3s setting `etcd-snapshot-dir`, or
+/// `server/db/snapshots` in the data directory.
+///
+/// # Errors
+/// Fails if the k3s settings cannot be read.
+pub fn snapshot_folder() -> Result<PathBuf> {
+    Ok(effective_settings(Role::Server)?
+        .value("etcd-snapshot-dir")
+        .map_or_else(|| paths::data().join("server/db/snapshots"), PathBuf::from))
 }
 
 /// The snapshots on this server, the oldest first. Needs no k3s that runs.
@@ -147,7 +146,7 @@ pub fn snapshot_folder() -> PathBuf {
 /// # Errors
 /// When the folder cannot be read.
 pub fn list_snapshots() -> Result<Vec<EtcdSnapshot>> {
-    let folder = snapshot_folder();
+    let folder = snapshot_folder()?;
     let entries = match fs::read_dir(&folder) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -183,7 +182,9 @@ pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSna
         Duration::from_secs(20),
     )
     .await?;
-    let args = save_arguments(&format!("{}{}", help.stdout, help.stderr), name, port);
+    let mut args = save_arguments(&format!("{}{}", help.stdout, help.stderr), name, port);
+    args.extend(location_arguments(&paths::data(), &paths::config_file()));
+    let folder = snapshot_folder()?;
     let before = list_snapshots()?;
     let out = run_command(&binary, &args, LIMIT).await?;
     if !out.success() {
@@ -200,13 +201,23 @@ pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSna
     new.ok_or_else(|| {
         Error::failed(format!(
             "k3s reported success, but {} contains no new snapshot",
-            snapshot_folder().display()
+            folder.display()
         ))
-        .hint(
-            "look for the snapshot path in `journalctl -u k3s-server`. smartup reads \
-             --etcd-snapshot-dir only from the k3s flags, not from config.yaml",
-        )
+        .hint(format!(
+            "look for the snapshot path in `journalctl -u {}`",
+            paths::unit(Role::Server)
+        ))
     })
+}
+
+/// Returns the flags that point a k3s subcommand to this host's installation. A subcommand does not
+/// inherit the environment or the command line of the unit.
+fn location_arguments(data_dir: &Path, config_file: &Path) -> Vec<String> {
+    let mut args = vec![format!("--data-dir={}", data_dir.display())];
+    if config_file != Path::new(paths::DEFAULT_CONFIG) {
+        args.push(format!("--config={}", config_file.display()));
+    }
+    args
 }
 
 /// k3s's words for it. Its help tells which: the oldest releases (1.20) know no `save`, and the
@@ -259,6 +270,16 @@ mod tests {
         for name in ["copy", "copy-2", "copy-20261222", "copy-production"] {
             assert_eq!(created(name), 1_800_000_000, "{name}");
         }
+    }
+
+    #[test]
+    fn only_a_custom_config_file_is_passed() {
+        let args = |config: &str| location_arguments(Path::new("/srv/k3s"), Path::new(config));
+        assert_eq!(args(paths::DEFAULT_CONFIG), ["--data-dir=/srv/k3s"]);
+        assert_eq!(
+            args("/etc/k3s.yaml"),
+            ["--data-dir=/srv/k3s", "--config=/etc/k3s.yaml"]
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use engine::{Context as _, Error, Result, encode_hex, read_optional};
 use prost::encoding::decode_varint;
 use sha2::{Digest as _, Sha256};
 
-use crate::settings::paths;
+use crate::paths;
 use crate::shared_files::{SharedFiles, parse_secrets};
 
 /// Bytes of bbolt's first page after its 16 bytes of head: its magic number, then the version of
@@ -129,7 +129,7 @@ impl SnapshotFile {
     /// # Errors
     /// Fails if the snapshot or the key cannot be read.
     pub fn belongs_to_this_cluster(&self, path: &Path, token: &JoinToken) -> Result<bool> {
-        match read_optional(&Path::new(paths::SERVER_CA).with_extension("key"))? {
+        match read_optional(&paths::server_ca().with_extension("key"))? {
             Some(key) => self.has_server_ca_key(path, token, &key.content),
             None => Ok(false),
         }

@@ -8,7 +8,7 @@ use cluster::Role;
 use engine::{Error, Host, ProbeResult, Result, last_lines};
 
 use crate::crash_loop;
-use crate::settings::paths;
+use crate::paths;
 
 /// Watches a unit on its way: what k3s's log tells while it does not come up.
 pub(crate) struct StartupWatch<'a> {

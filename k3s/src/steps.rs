@@ -5,23 +5,24 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cluster::{ContainerRuntime, K3sSource, Role};
+use cluster::{ContainerRuntime, K3sSource, NodeService, Role};
 
 use engine::{
     Error, FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan,
-    StepState, UndoRecord, UnitStep,
+    StepState, SymlinkStep, UndoRecord, UnitStep,
 };
 
-use crate::adoption::{RetireStep, TakeOverStep};
 use crate::binary::{BinaryStep, binary_path};
+use crate::config_plan::{ConfigPlan, HostConfig, drop_in_text};
 use crate::etcd::{self, MemberState};
 use crate::etcd_join::{EtcdVoteStep, wait_for_etcd_turn};
 use crate::images::ImagesStep;
+use crate::own_flags::render_environment;
 use crate::quorum::Quorum;
 use crate::ready::{ApiStep, NodeStep};
-use crate::settings::{K3sSettings, paths};
+use crate::settings::K3sSettings;
 use crate::unit::{VendorUnit, find_vendor_unit};
-use crate::{EnvFile, JoinTarget, K3sFlags, UpstreamInstall};
+use crate::{DropIn, EnvFile, Installation, JoinTarget, K3sFlags, Origin, adopted, paths};
 
 /// k3s's steps, in parts so that others can come between them.
 #[derive(Default)]
@@ -43,57 +44,33 @@ pub struct K3sSteps {
     pub node: StepPlan,
 }
 
-/// Steps that make this host a server or an agent.
+/// Returns the steps that make this host a server or an agent node.
 ///
 /// # Errors
-/// When k3s is not on the host and was not given, or systemd does not answer.
+/// Fails if k3s is neither installed nor provided, if systemd does not respond, or if
+/// [`K3sSettings::predict`] fails.
 pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Result<K3sSteps> {
-    let unit = paths::unit(settings.role);
-    let vendor = find_vendor_unit(host, settings.role).await?;
-    let binary = binary_path(source)?;
-    let mut steps = K3sSteps::default();
-    let files = &mut steps.files;
-    files.push(BinaryStep {
-        source: source.clone(),
-        unit: unit.clone(),
-    });
-    if host.systemd.is_running(NETWORK_MANAGER).await? {
-        let text = templates::k3s::NetworkManagerDropIn {}.render()?;
-        files.push(
-            FileStep::new("/etc/NetworkManager/conf.d/90-smartup.conf", text)
-                .read_by(NETWORK_MANAGER),
-        );
-        files.push(ReloadUnitStep {
-            unit: NETWORK_MANAGER.into(),
-        });
-    }
-    let installed = if settings.adopts {
-        UpstreamInstall::find()?.filter(|found| found.role == settings.role)
-    } else {
-        None
+    let present = HostConfig::read(settings.role)?;
+    let config = present.plan(settings)?;
+    let installation = present.installation;
+    let unit = installation.unit.clone();
+    let drop_in = installation.drop_in(DropIn::Config);
+    let mut steps = match installation.origin {
+        Origin::Managed => managed_steps(host, settings, source, installation, &config).await?,
+        Origin::Adopted => adopted_steps(settings, &installation, &config)?,
     };
-    let takes_over = installed.is_some();
-    let env = env_step(settings, vendor.as_ref(), installed.map(|found| found.env));
-    if takes_over {
-        // an agent's unit has the name of the installer's: what it was is read before it goes
-        files.push(TakeOverStep {
-            role: settings.role,
-        });
-        files.push(env);
-    } else {
-        steps.start.push(env);
-    }
-    if vendor.is_none() {
-        let env = paths::env(settings.role);
-        let text = templates::k3s::K3sUnit {
-            role: settings.role.as_str(),
-            binary: &binary.to_string_lossy(),
-            env: &env.to_string_lossy(),
-            docker: settings.runtime == ContainerRuntime::Docker,
+
+    let files = &mut steps.files;
+    if !settings.adopts {
+        if config.drop_in.is_empty() {
+            files.push(RestoreFileStep {
+                path: drop_in,
+                read_by: unit.clone(),
+            });
+        } else {
+            let step = FileStep::new(drop_in, drop_in_text(&config.drop_in));
+            files.push(step.with_mode(0o600).read_by(&unit));
         }
-        .render()?;
-        files
-            .push(FileStep::new(Path::new("/etc/systemd/system").join(&unit), text).read_by(&unit));
     }
     match &settings.images.registries {
         Some(registries) => {
@@ -110,49 +87,127 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         }),
         None => {}
     }
+    if settings.declarative {
+        steps.data.push(ImagesStep {
+            archives: settings.images.archives.clone(),
+            unit,
+        });
+    }
+    if settings.role == Role::Server {
+        let [own, through_vip] = ApiStep::own_then_vip(&settings.join_url(), false);
+        steps.own_api.push(own);
+        steps.vip_api.push(through_vip);
+    }
+    let network = settings.cluster_network(&config.effective);
+    // An adoption restarts k3s with settings that have already worked, so a fresh Lease suffices.
+    let keeps_settings = settings.adopts && Installation::is_adopted();
+    steps.node.push(NodeStep {
+        role: settings.role,
+        version: None,
+        after_outage: false,
+        planned_at: (settings.registered && !keeps_settings).then(Instant::now),
+        external_cni: network.services.contains(&NodeService::ExternalCni),
+    });
+    Ok(steps)
+}
 
-    let data = &mut steps.data;
+/// Returns the steps that only an adopted host has.
+fn adopted_steps(
+    settings: &K3sSettings,
+    installation: &Installation,
+    config: &ConfigPlan,
+) -> Result<K3sSteps> {
+    let mut steps = K3sSteps {
+        start: adopted::start_plan(settings),
+        ..K3sSteps::default()
+    };
+    steps.files.push(installation.record_step()?);
+    if settings.role == Role::Server {
+        let edits = adopted::node_drop_in_plan(settings, config.node_timing);
+        steps.files.append(edits);
+    }
+    Ok(steps)
+}
+
+/// Returns the steps that only a managed host has.
+async fn managed_steps(
+    host: &Host,
+    settings: &K3sSettings,
+    source: &K3sSource,
+    mut installation: Installation,
+    config: &ConfigPlan,
+) -> Result<K3sSteps> {
+    let unit = installation.unit.clone();
+    let vendor = find_vendor_unit(host, settings.role).await?;
+    let binary = binary_path(source)?;
+    // The record must equal the result of the next discovery.
+    let vendor_command = match vendor {
+        Some(_) => host.systemd.unit_command(&unit).await?,
+        None => None,
+    };
+    installation.binary = vendor_command.map_or_else(|| binary.clone(), |command| command.program);
+
+    let mut steps = K3sSteps::default();
+    let files = &mut steps.files;
+    files.push(BinaryStep {
+        source: source.clone(),
+        unit: unit.clone(),
+    });
+    for tool in BUNDLED_TOOLS {
+        let path = Path::new(paths::DEFAULT_BINARY).with_file_name(tool);
+        if which::which(tool).ok().is_none_or(|found| found == path) {
+            files.push(SymlinkStep {
+                path,
+                target: binary.clone(),
+            });
+        }
+    }
+    if host.systemd.is_running(NETWORK_MANAGER).await? {
+        let text = templates::k3s::NetworkManagerDropIn {}.render()?;
+        files.push(
+            FileStep::new("/etc/NetworkManager/conf.d/90-smartup.conf", text)
+                .read_by(NETWORK_MANAGER),
+        );
+        files.push(ReloadUnitStep {
+            unit: NETWORK_MANAGER.into(),
+        });
+    }
+    if vendor.is_none() {
+        let env = paths::env(settings.role);
+        let text = templates::k3s::K3sUnit {
+            role: settings.role.as_str(),
+            binary: &binary.to_string_lossy(),
+            env: &env.to_string_lossy(),
+            docker: settings.runtime == ContainerRuntime::Docker,
+        }
+        .render()?;
+        files
+            .push(FileStep::new(Path::new("/etc/systemd/system").join(&unit), text).read_by(&unit));
+    }
+    files.push(installation.record_step()?);
+
     if settings.runtime == ContainerRuntime::Docker {
-        data.push(UnitStep {
+        steps.data.push(UnitStep {
             unit: "docker.service".into(),
             on_change: OnChange::Restart,
             wait: true,
         });
     }
-    data.push(DataStep);
-    if settings.declarative {
-        data.push(ImagesStep {
-            archives: settings.images.archives.clone(),
-            unit,
-        });
-    }
-    if settings.adopts {
-        steps.start.push(RetireStep {
-            role: settings.role,
-            node_ip: settings.node_ip,
-        });
-    }
+    steps.data.push(DataStep);
+
+    let env = env_step(settings, config.flags.clone(), vendor.as_ref());
+    steps.start.push(env);
     let mut start_unit = StartStep::new(settings.role, settings.node_ip, false);
     if settings.role == Role::Server && !settings.first {
         start_unit.joins = Some(settings.join_target());
+        steps.vote.push(EtcdVoteStep);
     }
     steps.start.push(start_unit);
-    if settings.role == Role::Server {
-        if !settings.first {
-            steps.vote.push(EtcdVoteStep);
-        }
-        let [own, through_vip] = ApiStep::own_then_vip(&settings.join_url(), false);
-        steps.own_api.push(own);
-        steps.vip_api.push(through_vip);
-    }
-    steps.node.push(NodeStep {
-        role: settings.role,
-        version: None,
-        after_outage: false,
-        planned_at: settings.registered.then(Instant::now),
-    });
     Ok(steps)
 }
+
+/// The commands that the k3s binary runs if it is called through a link with that name.
+const BUNDLED_TOOLS: [&str; 3] = ["kubectl", "crictl", "ctr"];
 
 /// Variable of the agents' secret, which all servers must have alike. Without it the servers'
 /// secret lets in agents, and so each of them has it.
@@ -160,48 +215,17 @@ pub const AGENT_TOKEN: &str = "K3S_AGENT_TOKEN";
 
 const NETWORK_MANAGER: &str = "NetworkManager.service";
 
-/// The unit's environment, in the reference's form (7.4.1), mode 0600. Other lines, and flags that
-/// neither smartup nor a cluster's file has set, stay as they are. `installed`: what a new file
-/// begins with.
-fn env_step(
-    settings: &K3sSettings,
-    vendor: Option<&VendorUnit>,
-    installed: Option<EnvFile>,
-) -> FileStep {
-    let (role, settings, vendor) = (settings.role, settings.clone(), vendor.cloned());
-    let installed = installed.map(|env| env.text());
+/// Returns the step for the environment file of a managed unit. Flags that the vendor's unit
+/// already passes are omitted.
+fn env_step(settings: &K3sSettings, mut flags: K3sFlags, vendor: Option<&VendorUnit>) -> FileStep {
+    if let Some(vendor) = vendor {
+        flags.remove_all(&vendor.flags);
+    }
+    let (role, settings) = (settings.role, settings.clone());
     EnvFile::edit_step(role, move |now| {
-        let now = now.or(installed.as_deref());
-        render_environment(now, &settings, vendor.as_ref().map(|v| &v.flags))
+        render_environment(EnvFile::parse(now.unwrap_or_default()), &settings, &flags).text()
     })
     .read_by(paths::unit(role))
-}
-
-fn render_environment(
-    now: Option<&str>,
-    settings: &K3sSettings,
-    vendor: Option<&K3sFlags>,
-) -> String {
-    let mut env = EnvFile::parse(now.unwrap_or_default());
-    let mut flags = settings.flags_in(&env);
-    if let Some(vendor) = vendor {
-        flags.remove_all(vendor);
-    }
-    env.set("K3S_TOKEN", settings.token.expose());
-    if let Some(token) = &settings.agent_token {
-        env.set(AGENT_TOKEN, token.expose());
-    }
-    if settings.first {
-        // with an address to join, k3s would try to join itself
-        env.unset("K3S_URL");
-    } else {
-        env.set("K3S_URL", &settings.join_url());
-    }
-    env.set_flags(&flags);
-    if settings.declarative {
-        env.set_flags_of_file(&settings.flags_of_file(&env));
-    }
-    env.text()
 }
 
 /// Checks that etcd bears it that this server, with this address, stops for a while.
@@ -217,10 +241,15 @@ pub async fn may_stop_here(host: &Host, node_ip: IpAddr) -> Result<()> {
 }
 
 pub(crate) fn check_quorum(host: &Host, node_ip: IpAddr, members: &[MemberState]) -> Result<()> {
+    // The etcd of an adopted or dual-stack server can use another address of the host.
+    let is_local = |member: &MemberState| {
+        let address = member.address.trim_matches(['[', ']']).parse::<IpAddr>();
+        address.is_ok_and(|address| address == node_ip || host.facts.has_address(address))
+    };
     let healthy = members
         .iter()
-        .any(|m| m.address == node_ip.to_string() && !m.learner && m.is_healthy());
-    Quorum::of(members).may_stop(host.facts.node_name()?.as_str(), healthy)
+        .any(|m| is_local(m) && !m.learner && m.is_healthy());
+    Quorum::of(members).may_stop(crate::node_name(&host.facts)?.as_str(), healthy)
 }
 
 /// Time that an etcd has to answer that is busy.
@@ -243,7 +272,7 @@ pub async fn may_depart(host: &Host, node_ip: IpAddr) -> Result<()> {
             Err(error) => error,
         };
         let unit = host.systemd.unit_state(&paths::unit(Role::Server)).await?;
-        if !unit.is_running() || !Path::new(paths::ETCD).exists() {
+        if !unit.is_running() || !paths::etcd().exists() {
             return Ok(());
         }
         if began.elapsed() > BUSY {
@@ -316,7 +345,7 @@ const MADE_BY_K3S: [&str; 15] = [
     "/etc/rancher/node",
     "/etc/rancher",
     "/etc/cni",
-    "/var/lib/rancher/k3s",
+    paths::DEFAULT_DATA,
     "/var/lib/rancher",
     paths::KUBELET,
     "/var/lib/cni",
@@ -340,18 +369,20 @@ impl Step for DataStep {
                 |e| matches!(&e.undo, UndoRecord::Other { component, .. } if component == "k3s"),
             );
         // data that was there before smartup is not smartup's to remove
-        let theirs = Path::new(paths::DATA).join("server/tls").exists()
-            || Path::new(paths::AGENT_CA).exists();
+        let theirs = paths::data().join("server/tls").exists() || paths::agent_ca().exists();
         Ok(if known || theirs {
             StepState::InSync
         } else {
-            StepState::drifted(format!("let k3s create {}", paths::DATA))
+            StepState::drifted(format!("let k3s create {}", paths::data().display()))
         })
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let absent: Vec<&str> = MADE_BY_K3S
+        let data_dir = paths::data().display().to_string();
+        let custom = Some(data_dir.as_str()).filter(|dir| *dir != paths::DEFAULT_DATA);
+        let absent: Vec<&str> = custom
             .into_iter()
+            .chain(MADE_BY_K3S)
             .filter(|p| !Path::new(p).exists())
             .collect();
         // a folder of the kubelet's that is there already, such as a mount point, stays, but not
@@ -362,8 +393,13 @@ impl Step for DataStep {
             .flatten()
             .filter_map(|e| e.file_name().into_string().ok())
             .collect();
-        let present = crate::remove::folder_leaves(Path::new(paths::DATA))?;
-        let data = serde_json::json!({ "absent": absent, "kubelet": kubelet, "present": present });
+        let present = crate::remove::folder_leaves(&paths::data())?;
+        let data = serde_json::json!({
+            "absent": absent,
+            "data_dir": data_dir,
+            "kubelet": kubelet,
+            "present": present,
+        });
         host.journal.record(UndoRecord::Other {
             component: "k3s".into(),
             data,
@@ -373,161 +409,25 @@ impl Step for DataStep {
 
 #[cfg(test)]
 mod tests {
-    use cluster::JoinToken;
+    use engine::FileContent;
 
     use super::*;
-    use crate::settings::tests::settings as server;
-
-    fn settings(first: bool) -> K3sSettings {
-        K3sSettings {
-            runtime: ContainerRuntime::Docker,
-            ..server(Role::Server, first)
-        }
-    }
+    use crate::settings::tests::settings;
 
     #[test]
-    fn the_first_server_in_the_references_form() {
-        insta::assert_snapshot!(render_environment(None, &settings(true), None), @r#"
-        K3S_TOKEN=s3cret
-        K3S_EXTRA_FLAGS="--cluster-init --tls-san=10.0.0.10 --https-listen-port=9443 --node-ip=10.0.0.11 --flannel-iface=eth0 --docker"
-        "#);
-    }
-
-    #[test]
-    fn the_agents_secret_is_set_once_and_stays() {
-        let founder = K3sSettings {
-            agent_token: Some(JoinToken::parse("agents").unwrap()),
-            ..settings(true)
+    fn a_flag_of_the_vendor_unit_is_not_passed_twice() {
+        let vendor = VendorUnit {
+            path: "/usr/lib/systemd/system/k3s-server.service".into(),
+            flags: K3sFlags::parse("--https-listen-port 9443 --docker"),
         };
-        let once = render_environment(None, &founder, None);
-        assert!(once.contains("\nK3S_AGENT_TOKEN=agents\n"), "{once}");
-        assert_eq!(render_environment(Some(&once), &settings(true), None), once);
-    }
-
-    #[test]
-    fn a_joiner_with_a_vendors_unit_passes_nothing_twice() {
-        let vendor = K3sFlags::parse("--https-listen-port 9443 --docker");
-        insta::assert_snapshot!(render_environment(None, &settings(false), Some(&vendor)), @r#"
-        K3S_TOKEN=s3cret
-        K3S_URL=https://10.0.0.10:9443
-        K3S_EXTRA_FLAGS="--tls-san=10.0.0.10 --node-ip=10.0.0.11 --flannel-iface=eth0"
-        "#);
-    }
-
-    #[test]
-    fn a_file_made_by_hand_keeps_what_is_not_ours() {
-        let by_hand = "# proxy\nHTTPS_PROXY=http://p:3128\nK3S_TOKEN=s3cret\nK3S_EXTRA_FLAGS=\"--cluster-init --disable traefik\"\n";
-        let once = render_environment(Some(by_hand), &settings(true), None);
-        assert!(
-            once.starts_with("# proxy\nHTTPS_PROXY=http://p:3128\nK3S_TOKEN=s3cret\n")
-                && once.contains("--disable=traefik"),
-            "{once}"
-        );
-        assert_eq!(render_environment(Some(&once), &settings(true), None), once);
-    }
-
-    #[test]
-    fn a_flag_leaves_with_the_file_that_brought_it() {
-        let flags = |now: &str, args: &str, declarative| {
-            let text = render_environment(
-                Some(now),
-                &K3sSettings {
-                    args: K3sFlags::parse(args),
-                    declarative,
-                    ..settings(false)
-                },
-                None,
-            );
-            let own = settings(false).flags();
-            let mut flags = EnvFile::parse(&text).flags();
-            flags.remove_all(&own);
-            (flags.to_string(), text)
+        let flags = K3sFlags::parse("--tls-san=10.0.0.10 --https-listen-port=9443 --docker");
+        let step = env_step(&settings(Role::Server, false), flags, Some(&vendor));
+        let FileContent::Edited(edit) = step.content else {
+            panic!("the step must keep the existing lines");
         };
-        let (by_hand, text) = flags("K3S_EXTRA_FLAGS=--debug\n", "--disable=traefik", false);
-        assert_eq!(by_hand, "--debug --disable=traefik");
-        let (of_file, text) = flags(&text, "--kubelet-arg=v=1 --flannel-iface=eth1", true);
         assert_eq!(
-            of_file,
-            "--debug --flannel-iface=eth1 --disable=traefik --kubelet-arg=v=1"
-        );
-        assert_eq!(
-            flags(&text, "--kubelet-arg=v=1 --flannel-iface=eth1", true).1,
-            text,
-            "nothing to do"
-        );
-        let (changed, text) = flags(&text, "--kubelet-arg=v=2", true);
-        assert_eq!(changed, "--debug --disable=traefik --kubelet-arg=v=2");
-        assert_eq!(
-            flags(&text, "", false).0,
-            changed,
-            "a run by hand takes nothing away"
-        );
-        let (none, text) = flags(&text, "", true);
-        assert_eq!(none, "--debug --disable=traefik");
-        assert!(!text.contains('#'), "{text}");
-    }
-
-    #[test]
-    fn whether_secrets_are_encrypted_is_decided_when_a_server_joins() {
-        let environment = |now: &str, args: &str, secrets_encryption, registered| {
-            let settings = K3sSettings {
-                args: K3sFlags::parse(args),
-                declarative: true,
-                secrets_encryption,
-                registered,
-                ..settings(false)
-            };
-            render_environment(Some(now), &settings, None)
-        };
-        let flag = "--secrets-encryption";
-        let (on, off) = (
-            environment("", "", Some(true), false),
-            environment("", flag, Some(false), false),
-        );
-        assert!(on.contains(flag), "{on}");
-        assert!(!EnvFile::parse(&off).flags().has(flag), "{off}");
-        assert_eq!(environment(&on, "", None, true), on);
-        assert!(
-            !EnvFile::parse(&environment(&off, flag, None, true))
-                .flags()
-                .has(flag)
-        );
-        // of a cluster's file that says it no more
-        let of_file = environment("", flag, Some(true), false);
-        let flags = EnvFile::parse(&environment(&of_file, "", None, true)).flags();
-        assert!(flags.has(flag), "{flags}");
-    }
-
-    #[test]
-    fn labels_stay_as_the_node_registered_with_them() {
-        let environment = |now: &str, args: &str, registered| {
-            let settings = K3sSettings {
-                args: K3sFlags::parse(args),
-                declarative: true,
-                registered,
-                ..settings(false)
-            };
-            (
-                render_environment(Some(now), &settings, None),
-                settings.idle_flags(&EnvFile::parse(now)).to_string(),
-            )
-        };
-        let (joined, idle) = environment("", "--node-label=disk=ssd --debug", false);
-        assert!(
-            joined.contains("--node-label=disk=ssd") && idle.is_empty(),
-            "{joined}"
-        );
-        for args in ["--debug", "--node-label=disk=ssd --debug"] {
-            assert_eq!(
-                environment(&joined, args, true),
-                (joined.clone(), String::new())
-            );
-        }
-        let new = "--node-label=disk=hdd --node-taint=x=1:NoSchedule";
-        assert_eq!(
-            environment(&joined, &format!("{new} --debug"), true),
-            (joined, new.to_owned()),
-            "k3s is not restarted for nothing"
+            edit(None).unwrap(),
+            "K3S_TOKEN=s3cret\nK3S_URL=https://10.0.0.10:9443\nK3S_EXTRA_FLAGS=--tls-san=10.0.0.10\n"
         );
     }
 }

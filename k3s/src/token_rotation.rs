@@ -7,12 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{JoinToken, Role, TcpPort};
-use engine::{Context as _, ErrorKind, FileStep, Result, replace_file};
+use engine::{Context as _, ErrorKind, Result, StepPlan, replace_file};
 use serde_json::json;
 
 use crate::EnvFile;
+use crate::kept_settings::{KeptValues, token_text};
+use crate::paths;
 use crate::server_api::ServerApi;
-use crate::settings::paths;
 use crate::shared_files::with_agents_password;
 use crate::steps::AGENT_TOKEN;
 
@@ -35,7 +36,7 @@ pub async fn rotate_token(
     if k3s.token().password() == new.password() {
         return Ok(());
     }
-    write_agents_password(Path::new(paths::PASSWD), agents)?;
+    write_agents_password(&paths::passwd(), agents)?;
     let change = json!({ "newToken": new.password() });
     k3s.put("/v1-k3s/token", &change, LIMIT, "rotate the server token")
         .await
@@ -65,13 +66,18 @@ fn write_agents_password(file: &Path, agents: &JoinToken) -> Result<()> {
     .context(&what)
 }
 
-/// The step that writes tokens into the unit's environment: the one with which this host is let in,
-/// and, on a server, the agents' secret. k3s is not restarted by it.
-pub fn token_step(role: Role, token: JoinToken, agent_token: Option<JoinToken>) -> FileStep {
-    EnvFile::edit_step(role, move |now| {
+/// Returns the plan that sets the token of this host and, on a server, the agent token. k3s uses
+/// the tokens after its next restart.
+pub fn token_step(role: Role, token: JoinToken, agent_token: Option<JoinToken>) -> StepPlan {
+    let values = KeptValues {
+        token: Some(token.clone()),
+        agent_token: agent_token.clone(),
+        secrets_encryption: None,
+    };
+    let managed = EnvFile::edit_step(role, move |now| {
         with_tokens(now.unwrap_or_default(), &token, agent_token.as_ref())
-    })
-    .read_by(paths::unit(role))
+    });
+    values.plan(role, managed.read_by(paths::unit(role)))
 }
 
 fn with_tokens(now: &str, token: &JoinToken, agent_token: Option<&JoinToken>) -> String {
@@ -83,15 +89,6 @@ fn with_tokens(now: &str, token: &JoinToken, agent_token: Option<&JoinToken>) ->
         env.set(AGENT_TOKEN, token_text(agents, joins));
     }
     env.text()
-}
-
-/// A token as the environment has it: whole on a host that joins, else the bare secret.
-fn token_text(token: &JoinToken, joins: bool) -> &str {
-    if joins {
-        token.expose()
-    } else {
-        token.password()
-    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use cluster::Role;
 use engine::{Context as _, Host, Result};
 
 use crate::K3sFlags;
-use crate::settings::paths;
+use crate::paths;
 
 /// A unit that a package ships: used as it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,31 +38,6 @@ pub fn is_foreign(host: &Host, path: &Path) -> bool {
     path.exists() && !host.journal.has_written(path)
 }
 
-/// The program that a role's unit runs; None when there is no unit.
-///
-/// # Errors
-/// When systemd does not answer, or the unit cannot be read.
-pub async fn unit_program(host: &Host, role: Role) -> Result<Option<PathBuf>> {
-    let Some(path) = host.systemd.unit_file(&paths::unit(role)).await? else {
-        return Ok(None);
-    };
-    let text = std::fs::read_to_string(&path).context(format!("cannot read {}", path.display()))?;
-    Ok(exec_program(&text))
-}
-
-/// The program in a unit's `ExecStart`, without the signs that systemd allows before it
-/// (systemd.service(5)).
-pub(crate) fn exec_program(unit: &str) -> Option<PathBuf> {
-    let line = unit
-        .lines()
-        .rev()
-        .find_map(|l| l.trim().strip_prefix("ExecStart="))?;
-    line.trim_start_matches(['-', '@', ':', '+', '!'])
-        .split_whitespace()
-        .next()
-        .map(PathBuf::from)
-}
-
 /// The flags in a unit's `ExecStart`, continued lines joined, variables left out.
 pub(crate) fn exec_flags(unit: &str) -> K3sFlags {
     let joined = unit.replace("\\\n", " ");
@@ -82,15 +57,6 @@ pub(crate) fn exec_flags(unit: &str) -> K3sFlags {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reads_a_units_program() {
-        assert_eq!(
-            exec_program("[Service]\nExecStart=-/usr/bin/k3s server \\\n --docker\n"),
-            Some("/usr/bin/k3s".into())
-        );
-        assert_eq!(exec_program("[Service]\nType=notify\n"), None);
-    }
 
     #[test]
     fn reads_a_vendors_flags() {

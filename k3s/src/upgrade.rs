@@ -19,7 +19,6 @@ use engine::{
 use crate::binary::{BinaryStep, download_source, forget_download, source_version, version_of};
 use crate::control_groups::kubelet_starts;
 use crate::deprecated_apis::removed_apis_in_use;
-use crate::env_file::EnvFile;
 use crate::etcd;
 use crate::etcd_downgrade::{
     EndDowngradeStep, forget_etcd_version, keep_etcd_version, lower_cluster_version,
@@ -28,12 +27,11 @@ use crate::ready::{api_client, list_nodes, server_version};
 use crate::removed_arguments::removed_arguments;
 use crate::restart::ready_plan;
 use crate::role_flags::unknown_flags;
-use crate::settings::paths;
 use crate::skew::{
     ComparableVersion, RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
 };
 use crate::steps::{StartStep, check_quorum};
-use crate::{K3sFlags, unit};
+use crate::{Installation, K3sFlags, effective_settings, paths};
 
 /// The version that shall run here, and what must be known of this host for it.
 #[derive(Debug, Clone)]
@@ -74,6 +72,11 @@ fn previous_binary() -> PathBuf {
     kept_path("k3s-before-upgrade")
 }
 
+/// Returns true if both paths exist and resolve to the same file.
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    fs::canonicalize(a).is_ok_and(|a| fs::canonicalize(b).is_ok_and(|b| a == b))
+}
+
 impl K3sUpgrade {
     fn binary_step(&self) -> BinaryStep {
         BinaryStep {
@@ -93,7 +96,7 @@ impl K3sUpgrade {
     /// True if the k3s that comes is of another minor version than the one that is here; false
     /// where that one does not run.
     pub async fn changes_minor(&self) -> bool {
-        let now = version_of(Path::new(paths::BINARY)).await;
+        let now = version_of(&paths::binary()).await;
         let now: Option<ComparableVersion> = now.and_then(|v| v.parse().ok());
         now.is_some_and(|now| now.minor() != self.version.minor())
     }
@@ -118,16 +121,13 @@ impl K3sUpgrade {
     /// # Errors
     /// Refused with the rule that forbids it; failed when the cluster cannot be asked.
     pub async fn check_allowed(&self, host: &Host, ordered: bool) -> Result<()> {
-        match unit::unit_program(host, self.role).await? {
-            Some(program)
-                if fs::canonicalize(&program)
-                    .is_ok_and(|p| fs::canonicalize(paths::BINARY).is_ok_and(|ours| ours == p)) => {
-            }
-            Some(program) => {
+        match Installation::current().filter(|k3s| k3s.role == self.role) {
+            Some(k3s) if is_same_file(&k3s.binary, &paths::binary()) => {}
+            Some(k3s) => {
                 return Err(Error::refused(format!(
                     "cannot upgrade k3s: {} runs {}, which smartup does not manage",
-                    paths::unit(self.role),
-                    program.display()
+                    k3s.unit,
+                    k3s.binary.display()
                 ))
                 .hint("upgrade k3s with the package manager that installed the binary"));
             }
@@ -142,19 +142,22 @@ impl K3sUpgrade {
         if !self.replaces_binary(host).await? {
             return Ok(());
         }
-        let flags = EnvFile::of_unit(self.role).flags();
+        let flags = effective_settings(self.role)?.flags();
         kubelet_starts(&self.version, &flags)?;
         self.refuse_unknown(&removed_arguments(&self.version, &flags))?;
-        let name = host.facts.node_name()?.to_string();
+        let name = crate::node_name(&host.facts)?.to_string();
         match self.role {
             Role::Server => {
-                let client = api_client(paths::kubeconfig(self.role), Some(&self.url)).await?;
+                let client = api_client(&paths::kubeconfig(self.role), Some(&self.url)).await?;
                 let all = ask_patiently(async || list_nodes(&client).await).await?;
                 let running: Vec<RunningNode> = all
                     .iter()
                     .map(RunningNode::try_from)
                     .collect::<Result<_>>()?;
                 may_change_server(&name, &self.version, &running)?;
+                if crate::Installation::of_role(self.role).uses_sqlite() {
+                    return Ok(());
+                }
                 let members = etcd::etcd_members().await?;
                 may_change_etcd(&self.version, &members).or_else(|error| {
                     // A member that is down reports no version. The risk to quorum matters more.
@@ -163,10 +166,13 @@ impl K3sUpgrade {
                 })
             }
             Role::Agent => {
-                let now = version_of(Path::new(paths::BINARY)).await;
+                let now = version_of(&paths::binary()).await;
                 let now: ComparableVersion = now
                     .ok_or_else(|| {
-                        Error::failed(format!("cannot determine the version of {}", paths::BINARY))
+                        Error::failed(format!(
+                            "cannot determine the version of {}",
+                            paths::binary().display()
+                        ))
                     })?
                     .parse()?;
                 let server = if ordered {
@@ -222,8 +228,14 @@ impl K3sUpgrade {
 
     /// Checks that the new k3s still knows the flags that are set here.
     async fn takes_the_flags(&self, k3s: &Path) -> Result<()> {
-        let flags = EnvFile::of_unit(self.role).flags();
-        self.refuse_unknown(&unknown_flags(k3s, self.role, &flags).await?)
+        let flags = effective_settings(self.role)?.flags();
+        let mut removed = unknown_flags(k3s, self.role, &flags).await?;
+        // A server ignores unknown config keys, so a key that the installed k3s does not know
+        // either is harmless. If the installed k3s cannot be queried, every unknown key counts.
+        if let Ok(ignored) = unknown_flags(&paths::binary(), self.role, &removed).await {
+            removed.remove_all(&ignored);
+        }
+        self.refuse_unknown(&removed)
     }
 
     fn refuse_unknown(&self, gone: &K3sFlags) -> Result<()> {
@@ -231,9 +243,11 @@ impl K3sUpgrade {
             return Ok(());
         }
         let hint = format!(
-            "remove the unsupported flags from cluster.yaml, and from {} on each host. The \
+            "remove the unsupported settings from cluster.yaml. On each host, also remove the \
+             settings from {}, its drop-ins, and the environment and command line of {}. The \
              installed k3s is unchanged",
-            paths::env(self.role).display()
+            paths::config_file().display(),
+            paths::unit(self.role)
         );
         let what = format!("k3s {} no longer supports {gone}", self.version);
         Err(Error::refused(what).hint(hint))
@@ -380,7 +394,7 @@ impl Step for ReplaceStep {
         if !self.upgrade.replaces_binary(host).await? {
             return Ok(StepState::InSync);
         }
-        let now = version_of(Path::new(paths::BINARY))
+        let now = version_of(&paths::binary())
             .await
             .unwrap_or_else(|| "(unknown version)".into());
         Ok(StepState::drifted(format!(
@@ -394,7 +408,7 @@ impl Step for ReplaceStep {
             keep_etcd_version().await?;
         }
         // one that is kept already is the last one that worked
-        keep_copy(Path::new(paths::BINARY), &previous_binary())?;
+        keep_copy(&paths::binary(), &previous_binary())?;
         self.upgrade.binary_step().apply(host).await
     }
 }
@@ -411,7 +425,7 @@ impl Step for RollbackStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let right = same_content(&previous_binary(), Path::new(paths::BINARY))?;
+        let right = same_content(&previous_binary(), &paths::binary())?;
         Ok(if right {
             StepState::InSync
         } else {
@@ -423,7 +437,7 @@ impl Step for RollbackStep {
         install_file(
             host,
             &previous_binary(),
-            Path::new(paths::BINARY),
+            &paths::binary(),
             0o755,
             &self.unit,
         )
@@ -464,7 +478,7 @@ pub async fn version_to_upgrade(
     if !paths::ca(role).exists() {
         return None;
     }
-    let installed = version_of(Path::new(paths::BINARY)).await?.parse().ok()?;
+    let installed = version_of(&paths::binary()).await?.parse().ok()?;
     needs_upgrade(&installed, target, previous_binary().exists()).then_some(installed)
 }
 
@@ -488,7 +502,7 @@ pub async fn another_version(role: Role, source: &K3sSource) -> Option<Preflight
         return None;
     }
     let wanted = source_version(source).await?;
-    let installed = version_of(Path::new(paths::BINARY))
+    let installed = version_of(&paths::binary())
         .await
         .filter(|installed| *installed != wanted)?;
     let error = version_change_error(&installed, &wanted);

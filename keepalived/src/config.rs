@@ -22,10 +22,6 @@ pub mod paths {
     pub const UNIT: &str = "keepalived.service";
     /// Drop-in with what that unit lacks.
     pub const DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/10-smartup.conf";
-    /// The unit of a k3s server.
-    pub const K3S_UNIT: &str = "k3s-server.service";
-    /// Drop-in that makes that unit tell keepalived.
-    pub const K3S_DROP_IN: &str = "/etc/systemd/system/k3s-server.service.d/10-smartup-vip.conf";
     /// The folder of the state file; a name that SELinux's policy gives to keepalived.
     pub const STATE_FOLDER: &str = "/run/keepalived-smartup";
     /// 0 = k3s runs and is ready, 1 = it does not. On a tmpfs: absent after a boot.
@@ -45,9 +41,23 @@ pub struct KeepalivedSettings {
     pub port: TcpPort,
     /// VRRP settings, on which all servers agree.
     pub vrrp: VrrpSettings,
+    /// The unit that runs the k3s server, for example `k3s-server.service`.
+    pub k3s_unit: String,
+    /// The directory `server/tls` in the data directory of k3s. The health check reads its client
+    /// certificate from this directory.
+    pub k3s_tls_dir: PathBuf,
 }
 
 impl KeepalivedSettings {
+    /// Returns the path of the drop-in with which the k3s unit reports its state to keepalived.
+    pub(crate) fn k3s_drop_in_path(&self) -> PathBuf {
+        format!(
+            "/etc/systemd/system/{}.d/10-smartup-vip.conf",
+            self.k3s_unit
+        )
+        .into()
+    }
+
     /// Renders `keepalived.conf` in the syntax of `release`.
     pub(crate) fn render_config(&self, release: KeepalivedRelease) -> Result<String> {
         self.render_config_with_paths(release, paths::CHECK, paths::STATE)
@@ -119,6 +129,7 @@ impl KeepalivedSettings {
     pub(crate) fn check_script(&self) -> Result<String> {
         CheckScript {
             port: self.port.get(),
+            tls_dir: &self.k3s_tls_dir.to_string_lossy().replace('\'', r"'\''"),
         }
         .render()
         .map_err(Error::from)
@@ -173,6 +184,8 @@ pub(crate) mod tests {
             node,
             port: TcpPort::API,
             vrrp,
+            k3s_unit: "k3s-server.service".into(),
+            k3s_tls_dir: "/var/lib/rancher/k3s/server/tls".into(),
         }
     }
 

@@ -17,6 +17,7 @@ mod existing;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod holder;
+mod learn;
 mod preflight;
 mod steps;
 mod version;
@@ -25,6 +26,7 @@ mod wire_checks;
 
 pub use config::{KeepalivedSettings, paths};
 pub use holder::{VipHolders, find_vip_holder, find_vip_holders};
+pub use learn::learn_vrrp;
 pub use preflight::{by_hand, preflight, wire_preflight};
 pub use steps::plan;
 pub use wire_checks::{WireObservation, check_wire};

@@ -12,7 +12,7 @@ use crate::config::paths;
 use crate::existing::{ExistingConfig, examine_config, parse_vrrp_settings};
 use crate::version::{self, KeepalivedRelease};
 use crate::wire::{HeardRouter, ProbePace};
-use crate::wire_checks::{WireObservation, check_wire};
+use crate::wire_checks::{MIGRATION_HINT, WireObservation, check_wire, for_existing_server};
 use crate::{KeepalivedSettings, wire};
 
 /// Routers announce each second by default, so a little more than a second hears them all; longer
@@ -75,6 +75,16 @@ pub async fn wire_preflight(
     settings: &KeepalivedSettings,
     joining: bool,
 ) -> Vec<PreflightFinding> {
+    let is_takeover = settings.k3s_tls_dir.join("server-ca.crt").exists()
+        && !host.journal.has_written(Path::new(paths::CONFIG));
+    let check = |seen: &WireObservation| {
+        let found = check_wire(settings, joining, seen);
+        if is_takeover {
+            for_existing_server(found)
+        } else {
+            found
+        }
+    };
     match takes_part(host, settings).await {
         Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
         Ok(true) => vec![PreflightFinding::ok(
@@ -84,13 +94,13 @@ pub async fn wire_preflight(
         Ok(false) => match observe_wire(host, settings, joining).await {
             // the VIP may just have been on its way from one server to another: only who is there
             // twice is a stranger
-            Ok(seen) if joining && has_refusal(&check_wire(settings, joining, &seen)) => {
+            Ok(seen) if joining && has_refusal(&check(&seen)) => {
                 observe_wire(host, settings, joining).await.map_or_else(
                     |e| vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
-                    |seen| check_wire(settings, joining, &seen),
+                    |seen| check(&seen),
                 )
             }
-            Ok(seen) => check_wire(settings, joining, &seen),
+            Ok(seen) => check(&seen),
             Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
         },
     }
@@ -199,6 +209,14 @@ pub(crate) fn check_replaceable(
         {
             Ok(())
         }
+        ExistingConfig::SameVip(name) if parse_vrrp_settings(&text).is_none() => {
+            let what = format!(
+                "{} already configures this VIP, with VRRP settings that smartup does not support, \
+                 such as version 2 without a password (vrrp_instance {name})",
+                paths::CONFIG
+            );
+            Err(Error::refused(what).hint(MIGRATION_HINT))
+        }
         ExistingConfig::SameVip(name) => {
             let what = format!(
                 "{} already configures this VIP, with VRRP settings that differ from the \
@@ -216,10 +234,11 @@ pub(crate) fn check_replaceable(
                 paths::CONFIG,
                 names.join(", ")
             );
-            Err(Error::refused(what).hint(
-                "use a different host as the server, or first move the other service and its \
-                 keepalived configuration off this host",
-            ))
+            Err(Error::refused(what).hint(format!(
+                "use a different host as the server, or move the other service and its keepalived \
+                 configuration off this host. If keepalived also serves the Kubernetes API, \
+                 {MIGRATION_HINT}"
+            )))
         }
     }
 }

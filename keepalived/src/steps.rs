@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -31,14 +31,19 @@ const ADDRESS_PROTOCOL: &str = "18\tkeepalived\t# added by keepalived\n";
 pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     let (mut plan, mut start) = (StepPlan::default(), StepPlan::default());
     plan.push(FileStep::new(paths::CHECK, settings.check_script()?).with_mode(0o755));
-    plan.push(FileStep::new(paths::K3S_DROP_IN, k3s_drop_in()?));
+    plan.push(FileStep::new(settings.k3s_drop_in_path(), k3s_drop_in()?));
     plan.push(FileStep::new(paths::DROP_IN, drop_in()?));
     plan.push(FileStep::new(paths::ADDRESS_PROTOCOL, ADDRESS_PROTOCOL));
     plan.push(ConfigStep {
         settings: settings.clone(),
     });
-    plan.push(DropInsStep);
-    plan.push(StateFileStep);
+    plan.push(DropInsStep {
+        k3s_unit: settings.k3s_unit.clone(),
+        k3s_drop_in: settings.k3s_drop_in_path(),
+    });
+    plan.push(StateFileStep {
+        k3s_unit: settings.k3s_unit.clone(),
+    });
     start.push(UnitStep {
         unit: paths::UNIT.into(),
         on_change: OnChange::Reload,
@@ -148,7 +153,10 @@ fn mask_password(line: &str) -> String {
 }
 
 /// systemd has read the drop-ins. It does not restart k3s for one.
-struct DropInsStep;
+struct DropInsStep {
+    k3s_unit: String,
+    k3s_drop_in: PathBuf,
+}
 
 #[async_trait(?Send)]
 impl Step for DropInsStep {
@@ -159,10 +167,10 @@ impl Step for DropInsStep {
     async fn check(&self, host: &Host) -> Result<StepState> {
         let mut changes = Vec::new();
         for (unit, drop_in) in [
-            (paths::UNIT, paths::DROP_IN),
-            (paths::K3S_UNIT, paths::K3S_DROP_IN),
+            (paths::UNIT, Path::new(paths::DROP_IN)),
+            (self.k3s_unit.as_str(), self.k3s_drop_in.as_path()),
         ] {
-            let (state, drop_in) = (host.systemd.unit_state(unit).await?, Path::new(drop_in));
+            let state = host.systemd.unit_state(unit).await?;
             let unread =
                 state.exists() && drop_in.exists() && !state.drop_ins.iter().any(|d| d == drop_in);
             if state.stale || unread {
@@ -179,12 +187,14 @@ impl Step for DropInsStep {
 
 /// The state file says the truth where a unit runs already that began without its drop-in.
 /// Otherwise the units write it.
-struct StateFileStep;
+struct StateFileStep {
+    k3s_unit: String,
+}
 
 impl StateFileStep {
-    async fn wanted_state(host: &Host) -> Result<Option<&'static str>> {
+    async fn wanted_state(&self, host: &Host) -> Result<Option<&'static str>> {
         let path = Path::new(paths::STATE);
-        if host.systemd.active_state(paths::K3S_UNIT).await? == "active" {
+        if host.systemd.active_state(&self.k3s_unit).await? == "active" {
             let right = read_optional(path)?.is_some_and(|f| f.content.trim_ascii() == b"0");
             return Ok((!right).then_some("0\n"));
         }
@@ -200,7 +210,7 @@ impl Step for StateFileStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        Ok(match Self::wanted_state(host).await? {
+        Ok(match self.wanted_state(host).await? {
             None => StepState::InSync,
             Some("0\n") => StepState::drifted(format!("mark k3s as running in {}", paths::STATE)),
             Some(_) => StepState::drifted(format!("mark k3s as not running in {}", paths::STATE)),
@@ -208,7 +218,7 @@ impl Step for StateFileStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let Some(text) = Self::wanted_state(host).await? else {
+        let Some(text) = self.wanted_state(host).await? else {
             return Ok(());
         };
         let folder = Path::new(paths::STATE_FOLDER);
@@ -250,6 +260,23 @@ mod tests {
                 .collect::<std::collections::BTreeSet<_>>()
                 .len(),
             names.len()
+        );
+    }
+
+    #[test]
+    fn the_plan_follows_a_custom_unit_and_data_directory() {
+        let custom = KeepalivedSettings {
+            k3s_unit: "k3s.service".into(),
+            k3s_tls_dir: "/srv/bob's k3s/server/tls".into(),
+            ..settings(false, None, &[])
+        };
+        let (files, _) = plan(&custom).unwrap();
+        let drop_in = "/etc/systemd/system/k3s.service.d/10-smartup-vip.conf";
+        assert!(files.0.iter().any(|step| step.name().ends_with(drop_in)));
+        let script = custom.check_script().unwrap();
+        assert!(
+            script.contains(r"tls='/srv/bob'\''s k3s/server/tls'"),
+            "{script}"
         );
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use cluster::{PreflightCheck, VrrpVersion};
-use engine::{Error, HostOption, PreflightFinding};
+use engine::{CheckVerdict, Error, HostOption, PreflightFinding};
 
 use crate::KeepalivedSettings;
 use crate::wire::{AddressClaim, ClaimKind, HeardRouter, MacAddress, VrrpAdvert};
@@ -43,6 +43,26 @@ pub fn check_wire(
     found.push(router_id(settings, &others));
     if joining {
         found.push(vrrp_match(settings, &ours));
+    }
+    found
+}
+
+/// The hint for a cluster whose VIP another tool manages.
+pub(crate) const MIGRATION_HINT: &str = "first migrate the existing VIP setup (for example \
+    kube-vip or keepalived) as described in docs/guides/adopt.md";
+
+/// Adapts the findings of [`check_wire`] to a server that smartup is about to take over. The cluster
+/// of such a server has no join token, and normally no server that advertises the VIP.
+pub(crate) fn for_existing_server(mut found: Vec<PreflightFinding>) -> Vec<PreflightFinding> {
+    found.retain(|f| f.check != PreflightCheck::VrrpMatch || f.verdict != CheckVerdict::Warn);
+    for finding in &mut found {
+        if finding.verdict == CheckVerdict::Fail && finding.check != PreflightCheck::RouterId {
+            finding.hint = Some(format!(
+                "choose an unused address as the VIP, or {MIGRATION_HINT}. If smartup already \
+                 manages the VIP on another server, check that VRRP traffic from that server \
+                 reaches this host"
+            ));
+        }
     }
     found
 }
@@ -232,12 +252,10 @@ fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> Preflight
         if wrong_password {
             what.push_str("; the VRRP password differs");
         }
-        let hint = format!(
-            "to avoid a split brain, use the VRRP settings of the cluster: run `smartup apply` \
-             with all servers in cluster.yaml, or join with a token from `smartup token create \
-             --role server`. If the cluster was installed without smartup, run `smartup init \
-             --vip {vip}` on the first server before you create the token"
-        );
+        let hint = "to avoid a split brain, use the VRRP settings of the cluster: run `smartup \
+            apply` with all servers in cluster.yaml, or join with a token from `smartup token \
+            create --role server`. If the cluster was installed without smartup, run `smartup \
+            join` with --vip, and pass the keepalived password with --auth-pass-file";
         return PreflightFinding::fail(PreflightCheck::VrrpMatch, &Error::refused(what).hint(hint));
     }
     if ours.is_empty() {
@@ -309,7 +327,7 @@ fn join_routers(heard: &[&HeardRouter]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use engine::{CheckVerdict, ErrorKind};
+    use engine::ErrorKind;
     use proptest::prelude::*;
 
     use super::*;
@@ -641,8 +659,22 @@ mod tests {
             let found = check_wire(&v3, true, &seen);
             refused(&found, "vrrp-match", said);
             let hint = of(&found, "vrrp-match").hint.as_deref().unwrap();
-            assert!(hint.contains("smartup init --vip 10.0.0.10"), "{hint}");
+            assert!(hint.contains("--auth-pass-file"), "{hint}");
         }
+    }
+
+    #[test]
+    fn an_existing_server_is_referred_to_the_migration() {
+        let check = |seen: &WireObservation| {
+            for_existing_server(check_wire(&settings(false, None, &[]), true, seen))
+        };
+        all_ok(&check(&WireObservation::default()));
+        let found = check(&WireObservation {
+            claims: vec![answers(12)],
+            ..WireObservation::default()
+        });
+        let hint = of(&found, "vip").hint.as_deref().unwrap();
+        assert!(hint.contains("adopt.md") && !hint.contains("multicast"));
     }
 
     #[test]

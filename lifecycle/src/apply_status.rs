@@ -15,7 +15,7 @@ const NAME: &str = "smartup-apply";
 
 /// The `ConfigMap`s of its namespace, as this server's administrator sees them.
 async fn config_maps() -> Result<Api<ConfigMap>> {
-    let client = k3s::api_client(k3s::paths::kubeconfig(Role::Server), None).await?;
+    let client = k3s::api_client(&k3s::paths::kubeconfig(Role::Server), None).await?;
     Ok(Api::namespaced(client, NAMESPACE))
 }
 

@@ -39,7 +39,7 @@ pub async fn acquire_cluster_lease(
     doing: &str,
 ) -> Result<ClusterLease> {
     let holder = LeaseHolder {
-        host: host.facts.node_name()?.to_string(),
+        host: k3s::node_name(&host.facts)?.to_string(),
         pid: std::process::id(),
         doing: doing.to_owned(),
     };
@@ -57,7 +57,7 @@ pub async fn hand_over_vip(host: &Host, membership: &Membership) -> Result<()> {
     host.systemd.stop_unit(keepalived::paths::UNIT).await?;
     let (kubeconfig, url) = (k3s::paths::kubeconfig(Role::Server), membership.api_url());
     host.wait_for("VIP", "another server to take over the VIP", async || {
-        Ok(match k3s::check_api(kubeconfig, &url).await {
+        Ok(match k3s::check_api(&kubeconfig, &url).await {
             Ok(()) => engine::ProbeResult::Done(()),
             Err(e) => engine::ProbeResult::still_missing(e.chain()),
         })
@@ -147,7 +147,7 @@ impl<'a> Disruption<'a> {
         membership: &'a Membership,
         doing: &str,
     ) -> Result<Self> {
-        let name = host.facts.node_name()?.to_string();
+        let name = k3s::node_name(&host.facts)?.to_string();
         Self::begin_beside(host, membership, doing, &name).await
     }
 
@@ -159,8 +159,12 @@ impl<'a> Disruption<'a> {
         updating: &str,
     ) -> Result<Self> {
         let lease = if membership.role == Role::Server {
-            let url = membership.api_url();
-            let client = admin_client(Some(&url)).await?;
+            // Before an adoption has started keepalived, the VIP may not exist.
+            let lacks_vip = k3s::Installation::is_adopted()
+                && membership.runs_api()
+                && !host.systemd.is_running(keepalived::paths::UNIT).await?;
+            let url = (!lacks_vip).then(|| membership.api_url());
+            let client = admin_client(url.as_deref()).await?;
             Some(acquire_server_lease(host, &client, doing, updating).await?)
         } else {
             None
@@ -214,7 +218,7 @@ impl<'a> Disruption<'a> {
             return Ok(Self::without_lease(membership));
         }
         let restarts_k3s = will_affect(host, parts, &k3s_unit).await?;
-        if !restarts_k3s && !will_affect(host, parts, keepalived::paths::UNIT).await? {
+        if !restarts_k3s && !reloads_keepalived(host, parts).await? {
             return Ok(Self::without_lease(membership));
         }
         let disruption = Self::begin_where_running(host, membership, "restarting k3s").await?;
@@ -283,6 +287,18 @@ impl<'a> Disruption<'a> {
         }
         done.and_then(|done| started.map(|()| done))
     }
+}
+
+/// Returns true if the setup will start or restart the k3s server, or reload keepalived.
+pub(crate) async fn is_disruptive(host: &Host, parts: &SetupParts) -> Result<bool> {
+    let k3s_unit = k3s::paths::unit(Role::Server);
+    Ok(will_affect(host, parts, &k3s_unit).await? || reloads_keepalived(host, parts).await?)
+}
+
+/// Returns true if the setup will reload a running keepalived. Starting keepalived disrupts nothing.
+async fn reloads_keepalived(host: &Host, parts: &SetupParts) -> Result<bool> {
+    let unit = keepalived::paths::UNIT;
+    Ok(host.systemd.is_running(unit).await? && will_affect(host, parts, unit).await?)
 }
 
 /// Returns true if a step of the setup will restart or reload `unit`.

@@ -2,7 +2,7 @@
 
 use cluster::{PreflightCheck, Role};
 use engine::{Error, HostOption, PreflightFinding, Result};
-use k3s::{ClusterSettings, EnvFile, K3sSettings, SettingDifference, UpstreamInstall};
+use k3s::{ClusterSettings, K3sSettings, SettingDifference, effective_settings};
 
 use crate::membership::Membership;
 
@@ -15,13 +15,14 @@ pub(crate) fn settings_differences(
     if requested.role == Role::Agent {
         return Ok((None, Vec::new()));
     }
-    let adopted = requested.adopts.then(UpstreamInstall::find).transpose()?;
-    let env = (adopted.flatten()).map_or_else(|| EnvFile::of_unit(Role::Server), |found| found.env);
-    let settings = ClusterSettings::from_flags(&requested.flags_in(&env));
+    let settings = ClusterSettings::from_flags(&requested.predict()?.flags());
     let differences = match saved.and_then(|saved| saved.cluster_settings.as_ref()) {
         _ if !requested.registered => Vec::new(),
         Some(recorded) => recorded.differences(&settings),
-        None => ClusterSettings::from_flags(&env.flags()).differences(&settings),
+        None => {
+            let present = effective_settings(Role::Server)?.flags();
+            ClusterSettings::from_flags(&present).differences(&settings)
+        }
     };
     Ok((Some(settings), differences))
 }

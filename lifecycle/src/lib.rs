@@ -17,6 +17,8 @@ mod node_filter;
 pub mod node_removal;
 pub mod operator_image;
 pub mod operator_install;
+pub mod payload;
+mod planned_installation;
 mod program_copy;
 pub mod reset;
 pub mod restart;

@@ -1,11 +1,12 @@
 //! Membership of this host in its cluster, as smartup remembers it between runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use cluster::{
-    AgeRecipient, ContainerRuntime, InterfaceName, NodeName, NodeService, Role, TcpPort, Vip,
+    AgeRecipient, ContainerRuntime, InterfaceName, K3sConfig, NodeName, NodeService, Role, TcpPort,
+    Vip,
 };
 use engine::{Error, FileStep, Host, HostFacts, Result, read_optional};
 use firewall::FirewallRules;
@@ -113,9 +114,10 @@ impl Membership {
     /// Returns the node name.
     ///
     /// # Errors
-    /// Refuses if the hostname has changed since the node joined.
+    /// Refuses if the hostname or the k3s setting `node-name` has changed the name since the node
+    /// joined.
     pub fn node_name(&self, facts: &HostFacts) -> Result<NodeName> {
-        let current = facts.node_name()?;
+        let current = k3s::node_name(facts)?;
         check_node_name(self.node_name.as_ref(), &current).map(|()| current)
     }
 
@@ -192,7 +194,7 @@ impl Membership {
     pub fn k3s_settings(
         &self,
         token: cluster::JoinToken,
-        args: k3s::K3sFlags,
+        config: K3sConfig,
         declarative: bool,
     ) -> k3s::K3sSettings {
         k3s::K3sSettings {
@@ -209,13 +211,27 @@ impl Membership {
             runtime: self.runtime,
             etcd: None,
             secrets_encryption: None,
-            args,
+            config,
+            env: BTreeMap::new(),
             declarative,
-            left_out: k3s::K3sFlags::default(),
+            addresses: Vec::new(),
+            network: (!self.networks.is_empty()).then(|| self.network()),
             adopts: false,
+            adds_vip_san: false,
             registered: false,
         }
     }
+}
+
+/// Returns the global addresses of the node's interface, without the VIP.
+pub(crate) fn node_addresses(facts: &HostFacts, settings: &k3s::K3sSettings) -> Vec<IpAddr> {
+    facts
+        .links
+        .iter()
+        .filter(|link| link.name == settings.interface)
+        .flat_map(|link| link.addrs.iter().map(IpNet::addr))
+        .filter(|address| *address != settings.vip.addr())
+        .collect()
 }
 
 /// Returns the hash of the CA that k3s uses on this host, also if smartup did not set up k3s.
@@ -223,8 +239,8 @@ pub(crate) fn host_ca() -> Result<Option<String>> {
     Ok(ca_hash(Role::Server)?.or(ca_hash(Role::Agent)?))
 }
 
-/// Checks that a member's hostname still gives the `recorded` node name. After a change, k3s would
-/// register a second Node at its next start.
+/// Checks that a member still has the `recorded` node name. After a change, k3s would register a
+/// second Node at its next start.
 ///
 /// # Errors
 /// Refuses if the names differ.
@@ -232,18 +248,19 @@ pub fn check_node_name(recorded: Option<&NodeName>, current: &NodeName) -> Resul
     let Some(recorded) = recorded.filter(|name| *name != current) else {
         return Ok(());
     };
-    let what = format!("this host joined as node {recorded}, but its hostname is now {current}");
+    let what = format!("this host joined as node {recorded}, but its node name is now {current}");
     Err(Error::refused(what).hint(format!(
-        "run `hostnamectl set-hostname {recorded}` on the host, because a node cannot be renamed \
-         while it is in the cluster. If `kubectl get nodes` already lists {current}, also (1) \
-         restart k3s on the host, (2) run `smartup remove --local {current}` on a server"
+        "run `hostnamectl set-hostname {recorded}` on the host, or set the k3s setting \
+         `node-name` to {recorded}. A node cannot be renamed while it is in the cluster. If \
+         `kubectl get nodes` already lists {current}, also (1) restart k3s on the host, (2) \
+         run `smartup remove --local {current}` on a server"
     )))
 }
 
 /// Returns the SHA-256 of the CA certificate that k3s uses in `role`.
 pub(crate) fn ca_hash(role: Role) -> Result<Option<String>> {
     // The copy on an agent node can have an additional line break.
-    Ok(engine::read_optional(k3s::paths::ca(role))?
+    Ok(engine::read_optional(&k3s::paths::ca(role))?
         .map(|file| engine::encode_hex(&Sha256::digest(file.content.trim_ascii()))))
 }
 

@@ -1,8 +1,8 @@
 //! The unit that keeps others than nodes away from what only nodes need, and what it runs.
 
-use std::path::Path;
 use std::time::Duration;
 
+use cluster::NodeService;
 use engine::{Host, HostFacts, OnChange, Result, StepPlan, UnitStep};
 use firewall::NodeFilter;
 use futures::StreamExt as _;
@@ -56,7 +56,7 @@ pub async fn follow_nodes() -> Result<()> {
     let servers: Vec<IpNet> = link.into_iter().flat_map(|l| l.addrs.clone()).collect();
     let mut loaded = None;
     loop {
-        let kubeconfig = Path::new(k3s::paths::AGENT_KUBECONFIG);
+        let kubeconfig = &k3s::paths::agent_kubeconfig();
         match k3s::watch_node_addresses(kubeconfig).await {
             Ok(changes) => {
                 let mut changes = std::pin::pin!(changes);
@@ -67,6 +67,7 @@ pub async fn follow_nodes() -> Result<()> {
                         nodes,
                         pods: membership.networks.clone(),
                         servers: servers.clone(),
+                        flannel: !membership.services.contains(&NodeService::ExternalCni),
                     };
                     if loaded.as_ref() != Some(&filter) {
                         filter.load().await?;

@@ -141,7 +141,7 @@ fn name_to_remove(
         (None, Some(member)) => member.name.clone(),
         (None, None) => return Ok(None),
     };
-    if name == host.facts.node_name()?.as_str() {
+    if name == k3s::node_name(&host.facts)?.as_str() {
         return Err(Error::invalid(format!(
             "cannot remove {name}: the command is running on that node"
         ))
@@ -238,7 +238,7 @@ async fn wait_until_stale(host: &Host, client: &Client, called: &[String]) -> Re
         "the old node to become NotReady",
         async || {
             let (node, member) = find_node(client, called).await?;
-            if !node.is_some_and(|n| n.is_ready()) && member.is_none_or(|m| m.status.is_none()) {
+            if !node.is_some_and(|n| n.is_running()) && member.is_none_or(|m| m.status.is_none()) {
                 return Ok(ProbeResult::Done(()));
             }
             if started.elapsed() > NODE_MISSED {
@@ -259,8 +259,8 @@ async fn wait_until_stale(host: &Host, client: &Client, called: &[String]) -> Re
 /// True if neither etcd nor Kubernetes hears of a server; None while only etcd misses it.
 fn is_dead(node: Option<&NodeInfo>, member: Option<&MemberState>) -> Option<bool> {
     let is_silent = member.is_some_and(|member| member.status.is_none());
-    let is_ready = node.is_some_and(|node| node.ready == "True");
-    (!(is_silent && is_ready)).then_some(is_silent)
+    let is_running = node.is_some_and(NodeInfo::is_running);
+    (!(is_silent && is_running)).then_some(is_silent)
 }
 
 /// Says what would come of the removal of nodes, one after the other, from a server that stays.

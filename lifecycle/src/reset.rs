@@ -2,14 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use cluster::Role;
 use engine::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
+use k3s::{HandBack, Installation};
 use serde::{Deserialize, Serialize};
 
 use crate::disruption::Disruption;
 use crate::membership::Membership;
 use crate::token_rotation;
+
+/// The time that k3s has to become healthy after a failed adoption is rolled back.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The purpose of a reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,9 +66,14 @@ pub(crate) async fn preview_reset(
     if mode == ResetMode::KeepQuorum {
         check_departure(host).await?;
     }
+    let is_removed =
+        (mode == ResetMode::Removed && Membership::load()?.is_some()) || removal_marker().exists();
+    let existing = existing_k3s(host)?.filter(|_| !is_removed);
+    let options = undo_options(packages, existing.as_ref());
     let entries = host.journal.entries();
-    let mut changes = describe_reverts(entries.iter().map(|entry| &entry.undo), packages);
-    if (mode == ResetMode::Removed && Membership::load()?.is_some()) || removal_marker().exists() {
+    let records = entries.iter().map(|entry| &entry.undo);
+    let mut changes = describe_reverts(records.filter(|record| !options.keeps(record)), packages);
+    if is_removed {
         changes.push("stop k3s and delete its credentials".into());
     }
     Ok(changes)
@@ -95,10 +105,7 @@ pub(crate) fn record_removal(host: &Host) -> Result<()> {
     let Some(membership) = Membership::load()? else {
         return Ok(());
     };
-    let journal_covers_data = (host.journal.entries().iter()).any(
-        |entry| matches!(&entry.undo, UndoRecord::Other { component, .. } if component == "k3s"),
-    );
-    if !journal_covers_data {
+    if !journal_covers_data(host) {
         let tokens = serde_json::to_vec(&k3s::known_tokens(membership.role));
         engine::write_atomically(
             &removal_marker(),
@@ -109,11 +116,29 @@ pub(crate) fn record_removal(host: &Host) -> Result<()> {
     Membership::forget()
 }
 
+/// True if smartup created the data of k3s on this host, so that a reset deletes the data.
+fn journal_covers_data(host: &Host) -> bool {
+    host.journal.entries().iter().any(
+        |entry| matches!(&entry.undo, UndoRecord::Other { component, .. } if component == "k3s"),
+    )
+}
+
+/// Returns the state of a k3s whose data outlives a reset, if this host has such a k3s.
+fn existing_k3s(host: &Host) -> Result<Option<HandBack>> {
+    if journal_covers_data(host) {
+        return Ok(None);
+    }
+    HandBack::prepare()
+}
+
 /// Checks that the other servers go on without this one.
 ///
 /// # Errors
 /// Refused, with the sum, where they do not, or nobody can tell.
 pub async fn check_departure(host: &Host) -> Result<()> {
+    if Installation::of_role(Role::Server).uses_sqlite() {
+        return Ok(());
+    }
     match Membership::load()? {
         Some(member) if member.role == Role::Server => {
             k3s::may_depart(host, member.node_ip).await.map_err(|e| {
@@ -146,17 +171,88 @@ pub(crate) async fn undo_changes(
     }
     token_rotation::finish_rotation()?;
     let Some(marker) = engine::read_optional(&removal_marker())? else {
-        return undo_journal(host, packages, true).await;
+        return undo_and_hand_back(host, packages).await;
     };
     let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
         .context(format!("cannot parse {}", removal_marker().display()))?;
     k3s::stop_all_units(host).await?;
-    let mut undone = undo_journal(host, packages, false).await?;
-    undone.push(k3s::erase_credentials(&tokens).await?);
+    let mut undone = undo_journal(host, undo_options(packages, None)).await?;
+    undone.push(k3s::erase_credentials(host, &tokens).await?);
     engine::remove_file(&removal_marker())?;
     // This call deletes the state directory, which is now empty.
     host.journal.clear()?;
     Ok(undone)
+}
+
+/// Undoes the journal. A k3s that existed before smartup keeps its binary and its current tokens.
+async fn undo_and_hand_back(host: &Host, packages: bool) -> Result<Vec<UndoneChange>> {
+    let Some(existing) = existing_k3s(host)? else {
+        return undo_journal(host, undo_options(packages, None)).await;
+    };
+    let had_vip = host
+        .journal
+        .has_written(Path::new(keepalived::paths::CONFIG));
+    let undone = undo_journal(host, undo_options(packages, Some(&existing))).await;
+    // A failed undo can already have restored the old tokens.
+    let kept = existing.keep_settings();
+    let mut undone = undone?;
+    undone.extend(kept?);
+    if had_vip {
+        reload_restored_keepalived(host).await?;
+    }
+    undone.extend(existing.restart_if_changed(host).await?);
+    Ok(undone)
+}
+
+/// Reverts a failed adoption, and restarts k3s unless k3s is healthy. Installed packages and the
+/// changes of the operator are kept. The caller must hold the host lock.
+///
+/// # Errors
+/// Fails if a change cannot be reverted, or if k3s is not healthy within 5 minutes.
+pub(crate) async fn roll_back_adoption(host: &mut Host) -> Result<()> {
+    host.deadline = Instant::now() + ROLLBACK_TIMEOUT;
+    let existing = HandBack::prepare()?;
+    let had_vip = host
+        .journal
+        .has_written(Path::new(keepalived::paths::CONFIG));
+    let mut kept = host.journal.entries();
+    kept.retain(|entry| {
+        matches!(&entry.undo, UndoRecord::Other { component, .. } if is_of_operator(component))
+    });
+    let options = undo_options(false, existing.as_ref());
+    engine::undo_all(host, options, async |host, by, data| {
+        if is_of_operator(by) {
+            Ok(UndoneChange::left_in_place(by))
+        } else {
+            undo_other(host, by, data).await
+        }
+    })
+    .await?;
+    for entry in kept {
+        host.journal.record(entry.undo)?;
+    }
+    if had_vip {
+        reload_restored_keepalived(host).await?;
+    }
+    match existing {
+        Some(existing) => existing.restart_unless_healthy(host).await,
+        None => Ok(()),
+    }
+}
+
+/// True for the changes that `enable-updates` and the operator can make before an adoption.
+fn is_of_operator(component: &str) -> bool {
+    component == operator::image::BY || component == operator::auto_updates::BY
+}
+
+/// Reloads a keepalived that ran before smartup. Otherwise, keepalived would keep running smartup's
+/// health check, which no longer exists, and would release the VIP.
+async fn reload_restored_keepalived(host: &Host) -> Result<()> {
+    let unit = keepalived::paths::UNIT;
+    if host.systemd.active_state(unit).await? == "active" {
+        host.systemd.reload_unit(unit).await?;
+    }
+    Ok(())
 }
 
 fn require_root(host: &Host) -> Result<()> {
@@ -166,16 +262,25 @@ fn require_root(host: &Host) -> Result<()> {
     Ok(())
 }
 
-async fn undo_journal(
-    host: &Host,
-    packages: bool,
-    restart_replaced_units: bool,
-) -> Result<Vec<UndoneChange>> {
-    let options = UndoOptions {
+fn undo_options(packages: bool, existing: Option<&HandBack>) -> UndoOptions {
+    UndoOptions {
+        keep: existing.map(HandBack::kept_files).unwrap_or_default(),
+        keep_unit: existing.and_then(HandBack::kept_unit),
         packages,
-        restart_replaced_units,
-    };
-    engine::undo_all(host, options, async |host, by, data| match by {
+    }
+}
+
+async fn undo_journal(host: &Host, options: UndoOptions) -> Result<Vec<UndoneChange>> {
+    k3s::restore::remove_rejoin_drop_in(host).await?;
+    engine::undo_all(host, options, async |host, by, data| {
+        undo_other(host, by, data).await
+    })
+    .await
+}
+
+/// Reverts a change that the component `by` has recorded.
+async fn undo_other(host: &Host, by: &str, data: &serde_json::Value) -> Result<UndoneChange> {
+    match by {
         firewall::BY => firewall::undo_change(host, data).await,
         "k3s" => k3s::undo_k3s(host, data).await,
         k3s::ImagesStep::BY => k3s::ImagesStep::remove_archives(),
@@ -185,8 +290,7 @@ async fn undo_journal(
             "smartup's change record on this host contains an unknown type of change: {other}"
         ))
         .hint("run the command with the newer smartup version that set up this host")),
-    })
-    .await
+    }
 }
 
 /// A change of the journal, in words.
@@ -195,10 +299,9 @@ pub fn describe_change(undo: &UndoRecord) -> String {
         UndoRecord::File { path, .. } | UndoRecord::Installed { path, .. } => {
             format!("file {}", path.display())
         }
+        UndoRecord::Symlink { path, .. } => format!("symbolic link {}", path.display()),
         UndoRecord::Directory { path } => format!("directory {}", path.display()),
-        UndoRecord::Unit { unit, .. } | UndoRecord::ReplacedUnit { unit } => {
-            format!("unit {unit}")
-        }
+        UndoRecord::Unit { unit, .. } => format!("unit {unit}"),
         UndoRecord::Sysctl { key, .. } => format!("sysctl {key}"),
         UndoRecord::Module { module } => format!("kernel module {module}"),
         UndoRecord::Package { package } => {

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{Error, Host, Result, StepPlan, remove_file, run_plans, write_atomically};
+use engine::{Error, Host, Result, remove_file, run_plans, write_atomically};
 use fleet::protocol::WireSecret;
 use k3s::SecretsEncryption;
 use serde::{Deserialize, Serialize};
@@ -33,9 +33,7 @@ pub(crate) async fn prepare(host: &Host, key: Option<&WireSecret>) -> Result<()>
     if SecretsEncryption::of_this_server()? == SecretsEncryption::Off {
         k3s::prepare_secrets_encryption(key.map(|key| key.0.as_str()))?;
     }
-    let mut plan = StepPlan::default();
-    plan.push(k3s::secrets_encryption_step());
-    run_plans(host, &[&plan]).await
+    run_plans(host, &[&k3s::secrets_encryption_step()]).await
 }
 
 pub(crate) fn finish() -> Result<()> {

@@ -1,12 +1,12 @@
 //! Setup of a host as a part of a cluster: its settings, the checks, and the steps in their order.
 //! The same for the commands on a host and for `smartup node`.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
 use cluster::{
-    AuthPass, EtcdTiming, HostOptions, JoinTicket, JoinToken, K3sSource, K3sVersion,
-    PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
+    AuthPass, EtcdTiming, HostOptions, HostPayload, JoinTicket, JoinToken, K3sConfig, K3sSource,
+    K3sVersion, PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
 };
 use engine::{
     CheckVerdict, Error, ErrorReason, FileStep, Host, ModulesStep, PackageStep, PreflightFinding,
@@ -14,13 +14,18 @@ use engine::{
 };
 use fleet::protocol::VrrpWire;
 use fleet::snapshot::ScheduleWire;
-use k3s::{AGENT_TOKEN, ClusterPreflight, EnvFile, ImageSources, K3sFlags};
+use k3s::{AGENT_TOKEN, ClusterPreflight, EnvFile, ImageSources, Installation, K3sFlags};
 use operator::image::ImageStep;
 
 use crate::immutable::{check_cluster_settings, settings_differences};
-use crate::membership::Membership;
+use crate::membership::{Membership, node_addresses};
 use crate::node_filter::node_filter_plan;
 use crate::operator_image::operator_image_if_possible;
+use crate::payload::payload_plan;
+pub use crate::planned_installation::plan_installation;
+use crate::planned_installation::{
+    api_port, is_adopting, make_planned_current, node_address, present_token,
+};
 use crate::snapshot::{SnapshotTokensStep, schedule_plan};
 
 /// Request for what a host shall become.
@@ -45,6 +50,10 @@ pub struct SetupRequest {
     pub cluster_k3s: Option<K3sVersion>,
     /// Sources of k3s's images.
     pub images: ImageSources,
+    /// The variables, files and manifests from cluster.yaml. Ignored unless `declarative`.
+    pub payload: HostPayload,
+    /// True if this adopted server restarts to add the VIP to the certificate of the cluster.
+    pub adds_vip_san: bool,
     /// True if this is all that is wanted, as it is in a cluster's file. Otherwise the flags, the
     /// recipients, and `firewall: false`, of earlier runs go on to count.
     pub declarative: bool,
@@ -112,8 +121,7 @@ impl VrrpChoice {
 pub struct HostSetup {
     /// Membership that is written down.
     pub membership: Membership,
-    /// k3s's; its flags are the user's new ones only, since those that are there are kept by the
-    /// step itself.
+    /// The settings of k3s.
     pub k3s: k3s::K3sSettings,
     /// True if the token is still to come; until then `k3s` holds a random one that is nowhere
     /// valid.
@@ -125,6 +133,11 @@ pub struct HostSetup {
     source: K3sSource,
     keepalived: Option<keepalived::KeepalivedSettings>,
     snapshot_schedule: Option<ScheduleWire>,
+    payload: HostPayload,
+    /// True if the firewall is not smartup's, but smartup still allows VRRP in firewalld.
+    allows_vrrp: bool,
+    /// True if the cluster reported another network after the host was prepared.
+    network_changed: bool,
 }
 
 /// The steps in their order. Between two parts a caller may do something else.
@@ -166,14 +179,24 @@ impl HostSetup {
     /// # Errors
     /// When what is wanted cannot be, or contradicts what the host's cluster has.
     pub async fn resolve(host: &Host, wanted: SetupRequest) -> Result<Self> {
-        let options = wanted.options;
+        let mut options = wanted.options;
+        Installation::load_unused_unit(&host.systemd, options.role).await?;
+        make_planned_current(&options, &wanted.payload, wanted.declarative)?;
+        let (adopted, adopting) = (Installation::is_adopted(), is_adopting(&options));
+        let declarative = wanted.declarative && !adopting;
+        // `adopt` changes no k3s setting, but an agent node needs the network of the servers.
+        let config = options.k3s_config.clone();
+        if adopting {
+            options.k3s_config = K3sConfig::default();
+        }
         let saved = Membership::load()?;
-        let port = options
-            .port
-            .or(saved.as_ref().map(|s| s.port))
-            .unwrap_or(TcpPort::API);
+        let port = api_port(&options, saved.as_ref())?;
         let here = existing_vrrp_settings(host, saved.as_ref(), options.vip)?;
-        let vrrp = match options.role {
+        let learns_vrrp = matches!(wanted.vrrp, VrrpChoice::Own { .. })
+            && here.is_none()
+            && !wanted.first
+            && !wanted.declarative;
+        let mut vrrp = match options.role {
             Role::Server if !options.witness => Some(wanted.vrrp.settle(
                 here.clone(),
                 saved.is_none() || !wanted.declarative,
@@ -188,10 +211,7 @@ impl HostSetup {
         if let (Some(old), Some(new)) = (&here, &vrrp) {
             check_vrrp_agrees(old, new)?;
         }
-        let node_ip = options.node_ip.or(saved
-            .as_ref()
-            .map(|s| s.node_ip)
-            .filter(|a| host.facts.has_address(*a)));
+        let node_ip = node_address(&host.facts, &options, saved.as_ref(), declarative)?;
         let (interface, own) =
             host.facts
                 .place_vip(options.vip, options.interface.as_ref(), node_ip)?;
@@ -200,6 +220,11 @@ impl HostSetup {
             saved.check_address(Some(own.addr()))?;
         }
         let placed = options.vip.place_in_subnet(&own)?;
+        if let Some(vrrp) = vrrp.as_mut().filter(|_| learns_vrrp)
+            && let Some(heard) = keepalived::learn_vrrp(&interface, options.vip.addr()).await
+        {
+            (vrrp.router_id, vrrp.advert) = heard;
+        }
         // the token of a joiner that k3s never took may be another cluster's
         let keeps = wanted.first || has_joined(options.role);
         let present = if keeps {
@@ -214,7 +239,7 @@ impl HostSetup {
         } else {
             wanted.token.or(present)
         };
-        let awaits_ticket = known.is_none() && !wanted.first;
+        let awaits_ticket = known.is_none() && !wanted.first && !adopted;
         if options.role == Role::Server
             && known.as_ref().is_some_and(|t| t.bootstrap_id().is_some())
         {
@@ -227,6 +252,9 @@ impl HostSetup {
             ));
         }
         let token = known.map_or_else(generate_token, Ok)?;
+        let earlier = saved.as_ref().filter(|_| !wanted.declarative);
+        let earlier_firewall = earlier.map(|saved| saved.firewall);
+        let uses_docker = adopted && k3s::effective_settings(options.role)?.is_true("docker");
         let mut membership = Membership {
             role: options.role,
             witness: options.witness,
@@ -234,17 +262,18 @@ impl HostSetup {
             vip: placed.to_string().parse()?,
             port,
             interface: interface.clone(),
-            node_name: host.facts.node_name().ok(),
+            node_name: k3s::node_name(&host.facts).ok(),
             cluster_settings: None,
             node_ip: own.addr(),
             runtime: options
                 .runtime
                 .or(saved.as_ref().map(|s| s.runtime))
+                .or(uses_docker.then_some(cluster::ContainerRuntime::Docker))
                 .unwrap_or_default(),
-            firewall: options.firewall
-                && (wanted.declarative || saved.as_ref().is_none_or(|s| s.firewall)),
-            networks: Vec::new(),
-            services: BTreeSet::new(),
+            firewall: options.firewall.or(earlier_firewall).unwrap_or(!adopted)
+                && earlier_firewall != Some(false),
+            networks: saved.iter().flat_map(|s| s.networks.clone()).collect(),
+            services: saved.iter().flat_map(|s| s.services.clone()).collect(),
             vrrp: vrrp.as_ref().map(VrrpWire::from_settings),
             snapshot_recipients: match &saved {
                 _ if options.role == Role::Agent => Vec::new(),
@@ -252,13 +281,17 @@ impl HostSetup {
                 _ => options.snapshot_recipients,
             },
         };
-        let mut k3s = membership.k3s_settings(
-            token,
-            options.k3s_args.into_iter().collect(),
-            wanted.declarative,
-        );
-        k3s.adopts = options.adopts;
-        k3s.images = wanted.images;
+        let mut k3s = membership.k3s_settings(token, config, declarative);
+        k3s.take_network_keys();
+        if adopting {
+            k3s.config = K3sConfig::default();
+        } else {
+            k3s.env = wanted.payload.env_values();
+            k3s.images = wanted.images;
+        }
+        k3s.addresses = node_addresses(&host.facts, &k3s);
+        k3s.adopts = adopting;
+        k3s.adds_vip_san = wanted.adds_vip_san;
         k3s.etcd = wanted.etcd;
         k3s.registered = has_joined(options.role);
         k3s.agent_token = wanted.agent_token.filter(|_| !k3s.registered);
@@ -269,25 +302,25 @@ impl HostSetup {
             k3s.agent_token = Some(generate_token()?);
         }
         if wanted.first && !k3s.registered {
+            let (own, key) = (k3s::effective_settings(options.role)?, "secrets-encryption");
             k3s.secrets_encryption = options
                 .secrets_encryption
-                .or(k3s.args.secrets_encryption())
+                .or(k3s.requested_encryption())
+                .or(own.value(key).map(|_| own.is_true(key)))
                 .or(Some(true));
         }
         let (cluster_settings, changed_settings) = settings_differences(saved.as_ref(), &k3s)?;
         membership.cluster_settings = cluster_settings;
-        // an agent was told by a server, and has no flags that say it
-        let told = saved.filter(|_| options.role == Role::Agent && !k3s.args.say_network());
-        membership.set_network(told.map_or_else(
-            || k3s.network(&EnvFile::of_unit(options.role)),
-            |saved| saved.network(),
-        ));
+        membership.set_network(k3s.cluster_network(&k3s.predict()?));
+        let allows_vrrp = options.firewall.is_none() && adopted && membership.runs_api();
         let keepalived = vrrp.map(|vrrp| keepalived::KeepalivedSettings {
             vip: placed,
             interface,
             node: own.addr(),
             port,
             vrrp,
+            k3s_unit: k3s::paths::unit(Role::Server),
+            k3s_tls_dir: k3s::paths::server_certificates(),
         });
         Ok(Self {
             membership,
@@ -298,49 +331,56 @@ impl HostSetup {
             source: options.k3s,
             keepalived,
             snapshot_schedule: wanted.snapshot_schedule,
+            payload: wanted.payload,
+            allows_vrrp,
+            network_changed: false,
         })
     }
 
-    /// Leaves out the flags that k3s does not take in this role, as the very k3s says that will run
-    /// here; a release is downloaded for that. In a plan they stay where that k3s is not here yet.
-    /// It is asked only for flags that it does not run with.
+    /// Validates the user's settings with the k3s that will run, and drops the settings of the
+    /// other role. A new node downloads the release for that purpose. A `plan` downloads nothing,
+    /// and skips the validation if the binary is not on the host.
     ///
     /// # Errors
-    /// Invalid when k3s knows a flag in no role; failed when it cannot be downloaded.
+    /// Returns `Invalid` if k3s knows a key in neither role. Returns `Refused` if a config file of
+    /// an agent node has a key that the agent does not accept. Fails if the download fails.
     pub async fn leave_out_flags(&mut self, host: &Host, plan: bool) -> Result<()> {
+        let adopted = Installation::is_adopted();
         let role = self.membership.role;
-        let idle = self.k3s.idle_flags(&EnvFile::of_unit(role));
-        for flag in idle.iter() {
-            let hint = if K3sFlags::from_iter([flag]).secrets_encryption().is_some() {
-                "set `secretsEncryption: true` in cluster.yaml to enable encryption on all \
-                 servers together"
-            } else {
-                "set `labels` and `taints` in cluster.yaml, or use `kubectl label node` and \
-                 `kubectl taint node`"
-            };
-            host.reporter.warn(
-                format!("{flag} is ignored because the node has already joined the cluster"),
-                Some(hint.into()),
-            );
-        }
-        let mut new = self.k3s.args.clone();
-        new.remove_all(&idle);
-        if host.systemd.active_state(&k3s::paths::unit(role)).await? == "active" {
-            new.remove_all(&EnvFile::of_unit(role).flags());
-        }
-        if new.is_empty() {
-            return Ok(());
-        }
-        if !plan {
-            self.source = k3s::download_source(host, &self.source).await?;
-        }
-        if let Some(program) = k3s::source_program(&self.source).await {
-            let left_out = k3s::flags_of_the_other_role(&program, role, &new).await;
-            if left_out.is_err() {
-                k3s::forget_download()?;
+        let checks_files = role == Role::Agent
+            && !adopted
+            && !Installation::of_role(role).sources()?.files.is_empty();
+        if checks_files || !self.k3s.config.is_empty() {
+            // A setup never changes the version of a member, so the installed binary can decide.
+            let uses_installed = adopted
+                || (self.k3s.registered && k3s::source_version(&K3sSource::Host).await.is_some());
+            if !plan && !uses_installed {
+                self.source = k3s::download_source(host, &self.source).await?;
             }
-            self.k3s.left_out = left_out?;
-            self.k3s.args.remove_all(&self.k3s.left_out);
+            let source = if uses_installed {
+                &K3sSource::Host
+            } else {
+                &self.source
+            };
+            if let Some(program) = k3s::source_program(source).await {
+                let validated = self.validate_config(&program, checks_files).await;
+                if validated.is_err() {
+                    k3s::forget_download()?;
+                }
+                validated?;
+            }
+        }
+        self.k3s.report_warnings(host)
+    }
+
+    async fn validate_config(&mut self, program: &Path, checks_files: bool) -> Result<()> {
+        if checks_files {
+            k3s::check_agent_files(program).await?;
+        }
+        let flags = K3sFlags::from_iter(self.k3s.config.to_flags());
+        let foreign = k3s::flags_of_the_other_role(program, self.membership.role, &flags).await?;
+        for (name, _) in foreign.iter().filter_map(|flag| flag.split_once('=')) {
+            self.k3s.config.remove(name.trim_start_matches('-'));
         }
         Ok(())
     }
@@ -351,7 +391,8 @@ impl HostSetup {
     /// # Errors
     /// When systemd does not answer; what a check finds is in its finding.
     pub async fn preflight(&mut self, host: &Host) -> Result<PreflightReport> {
-        let mut checks = PreflightReport(host_checks(host, self.membership.node_ip));
+        let node_name = k3s::node_name(&host.facts);
+        let mut checks = PreflightReport(host_checks(host, self.membership.node_ip, node_name));
         checks.0.push(check_token_unchanged(&self.k3s));
         checks.0.push(check_no_pending_restore()?);
         checks
@@ -359,6 +400,8 @@ impl HostSetup {
             .extend(check_cluster_settings(&self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
         let rules = self.membership.firewall_rules();
+        let unit = k3s::paths::unit(self.membership.role);
+        let kubelet_runs = Installation::is_adopted() && host.systemd.is_running(&unit).await?;
         // side by side: one of them listens to the wire
         let (of_k3s, of_version, of_groups, of_firewall, of_keepalived, of_cluster) = tokio::join!(
             k3s::preflight(host, &self.k3s),
@@ -384,7 +427,7 @@ impl HostSetup {
             of_k3s?
                 .into_iter()
                 .chain(of_version)
-                .chain(of_groups)
+                .chain(of_groups.filter(|_| !kubelet_runs))
                 .chain(of_firewall)
                 .chain(of_keepalived)
                 .chain(of_cluster),
@@ -427,7 +470,10 @@ impl HostSetup {
     /// As [`HostSetup::preflight`].
     pub async fn cluster_preflight(&mut self, host: &Host) -> Result<PreflightReport> {
         let found = self.examine_cluster(host).await?;
-        Ok(PreflightReport(self.take_over(found)))
+        let prepared = self.membership.network();
+        let findings = self.take_over(found);
+        self.network_changed = self.membership.network() != prepared;
+        Ok(PreflightReport(findings))
     }
 
     /// Takes over what the cluster said of itself; the findings are left.
@@ -435,6 +481,7 @@ impl HostSetup {
         self.k3s.agent_token = self.k3s.agent_token.take().or(found.agent_token);
         self.k3s.secrets_encryption = self.k3s.secrets_encryption.or(found.secrets_encryption);
         if let Some(network) = found.network {
+            self.k3s.network = Some(network.clone());
             self.membership.set_network(network);
         }
         found.findings
@@ -514,12 +561,14 @@ impl HostSetup {
                 unit: None,
             });
         }
-        prepare.append(kernel_plan(self.membership.node_ip.is_ipv6())?);
+        let installation = Installation::of_role(self.membership.role);
+        let adopted = Installation::is_adopted();
+        if !adopted {
+            prepare.append(kernel_plan(self.uses_ipv6())?);
+        }
         prepare.push(self.membership.write_step()?);
         prepare.append(k3s.files);
-        if self.membership.firewall {
-            prepare.append(firewall::plan(&self.membership.firewall_rules()));
-        }
+        prepare.append(self.firewall_plan(host).await?);
         let (vip_files, vip_start) = self
             .keepalived
             .as_ref()
@@ -528,19 +577,27 @@ impl HostSetup {
             .unwrap_or_default();
         prepare.append(vip_files);
         let mut image = StepPlan::default();
-        if let Some(operator) = operator_image_if_possible()? {
+        if !adopted && let Some(operator) = operator_image_if_possible()? {
             image.push(ImageStep {
                 image: operator,
                 runtime: self.membership.runtime,
             });
         }
         prepare.append(k3s.data);
+        prepare.append(self.payload_plan(host).await?);
         // k3s imports it while it waits to be let in; the first server has time later, while the
         // others join
         if !self.membership.first && !self.k3s.registered {
             prepare.append(std::mem::take(&mut image));
         }
         let (mut start, mut api) = (StepPlan::default(), k3s.own_api);
+        if self.network_changed {
+            // The preparation has already run, so repeat the steps that depend on the network.
+            start.append(kernel_plan(self.uses_ipv6())?);
+            start.push(self.membership.write_step()?);
+            start.append(self.firewall_plan(host).await?);
+            start.append(self.payload_plan(host).await?);
+        }
         if self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await? {
             // it has to know its new checks before k3s restarts, or it keeps the VIP of an API that
             // is away
@@ -556,7 +613,9 @@ impl HostSetup {
         }
         api.append(k3s.vip_api);
         let mut node = k3s.node;
-        if self.membership.role == Role::Server {
+        // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
+        let stays_on_sqlite = self.k3s.adopts && installation.uses_sqlite();
+        if self.membership.role == Role::Server && !stays_on_sqlite {
             node.push(SnapshotTokensStep {
                 recipients: self.membership.snapshot_recipients.clone(),
             });
@@ -574,6 +633,31 @@ impl HostSetup {
             api,
             node,
         })
+    }
+
+    /// True if the node or a network of the cluster uses IPv6.
+    fn uses_ipv6(&self) -> bool {
+        let mut networks = self.membership.networks.iter();
+        self.membership.node_ip.is_ipv6() || networks.any(|network| network.addr().is_ipv6())
+    }
+
+    async fn firewall_plan(&self, host: &Host) -> Result<StepPlan> {
+        let rules = self.membership.firewall_rules();
+        if self.membership.firewall {
+            Ok(firewall::plan(&rules))
+        } else if self.allows_vrrp {
+            firewall::vrrp_plan(host, &rules).await
+        } else {
+            Ok(StepPlan::default())
+        }
+    }
+
+    async fn payload_plan(&self, host: &Host) -> Result<StepPlan> {
+        if self.k3s.declarative {
+            payload_plan(host, &self.membership, &self.payload).await
+        } else {
+            Ok(StepPlan::default())
+        }
     }
 }
 
@@ -668,17 +752,9 @@ pub(crate) fn generate_token() -> Result<JoinToken> {
     JoinToken::generate().map_err(|e| Error::failed("cannot generate a random token").because(e))
 }
 
-/// The token that the unit's environment holds already.
-fn present_token(role: Role) -> Result<Option<JoinToken>> {
-    match EnvFile::of_unit(role).get("K3S_TOKEN") {
-        Some(token) if !token.is_empty() => Ok(Some(JoinToken::parse(&token)?)),
-        _ => Ok(None),
-    }
-}
-
 /// k3s takes another token on an initialised server without a word, and then the servers disagree.
 fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
-    let present = std::fs::read_to_string(k3s::paths::NODE_TOKEN)
+    let present = std::fs::read_to_string(k3s::paths::node_token())
         .ok()
         .and_then(|t| JoinToken::parse(&t).ok());
     match present {

@@ -36,7 +36,9 @@ pub struct StatusReport {
     vip: VipState,
     api: ApiState,
     nodes: MaybeKnown<Vec<NodeInfo>>,
-    etcd: MaybeKnown<Vec<k3s::MemberState>>,
+    /// `None` on a server whose datastore is SQLite.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etcd: Option<MaybeKnown<Vec<k3s::MemberState>>>,
     /// On a server, the last change of the file that `apply --watch` follows; None = none does.
     #[serde(skip_serializing_if = "Option::is_none")]
     apply: Option<MaybeKnown<ApplyStatus>>,
@@ -156,16 +158,17 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
         .map(VrrpWire::to_settings)
         .transpose()?;
     let url = membership.api_url();
-    let kubeconfig = k3s::paths::kubeconfig(membership.role);
+    let kubeconfig = &k3s::paths::kubeconfig(membership.role);
     let (nodes, api, etcd, apply, firewall, holder) = tokio::join!(
         async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await },
         k3s::check_api(kubeconfig, &url),
         async {
             match membership.role {
-                Role::Server => k3s::etcd_members().await,
-                Role::Agent => Err(Error::failed(
+                Role::Server if k3s::Installation::of_role(Role::Server).uses_sqlite() => None,
+                Role::Server => Some(k3s::etcd_members().await),
+                Role::Agent => Some(Err(Error::failed(
                     "the etcd status is available only on servers",
-                )),
+                ))),
             }
         },
         async {
@@ -217,7 +220,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     }
     Ok(StatusReport {
         host: ThisHost {
-            name: host.facts.node_name()?.to_string(),
+            name: k3s::node_name(&host.facts)?.to_string(),
             role: membership.role,
             witness: membership.witness,
             address: membership.node_ip,
@@ -244,7 +247,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
             },
         },
         nodes: MaybeKnown::of(nodes),
-        etcd: MaybeKnown::of(etcd),
+        etcd: etcd.map(MaybeKnown::of),
         apply: apply.transpose().map(MaybeKnown::of),
     })
 }
@@ -309,10 +312,14 @@ fn cluster_in_words(report: &StatusReport) -> String {
         ),
     });
     match etcd {
-        MaybeKnown::No { unknown } => {
+        None => text.extend([
+            String::new(),
+            "ETCD    not used (the datastore is SQLite)".to_owned(),
+        ]),
+        Some(MaybeKnown::No { unknown }) => {
             text.extend([String::new(), format!("ETCD    unknown: {unknown}")]);
         }
-        MaybeKnown::Yes(members) => {
+        Some(MaybeKnown::Yes(members)) => {
             let rows = members
                 .iter()
                 .map(|m| {

@@ -1,9 +1,10 @@
 //! Tickets: the lines with which new hosts join the cluster of this server.
 
+use std::path::Path;
+
 use cluster::{JoinToken, K3sSource, Role};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::JoinTickets;
-use k3s::{AGENT_TOKEN, EnvFile};
 
 use crate::membership::Membership;
 
@@ -14,9 +15,9 @@ with keepalived, first run `smartup init --vip VIP` on its first server, which k
 the VRRP settings";
 
 /// Token of this server's k3s, from one of its files.
-fn read_token(path: &str) -> Result<JoinToken> {
+fn read_token(path: &Path) -> Result<JoinToken> {
     let text = std::fs::read_to_string(path)
-        .context(format!("cannot read {path}"))
+        .context(format!("cannot read {}", path.display()))
         .map_err(|e| {
             e.hint("wait until k3s is ready (see `smartup status --local`), and try again")
         })?;
@@ -30,13 +31,14 @@ fn read_token(path: &str) -> Result<JoinToken> {
 /// When k3s is not ready here, or this server's VRRP settings are not known.
 pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster::JoinTicket> {
     let token = match role {
-        Role::Server => read_token(k3s::paths::NODE_TOKEN)?,
+        Role::Server => read_token(&k3s::paths::node_token())?,
         Role::Agent => match k3s::create_bootstrap_token().await? {
             Some(token) => token,
-            None => read_token(k3s::paths::AGENT_TOKEN)?,
+            None => read_token(&k3s::paths::agent_token())?,
         },
     };
-    let agent_token = match EnvFile::of_unit(role).get(AGENT_TOKEN) {
+    let settings = k3s::effective_settings(Role::Server)?;
+    let agent_token = match settings.agent_token()? {
         Some(secret) if role == Role::Server => {
             Some(token.with_agent_secret(JoinToken::parse(&secret)?.password())?)
         }
@@ -65,7 +67,7 @@ pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster
         }
     };
     let etcd = if role == Role::Server {
-        EnvFile::of_unit(role).flags().etcd_timing()
+        settings.flags().etcd_timing()
     } else {
         None
     };

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 
 use cluster::{AgeRecipient, JoinTicket, JoinToken, NodeName, Role};
 use engine::{
-    Context as _, Error, Host, HostLock, Result, StepPlan, read_optional, remove_file, run_plans,
+    Context as _, Error, Host, HostLock, Result, read_optional, remove_file, run_plans,
     write_atomically,
 };
 use fleet::protocol::WireSecret;
+use k3s::KeptSetting;
 use serde::{Deserialize, Serialize};
 
 use crate::disruption::admin_client;
@@ -85,9 +86,10 @@ impl NewSecrets {
 /// Says what this host is to a rotation.
 ///
 /// # Errors
-/// Refused on a host that smartup has not set up.
+/// Refuses if smartup has not set up this host, or cannot change the tokens of this host.
 pub async fn survey_host(host: &Host) -> Result<TokenSurvey> {
     let membership = Membership::require()?;
+    require_changeable_tokens(membership.role)?;
     let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
     let nodes = async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await };
     let nodes = match membership.role {
@@ -104,6 +106,14 @@ pub async fn survey_host(host: &Host) -> Result<TokenSurvey> {
             .map(|node| node.name)
             .collect(),
     })
+}
+
+/// Refuses if the new tokens would have no effect on this host.
+fn require_changeable_tokens(role: Role) -> Result<()> {
+    if role == Role::Server {
+        KeptSetting::AgentToken.require_changeable(role)?;
+    }
+    KeptSetting::Token.require_changeable(role)
 }
 
 /// Gives the cluster new secrets, on a server; `given` is the servers', or one is made. Answers the
@@ -159,6 +169,7 @@ fn rotating_server() -> Result<Membership> {
             ),
         );
     }
+    require_changeable_tokens(Role::Server)?;
     Ok(membership)
 }
 
@@ -201,7 +212,7 @@ pub async fn adopt_ticket(
 /// Checks that a join token matches the role and the cluster of this host. Returns the membership.
 pub(crate) fn check_join_token(host: &Host, ticket: &JoinTicket) -> Result<Membership> {
     let membership = Membership::require()?;
-    let name = host.facts.node_name()?;
+    let name = k3s::node_name(&host.facts)?;
     if ticket.role() != membership.role {
         return Err(Error::invalid(format!(
             "{name} has the role {}, but the join token is for the role {}",
@@ -233,12 +244,11 @@ pub(crate) fn check_join_token(host: &Host, ticket: &JoinTicket) -> Result<Membe
 }
 
 async fn write_tokens(host: &Host, ticket: &JoinTicket) -> Result<()> {
-    let mut plan = StepPlan::default();
-    plan.push(k3s::token_step(
+    let plan = k3s::token_step(
         ticket.role(),
         ticket.token.clone(),
         ticket.agent_token.clone(),
-    ));
+    );
     run_plans(host, &[&plan]).await
 }
 

@@ -4,7 +4,6 @@
 //! version may restart every container of its node.
 
 use std::cell::Cell;
-use std::path::Path;
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -32,7 +31,7 @@ pub(crate) struct UpgradeDrain {
 impl UpgradeDrain {
     pub fn new(host: &Host, membership: &Membership) -> Result<Self> {
         Ok(Self {
-            node: host.facts.node_name()?.to_string(),
+            node: k3s::node_name(&host.facts)?.to_string(),
             role: membership.role,
             url: membership.api_url(),
         })
@@ -40,10 +39,10 @@ impl UpgradeDrain {
 
     async fn client(&self) -> Result<Client> {
         let kubeconfig = match self.role {
-            Role::Server => k3s::paths::KUBECONFIG,
-            Role::Agent => k3s::paths::KUBELET_KUBECONFIG,
+            Role::Server => k3s::paths::kubeconfig(Role::Server),
+            Role::Agent => k3s::paths::kubelet_kubeconfig(),
         };
-        k3s::api_client(Path::new(kubeconfig), Some(&self.url)).await
+        k3s::api_client(&kubeconfig, Some(&self.url)).await
     }
 
     /// The step that takes the pods off the node.

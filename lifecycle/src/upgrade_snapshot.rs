@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use cluster::Role;
 use engine::{Error, Host, Result, Step, StepState};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{ComparableVersion, EtcdSnapshot, SnapshotName};
+use k3s::{ComparableVersion, EtcdSnapshot, Installation, SnapshotName};
 
 use crate::membership::Membership;
 use crate::snapshot::save_with_token;
@@ -54,6 +54,9 @@ impl Step for UpgradeSnapshotStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
+        if Installation::of_role(Role::Server).uses_sqlite() {
+            return Ok(StepState::InSync);
+        }
         let name = snapshot_name(&self.version);
         let taken = has_recent(&k3s::list_snapshots()?, &name, Timestamp::now());
         // one that does not run cannot take any: it is being repaired

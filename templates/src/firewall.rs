@@ -21,6 +21,8 @@ pub struct NodeFilterRules<'a> {
     /// Networks in which a server may be that is about to join: it speaks to etcd before it is a
     /// node.
     pub servers: Vec<SourceNetwork>,
+    /// True if the ruleset also restricts flannel's VXLAN port.
+    pub flannel: bool,
 }
 
 /// Network that packets may come from, as nftables wants it.
@@ -81,8 +83,15 @@ mod tests {
             nodes6: vec![],
             pods: vec![network("ip", "10.42.0.0/16")],
             servers: vec![network("ip", "10.0.0.0/24"), network("ip6", "fd00::/64")],
+            flannel: true,
         };
         insta::assert_snapshot!("node_filter_rules", rules.render().unwrap());
+        let external_cni = NodeFilterRules {
+            flannel: false,
+            ..rules
+        };
+        let text = external_cni.render().unwrap();
+        assert!(text.contains("10250") && !text.contains("8472"), "{text}");
     }
 
     #[test]

@@ -51,12 +51,14 @@ impl KeepalivedConfig<'_> {
 
 /// The health check of the API.
 #[derive(Debug, Clone, Serialize)]
-pub struct CheckScript {
+pub struct CheckScript<'a> {
     /// The API's port.
     pub port: u16,
+    /// The directory with the server's certificates, escaped for use between single quotes.
+    pub tls_dir: &'a str,
 }
 
-impl CheckScript {
+impl CheckScript<'_> {
     /// The script.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
@@ -175,7 +177,11 @@ mod tests {
 
     #[test]
     fn check_script() {
-        insta::assert_snapshot!(CheckScript { port: 9443 }.render().unwrap());
+        let script = CheckScript {
+            port: 9443,
+            tls_dir: "/var/lib/rancher/k3s/server/tls",
+        };
+        insta::assert_snapshot!(script.render().unwrap());
     }
 
     #[test]

@@ -11,6 +11,8 @@ pub struct BackupService<'a> {
     pub program: &'a str,
     /// Path of the schedule, without which nothing is done.
     pub schedule: &'a str,
+    /// The unit of the k3s server, after which the backup starts.
+    pub k3s_unit: &'a str,
 }
 
 impl BackupService<'_> {
@@ -42,6 +44,7 @@ mod tests {
         let service = BackupService {
             program: "/usr/local/sbin/smartup-snapshot",
             schedule: "/etc/smartup/snapshots.json",
+            k3s_unit: "k3s-server.service",
         };
         insta::assert_snapshot!("backup_service", service.render().unwrap());
         insta::assert_snapshot!("backup_timer", BackupTimer {}.render().unwrap());

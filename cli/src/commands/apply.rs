@@ -27,7 +27,7 @@ use crate::reinstalled_hosts::{self, StaleNode, find_stale_nodes, remove_stale_n
 use crate::remote::{ConnectArgs, RemoteHosts};
 use crate::signals::stop_twice;
 use crate::upgrade_releases::OfferedReleases;
-use crate::{exit, node_attributes, prune, secrets_encryption};
+use crate::{exit, manifests, node_attributes, prune, secrets_encryption};
 
 /// Create or update a cluster from a cluster config
 ///
@@ -112,8 +112,8 @@ struct ApplyArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     /// access to all servers
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     only: Vec<String>,
-    /// Mark nodes for removal if the cluster config does not list them. `smartup apply` removes
-    /// these nodes from the cluster, and `smartup plan` only shows them
+    /// Remove nodes that the cluster config does not list, and delete the objects of manifests that
+    /// the config no longer lists. `smartup plan` only shows these removals
     #[arg(long, conflicts_with = "only")]
     prune: bool,
     #[command(flatten)]
@@ -331,6 +331,7 @@ async fn run_apply(
         let listed = work.iter().map(|work| work.listed.clone()).collect();
         let orchestrator = Orchestrator::new(listed, remote.parallel, plan)
             .with_token(remote.token.clone())
+            .adopting(remote.adopts)
             .pruning(remote.prunes);
         conduct_hosts(remote, work, orchestrator, output, verbose, agreed).await
     };
@@ -372,14 +373,28 @@ async fn run_apply(
     if plan {
         reinstalled_hosts::add_to_plan(remote, &mut orchestrator, &mut hosts).await;
     }
-    if orchestrator.has_to_stop() {
+    // An adoption changes nothing in the cluster. A later `apply` runs the remaining steps.
+    if orchestrator.has_to_stop() || remote.adopts {
         return Ok((orchestrator, hosts));
+    }
+    if reconciles {
+        let sync =
+            manifests::sync_from_file(remote, &mut orchestrator, &mut hosts, timeout, agreed);
+        Box::pin(sync).await?;
     }
     secrets_encryption::encrypt_from_file(remote, &mut orchestrator, &mut hosts, agreed).await?;
     node_attributes::set_from_file(remote, &mut orchestrator, &mut hosts, agreed).await?;
+    let awaits_cni = !plan && crate::cni::report(remote, &orchestrator, &mut hosts).await;
     prune::remove_unlisted(remote, &mut orchestrator, &mut hosts, agreed).await?;
     if reconciles {
-        let updates = enable_from_config(remote, &mut orchestrator, &mut hosts, timeout, agreed);
+        let updates = enable_from_config(
+            remote,
+            &mut orchestrator,
+            &mut hosts,
+            timeout,
+            agreed,
+            awaits_cni,
+        );
         Box::pin(updates).await?;
     }
     Ok((orchestrator, hosts))

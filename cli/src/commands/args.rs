@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cluster::{
-    HostOptions, InterfaceName, InvalidInput, JoinToken, K3sArg, K3sMirror, K3sSource, K3sVersion,
-    PreflightCheck, Role, TcpPort, Timeout, Vip,
+    HostOptions, InterfaceName, InvalidInput, JoinToken, K3sArg, K3sConfig, K3sMirror, K3sSource,
+    K3sVersion, PreflightCheck, Role, TcpPort, Timeout, Vip,
 };
 use engine::{Error, Result};
 use k3s::ImageSources;
@@ -50,14 +50,14 @@ pub struct HostArgs {
     /// Do not install or configure a firewall
     #[arg(long)]
     pub no_firewall: bool,
-    /// Additional flag for k3s, e.g. --k3s-arg=--disable=traefik (repeatable)
+    /// k3s setting in the form of a flag, e.g. --k3s-arg=--disable=traefik (repeatable)
     #[arg(
         long,
         value_name = "FLAG",
         allow_hyphen_values = true,
-        value_parser = parse_checked::<K3sArg>
+        value_parser = parse_k3s_arg
     )]
-    pub k3s_arg: Vec<String>,
+    pub k3s_arg: Vec<K3sArg>,
     /// Continue if these preflight checks fail (comma-separated). smartup prints the name of each
     /// check that fails
     #[arg(
@@ -136,8 +136,8 @@ impl HostArgs {
                 node_ip: self.node_ip,
                 runtime: self.runtime,
                 k3s: self.k3s_source()?,
-                firewall: !self.no_firewall,
-                k3s_args: self.k3s_arg.clone(),
+                firewall: self.no_firewall.then_some(false),
+                k3s_config: K3sConfig::from_args(&self.k3s_arg),
                 ..HostOptions::new(role, vip)
             },
             first,
@@ -148,6 +148,8 @@ impl HostArgs {
             cluster_k3s: None,
             agent_token: None,
             images: ImageSources::default(),
+            payload: cluster::HostPayload::default(),
+            adds_vip_san: false,
             declarative: false,
         })
     }
@@ -176,6 +178,11 @@ pub fn parse_checked<T: FromStr<Err = InvalidInput> + Into<String>>(
     text.parse::<T>().map(Into::into).map_err(|e| e.why)
 }
 
+/// Parses `--k3s-arg`. The error is only the reason, because clap prints the flag and its value.
+fn parse_k3s_arg(text: &str) -> Result<K3sArg, String> {
+    text.parse::<K3sArg>().map_err(|e| e.why)
+}
+
 /// Checks by their names, which a shell completes.
 pub fn check_parser() -> impl TypedValueParser<Value = PreflightCheck> {
     PossibleValuesParser::new(PreflightCheck::ALL.map(PreflightCheck::name))
@@ -194,11 +201,11 @@ mod tests {
     #[test]
     fn arguments_that_cannot_be() {
         assert_eq!(
-            parse_checked::<K3sArg>("--disable=traefik").unwrap(),
+            parse_k3s_arg("--disable=traefik").unwrap().as_str(),
             "--disable=traefik"
         );
         assert!(
-            parse_checked::<K3sArg>("--token=x").is_err()
+            parse_k3s_arg("--token=x").is_err()
                 && parse_checked::<K3sVersion>("latest").is_err()
                 && parse_checked::<K3sMirror>("ftp://x").is_err()
         );

@@ -1,5 +1,6 @@
 //! `smartup config`: example, check and schema of cluster.yaml.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
@@ -8,6 +9,7 @@ use engine::{Context as _, Result};
 
 use super::target::ConfigFileArgs;
 use crate::input::{display_name, invalid_file, load_cluster};
+use crate::named_files::check_named_files;
 use crate::output;
 use crate::updates_config::updates_rules;
 
@@ -42,8 +44,8 @@ Examples:
     },
     /// Validate a cluster config without connecting to any host
     ///
-    /// Prints a summary of a valid config. For an invalid config, prints all errors and exits with
-    /// code 2.
+    /// Also opens every local file that the config names, but never executes a file. Prints a
+    /// summary of a valid config. For an invalid config, prints all errors and exits with code 2.
     #[command(alias = "check")]
     #[command(after_help = "\
 Examples:
@@ -83,6 +85,7 @@ impl ConfigCommand {
             } => {
                 let file = config.path();
                 let cluster = load_cluster(&file)?;
+                check_named_files(&cluster, file.parent().unwrap_or(Path::new("")))?;
                 let name = display_name(&file);
                 let data = summary_data(&name, &cluster);
                 output::print_data(&data, output, |_| cluster_summary(&name, &cluster))?;

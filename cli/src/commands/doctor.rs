@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use cluster::TcpPort;
 use cluster::file::HostSpec;
-use cluster::{HostOptions, TcpPort};
 use engine::{Error, Result};
 use fleet::protocol::{self, FromNode, HostExamination, ProbeAnswer, ToNode};
 use fleet::session::{SessionInput, run_session};
@@ -227,7 +227,7 @@ impl DoctorCommand {
             port: remote.cluster.port,
             interface: host.interface.clone(),
             node_ip: host.node_ip,
-            k3s_args: HostOptions::from_spec(&remote.cluster, host).k3s_args,
+            k3s_config: host.k3s_config.clone(),
             password,
         }
     }

@@ -51,12 +51,13 @@ Examples:
   smartup enable-updates --server node1 --update-manager updates.yaml")]
 pub struct EnableUpdatesCommand {
     /// Operator manifest to apply [default: /usr/share/smart-updates/maintenance-operator.yaml on
-    /// the server if the file exists, otherwise the built-in manifest]
+    /// the server if the file exists and is not from the smartup package, otherwise the built-in
+    /// manifest]
     #[arg(long, value_name = "FILE")]
     manifest: Option<PathBuf>,
     /// UpdateManager manifest to apply. Overrides the existing update settings
     /// [default: /usr/share/smart-updates/update-manager.yaml on the server, if the cluster has no
-    /// UpdateManager yet]
+    /// UpdateManager yet and the file is not from the smartup package]
     #[arg(long, value_name = "FILE")]
     update_manager: Option<PathBuf>,
     /// Maintenance window in which updates and reboots can start, e.g. '0 2 * * 6' 4h (repeatable).
@@ -190,6 +191,7 @@ impl EnableUpdatesCommand {
             request,
             timeout: self.timeout,
             resumed: false,
+            awaits_cni: false,
         };
         let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
         let done = match remote {

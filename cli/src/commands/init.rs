@@ -73,6 +73,6 @@ impl InitCommand {
             self.host
                 .setup_request(Role::Server, true, self.vip, self.port, token, vrrp)?;
         wanted.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
-        local_run::run_setup(wanted, &self.host, verbose).await
+        Box::pin(local_run::run_setup(wanted, &self.host, verbose)).await
     }
 }

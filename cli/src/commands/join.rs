@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use cluster::{AuthPass, JoinTicket, JoinToken, Role, TcpPort, Vip, VrrpSettings};
+use cluster::{AuthPass, JoinTicket, JoinToken, Role, TcpPort, Vip};
 use engine::{Error, Result};
 
 use super::args::HostArgs;
@@ -19,6 +19,9 @@ use lifecycle::setup::{SetupRequest, VrrpChoice, has_joined};
 /// Pass a join token from `smartup token create`. A join token contains the cluster's virtual IP
 /// (VIP) and a k3s token. Without a join token, pass --vip and --token-file. smartup verifies the
 /// cluster and the token before changing this host.
+///
+/// With --vip, a server reads the VRRP router ID and interval from the advertisements of the
+/// existing servers. You can therefore also join a cluster that was set up manually.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -106,8 +109,8 @@ impl JoinCommand {
         let vrrp = match join_token.vrrp {
             Some(vrrp) => VrrpChoice::Cluster(vrrp),
             None => VrrpChoice::Own {
-                auth: None,
-                unicast: Vec::new(),
+                auth: self.auth_pass()?,
+                unicast: self.unicast_peer.clone(),
             },
         };
         let mut wanted = self.host.setup_request(
@@ -125,7 +128,7 @@ impl JoinCommand {
             agent_token: join_token.agent_token,
             ..wanted
         };
-        local_run::run_setup(wanted, &self.host, verbose).await
+        Box::pin(local_run::run_setup(wanted, &self.host, verbose)).await
     }
 
     /// Checks that the secret is sent to nobody but the cluster, whose CA the long form of a token
@@ -150,6 +153,14 @@ impl JoinCommand {
         ))
     }
 
+    /// Reads the VRRP password, if --auth-pass-file is set.
+    fn auth_pass(&self) -> Result<Option<AuthPass>> {
+        match &self.auth_pass_file {
+            Some(file) => Ok(Some(AuthPass::parse(&read_secret(file, "VRRP password")?)?)),
+            None => Ok(None),
+        }
+    }
+
     /// The ticket, from its file or put together from the pieces.
     fn join_token(&self) -> Result<JoinTicket> {
         if let Some(file) = &self.join_token_file {
@@ -162,24 +173,12 @@ impl JoinCommand {
         };
         let token = JoinToken::parse(&read_secret(token_file, "token")?)?;
         self.check_pinned(&token, vip)?;
-        let auth = match &self.auth_pass_file {
-            Some(file) => Some(AuthPass::parse(&read_secret(file, "VRRP password")?)?),
-            None => None,
-        };
-        let vrrp = match self.role {
-            RoleArg::Server => Some(VrrpSettings::for_vip(
-                vip.addr(),
-                auth,
-                self.unicast_peer.clone(),
-            )?),
-            RoleArg::Agent | RoleArg::Witness => None,
-        };
         Ok(JoinTicket {
             vip,
             port: self.port.unwrap_or(TcpPort::API),
             token,
             agent_token: None,
-            vrrp,
+            vrrp: None,
             etcd: None,
             k3s: None,
         })

@@ -88,7 +88,7 @@ async fn set_up(
     .await;
     disruption.end(&host, done).await?;
     let summary = run.summary();
-    Ok((setup, host.facts.node_name()?.to_string(), summary))
+    Ok((setup, k3s::node_name(&host.facts)?.to_string(), summary))
 }
 
 /// The last of the events, as `smartup apply` has one for each host.

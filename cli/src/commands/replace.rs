@@ -273,10 +273,10 @@ impl HostReplacement {
                 "delete the entry for {old}, and run the same command again. Even without that \
                  entry, {old} stays in the cluster until {new} has joined"
             ))),
-            (Some(spec), None) if spec.node_ip.is_some() || spec.host_key.is_some() => {
+            (Some(spec), None) if *spec != with_entry_of(&spec.host, spec) => {
                 let what = format!(
-                    "cannot reuse the config entry of {old} for {new}: the entry sets nodeIp or \
-                     hostKey, which differ for each host"
+                    "cannot reuse the config entry of {old} for {new}: the entry sets nodeIp, \
+                     hostKey or node-name, which differ for each host"
                 );
                 Err(Error::invalid(what).hint(format!(
                     "edit the entry manually to describe {new}, and run the same command again. \
@@ -329,9 +329,15 @@ impl HostReplacement {
     }
 }
 
-/// Another host's entry for this one, without the address and key that are the other's own.
+/// Copies the entry of another host, without the address, host key and node name of that host.
 fn with_entry_of(host: &SshHost, spec: &HostSpec) -> HostSpec {
+    let (mut k3s_config, mut env) = (spec.k3s_config.clone(), spec.env.clone());
+    k3s_config.remove("node-name");
+    k3s_config.remove("node-ip");
+    env.remove("K3S_NODE_NAME");
     HostSpec {
+        k3s_config,
+        env,
         host: host.clone(),
         node_ip: None,
         host_key: None,

@@ -37,9 +37,9 @@ use crate::rollout::{HostResult, SurveyedHost};
 /// remove`. As a safeguard, --yes never resets a whole cluster unless you also pass -f.
 ///
 /// smartup stops the services that it started, restores or removes its files, and reverts its
-/// firewall rules and kernel settings. A host that you took over with `smartup adopt` returns to
-/// its original k3s installation. On other hosts, the pods and the k3s data are deleted. Files that
-/// you have edited are kept and listed.
+/// firewall rules and kernel settings. On a host that you took over with `smartup adopt`, k3s keeps
+/// running with its current binary, tokens and data. On other hosts, the pods and the k3s data are
+/// deleted. Files that you have edited are kept and listed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -90,6 +90,7 @@ impl ResetCommand {
 
     async fn reset_all(&self, remote: &RemoteHosts, verbose: u8) -> Result<ExitCode> {
         let hosts = remote.survey(&remote.cluster.hosts).await?;
+        refuse_mixed_servers(&hosts)?;
         refuse_unlisted_servers(remote, &hosts).await?;
         let names: Vec<String> = hosts.iter().map(|host| host.name().to_owned()).collect();
         if !self.confirm.yes {
@@ -145,7 +146,7 @@ impl ResetCommand {
                 check_departure(&host).await?;
             }
             if !self.confirm.yes {
-                confirm_reset(&host)?;
+                confirm_reset(&host, self.removed)?;
             }
         }
         local::run(self.job(self.local_mode()), &self.reach.output, verbose).await
@@ -181,6 +182,7 @@ impl ResetCommand {
             return local::query(DryRun(self.job(self.local_mode()))).await;
         };
         let hosts = remote.survey(&remote.cluster.hosts).await?;
+        refuse_mixed_servers(&hosts)?;
         refuse_unlisted_servers(&remote, &hosts).await?;
         let order = remote.rollout(Strategy::Teardown).batches(&hosts).concat();
         let job = DryRun(self.job(ResetMode::Force));
@@ -188,6 +190,29 @@ impl ResetCommand {
             .preview(order.iter().map(|host| host.spec), &job)
             .await
     }
+}
+
+/// Refuses to reset a cluster that has both adopted servers and servers that smartup added. The
+/// added servers would lose their data but stay in etcd, so the adopted servers could lose quorum.
+fn refuse_mixed_servers(hosts: &[SurveyedHost<'_>]) -> Result<()> {
+    let (mut has_adopted, mut added) = (false, Vec::new());
+    for host in hosts.iter().filter(|host| host.role() == Role::Server) {
+        match &host.info {
+            // A server that `smartup remove` has erased has no CA.
+            Ok(info) if info.adopted => has_adopted |= info.ca.is_some(),
+            Ok(info) if info.member.is_some() => added.push(host.name()),
+            _ => {}
+        }
+    }
+    if !has_adopted || added.is_empty() {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "cannot reset an adopted cluster that has servers which smartup added ({}): etcd could \
+         lose quorum",
+        added.join(", ")
+    ))
+    .hint("first run `smartup remove -f FILE HOST` for each server that smartup added"))
 }
 
 /// Refuses to reset servers while the cluster has a running server that cluster.yaml does not list.
@@ -209,7 +234,8 @@ async fn refuse_unlisted_servers(remote: &RemoteHosts, hosts: &[SurveyedHost<'_>
         })
     };
     let mut nodes = nodes.into_iter().flatten();
-    match nodes.find(|n| n.role == Role::Server && n.is_ready() && !is_listed(&n.name, &n.address))
+    match nodes
+        .find(|n| n.role == Role::Server && n.is_running() && !is_listed(&n.name, &n.address))
     {
         Some(node) => Err(Error::refused(format!(
             "{} is a running server of this cluster, but cluster.yaml does not list it",
@@ -239,10 +265,16 @@ impl ResetReport {
     }
 }
 
-fn confirm_reset(host: &Host) -> Result<()> {
+fn confirm_reset(host: &Host, removed: bool) -> Result<()> {
     let entries = host.journal.entries();
+    let stays_member = k3s::Installation::is_adopted() && !removed;
+    let effect = if stays_member {
+        "keeps k3s and its data"
+    } else {
+        "removes this host from the cluster"
+    };
     let mut text = format!(
-        "This removes this host from the cluster and reverts {}:\n",
+        "This {effect} and reverts {}:\n",
         cluster::pluralize(entries.len(), "change")
     );
     for entry in entries.iter().rev() {
@@ -250,7 +282,7 @@ fn confirm_reset(host: &Host) -> Result<()> {
         text.push_str(&describe_change(&entry.undo));
         text.push('\n');
     }
-    if Membership::load()?.is_some_and(|m| m.role == Role::Server) {
+    if !stays_member && Membership::load()?.is_some_and(|m| m.role == Role::Server) {
         text.push_str(
             "This host is a server, and a reset does not remove its etcd member.\n\
              To remove the server from a running cluster, run `smartup leave` instead.\n",

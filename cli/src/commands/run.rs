@@ -34,7 +34,7 @@ Examples:
   smartup run -- uptime
 
   # Run a pipeline on two hosts
-  smartup run --only node1,node2 -- 'journalctl -u k3s-server | tail'
+  smartup run --only node1,node2 -- 'journalctl -u \"k3s*\" | tail'
 
   # Drain each node, and run /etc/smartup/commands/clean-images on the host
   smartup run --rolling clean-images --drain")]

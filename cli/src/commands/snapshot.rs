@@ -671,6 +671,10 @@ impl RestoreCommand {
         if !self.allow_other_cluster && !on_new_hosts {
             check_origin(server, found)?;
         }
+        let others = plan.rejoin.iter().filter_map(|n| reported_state(hosts, *n));
+        for state in others.chain([server]) {
+            found.check_settings(state)?;
+        }
         Ok(found)
     }
 

@@ -277,7 +277,7 @@ fn port_checks_from(hosts: &[HostFindings], n: usize, vip: Vip, port: TcpPort) -
     let others = hosts.iter().enumerate().filter(|(m, _)| *m != n);
     let mut all: Vec<PortCheck> = others
         .flat_map(|(m, to)| {
-            required_ports(from.role, to.role, port)
+            required_ports(from, to, port)
                 .into_iter()
                 .map(move |door| PortCheck {
                     to: Some(m),
@@ -298,9 +298,10 @@ fn port_checks_from(hosts: &[HostFindings], n: usize, vip: Vip, port: TcpPort) -
 }
 
 /// Ports that a host must reach on another one.
-fn required_ports(from: Role, to: Role, port: TcpPort) -> Vec<HostPort> {
-    let mut all = port_probe::required_ports(to, port);
-    all.retain(|d| from == Role::Server || !port_probe::ETCD.contains(d));
+fn required_ports(from: &HostFindings, to: &HostFindings, port: TcpPort) -> Vec<HostPort> {
+    let external_cni = from.said.external_cni || to.said.external_cni;
+    let mut all = port_probe::required_ports(to.role, port, external_cni);
+    all.retain(|d| from.role == Role::Server || !port_probe::ETCD.contains(d));
     all
 }
 
@@ -512,6 +513,7 @@ mod tests {
             vrrp: (role == Role::Server).then(|| VrrpWire::from_settings(&vrrp)),
             etcd: None,
             encrypts_secrets: true,
+            lacks_vip_san: false,
         }
     }
 
@@ -524,11 +526,12 @@ mod tests {
             holds_vip: runs && n == 1,
             address: Some(IpAddr::from([10, 0, 0, n])),
             pod_network: runs.then(|| IpAddr::from([10, 42, n, 0])),
+            external_cni: false,
             runs,
             listening_ports: if runs {
                 Vec::new()
             } else {
-                port_probe::required_ports(role, TcpPort::API)
+                port_probe::required_ports(role, TcpPort::API, false)
             },
             blocked_ports: Vec::new(),
         };
@@ -664,6 +667,18 @@ mod tests {
         };
         insta::assert_snapshot!(said(&reach(&cluster(true), blocked))[0], @"h1 Fail connectivity: to h2 (10.0.0.2), 8472/udp: timed out (a firewall drops the traffic, or the host is down), tested through the pod network");
         assert!(said(&reach(&cluster(false), |_| ProbeAnswer::Open)).is_empty());
+    }
+
+    #[test]
+    fn vxlan_is_not_probed_without_flannel() {
+        let mut hosts = cluster(true);
+        for host in &mut hosts {
+            host.said.external_cni = true;
+            host.said.pod_network = None;
+        }
+        let checks = port_checks(&hosts, vip(), TcpPort::API);
+        assert!(checks.iter().flatten().all(|check| check.door != VXLAN));
+        assert!(said(&reach(&hosts, |_| ProbeAnswer::Open)).is_empty());
     }
 
     #[test]

@@ -15,6 +15,11 @@ vip: 10.0.0.10
 k3s:
   version: v1.36.3+k3s1
   # mirror: https://mirror.example.org/k3s
+  # Keys of the k3s config file, for all hosts. Agent nodes receive only the keys that `k3s agent` accepts.
+  # config: {disable: [traefik], kubelet-arg: [max-pods=200]}
+
+# Kubernetes manifests that k3s applies. A manifest can contain HelmChart resources.
+# manifests: [manifests/cert-manager.yaml]
 
 # Automatic OS updates. The operator drains, patches and reboots one node at a time.
 # This key accepts every field of the UpdateManager spec.
@@ -57,7 +62,17 @@ k3s:
 # images: [./k3s-airgap-images-amd64.tar.zst]
 # registries: registries.yaml
 
-# Extra k3s flags, node labels, node taints, and preflight checks to ignore. Entries of a host are added to these entries.
+# Environment variables for k3s, and files that smartup copies to the hosts.
+# env: {HTTPS_PROXY: "http://proxy.example.org:3128"}
+# files: [{source: resolv.conf, path: /etc/rancher/k3s/resolv.conf, owner: "root:root", mode: "0644"}]
+
+# The keys k3s.config, env and files can also apply to one role. The role server includes witnesses.
+# roles:
+#   server:
+#     k3s: {config: {write-kubeconfig-mode: "0640"}}
+#     env: {AWS_SECRET_ACCESS_KEY: {file: secrets/AWS_SECRET_ACCESS_KEY}}
+
+# k3s settings as flags, node labels, node taints, and preflight checks to ignore. Entries of a host are added to these entries.
 # k3sArgs: [--disable=traefik]
 # labels: {site: berlin}
 # taints: ["dedicated=db:NoSchedule"]
@@ -82,6 +97,6 @@ hosts:
     # nodeIp: 10.0.0.14     # IP address of the node. Defaults to the host's address in the VIP's subnet.
     # hostKey: SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU
     # interface: eth1
-    # k3sArgs: [--kubelet-arg=max-pods=200]
+    # k3s: {config: {node-name: worker1, kubelet-arg+: [v=2]}}     # A key that ends in + appends to the inherited list.
     # labels: {disk: ssd}
     # ssh: {user: admin, port: 2222, jump: none}

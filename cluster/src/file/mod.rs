@@ -4,6 +4,9 @@
 //! not read here.
 
 mod example;
+mod files;
+mod k3s_settings;
+mod node_ip;
 mod problem;
 mod read;
 mod registries;
@@ -15,6 +18,7 @@ mod tests;
 mod tree;
 mod updates;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -25,9 +29,9 @@ pub use schema::json_schema;
 pub use updates::UpdatesRules;
 
 use crate::{
-    AgeRecipient, ClusterName, ContainerRuntime, HostKeyFingerprint, ImageArchive, InterfaceName,
-    JumpHost, K3sArg, K3sSource, NodeAttributes, PreflightCheck, Role, SnapshotSchedule, SshHost,
-    SshUser, TcpPort, Timeout, Vip,
+    AgeRecipient, ClusterName, ContainerRuntime, EnvValue, FileSpec, HostKeyFingerprint,
+    ImageArchive, InterfaceName, JumpHost, K3sConfig, K3sSource, ManifestSpec, NodeAttributes,
+    PreflightCheck, Role, SnapshotSchedule, SshHost, SshUser, TcpPort, Timeout, Vip,
 };
 
 /// The only supported value of `apiVersion`.
@@ -59,6 +63,8 @@ pub struct ClusterSpec {
     /// The fields of the `UpdateManager` spec that the config sets. `None` if the config does not
     /// manage the operator.
     pub updates: Option<serde_json::Value>,
+    /// Manifests that k3s applies. Their Addon names are distinct.
+    pub manifests: Vec<ManifestSpec>,
     /// The addresses of all servers, where VRRP is to be unicast; empty = multicast.
     pub unicast: Vec<IpAddr>,
     /// SSH settings for all hosts, which each one may have in its own way.
@@ -76,7 +82,7 @@ pub struct HostSpec {
     pub role: Role,
     /// True for a server that runs etcd alone.
     pub witness: bool,
-    /// Node's own address, in the cluster's network.
+    /// The address of the node. For a dual-stack node, the address in the IP family of the VIP.
     pub node_ip: Option<IpAddr>,
     /// The only key that this host may show.
     pub host_key: Option<HostKeyFingerprint>,
@@ -94,8 +100,13 @@ pub struct HostSpec {
     pub images: Vec<ImageArchive>,
     /// File with k3s's [`RegistriesConfig`].
     pub registries: Option<PathBuf>,
-    /// Flags for k3s: those for all hosts, then the host's own.
-    pub k3s_args: Vec<K3sArg>,
+    /// The k3s settings from `k3s.config` and `k3sArgs`, merged in the order all hosts, role, host.
+    /// An agent node also has the [`NETWORK`](crate::k3s_keys::NETWORK) settings of the servers.
+    pub k3s_config: K3sConfig,
+    /// Environment variables for k3s, merged by name.
+    pub env: BTreeMap<String, EnvValue>,
+    /// Files for the host, merged by path.
+    pub files: Vec<FileSpec>,
     /// Labels and taints of its node: those for all hosts, and the host's own.
     pub attributes: NodeAttributes,
     /// Names of checks that may fail: those for all hosts, then the host's own.
@@ -165,7 +176,9 @@ impl ClusterSpec {
             k3s: K3sSource::Host,
             images: Vec::new(),
             registries: None,
-            k3s_args: Vec::new(),
+            k3s_config: K3sConfig::default(),
+            env: BTreeMap::new(),
+            files: Vec::new(),
             attributes: NodeAttributes::default(),
             ignore: Vec::new(),
             timeout: Timeout::READY,

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::k3s_keys::is_secret;
+
 /// Position in the text: line and column from 1, the length in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TextSpan {
@@ -161,6 +163,16 @@ const SECRETS: [&str; 7] = [
     "secret",
 ];
 
+/// Endings of k3s settings and environment variables whose values can contain credentials.
+const SENSITIVE_SETTINGS: [&str; 6] = [
+    "secret-key",
+    "access-key",
+    "access_key",
+    "datastore-endpoint",
+    "datastore_endpoint",
+    "_proxy",
+];
+
 /// True if a key of this name would hold a secret.
 pub(super) fn names_a_secret(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
@@ -171,9 +183,19 @@ pub(super) fn names_a_secret(key: &str) -> bool {
 /// printed.
 fn without_secret(line: &str) -> String {
     let lower = line.to_ascii_lowercase();
+    // `t` is the short spelling of the k3s setting `token`.
+    let short = ["-t", " t", "{t"].map(|key| value_offset(&lower, key));
+    // A flag can also be separated from its value by a space.
+    let flags = lower.match_indices('-').filter_map(|(at, _)| {
+        let (flag, _) = lower.get(at..)?.split_once(' ')?;
+        is_secret(flag.trim_start_matches('-')).then_some(at + flag.len())
+    });
     match SECRETS
         .iter()
+        .chain(&SENSITIVE_SETTINGS)
         .filter_map(|key| value_offset(&lower, key))
+        .chain(short.into_iter().flatten())
+        .chain(flags)
         .min()
         .and_then(|end| line.get(..end))
     {
@@ -205,6 +227,10 @@ mod tests {
             ("  - {host: a, Token: abc}", "  - {host: a, Token: …"),
             ("\"password\" : abc", "\"password\" : …"),
             ("k3sArgs: [--token=abc]", "k3sArgs: [--token= …"),
+            ("k3sArgs: [--token abc]", "k3sArgs: [--token …"),
+            ("config: {t: abc}", "config: {t: …"),
+            ("etcd-s3-secret-key: abc", "etcd-s3-secret-key: …"),
+            ("HTTPS_PROXY: http://a:b@c", "HTTPS_PROXY: …"),
             ("tokenFile: abc", "tokenFile: abc"),
             ("token:", "token:"),
             ("authPass: abc # and token: x", "authPass: …"),

@@ -4,6 +4,9 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 
+use super::files::read_manifests;
+use super::k3s_settings::{CONFIG_EXAMPLE, Level, Roles, Scope};
+use super::node_ip;
 use super::problem::{FileProblems, TextSpan};
 use super::table::{Located, ValueReader, YamlTable, parse_path};
 use super::tree::{self, YamlNode};
@@ -11,7 +14,7 @@ use super::updates::{self, UpdatesRules, read_updates};
 use super::{API_VERSION, ClusterSpec, HostSpec, SshSpec};
 use crate::{
     AgeRecipient, ContainerRuntime, HostKeyFingerprint, ImageArchive, InterfaceName, JumpHost,
-    K3sArg, K3sMirror, K3sSource, LabelKey, NodeAttributes, PreflightCheck, RequestedRole,
+    K3sMirror, K3sSource, LabelKey, NodeAttributes, PreflightCheck, RequestedRole,
     SnapshotSchedule, SnapshotStore, SshHost, StoreUrl, TcpPort, Timeout, Vip,
 };
 
@@ -73,11 +76,16 @@ fn read_root(
         .take_table(reader, "updates", updates::EXAMPLE)
         .zip(rules)
         .map(|(table, rules)| read_updates(reader, table, rules));
-    let common = HostSettings::read(reader, &mut table);
+    let manifests = read_manifests(reader, &mut table);
+    let shared = SharedSettings {
+        vip: vip.as_ref().map(|vip| vip.value),
+        all: HostSettings::read(reader, &mut table, Scope::Shared),
+        roles: Roles::read(reader, &mut table),
+    };
     let nodes = table.required_nodes(reader, "hosts", EXAMPLE_HINT);
     table.report_unknown_keys(reader);
 
-    let hosts = nodes.map_or_else(Vec::new, |nodes| read_hosts(reader, nodes, &common));
+    let hosts = nodes.map_or_else(Vec::new, |nodes| read_hosts(reader, nodes, &shared));
     no_host_twice(reader, &hosts);
 
     let vip = vip?;
@@ -105,8 +113,9 @@ fn read_root(
         snapshot_recipients,
         snapshot_schedule,
         updates,
+        manifests,
         unicast,
-        ssh: common.ssh,
+        ssh: shared.all.ssh,
         hosts: hosts.into_iter().map(|h| h.spec).collect(),
     })
 }
@@ -226,6 +235,14 @@ fn read_target(reader: &mut ValueReader<'_>, node: YamlNode) -> Option<SnapshotS
     })
 }
 
+/// The settings outside of `hosts` on which a host entry depends.
+struct SharedSettings {
+    /// `None` if the VIP is missing or invalid.
+    vip: Option<Vip>,
+    all: HostSettings,
+    roles: Roles,
+}
+
 /// Settings that can be given for all hosts and for one.
 #[derive(Default)]
 struct HostSettings {
@@ -235,7 +252,7 @@ struct HostSettings {
     k3s: Option<K3sSource>,
     images: Vec<ImageArchive>,
     registries: Option<PathBuf>,
-    k3s_args: Vec<K3sArg>,
+    level: Level,
     attributes: NodeAttributes,
     ignore: Vec<PreflightCheck>,
     timeout: Option<Timeout>,
@@ -243,19 +260,18 @@ struct HostSettings {
 }
 
 impl HostSettings {
-    fn read(reader: &mut ValueReader<'_>, table: &mut YamlTable) -> Self {
+    fn read(reader: &mut ValueReader<'_>, table: &mut YamlTable, scope: Scope) -> Self {
+        let (k3s, config) = read_k3s(reader, table);
         Self {
             interface: table.take_value(reader, "interface").map(|v| v.value),
             runtime: table.take_value(reader, "runtime").map(|v| v.value),
             firewall: table.take_flag(reader, "firewall").map(|v| v.value),
-            k3s: read_k3s(reader, table),
+            k3s,
             images: table
                 .take_list(reader, "images", str::parse)
                 .unwrap_or_default(),
             registries: table.take_path(reader, "registries").map(|v| v.value),
-            k3s_args: table
-                .take_list(reader, "k3sArgs", str::parse)
-                .unwrap_or_default(),
+            level: Level::read(reader, table, config, scope),
             attributes: NodeAttributes {
                 labels: table.take_map(reader, "labels", "`labels: {disk: ssd}`", |key| {
                     key.parse().and_then(LabelKey::require_settable)
@@ -275,16 +291,23 @@ impl HostSettings {
     }
 }
 
-fn read_k3s(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> Option<K3sSource> {
+/// Returns the source of the k3s binary and the unparsed value of `k3s.config`.
+fn read_k3s(
+    reader: &mut ValueReader<'_>,
+    outer: &mut YamlTable,
+) -> (Option<K3sSource>, Option<YamlTable>) {
     let example = "`k3s: {version: v1.36.3+k3s1}` or `k3s: {path: ./k3s}`";
-    let mut table = outer.take_table(reader, "k3s", example)?;
+    let Some(mut table) = outer.take_table(reader, "k3s", example) else {
+        return (None, None);
+    };
     let at = table.at;
     let empty = table.is_empty();
     let path = table.take_path(reader, "path");
     let version = table.take_value(reader, "version");
     let mirror: Option<Located<K3sMirror>> = table.take_value(reader, "mirror");
+    let config = table.take_table(reader, "config", CONFIG_EXAMPLE);
     table.report_unknown_keys(reader);
-    match (path, version, mirror) {
+    let source = match (path, version, mirror) {
         (Some(path), None, None) => Some(K3sSource::File(path.value)),
         (None, Some(version), mirror) => Some(K3sSource::Release {
             version: version.value,
@@ -310,7 +333,7 @@ fn read_k3s(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> Option<K3sSo
             if empty {
                 reader.wrong_with_hint(
                     at,
-                    "k3s requires 'version' or 'path'",
+                    "k3s requires 'version', 'path' or 'config'",
                     format!(
                         "set a value such as {example}. To use the k3s binary that is installed \
                          on the host, remove the key"
@@ -319,7 +342,8 @@ fn read_k3s(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> Option<K3sSo
             }
             None
         }
-    }
+    };
+    (source, config)
 }
 
 fn read_ssh(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> SshSpec {
@@ -351,13 +375,13 @@ fn parse_jumps(text: &str) -> Result<Vec<JumpHost>, crate::InvalidInput> {
 fn read_hosts(
     reader: &mut ValueReader<'_>,
     nodes: Located<Vec<YamlNode>>,
-    common: &HostSettings,
+    shared: &SharedSettings,
 ) -> Vec<LocatedHost> {
     let count = nodes.value.len();
     let hosts: Vec<_> = nodes
         .value
         .into_iter()
-        .filter_map(|node| read_host(reader, node, common))
+        .filter_map(|node| read_host(reader, node, shared))
         .collect();
     // one that could not be read may have been the server
     if hosts.len() == count && !hosts.iter().any(|h| h.spec.runs_api()) {
@@ -395,7 +419,7 @@ impl LocatedHost {
 fn read_host(
     reader: &mut ValueReader<'_>,
     node: YamlNode,
-    common: &HostSettings,
+    shared: &SharedSettings,
 ) -> Option<LocatedHost> {
     let mut table = YamlTable::new(reader, node, "the host entry", HOST_EXAMPLE)?;
     let host: Option<Located<SshHost>> = table.take_required(
@@ -409,11 +433,21 @@ fn read_host(
         "set `role` to server (control plane and etcd), agent (workloads only) or witness (etcd \
          only)",
     );
-    let node_ip = table.take_parsed(reader, "nodeIp", node_address);
+    let listed = table.take_parsed(reader, "nodeIp", |text| {
+        node_ip::parse_addresses("nodeIp", text)
+    });
     let host_key = table.take_value::<HostKeyFingerprint>(reader, "hostKey");
-    let own = HostSettings::read(reader, &mut table);
+    let own = HostSettings::read(reader, &mut table, Scope::Host);
     table.report_unknown_keys(reader);
     let (host, role) = (host?, role?);
+    let common = &shared.all;
+    let k3s_role = role.value.k3s_role();
+    let mut merged = shared.roles.merge(&common.level, k3s_role, &own.level);
+    let (listed, node_ip_at) = listed.map_or((Vec::new(), host.at), |l| (l.value, l.at));
+    let node_ip = node_ip::resolve(&listed, &mut merged.config, shared.vip).unwrap_or_else(|e| {
+        reader.report_problem(node_ip_at, e.to_string());
+        None
+    });
     let runtime = own.runtime.or(common.runtime);
     // on a host with docker among others, what stands there for all is not for it
     let for_containerd = if runtime == Some(ContainerRuntime::Docker) && common.runtime != runtime {
@@ -423,9 +457,9 @@ fn read_host(
     };
     let spec = HostSpec {
         host: host.value,
-        role: role.value.k3s_role(),
+        role: k3s_role,
         witness: role.value == RequestedRole::Witness,
-        node_ip: node_ip.as_ref().map(|a| a.value),
+        node_ip,
         host_key: host_key.map(|k| k.value),
         ssh: SshSpec {
             user: own.ssh.user.or_else(|| common.ssh.user.clone()),
@@ -442,7 +476,9 @@ fn read_host(
         k3s: own.k3s.or_else(|| common.k3s.clone()).unwrap_or_default(),
         images: [for_containerd.images.clone(), own.images].concat(),
         registries: own.registries.or_else(|| for_containerd.registries.clone()),
-        k3s_args: [common.k3s_args.clone(), own.k3s_args].concat(),
+        k3s_config: merged.config,
+        env: merged.env,
+        files: merged.files,
         attributes: common.attributes.overridden_by(&own.attributes),
         ignore: [common.ignore.clone(), own.ignore].concat(),
         timeout: own.timeout.or(common.timeout).unwrap_or(Timeout::READY),
@@ -463,20 +499,8 @@ fn read_host(
     Some(LocatedHost {
         spec,
         host_at: host.at,
-        node_ip_at: node_ip.map_or(host.at, |a| a.at),
+        node_ip_at,
     })
-}
-
-fn node_address(text: &str) -> Result<IpAddr, String> {
-    let addr: IpAddr = text
-        .parse()
-        .map_err(|_| format!("invalid nodeIp '{text}': must be an IPv4 or IPv6 address"))?;
-    if addr.is_unspecified() || addr.is_loopback() || addr.is_multicast() {
-        return Err(format!(
-            "invalid nodeIp '{text}': must not be a loopback, multicast or unspecified address"
-        ));
-    }
-    Ok(addr)
 }
 
 /// No two hosts with one name or one address: that would be one machine with two roles.

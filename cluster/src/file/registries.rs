@@ -4,7 +4,8 @@ use secrecy::{ExposeSecret as _, SecretString};
 
 use super::problem::{FileProblems, TextSpan};
 use super::table::{ValueReader, YamlTable};
-use super::tree;
+use super::tree::{self, YamlKey, YamlNode, YamlValue};
+use crate::nearest_word;
 
 /// k3s's registries.yaml: where images come from instead of their own registries, and how to log in
 /// there.
@@ -19,8 +20,8 @@ impl RegistriesConfig {
     /// Takes the file's text, which is passed on as it is.
     ///
     /// # Errors
-    /// When it is no YAML, or has other keys than `mirrors` and `configs`: k3s leaves those out
-    /// without a word.
+    /// Fails for invalid YAML, and for an unknown key at the top level, in a mirror or in the config
+    /// of a registry. k3s would silently ignore such a key.
     pub fn parse(text: &str) -> Result<Self, FileProblems> {
         let mut reader = ValueReader {
             source: text,
@@ -28,19 +29,7 @@ impl RegistriesConfig {
             problems: Vec::new(),
         };
         match tree::load_yaml(text) {
-            Ok(Some(root)) => {
-                if let Some(mut table) =
-                    YamlTable::new(&mut reader, root, "the registry config", SMALLEST)
-                {
-                    table.take_table(&mut reader, "mirrors", SMALLEST);
-                    table.take_table(
-                        &mut reader,
-                        "configs",
-                        "`configs: {registry.example.org: {tls: {ca_file: /etc/ssl/ca.pem}}}`",
-                    );
-                    table.report_unknown_keys(&mut reader);
-                }
-            }
+            Ok(Some(root)) => check_sections(&mut reader, root),
             Ok(None) => reader.wrong_with_hint(
                 TextSpan::WHOLE,
                 "the file is empty",
@@ -61,9 +50,77 @@ impl RegistriesConfig {
     }
 }
 
+/// Checks the keys against the types of the library with which k3s reads the file (wharfie).
+fn check_sections(reader: &mut ValueReader<'_>, root: YamlNode) {
+    let what = "the registry config";
+    for (section, node) in entries(reader, root, what, SMALLEST) {
+        match section.name.as_str() {
+            "mirrors" => {
+                for (_, mirror) in entries(reader, node, "mirrors", SMALLEST) {
+                    for (key, _) in entries(reader, mirror, "the mirror", SMALLEST) {
+                        check_key(reader, &key, "the mirror", &["endpoint", "rewrite"]);
+                    }
+                }
+            }
+            "configs" => {
+                let example =
+                    "`configs: {registry.example.org: {tls: {ca_file: /etc/ssl/ca.pem}}}`";
+                for (_, config) in entries(reader, node, "configs", example) {
+                    for (key, _) in entries(reader, config, "the registry entry", example) {
+                        check_key(reader, &key, "the registry entry", &["auth", "tls"]);
+                    }
+                }
+            }
+            "auths" => {
+                let example = "`auths: {registry.example.org: {username: puller}}`";
+                entries(reader, node, "auths", example);
+            }
+            _ => check_key(reader, &section, what, &["mirrors", "configs", "auths"]),
+        }
+    }
+}
+
+/// Returns the entries of a mapping. As in k3s, a key without a value is an empty mapping.
+fn entries(
+    reader: &mut ValueReader<'_>,
+    node: YamlNode,
+    what: &'static str,
+    example: &str,
+) -> Vec<(YamlKey, YamlNode)> {
+    if matches!(node.value, YamlValue::Nothing) {
+        return Vec::new();
+    }
+    YamlTable::new(reader, node, what, example).map_or_else(Vec::new, YamlTable::into_entries)
+}
+
+fn check_key(reader: &mut ValueReader<'_>, key: &YamlKey, parent: &str, known: &[&str]) {
+    if known.contains(&key.name.as_str()) {
+        return;
+    }
+    let hint = match nearest_word(&key.name, known.iter().copied()) {
+        Some(near) => format!("did you mean '{near}'?"),
+        None => format!("valid keys: {}", known.join(", ")),
+    };
+    let message = format!("unknown key '{}' in {parent}", key.name);
+    reader.wrong_with_hint(key.at, message, hint);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_keys_of_k3s_are_accepted_and_misspelled_keys_are_refused() {
+        let mirrors =
+            "mirrors:\n  images.example.org: {endpoint: [\"https://registry.example.org\"]}\n";
+        for rest in ["auths: {}\n", "configs:\n", "  \"*\":\n"] {
+            RegistriesConfig::parse(&format!("{mirrors}{rest}")).unwrap();
+        }
+        let misspelled = mirrors.replace("endpoint", "endpoints");
+        let problems = RegistriesConfig::parse(&misspelled).unwrap_err().0;
+        assert_eq!((problems.len(), problems[0].line), (1, 2));
+        assert!(problems[0].message.contains("'endpoints'"));
+    }
 
     #[test]
     fn what_k3s_would_leave_out_is_said() {
@@ -73,8 +130,8 @@ mod tests {
         assert!(!format!("{registries:?}").contains("s3cret"));
         let wrong = |text: &str| RegistriesConfig::parse(text).unwrap_err().to_text("r.yaml");
         assert!(
-            wrong("mirrors: {}\nauths: {r: {auth: s3cret}}")
-                .starts_with("r.yaml:2:1: unknown key 'auths'")
+            wrong("mirrors: {}\nlogins: {r: {auth: s3cret}}")
+                .starts_with("r.yaml:2:1: unknown key 'logins'")
         );
         assert!(wrong("mirror: {}").contains("did you mean 'mirrors'?"));
         for text in [
@@ -82,6 +139,7 @@ mod tests {
             "- a",
             "mirrors: https://r.example.org",
             "configs: {r: {auth: {auth: s3cret}",
+            "configs: {r: {password: s3cret}}",
             "configs:\n\tr: {password: s3cret}",
         ] {
             assert!(!wrong(text).contains("s3cret"), "{}", wrong(text));

@@ -5,6 +5,8 @@
     reason = "these types only define the schema; `read` parses the config"
 )]
 
+use std::collections::BTreeMap;
+
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -66,6 +68,14 @@ struct FileShape {
     /// Settings for etcd snapshots and scheduled backups.
     #[schemars(default)]
     snapshots: SnapshotsShape,
+    /// Paths to Kubernetes manifests that k3s applies, which can contain `HelmChart` resources. If
+    /// you remove a manifest, only `smartup apply --prune` deletes its objects.
+    #[schemars(default)]
+    manifests: Vec<String>,
+    /// Settings for all hosts of one role. These settings take precedence over the top-level
+    /// settings, and the settings of a host take precedence over both.
+    #[schemars(default)]
+    roles: RolesShape,
     #[schemars(flatten)]
     settings: SettingsShape,
 }
@@ -121,6 +131,60 @@ struct TargetShape {
     region: (),
 }
 
+#[derive(Default, JsonSchema)]
+#[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
+struct RolesShape {
+    /// Settings for servers, including witnesses.
+    #[schemars(default)]
+    server: RoleShape,
+    /// Settings for agent nodes.
+    #[schemars(default)]
+    agent: RoleShape,
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
+struct RoleShape {
+    /// k3s settings for the hosts of this role.
+    #[schemars(default)]
+    k3s: RoleK3sShape,
+    /// Environment variables for k3s on the hosts of this role, in the format of the top-level key.
+    #[schemars(default)]
+    env: BTreeMap<String, EnvShape>,
+    /// Files that smartup copies to the hosts of this role.
+    #[schemars(default)]
+    files: Vec<HostFileShape>,
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
+struct RoleK3sShape {
+    /// Keys of the k3s config file, in the format of the top-level key.
+    #[schemars(default)]
+    config: BTreeMap<String, K3sValueShape>,
+}
+
+/// A file that smartup copies to hosts.
+#[derive(JsonSchema)]
+#[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
+struct HostFileShape {
+    /// Path to a local text file, relative to the config.
+    #[schemars(schema_with = "text_schema")]
+    source: (),
+    /// Absolute path of the file on the host.
+    #[schemars(schema_with = "text_schema")]
+    path: (),
+    /// Owner of the file, in the form USER:GROUP. Defaults to root:root.
+    #[schemars(default, schema_with = "text_schema")]
+    owner: (),
+    /// Permissions of the file, in octal notation. Defaults to 0644.
+    #[schemars(default, schema_with = "mode_schema")]
+    mode: (),
+    /// If true, diffs hide the content of the file. Defaults to false.
+    #[schemars(default, schema_with = "flag_schema")]
+    secret: (),
+}
+
 /// A host of the cluster.
 #[derive(JsonSchema)]
 #[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
@@ -132,7 +196,8 @@ struct HostShape {
     /// witness runs only etcd and provides the third vote for two servers.
     #[schemars(schema_with = "role_schema")]
     role: (),
-    /// IP address of the node. Defaults to the host's address in the VIP's subnet.
+    /// IP address of the node. For a dual-stack node, one address per IP family, separated by a
+    /// comma. Defaults to the host's address in the VIP's subnet.
     #[schemars(default, schema_with = "text_schema")]
     node_ip: (),
     /// SHA256 fingerprint of the SSH host key. If set, smartup rejects any other host key.
@@ -153,12 +218,12 @@ struct SettingsShape {
     #[schemars(default, schema_with = "runtime_schema")]
     runtime: (),
     /// If true, smartup installs firewalld if necessary and opens the ports for the host's role.
-    /// Defaults to true.
+    /// Defaults to true, except on adopted hosts.
     #[schemars(default, schema_with = "flag_schema")]
     firewall: (),
-    /// Source of the k3s binary: a release to download, or a local binary to upload. If the version
-    /// is newer than the running version, `smartup apply` upgrades the cluster. Defaults to the
-    /// binary that is installed on the host.
+    /// Settings and source of k3s. The source is a release to download, or a local binary to
+    /// upload. If the version is newer than the running version, `smartup apply` upgrades the
+    /// cluster. Defaults to the binary that is installed on the host.
     #[schemars(default)]
     k3s: K3sShape,
     /// Paths to image archives that k3s imports, for air-gapped hosts. Archives of a host are added
@@ -169,14 +234,22 @@ struct SettingsShape {
     /// host keeps its own file.
     #[schemars(default, schema_with = "text_schema")]
     registries: (),
-    /// Extra k3s flags, for example --disable=traefik. Flags of a host are added to the top-level
-    /// list.
+    /// k3s settings in the form of flags, for example --disable=traefik. The flags apply after
+    /// k3s.config. A flag adds an item to a list, and replaces any other value.
     #[schemars(default)]
     k3s_args: Vec<String>,
+    /// Environment variables for k3s. To read a secret value from a local file, write
+    /// {file: PATH} as the value. Variables of a host take precedence.
+    #[schemars(default)]
+    env: BTreeMap<String, EnvShape>,
+    /// Files that smartup copies to the hosts, for example an audit policy. An entry of a host
+    /// replaces an entry with the same path.
+    #[schemars(default)]
+    files: Vec<HostFileShape>,
     /// Node labels, for example {disk: ssd}. Labels of a host are merged with the top-level labels
     /// and take precedence.
     #[schemars(default)]
-    labels: std::collections::BTreeMap<String, LabelShape>,
+    labels: BTreeMap<String, ScalarShape>,
     /// Node taints in the form KEY=VALUE:EFFECT. Taints of a host are merged with the top-level
     /// taints and take precedence.
     #[schemars(default)]
@@ -196,7 +269,8 @@ struct SettingsShape {
 #[derive(Default, JsonSchema)]
 #[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend(
-    "oneOf" = [{"required": ["path"]}, {"required": ["version"]}],
+    "anyOf" = [{"required": ["path"]}, {"required": ["version"]}, {"required": ["config"]}],
+    "not" = {"required": ["path", "version"]},
     "dependentRequired" = {"mirror": ["version"]}
 ))]
 struct K3sShape {
@@ -210,6 +284,11 @@ struct K3sShape {
     /// Base URL of a mirror of the k3s releases. Hosts download URL/VERSION/k3s.
     #[schemars(default, schema_with = "text_schema")]
     mirror: (),
+    /// Keys of the k3s config file, for example {flannel-backend: none}. A key of a role or a host
+    /// replaces the inherited value, and a key that ends in + appends to the inherited list. Agent
+    /// nodes receive only the keys that `k3s agent` accepts.
+    #[schemars(default)]
+    config: BTreeMap<String, K3sValueShape>,
 }
 
 #[derive(Default, JsonSchema)]
@@ -230,13 +309,32 @@ struct SshShape {
     jump: (),
 }
 
-/// A label value. Numbers and booleans are converted to strings.
+/// A single value. Numbers and booleans are converted to strings.
 #[derive(JsonSchema)]
 #[schemars(inline, untagged)]
-enum LabelShape {
+enum ScalarShape {
     Text(String),
     Number(f64),
     Flag(bool),
+}
+
+/// The value of a k3s setting.
+#[derive(JsonSchema)]
+#[schemars(inline, untagged)]
+enum K3sValueShape {
+    One(ScalarShape),
+    List(Vec<ScalarShape>),
+}
+
+/// The value of an environment variable.
+#[derive(JsonSchema)]
+#[schemars(inline, untagged, deny_unknown_fields)]
+enum EnvShape {
+    Text(ScalarShape),
+    File {
+        /// Path to a file that contains the value, relative to the config.
+        file: String,
+    },
 }
 
 /// A variable of the environment may stand in any value.
@@ -255,6 +353,10 @@ fn positive_schema(_: &mut SchemaGenerator) -> Schema {
         { "type": "integer", "minimum": 1, "maximum": 65535 },
         { "type": "string", "pattern": VARIABLE }
     ] })
+}
+
+fn mode_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "anyOf": [{ "type": "string" }, { "type": "integer" }] })
 }
 
 fn flag_schema(_: &mut SchemaGenerator) -> Schema {

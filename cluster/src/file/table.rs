@@ -8,6 +8,7 @@ use std::str::FromStr;
 use super::problem::{FileProblem, TextSpan, names_a_secret};
 use super::tree::{YamlKey, YamlNode, YamlValue};
 use crate::nearest_word;
+use crate::payload::is_variable_name;
 
 /// State of a reader: the text for snippets, the environment, and what has been found wrong so far.
 pub(super) struct ValueReader<'a> {
@@ -129,7 +130,7 @@ fn replace_variables(
                 .get(..2 + name.len() + usize::from(end.is_some()))
                 .unwrap_or(from)
                 .to_owned();
-            if end.is_none() || !is_variable(name) {
+            if end.is_none() || !is_variable_name(name) {
                 return Err(UnresolvedVariable {
                     message: format!("invalid variable reference '{found}': expected ${{NAME}}"),
                     hint: "write `$${` for a literal `${`".into(),
@@ -154,13 +155,6 @@ fn replace_variables(
     }
     out.push_str(rest);
     Ok(out)
-}
-
-/// A name as POSIX has it: letters, digits and `_`, no digit first.
-fn is_variable(name: &str) -> bool {
-    !name.is_empty()
-        && !name.starts_with(|c: char| c.is_ascii_digit())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 /// A mapping whose keys are taken one after the other; what is left in the end is unknown.
@@ -238,7 +232,8 @@ impl YamlTable {
         self.take_value(reader, key)
     }
 
-    fn must_have(&self, reader: &mut ValueReader<'_>, key: &str, hint: &str) {
+    /// Reports a problem if the key is missing.
+    pub fn must_have(&self, reader: &mut ValueReader<'_>, key: &str, hint: &str) {
         if !self.entries.iter().any(|(k, _)| k.name == key) {
             let message = format!("missing required key '{key}' in {}", self.what);
             reader.wrong_with_hint(self.at, message, hint);
@@ -272,6 +267,17 @@ impl YamlTable {
         key: &'static str,
     ) -> Option<Located<PathBuf>> {
         self.take_parsed(reader, key, parse_path)
+    }
+
+    /// Takes the path of a file, and reports a problem if the key is missing.
+    pub fn required_path(
+        &mut self,
+        reader: &mut ValueReader<'_>,
+        key: &'static str,
+        hint: &str,
+    ) -> Option<Located<PathBuf>> {
+        self.must_have(reader, key, hint);
+        self.take_path(reader, key)
     }
 
     /// A list of single values.

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{SnapshotStore, StoreUrl};
+use crate::{K3sArg, SnapshotStore, StoreUrl};
 
 fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
     let env = |name: &str| match name {
@@ -73,6 +73,12 @@ k3s: {version: v1.31.2+k3s1, mirror: "https://mirror.example.org/k3s/"}
 images: [k3s-airgap-images-amd64.tar.zst]
 registries: registries.yaml
 k3sArgs: [--disable=traefik]
+env: {HTTPS_PROXY: "http://proxy:3128"}
+files: [{source: a, path: /etc/a, owner: "root:adm", mode: "0640", secret: true}]
+manifests: [cilium.yaml]
+roles:
+  server: {k3s: {config: {}}, env: {AWS_SECRET_ACCESS_KEY: {file: s3}}, files: []}
+  agent: {k3s: {config: {debug: true}}}
 labels: {disk: hdd, site: 7}
 taints: ["dedicated=db:NoSchedule"]
 ignore: [clock]
@@ -90,6 +96,8 @@ hosts:
     images: [~/more.tar]
     registries: ~/registries.yaml
     k3sArgs: [--kubelet-arg=max-pods=200]
+    env: {GOGC: 50}
+    files: [{source: b, path: /etc/b}]
     labels: {disk: ssd, gpu: true}
     taints: ["dedicated:NoSchedule"]
     ignore: [memory]
@@ -175,7 +183,7 @@ fn a_host_may_say_otherwise() {
 
     // added rather than replaced
     assert_eq!(
-        own.k3s_args.iter().map(K3sArg::as_str).collect::<Vec<_>>(),
+        own.k3s_config.to_flags(),
         ["--disable=traefik", "--kubelet-arg=max-pods=200"]
     );
     assert_eq!(
@@ -275,14 +283,18 @@ fn the_example_is_valid_and_so_is_what_is_commented_out() {
     assert_eq!(
         of_all,
         [
+            "env",
+            "files",
             "firewall",
             "ignore",
             "images",
             "interface",
             "k3sArgs",
             "labels",
+            "manifests",
             "port",
             "registries",
+            "roles",
             "runtime",
             "secretsEncryption",
             "snapshots",
@@ -320,7 +332,7 @@ fn variables_stand_in_values_only() {
     f:3:1: unknown key '${USER}' in the config
        3 | ${USER}: x
          | ^^^^^^^
-           hint: valid keys: apiVersion, name, vip, port, tokenFile, vrrp, secretsEncryption, snapshots, updates, interface, runtime, firewall, k3s, images, registries, k3sArgs, labels, taints, ignore, timeout, ssh, hosts
+           hint: valid keys: apiVersion, name, vip, port, tokenFile, vrrp, secretsEncryption, snapshots, updates, manifests, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh, roles, hosts
     f:4:12: invalid variable reference '${A:-b}': expected ${NAME}
        4 | tokenFile: ${A:-b}
          |            ^^^^^^^
@@ -352,7 +364,7 @@ fn anchors_aliases_and_merge_keys() {
     f:3:30: unknown key 'rank' in the host entry
        3 | - &a {host: a, role: server, rank: 1}
          |                              ^^^^
-           hint: valid keys: host, role, nodeIp, hostKey, interface, runtime, firewall, k3s, images, registries, k3sArgs, labels, taints, ignore, timeout, ssh
+           hint: valid keys: host, role, nodeIp, hostKey, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh
     ");
     assert_snapshot!(wrong("vip: 10.0.0.10\nhosts: *all"), @"
     f:2:8: the alias refers to an undefined anchor
@@ -469,7 +481,7 @@ fn unknown_keys() {
     f:5:26: unknown key 'rank' in the host entry
        5 | - {host: b, role: agent, rank: 1, node_ip: 10.0.0.12}
          |                          ^^^^
-           hint: valid keys: host, role, nodeIp, hostKey, interface, runtime, firewall, k3s, images, registries, k3sArgs, labels, taints, ignore, timeout, ssh
+           hint: valid keys: host, role, nodeIp, hostKey, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh
     f:5:35: unknown key 'node_ip' in the host entry
        5 | - {host: b, role: agent, rank: 1, node_ip: 10.0.0.12}
          |                                   ^^^^^^^
@@ -576,7 +588,7 @@ fn wrong_values_all_at_once() {
        4 | - {host: a, role: server, k3s: {mirror: http://x}}
          |                                         ^^^^^^^^
            hint: add the release to download, for example `version: v1.36.3+k3s1`
-    f:5:31: k3s requires 'version' or 'path'
+    f:5:31: k3s requires 'version', 'path' or 'config'
        5 | - {host: b, role: agent, k3s: {}}
          |                               ^
            hint: set a value such as `k3s: {version: v1.36.3+k3s1}` or `k3s: {path: ./k3s}`. To use the k3s binary that is installed on the host, remove the key
@@ -747,7 +759,7 @@ fn secrets_are_refused_and_not_printed() {
        3 | hosts: [{host: a, role: server, ssh: {password: …
          |                                       ^^^^^^^^
            hint: store secrets in separate files, and refer to them with `tokenFile` or `vrrp.authPassFile`
-    f:3:68: invalid k3s flag (redacted): --token would expose a secret to all users of the host; use a token file instead
+    f:3:68: invalid k3s setting 'token': smartup manages the tokens; to choose the server token, use a token file (`tokenFile` in cluster.yaml, or --token-file with `smartup init`)
        3 | hosts: [{host: a, role: server, ssh: {password: …
          |                                                  ^
     f:4:8: unknown key 'authPass' in vrrp
@@ -793,6 +805,17 @@ fn the_schema_and_the_reader_know_the_same_keys() {
             &all["snapshots"],
             "snapshots: {zzzzzz: 1}",
         ),
+        ("/properties/roles", &all["roles"], "roles: {zzzzzz: 1}"),
+        (
+            "/properties/roles/properties/server",
+            &all["roles"]["server"],
+            "roles: {server: {zzzzzz: 1}}",
+        ),
+        (
+            "/properties/files/items",
+            &all["files"][0],
+            "files: [{zzzzzz: 1}]",
+        ),
         ("/properties/ssh", &all["ssh"], "ssh: {zzzzzz: 1}"),
         (
             "/properties/hosts/items",
@@ -822,6 +845,7 @@ fn the_schema_takes_what_the_reader_takes() {
     for good in [
         EXAMPLE,
         ALL,
+        "{vip: 10.0.0.10, k3s: {config: {debug: true}}, hosts: [{host: a, role: server}]}",
         "vip: '${VIP}'\nport: ${PORT}\nfirewall: ${F}\nhosts: [{host: a, role: '${ROLE}'}]",
     ] {
         assert_eq!(fits(good), Ok(()));
@@ -909,7 +933,7 @@ fn fits(schema: &Value, value: &Value) -> Result<(), String> {
                 .is_none_or(|s| s.contains(&with.as_str().unwrap().replace('\\', ""))),
             "enum" => with.as_array().unwrap().contains(value),
             "anyOf" => some(with) > 0,
-            "oneOf" => some(with) == 1,
+            "not" => fits(with, value).is_err(),
             other => panic!("keyword {other}"),
         };
         if !ok {
@@ -955,7 +979,7 @@ fn render_host(h: &HostSpec) -> Value {
     };
     json!({
         "host": h.host, "role": h.role, "nodeIp": h.node_ip, "hostKey": h.host_key, "interface": h.interface, "runtime": h.runtime,
-        "firewall": h.firewall, "k3s": k3s, "k3sArgs": h.k3s_args, "ignore": h.ignore, "timeout": h.timeout.to_string(),
+        "firewall": h.firewall, "k3s": k3s, "k3sArgs": h.k3s_config.to_flags(), "ignore": h.ignore, "timeout": h.timeout.to_string(),
         "ssh": { "user": h.ssh.user, "port": h.ssh.port, "identityFiles": h.ssh.identity_files, "jump": jump },
     })
 }
@@ -1020,7 +1044,7 @@ prop_compose! {
             file_name().prop_map(K3sSource::File),
             prop::option::of("https://[a-z]{1,9}").prop_map(|mirror| K3sSource::Release { version: "v1.31.2+k3s1".parse().unwrap(), mirror }),
         ],
-        k3s_args in prop::collection::vec(parsed("--lab-[a-z-]{0,9}=[a-z0-9:,!&*{}@ %#'\"-]{0,9}"), 0..3),
+        k3s_args in prop::collection::vec(parsed::<K3sArg>("--lab-[a-z-]{0,9}=[a-z0-9:,!&*{}@ %#'\"-]{0,9}"), 0..3),
         ignore in prop::collection::vec(prop::sample::select(&PreflightCheck::ALL[..]), 0..3),
         seconds in 1u32..100_000,
     ) -> HostSpec {
@@ -1030,7 +1054,10 @@ prop_compose! {
             witness: false,
             node_ip: address.map(|n| IpAddr::from([10, 1, n.to_be_bytes()[0], n.to_be_bytes()[1]])),
             host_key: pinned.then(|| "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU".parse().unwrap()),
-            ssh, interface, runtime, firewall, k3s, k3s_args, ignore,
+            ssh, interface, runtime, firewall, k3s, ignore,
+            k3s_config: K3sConfig::from_args(&k3s_args),
+            env: BTreeMap::new(),
+            files: vec![],
             images: vec![],
             registries: None,
             attributes: NodeAttributes::default(),
@@ -1074,7 +1101,7 @@ prop_compose! {
         let snapshot_schedule = (!targets.is_empty() && !snapshot_recipients.is_empty()).then(|| SnapshotSchedule {
             every: format!("{hours}h").parse().unwrap(), keep, recipients: snapshot_recipients.clone(), targets,
         });
-        ClusterSpec { name, updates: None, vip, port, token_file, auth_pass_file, secrets_encryption, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
+        ClusterSpec { name, updates: None, manifests: vec![], vip, port, token_file, auth_pass_file, secrets_encryption, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
     }
 }
 

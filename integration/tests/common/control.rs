@@ -40,6 +40,8 @@ impl<'a> Control<'a> {
     /// Gives it a kubectl for the cluster of its kubeconfig.
     pub fn has_kubectl(&self) -> Result<()> {
         let kubectl = "#!/bin/sh\nexport KUBECONFIG=/root/.kube/config\nexec k3s kubectl \"$@\"\n";
+        // On a node, the path is a link to the k3s binary.
+        self.host.run(["rm", "-f", "/usr/local/bin/kubectl"])?;
         self.host.write("/usr/local/bin/kubectl", 0o755, kubectl)
     }
 

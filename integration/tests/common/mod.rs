@@ -4,6 +4,7 @@
 mod control;
 pub mod driven;
 mod failover;
+pub mod installer;
 pub mod manager;
 pub mod reader;
 pub mod release;
@@ -232,6 +233,14 @@ pub fn k3s_arguments(server: &Host, flag: &str) -> Result<String> {
             Ok(arguments.contains(flag).then(|| arguments.to_owned()))
         },
     )
+}
+
+/// The drop-in with the user's k3s settings.
+pub const K3S_DROP_IN: &str = "/etc/rancher/k3s/config.yaml.d/zz-smartup-config.yaml";
+
+/// Returns the content of [`K3S_DROP_IN`], which is empty if the file does not exist.
+pub fn k3s_drop_in(host: &Host) -> Result<String> {
+    host.sh(&format!("test ! -e {K3S_DROP_IN} || cat {K3S_DROP_IN}"))
 }
 
 /// Makes a Secret whose value is `plain-text`.

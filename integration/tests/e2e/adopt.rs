@@ -1,66 +1,44 @@
-//! A cluster as k3s's own installer leaves it is taken over while it runs, and given back.
+//! Adopts running clusters that have the layout of the k3s install script, and hands them back.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::clock::now;
 use integration::outage::longest_pause;
 use integration::writes::Writes;
-use integration::{Host, Lab, LabSpec, k3s_flags, until, yaml_host};
+use integration::{Host, Lab, LabSpec, k3s_flags, requests, until};
 use serde_json::{Value, json};
 
 use crate::common;
+use crate::common::installer::{
+    AGENT_UNIT, SERVER_UNIT, TOKEN, add_server, adopt, case, generate_config, install, is_active,
+    kubectl, kubelet_settings, main_pid, original_files, restart, rewrite_unit, smartup_files,
+    unix_time, url, wait_for_nodes, workstation,
+};
 use crate::common::updating::{
     Admin, KERNEL, KUBECONFIG, WANTS_REBOOT, release, repository, version,
 };
 use crate::common::{
-    Before, Control, LONG, VIP, done, host_at, is_one_cluster, outcomes, side_by_side, smartup,
+    Before, Control, FILE, LONG, VIP, done, host_at, is_one_cluster, side_by_side, smartup,
 };
 
-/// The cluster's secret.
-const TOKEN: &str = "a-secret-of-the-installer";
-
-/// What k3s's installer writes, which k3sup and k3s-ansible run, too: its unit with these `arguments`
-/// and this environment. They differ in where they put the rest: `config` is k3s's configuration file.
-fn install(host: &Host, role: &str, arguments: &[&str], env: &str, config: &str) -> Result<()> {
-    let unit = if role == "server" { "k3s" } else { "k3s-agent" };
-    let arguments: Vec<String> = arguments
-        .iter()
-        .map(|argument| format!("\t'{argument}' \\\n"))
-        .collect();
-    let arguments = arguments.concat();
-    let text = format!(
-        "[Unit]\nDescription=Lightweight Kubernetes\nWants=network-online.target\nAfter=network-online.target\n\n\
-         [Install]\nWantedBy=multi-user.target\n\n[Service]\nType=notify\nEnvironmentFile=-/etc/default/%N\n\
-         EnvironmentFile=-/etc/sysconfig/%N\nEnvironmentFile=-/etc/systemd/system/{unit}.service.env\nKillMode=process\n\
-         Delegate=yes\nLimitNOFILE=1048576\nTasksMax=infinity\nTimeoutStartSec=0\nRestart=always\nRestartSec=5s\n\
-         ExecStart=/usr/local/bin/k3s \\\n    {role} \\\n{arguments}\n"
-    );
-    let folder = "/etc/systemd/system";
-    host.write(&format!("{folder}/{unit}.service"), 0o644, text)?;
-    host.write(&format!("{folder}/{unit}.service.env"), 0o600, env)?;
-    if !config.is_empty() {
-        host.run(["mkdir", "-p", "/etc/rancher/k3s"])?;
-        host.write("/etc/rancher/k3s/config.yaml", 0o600, config)?;
-    }
-    host.run(["firewall-cmd", "-q", "--set-default-zone=trusted"])?;
-    host.run(["systemctl", "enable", "-q", "--now", unit])
-        .map(drop)
-}
-
-/// The kubelet's settings that this machine needs, as a line of a configuration file.
-fn kubelet_settings() -> String {
-    let arguments: Vec<&str> = k3s_flags()
-        .iter()
-        .filter_map(|flag| flag.strip_prefix("--kubelet-arg="))
-        .collect();
-    format!("kubelet-arg: [{}]\n", arguments.join(", "))
-}
-
-fn url(server: &Host) -> String {
-    format!("https://{}:6443", server.ipv4())
-}
+/// The paths and units that change while a cluster runs, with or without smartup.
+const VOLATILE: [&str; 8] = [
+    "/var/lib/rancher",
+    "/var/lib/kubelet",
+    "/var/lib/containerd",
+    "/var/lib/cni",
+    "/usr/libexec/kubernetes",
+    // kubectl's cache
+    "/root/.kube",
+    SERVER_UNIT,
+    AGENT_UNIT,
+];
+const BINARY: &str = "/usr/local/bin/k3s";
+const DROP_INS: &str = "/etc/rancher/k3s/config.yaml.d";
+const SERVER_TOKEN: &str = "/var/lib/rancher/k3s/server/token";
 
 /// `curl … | K3S_TOKEN=… sh -s - server …`
 fn first_server(host: &Host, arguments: &[&str]) -> Result<()> {
@@ -75,29 +53,13 @@ fn agent(host: &Host, server: &Host) -> Result<()> {
     install(host, "agent", k3s_flags(), &env, "")
 }
 
-fn kubectl(server: &Host, line: &str) -> Result<String> {
-    server.sh(&format!("k3s kubectl {line}"))
-}
-
-/// So many nodes are Ready.
-fn is_ready(server: &Host, nodes: usize) -> Result<()> {
-    until("all nodes are Ready", LONG, || {
-        let ready = "jsonpath={.items[*].status.conditions[?(@.type==\"Ready\")].status}";
-        let said = kubectl(server, &format!("get nodes -o '{ready}'"))?;
-        Ok((said.matches("True").count() == nodes).then_some(()))
-    })
-}
-
-const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n  nodeName: h4\n  containers:\n  \
-    - {name: web, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sleep, '36000']}\n";
-
 /// h1 to h3 are servers and h4 an agent, as the installer, k3s-ansible and k3sup leave them.
 fn installed_cluster(lab: &Lab) -> Result<()> {
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
     };
     first_server(h1, &["--cluster-init"])?;
-    is_ready(h1, 1)?;
+    wait_for_nodes(h1, 1)?;
     // k3s-ansible's is all in the file
     let config = format!(
         "server: {}\ntls-san: {}\ntoken: {TOKEN}\n{}",
@@ -106,14 +68,14 @@ fn installed_cluster(lab: &Lab) -> Result<()> {
         kubelet_settings()
     );
     install(h2, "server", &[], "", &config)?;
-    is_ready(h1, 2)?;
+    wait_for_nodes(h1, 2)?;
     let (url, own) = (url(h1), h3.ipv4().to_string());
     let arguments = [&["--server", &url, "--tls-san", &own], k3s_flags()].concat();
     let env = format!("K3S_TOKEN='{TOKEN}'\n");
     install(h3, "server", &arguments, &env, "")?;
-    is_ready(h1, 3)?;
+    wait_for_nodes(h1, 3)?;
     agent(h4, h1)?;
-    is_ready(h1, 4)
+    wait_for_nodes(h1, 4)
 }
 
 /// A client that writes through one server alone: there is no floating address yet.
@@ -152,139 +114,259 @@ impl<'a> Pings<'a> {
     }
 }
 
+/// Returns the k3s unit of a host in [`installed_cluster`].
+fn unit_of(host: &Host) -> &'static str {
+    if host.name() == "h4" {
+        AGENT_UNIT
+    } else {
+        SERVER_UNIT
+    }
+}
+
+/// Returns the result of `read` for each host.
+fn on_each<T>(hosts: &[&Host], read: impl Fn(&Host) -> Result<T>) -> Result<Vec<T>> {
+    hosts.iter().copied().map(read).collect()
+}
+
+fn k3s_pid(host: &Host) -> Result<u32> {
+    main_pid(host, unit_of(host))
+}
+
+/// Counts the starts of k3s since `time`, in seconds since 1970. Process IDs alone would not reveal
+/// a second restart on the same host.
+fn starts_since(host: &Host, time: u64) -> Result<usize> {
+    // systemd logs this message ID when it begins to start a unit.
+    let starting = "MESSAGE_ID=7d4958e842da4a758f6c1cdc7b36dcc5";
+    let unit = unit_of(host);
+    let entries = host.sh(&format!(
+        "journalctl -q -o json --since @{time} UNIT={unit} {starting}"
+    ))?;
+    Ok(entries.lines().count())
+}
+
+fn wait_for_host_port(lab: &Lab, host: &Host) -> Result<()> {
+    let url = format!("http://{}/", host.ipv4());
+    until("the hostPort responds", LONG, || {
+        let curl = ["curl", "-fsS", "--max-time", "2", &url];
+        lab.probe().exec(curl)?.checked().map(|_| Some(()))
+    })
+}
+
+/// Returns the changes that `plan` shows for `host` as JSON, or an empty string if there are none.
+fn planned_changes(plan: &Value, host: &Host) -> Result<String> {
+    let address = host.ipv4().to_string();
+    let mut hosts = plan.as_array().into_iter().flatten();
+    let entry = hosts.find(|entry| entry["host"] == address.as_str());
+    let changes = &entry.with_context(|| format!("the plan lacks {address}: {plan:#}"))?["changes"];
+    Ok(changes
+        .as_array()
+        .map_or_else(String::new, |_| changes.to_string()))
+}
+
+/// Runs `plan`, which must find changes.
+fn pending_plan(control: &Control<'_>) -> Result<Value> {
+    let plan = control.plan(&["-o", "json"])?;
+    ensure!(plan.code == 3, "{plan:?}");
+    Ok(serde_json::from_str(&plan.stdout)?)
+}
+
 #[test]
 fn taken_over_while_it_runs_and_given_back() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
-    let [h1, h2, h3, h4, h5] = lab.hosts() else {
+    let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
+    // Starting firewalld on this host would delete the rules of the hostPort.
+    h4.run(["systemctl", "disable", "-q", "--now", "firewalld"])?;
     installed_cluster(&lab)?;
-    h1.write("/root/pod.yaml", 0o600, POD)?;
+    let pod = case("17-host-port/pod.yaml")? + "  nodeName: h4\n";
+    h1.write("/root/pod.yaml", 0o600, pod)?;
     kubectl(h1, "apply -f /root/pod.yaml")?;
     kubectl(h1, "wait --for=condition=Ready pod/web --timeout=60s")?;
+    wait_for_host_port(&lab, h4)?;
     let started = "get pod web -o 'jsonpath={.status.containerStatuses[0].containerID}'";
     let container = kubectl(h1, started)?;
-    let before = side_by_side(all.map(|host| {
-        move || {
-            Before::of(host).map(|before| {
-                before.but(&[
-                    "/var/lib/rancher",
-                    "/var/lib/kubelet",
-                    "/var/lib/containerd",
-                    "/var/lib/cni",
-                    "/usr/libexec/kubernetes",
-                    // kubectl's cache
-                    "/root/.kube",
-                    // its processes are new
-                    "k3s.service",
-                    "k3s-agent.service",
-                ])
-            })
-        }
-    }))?;
+    // The agent node has no config file, and `reset` keeps the drop-in with the rotated token.
+    h4.run(["mkdir", "-p", "/etc/rancher/k3s"])?;
+    let before = side_by_side(all.map(|host| move || Before::of(host)))?;
+    let files = on_each(&all, original_files)?;
 
-    // by itself smartup leaves such a cluster alone
+    // Only `adopt` takes over such a cluster.
     let refused = smartup(h2, &["init", "--vip", VIP])?;
     ensure!(
         refused.code == 4 && refused.stderr.contains("smartup adopt"),
         "{refused:?}"
     );
 
-    let control = Control::on(&lab, "h5", "")?;
-    let file = "/root/adopted.yaml";
-    let adopt = ["adopt", "--yes", "-f", file, "-o", "json"];
-    let pod = kubectl(h1, "get pod web -o 'jsonpath={.status.podIP}'")?;
-    let pings = Pings::start(h1, &pod)?;
-    let writes: Vec<Writes> = servers
-        .into_iter()
-        .map(|server| writes_to(&lab, server))
-        .collect::<Result<_>>()?;
-    let began = now();
-    let said = done(h5, &[&adopt[..], &["--vip", VIP, "h1"]].concat())?;
-    let (ended, pod) = (now(), pings.longest_silence()?);
+    let control = workstation(&lab, "h5")?;
+    adopt_under_load(&lab, &control, servers, h4)?;
+    is_one_cluster(&servers, &[h4])?;
+    ensure!(kubectl(h1, started)? == container, "the pod was restarted");
+    ensure!(on_each(&all, original_files)? == files);
+    ensure!(!is_active(h4, "firewalld")?);
+
+    // A second run of the install script does not undo the adoption.
+    for host in all {
+        rewrite_unit(host, unit_of(host))?;
+        restart(h1, host, unit_of(host))?;
+    }
+    is_one_cluster(&servers, &[h4])?;
+    ensure!(adopt(&control)? == ["unchanged"; 4]);
+
+    // The generated config matches the hosts, so only the etcd timing is left for `apply`.
+    let plan = pending_plan(&control)?;
+    for server in servers {
+        let changes = planned_changes(&plan, server)?;
+        ensure!(
+            changes.contains("etcd timing") && !changes.contains("zz-smartup-config.yaml"),
+            "{plan:#}"
+        );
+    }
+    ensure!(planned_changes(&plan, h4)?.is_empty(), "{plan:#}");
+
+    let old_token = h1.read(SERVER_TOKEN)?;
+    done(control.host, &["token", "rotate", "--yes", "-f", FILE])?;
+    let token = h1.read(SERVER_TOKEN)?;
+    ensure!(token != old_token);
+    let upgraded = upgrade(&control)?;
+
+    // The datastore now depends on the new token and the new binary, so `reset` keeps both.
+    control.run("reset", &["--yes"])?.checked()?;
+    for (host, before) in all.into_iter().zip(before) {
+        ensure!(is_active(host, unit_of(host))?, "{}", host.name());
+        ensure!(host.run([BINARY, "--version"])? == upgraded);
+        let left = smartup_files(host)?;
+        ensure!(
+            left == [format!("{DROP_INS}/zz-smartup-kept.yaml")],
+            "{}: {left:?}",
+            host.name()
+        );
+        let ignored = [&VOLATILE[..], &[BINARY, DROP_INS]].concat();
+        before.but(&ignored).unchanged(host)?;
+    }
+    ensure!(on_each(&all, original_files)? == files);
+    for host in all {
+        restart(h1, host, unit_of(host))?;
+    }
+    wait_for_nodes(h1, 4)?;
+    ensure!(h1.read(SERVER_TOKEN)? == token);
+    ensure!(kubectl(h1, started)? == container, "the pod was restarted");
+    wait_for_host_port(&lab, h4)
+}
+
+/// Adopts the cluster while clients use each API server, the pod network and the hostPort on
+/// `agent`. Prints the measurements.
+fn adopt_under_load(
+    lab: &Lab,
+    control: &Control<'_>,
+    servers: [&Host; 3],
+    agent: &Host,
+) -> Result<()> {
+    let all = [&servers[..], &[agent]].concat();
+    let pod = kubectl(servers[0], "get pod web -o 'jsonpath={.status.podIP}'")?;
+    let pings = Pings::start(servers[0], &pod)?;
+    let writes = on_each(&servers, |server| writes_to(lab, server))?;
+    let (pids, start_time) = (on_each(&all, k3s_pid)?, unix_time(agent)?);
+
+    let host_port = SocketAddr::from((agent.ipv4(), 80));
+    let ((report, began, ended), gets) = requests::during(lab.probe(), host_port, || {
+        let began = now();
+        let outcome = control.run("adopt", &["--yes", "-o", "json", "--vip", VIP, "h1"])?;
+        Ok((outcome.checked()?, began, now()))
+    })?;
+
+    let pod = pings.longest_silence()?;
     for (server, writes) in servers.iter().zip(&writes) {
         let away = writes.longest_pause(began, ended);
-        println!("{} took no writes for {away:.1?}", server.name());
+        println!("{} accepted no writes for {away:.1?}", server.name());
         writes.are_kept(server)?;
     }
     let acknowledged = writes.iter().flat_map(Writes::all);
     let acknowledged = acknowledged.filter(|write| write.get.answered);
     let api = longest_pause(acknowledged.map(|write| write.ended), began, ended);
     drop(writes);
-    println!("no server took writes for {api:.1?}, the pod was unreachable for {pod:.1} s");
-    ensure!(api < Duration::from_secs(5) && pod < 3.0);
-    let hosts = outcomes(&said)?;
-    ensure!(
-        hosts.len() == 4 && hosts.values().all(|outcome| outcome == "changed"),
-        "{said}"
+    let failed = gets.iter().filter(|get| !get.answered).count();
+    let new_pids = on_each(&all, k3s_pid)?;
+    let replaced = pids.iter().zip(&new_pids).filter(|(a, b)| a != b).count();
+    let starts = on_each(&all, |host| starts_since(host, start_time))?;
+    let restarts: usize = starts.iter().sum();
+    println!(
+        "adopt took {:.1?} with {restarts} k3s restarts, and {failed} of {} hostPort requests failed",
+        ended.saturating_sub(began),
+        gets.len()
     );
-    is_one_cluster(&servers, &[h4])?;
-    ensure!(kubectl(h1, started)? == container, "the pod ran on");
-    for host in servers {
-        ensure!(!host.exec(["systemctl", "is-enabled", "k3s"])?.ok());
-        ensure!(
-            !host
-                .exec(["test", "-e", "/etc/rancher/k3s/config.yaml"])?
-                .ok()
-        );
-    }
-    let again = outcomes(&done(h5, &adopt)?)?;
-    ensure!(
-        again.values().all(|outcome| outcome == "unchanged"),
-        "{again:?}"
-    );
+    println!("no server accepted writes for {api:.1?}, the pod was unreachable for {pod:.1} s");
 
-    done(control.host, &["reset", "--yes", "-f", file])?;
-    is_ready(h1, 4)?;
-    ensure!(kubectl(h1, started)? == container, "the pod ran on");
-    for (host, before) in all.iter().zip(before) {
-        let unit = if host.name() == "h4" {
-            "k3s-agent"
-        } else {
-            "k3s"
-        };
-        host.run(["systemctl", "is-enabled", unit])?;
-        until("its own unit runs", Duration::from_secs(60), || {
-            Ok(host
-                .exec(["systemctl", "is-active", unit])?
-                .ok()
-                .then_some(()))
-        })?;
-        before.unchanged(host)?;
-    }
+    ensure!(api < Duration::from_secs(5) && pod < 3.0);
+    ensure!(!gets.is_empty() && failed == 0);
+    ensure!(
+        restarts <= 1 && replaced == restarts && pids.last() == new_pids.last(),
+        "starts: {starts:?}, process IDs: {pids:?} and then {new_pids:?}"
+    );
+    let outcomes: Vec<String> = common::outcomes(&report)?.into_values().collect();
+    ensure!(outcomes == ["changed"; 4], "{report}");
     Ok(())
 }
 
-/// A single server has its data in sqlite. It begins an etcd with them, which others join.
+/// Upgrades the cluster, and returns the output of `k3s --version` for the new binary. The
+/// stand-in's next release is the same binary with the revision `k3s2`.
+fn upgrade(control: &Control<'_>) -> Result<String> {
+    let (host, newer) = (control.host, "/root/k3s");
+    let old = host.run([BINARY, "--version"])?;
+    if let Some(binary) = integration::k3s_upgrade_target()? {
+        host.write(newer, 0o755, std::fs::read(binary)?)?;
+    } else {
+        let version = old.split_whitespace().nth(2);
+        let next = (version.context("k3s printed no version")?).replace("+k3s1", "+k3s2");
+        host.sh(&format!(
+            "cp {BINARY} {newer}; printf '\\nlab-k3s-release={next}\\n' >> {newer}"
+        ))?;
+    }
+    let new = host.run([newer, "--version"])?;
+    ensure!(new != old, "both binaries report {old}");
+    control
+        .run("upgrade", &["--yes", "--k3s-binary", newer])?
+        .checked()?;
+    Ok(new)
+}
+
+/// `adopt` leaves a single server on SQLite. `apply` migrates the data to etcd, so that other
+/// servers can join.
 #[test]
 fn a_single_server_becomes_three() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4))?;
-    let [h1, h2, h3, h4] = lab.hosts() else {
+    let [h1, h2, h3, _] = lab.hosts() else {
         bail!("there are four hosts")
     };
     first_server(h1, &[])?;
-    is_ready(h1, 1)?;
-    let data = "/var/lib/rancher/k3s/server/db";
-    h1.run(["test", "-s", &format!("{data}/state.db")])?;
+    wait_for_nodes(h1, 1)?;
     kubectl(h1, "create configmap before --from-literal=a=b")?;
 
-    let _control = Control::on(&lab, "h4", "")?;
-    let file = "/root/adopted.yaml";
-    done(h4, &["adopt", "--dry-run", "-f", file, "--vip", VIP, "h1"])?;
-    let more = [h2, h3].map(|host| yaml_host(&format!("{}, role: server", host.ipv4())));
-    h4.write(file, 0o644, h4.read(file)? + &more.concat())?;
+    let control = workstation(&lab, "h4")?;
+    generate_config(&control)?.checked()?;
+    ensure!(adopt(&control)? == ["changed"]);
+    let data = "/var/lib/rancher/k3s/server/db";
+    h1.sh(&format!(
+        "test -s {data}/state.db; test ! -e {data}/etcd/member"
+    ))?;
+    ensure!(common::status(h1)?["api"]["reachable"] == true);
+    let plan = pending_plan(&control)?;
+    ensure!(planned_changes(&plan, h1)?.contains("SQLite"), "{plan:#}");
+
+    add_server(&control, h2)?;
+    add_server(&control, h3)?;
     let writes = writes_to(&lab, h1)?;
     let began = now();
-    done(h4, &["adopt", "--yes", "-f", file])?;
+    control.applied(&[])?;
     let away = writes.longest_pause(began, now());
-    println!("the only server took no writes for {away:.1?}");
+    println!("the only server accepted no writes for {away:.1?}");
     writes.are_kept(h1)?;
     drop(writes);
     is_one_cluster(&[h1, h2, h3], &[])?;
     ensure!(kubectl(h3, "get configmap before -o jsonpath={.data.a}")? == "b");
     h1.run(["test", "-e", &format!("{data}/state.db.migrated")])?;
-    Ok(())
+    control.is_settled()
 }
 
 /// Smart updates alone: k3s, its unit and its settings stay as they are.
@@ -296,7 +378,7 @@ fn updates_without_being_taken_over() -> Result<()> {
     };
     first_server(h1, &[])?;
     agent(h2, h1)?;
-    is_ready(h1, 2)?;
+    wait_for_nodes(h1, 2)?;
     let state = |host: &Host, unit: &str| {
         let files = host.sh("cat /etc/systemd/system/k3s* /etc/rancher/k3s/config.yaml || true")?;
         let process = host.run(["systemctl", "show", "-P", "MainPID", unit])?;
@@ -335,7 +417,7 @@ fn updates_without_being_taken_over() -> Result<()> {
     ensure!(run["failure"].is_null() && run["rebooted"] == true, "{run}");
     ensure!(version(h2, KERNEL)? == "2 installed");
     admin.is_at_rest()?;
-    is_ready(h1, 2)?;
+    wait_for_nodes(h1, 2)?;
     ensure!(state(h1, "k3s")? == before.0);
 
     done(h1, &["disable", "--yes"])?;
@@ -346,20 +428,22 @@ fn updates_without_being_taken_over() -> Result<()> {
 
 #[test]
 fn as_the_page_says() -> Result<()> {
-    let [adopt, updates_alone] =
+    let [adoption, updates_alone] =
         integration::page::steps(include_str!("../../../docs/guides/adopt.md"))?;
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let h1 = lab.host("h1")?;
     first_server(h1, &[])?;
-    is_ready(h1, 1)?;
+    wait_for_nodes(h1, 1)?;
     let reader = common::reader::PageReader::on(&lab, Control::on(&lab, "h2", "")?.host);
     reader.laptop.sh("rm /root/cluster.yaml")?;
     reader.follows(&updates_alone)?;
-    reader.follows(&adopt)?;
+    reader.follows(&adoption)?;
+    // The server stays on SQLite until the first `apply`.
+    done(reader.laptop, &["apply", "--yes", "-f", FILE])?;
     is_one_cluster(&[h1], &[])
 }
 
-/// Killed with -9 once in each step on a server and on the agent, and run again each time.
+/// Kills smartup once in each step on two servers and on the agent node, and runs `adopt` again.
 #[test]
 fn killed_in_each_step_it_goes_on() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
@@ -371,7 +455,7 @@ fn killed_in_each_step_it_goes_on() -> Result<()> {
     let file = "/root/adopted.yaml";
     done(h5, &["adopt", "--dry-run", "-f", file, "--vip", VIP, "h1"])?;
     let mut killed = BTreeSet::new();
-    while let Some(step) = killed_in_another_step([h2, h4], h5, file, &killed)? {
+    while let Some(step) = killed_in_another_step([h1, h2, h4], h5, file, &killed)? {
         killed.insert(step);
         for host in [h1, h2, h3, h4] {
             host.run(["flock", "/run/smartup.lock", "true"])?;
@@ -381,19 +465,19 @@ fn killed_in_each_step_it_goes_on() -> Result<()> {
     ensure!(killed.len() > 10, "{killed:?}");
     is_one_cluster(&[h1, h2, h3], &[h4])?;
     done(h5, &["reset", "--yes", "-f", file])?;
-    is_ready(h1, 4)
+    wait_for_nodes(h1, 4)
 }
 
 /// Runs `adopt` until smartup comes to a step on one of these hosts in which it was not killed before,
 /// and kills it there; None: it came to its end.
 fn killed_in_another_step(
-    hosts: [&Host; 2],
+    hosts: [&Host; 3],
     control: &Host,
     file: &str,
     killed: &BTreeSet<(String, String)>,
 ) -> Result<Option<(String, String)>> {
-    let adopt = ["smartup", "adopt", "--yes", "-f", file, "--events", "json"];
-    let mut run = control.spawn(adopt)?;
+    let command = ["smartup", "adopt", "--yes", "-f", file, "--events", "json"];
+    let mut run = control.spawn(command)?;
     let mut found = None;
     while let Some(line) = run.line()? {
         let event: Value = serde_json::from_str(&line)?;
@@ -410,8 +494,9 @@ fn killed_in_another_step(
             continue;
         };
         let here = (host.name().to_owned(), step.to_owned());
-        if !killed.contains(&here) {
-            host.sh("kill -9 $(pgrep -f 'smartup-[0-9a-f]* node')")?;
+        // A host with few steps can finish before the signal arrives.
+        let kill = "kill -9 $(pgrep -f 'smartup-[0-9a-f]* node')";
+        if !killed.contains(&here) && host.exec(["sh", "-c", kill])?.ok() {
             found = Some(here);
         }
     }
@@ -428,7 +513,7 @@ fn removed_hosts_stay_stopped_and_lose_their_credentials() -> Result<()> {
         bail!("the lab has four hosts")
     };
     first_server(h1, &["--cluster-init"])?;
-    is_ready(h1, 1)?;
+    wait_for_nodes(h1, 1)?;
     let config = format!(
         "server: {}\ntoken: {TOKEN}\n{}",
         url(h1),
@@ -436,7 +521,7 @@ fn removed_hosts_stay_stopped_and_lose_their_credentials() -> Result<()> {
     );
     install(h2, "server", &[], "", &config)?;
     agent(h3, h1)?;
-    is_ready(h1, 3)?;
+    wait_for_nodes(h1, 3)?;
     let _control = Control::on(&lab, "h4", "")?;
     let file = "/root/adopted.yaml";
     done(h4, &["adopt", "--yes", "-f", file, "--vip", VIP, "h1"])?;

@@ -107,7 +107,7 @@ fn hosts_that_cannot() -> Result<()> {
     );
     for (host, was) in [h1, h2, h4].into_iter().zip(was) {
         ensure!(processes(host)? == was?, "{} was restarted", host.name());
-        let flags = host.sh("cat /etc/k3s/*.env")?;
+        let flags = crate::common::k3s_drop_in(host)?;
         ensure!(
             !flags.contains("max-pods=91"),
             "the refusal changed {}",

@@ -76,7 +76,9 @@ fn a_change_to_what_a_unit_reads_reaches_it_also_after_a_kill() -> Result<()> {
     ]))?;
     while let Some(line) = run.line()? {
         let event: Value = serde_json::from_str(&line)?;
-        if event["event"] == "step_done" && event["step"] == "file /etc/k3s/k3s-server.env" {
+        if event["event"] == "step_done"
+            && event["step"] == format!("file {}", crate::common::K3S_DROP_IN)
+        {
             run.kill()?;
         }
     }

@@ -78,11 +78,8 @@ fn cluster_yaml() -> Result<()> {
             .eq([Some("h4")]),
         "{now}"
     );
-    ensure!(
-        h1.read("/etc/k3s/k3s-server.env")?
-            .contains("--disable=traefik")
-    );
-    ensure!(!h4.read("/etc/k3s/k3s-agent.env")?.contains("--disable"));
+    ensure!(crate::common::k3s_drop_in(h1)?.contains("traefik"));
+    ensure!(!crate::common::k3s_drop_in(h4)?.contains("disable"));
 
     // the smallest one is for the same hosts: what it does not have would go away
     control.says(smallest)?;

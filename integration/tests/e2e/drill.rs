@@ -123,7 +123,7 @@ fn state(host: &Host) -> Result<String> {
 
 /// Fails when something of a drill is still on a host.
 fn is_clean(host: &Host) -> Result<()> {
-    let left = host.sh("systemctl list-units --all --no-legend 'smartup*' | grep -v node-filter; find /run/systemd/transient -name 'smartup*'; \
+    let left = host.sh("systemctl list-units --all --no-legend 'smartup*' | sed /node-filter/d; find /run/systemd/transient -name 'smartup*'; \
          pgrep -af '[s]martup-.* node --' || true")?;
     ensure!(left.trim().is_empty(), "{}: {left}", host.name());
     Ok(())

@@ -39,7 +39,8 @@ fn state(host: &Host, with_uploads: bool) -> Result<String> {
         "-path /var/lib/smartup/bin -prune -o"
     };
     let files = host.sh(&format!(
-        "find /etc/k3s /etc/keepalived /var/lib/smartup /var/lib/rancher/k3s/server/db/snapshots \
+        "find /etc/k3s /etc/rancher/k3s/config.yaml.d /etc/keepalived /var/lib/smartup \
+             /var/lib/rancher/k3s/server/db/snapshots \
              {skipped} -type f -printf '%p %s %T@\\n' 2> /dev/null | sort"
     ))?;
     Ok(format!("{:?}\n{files}", processes(host)?))

@@ -1,25 +1,19 @@
-//! `k3sArgs` of a cluster's file: each role gets what its k3s takes, what no k3s takes changes
-//! nothing, and what leaves the file leaves the hosts.
+//! The k3s settings in cluster.yaml: each role gets the settings that k3s accepts, an unknown
+//! setting changes nothing, and a removed setting is removed from the hosts.
 
 use anyhow::{Result, ensure};
-use integration::{Host, Lab, LabSpec};
+use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
 use crate::common::driven::kubectl;
 use crate::common::{
-    Control, SMALL_CLUSTER, VIP, is_one_cluster, k3s_arguments, processes, small_cluster, smartup,
-    yaml,
+    Control, K3S_DROP_IN, LONG, SMALL_CLUSTER, VIP, done, is_one_cluster, k3s_arguments,
+    k3s_drop_in, processes, small_cluster, smartup, yaml,
 };
 
-fn env(host: &Host) -> Result<String> {
-    host.read(&format!(
-        "/etc/k3s/k3s-{}.env",
-        if host.name() == "h2" {
-            "agent"
-        } else {
-            "server"
-        }
-    ))
+/// Returns the environment file and the drop-in of a node.
+fn configuration(host: &Host) -> Result<String> {
+    Ok(host.sh("cat /etc/k3s/k3s-*.env")? + &k3s_drop_in(host)?)
 }
 
 #[test]
@@ -38,7 +32,7 @@ fn flags_belong_to_roles() -> Result<()> {
             "role: agent, k3sArgs: [--disabel=traefik, ",
         ),
     )?;
-    let was = [env(h1)?, env(h2)?];
+    let was = [configuration(h1)?, configuration(h2)?];
     let running = hosts.map(processes);
     let said = control.apply(&[])?;
     ensure!(
@@ -53,7 +47,10 @@ fn flags_belong_to_roles() -> Result<()> {
         "the hint must suggest the correct flag: {}",
         said.stdout
     );
-    ensure!([env(h1)?, env(h2)?] == was, "nothing is changed");
+    ensure!(
+        [configuration(h1)?, configuration(h2)?] == was,
+        "nothing is changed"
+    );
     for (host, was) in hosts.into_iter().zip(running) {
         ensure!(processes(host)? == was?, "{} was restarted", host.name());
     }
@@ -76,7 +73,7 @@ fn flags_belong_to_roles() -> Result<()> {
         arguments.iter().any(|a| a.ends_with("traefik")),
         "{arguments:?}"
     );
-    let agent = env(h2)?;
+    let agent = configuration(h2)?;
     ensure!(
         agent.contains("max-pods=90") && !agent.contains("traefik") && !agent.contains("apiserver"),
         "{agent}"
@@ -88,10 +85,10 @@ fn flags_belong_to_roles() -> Result<()> {
     control.applied(&[])?;
     is_one_cluster(&[h1], &[h2])?;
     ensure!(
-        [env(h1)?, env(h2)?] == was,
+        [configuration(h1)?, configuration(h2)?] == was,
         "as before:\n{}{}",
-        env(h1)?,
-        env(h2)?
+        configuration(h1)?,
+        configuration(h2)?
     );
     control.is_settled()
 }
@@ -135,25 +132,99 @@ fn labels_and_taints_follow_the_file() -> Result<()> {
     );
     control.is_settled()?;
 
-    // k3s's own flags for it come too late, and nobody restarts k3s for them
-    control.says(&yaml("k3sArgs: [--node-label=disk=nvme]", &SMALL_CLUSTER))?;
+    control.says(&yaml("", &SMALL_CLUSTER))?;
+    control.applied(&[])?;
+    ensure!(
+        attributes()? == r#"null "a" null"#,
+        "removed labels and taints must be gone: {}",
+        attributes()?
+    );
+    for (host, was) in hosts.into_iter().zip(running) {
+        ensure!(processes(host)? == was?, "{} was restarted", host.name());
+    }
+
+    // k3s applies `node-label` at every start, but `node-taint` only when the node registers.
+    let settings = "k3sArgs: [--node-label=disk=nvme, '--node-taint=late=1:NoSchedule']";
+    control.says(&yaml(settings, &SMALL_CLUSTER))?;
     let said = control.apply(&[])?;
-    let is_warning =
-        |line: &str| line.starts_with("warning: ") && line.contains("--node-label=disk=nvme");
+    let is_warning = |line: &str| line.starts_with("warning: ") && line.contains("node-taint");
     ensure!(
         said.code == 0 && said.stderr.lines().any(is_warning),
         "{}{}",
         said.stdout,
         said.stderr
     );
-    ensure!(
-        attributes()? == r#"null "a" null"#,
-        "what the file no longer has is gone: {}",
-        attributes()?
-    );
-    for (host, was) in hosts.into_iter().zip(running) {
-        ensure!(processes(host)? == was?, "{} was restarted", host.name());
+    until("k3s has applied the label", LONG, || {
+        Ok((attributes()? == r#""nvme" "a" null"#).then_some(()))
+    })
+}
+
+#[test]
+fn commands_follow_the_node_name_and_the_data_directory() -> Result<()> {
+    const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
+    const OWN_SETTINGS: &str = "data-dir: /srv/k3s\ndisable: [servicelb]\n";
+    let lab = Lab::up(&LabSpec::hosts(3))?;
+    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
+    for host in [h1, h2] {
+        host.run(["mkdir", "-p", "/etc/rancher/k3s"])?;
+        host.write(CONFIG, 0o600, OWN_SETTINGS)?;
     }
+    let common = "k3s: {config: {disable: [traefik], data-dir: /srv/k3s}}";
+    let file = yaml(common, &SMALL_CLUSTER)
+        .replace(
+            "role: server",
+            "role: server, k3s: {config: {node-name: cp}}",
+        )
+        .replace(
+            "role: agent",
+            "role: agent, k3s: {config: {node-name: worker}}",
+        );
+    let control = Control::on(&lab, "h3", &file)?;
+
+    // An agent exits if its config file has a key that only servers accept.
+    let plan = control.plan(&[])?;
+    ensure!(
+        plan.code == 4 && plan.stdout.contains(CONFIG),
+        "{}: {}{}",
+        plan.code,
+        plan.stdout,
+        plan.stderr
+    );
+    h2.run(["rm", CONFIG])?;
+    control.applied(&[])?;
+    control.is_settled()?;
+
+    ensure!(h1.read(CONFIG)? == OWN_SETTINGS);
+    let (server, agent) = (k3s_drop_in(h1)?, k3s_drop_in(h2)?);
+    ensure!(
+        server.contains(r#"disable+: ["traefik"]"#) && !server.contains("data-dir"),
+        "{server}"
+    );
+    ensure!(
+        agent.contains("data-dir") && !agent.contains("disable"),
+        "{agent}"
+    );
+    let nodes = h1.run(["kubectl", "get", "nodes", "-o", "name"])?;
+    ensure!(nodes.lines().eq(["node/cp", "node/worker"]), "{nodes}");
+    done(h1, &["status"])?;
+    done(h1, &["snapshot", "save"])?;
+    h1.sh("ls /srv/k3s/server/db/snapshots/*")?;
+    control.run("doctor", &[])?.checked()?;
+
+    for (old, new) in [("/srv/k3s", "/srv/other"), ("worker", "renamed")] {
+        control.says(&file.replace(old, new))?;
+        let plan = control.plan(&[])?;
+        ensure!(plan.code == 4, "{new}: {}{}", plan.stdout, plan.stderr);
+    }
+
+    control.says(&file)?;
+    control.run("reset", &["--yes"])?.checked()?;
+    for host in [h1, h2] {
+        host.sh(&format!(
+            "test ! -e /srv/k3s/agent && test ! -e {K3S_DROP_IN} && test ! -L /usr/local/bin/kubectl"
+        ))?;
+    }
+    ensure!(h1.read(CONFIG)? == OWN_SETTINGS);
     Ok(())
 }
 

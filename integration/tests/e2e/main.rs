@@ -4,6 +4,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod acceptance;
 mod adopt;
 mod air_gap;
 mod apply;
@@ -26,6 +27,7 @@ mod firewall;
 mod groups;
 mod how_tos;
 mod identity;
+mod installs;
 mod integrations;
 mod k3s;
 mod k3s_flags;
@@ -39,9 +41,11 @@ mod node_requests;
 mod node_updates;
 mod observability;
 mod operator;
+mod own_cni;
 mod package_managers;
 mod package_recovery;
 mod packages;
+mod payloads;
 mod prune;
 mod reference;
 mod refusals;

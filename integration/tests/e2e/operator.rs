@@ -77,7 +77,7 @@ fn its_pods_run_from_its_own_image_on_every_node_and_outlive_the_leader() -> Res
     the_image_is_everywhere(&control, &all)?;
     let updater = Updater::on(h4)?;
     // 7.4.1, steps 3 and 4, as the reference has them
-    h1.sh("printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
+    h1.sh("rm -f /usr/local/bin/kubectl; printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
     h1.sh("mkdir -p /usr/share/smart-updates; smartup operator manifest > /usr/share/smart-updates/maintenance-operator.yaml")?;
     h1.write(
         "/usr/share/smart-updates/update-manager.yaml",

@@ -1,9 +1,9 @@
 //! The reference's layout (7.4.1, by hand): a packaged unit, the same files, the same lines.
 
 use anyhow::{Result, ensure};
-use integration::{Host, Lab, LabSpec};
+use integration::{Host, Lab, LabSpec, k3s_flags};
 
-use crate::common::{Before, VIP, done, k3s_arguments, smartup, status};
+use crate::common::{Before, VIP, answered, done, holders, k3s_arguments, smartup, status};
 
 /// A unit as a package ships it, with flags of its own.
 const VENDOR: &str = "[Unit]\nDescription=k3s, packaged\n[Service]\nType=notify\nEnvironmentFile=-/etc/k3s/k3s-server.env\n\
@@ -160,4 +160,52 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
     ensure!(again.code == 0, "{}{}", again.stdout, again.stderr);
     done(h1, &["reset", "--local", "--yes"])?;
     before.unchanged(h1)
+}
+
+#[test]
+fn a_server_joins_a_cluster_that_was_built_by_hand() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
+    ship(h1)?;
+    let flags = k3s_flags().join(" ");
+    h1.write(
+        "/etc/k3s/k3s-server.env",
+        0o600,
+        format!(
+            "K3S_TOKEN=my_secret_token\nK3S_EXTRA_FLAGS=\"--cluster-init --tls-san {VIP} {flags}\"\n"
+        ),
+    )?;
+    h1.write(
+        "/etc/keepalived/keepalived.conf",
+        0o644,
+        format!(
+            "vrrp_instance VI_1 {{\n state BACKUP\n interface eth0\n virtual_router_id 51\n \
+             priority 100\n authentication {{\n  auth_type PASS\n  auth_pass mypasswd\n }}\n \
+             virtual_ipaddress {{\n  {VIP}\n }}\n}}\n"
+        ),
+    )?;
+    h1.sh(
+        "firewall-cmd -q --add-rich-rule='rule protocol value=\"vrrp\" accept' &&
+         firewall-cmd -q --add-port=8472/udp --add-port=9443/tcp --add-port=2379-2380/tcp &&
+         systemctl start keepalived k3s-server",
+    )?;
+    answered(&lab)?;
+
+    let token = h1.read("/var/lib/rancher/k3s/server/node-token")?;
+    h2.write("/root/token", 0o600, token)?;
+    h2.write("/root/pass", 0o600, "mypasswd\n")?;
+    let join = ["join", "--role", "server", "--vip", VIP];
+    let secrets = [
+        "--token-file",
+        "/root/token",
+        "--auth-pass-file",
+        "/root/pass",
+    ];
+    done(h2, &[join.as_slice(), &secrets].concat())?;
+
+    let conf = h2.read("/etc/keepalived/keepalived.conf")?;
+    ensure!(conf.contains("virtual_router_id 51"), "{conf}");
+    ensure!(status(h2)?["etcd"].as_array().is_some_and(|m| m.len() == 2));
+    ensure!(holders(&[h1, h2])? == ["h1"]);
+    Ok(())
 }

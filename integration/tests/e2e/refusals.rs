@@ -99,7 +99,7 @@ fn a_host_that_is_not_free() -> Result<()> {
     ensure!(other_port.ok(), "{}", other_port.stderr);
     h1.run(["systemctl", "stop", "busy"])?;
     // somebody else's k3s
-    h1.sh("mkdir -p /etc/rancher/k3s && echo 'node-name: other' > /etc/rancher/k3s/config.yaml")?;
+    h1.sh("mkdir -p /etc/rancher/k3s && echo 'token: other' > /etc/rancher/k3s/config.yaml")?;
     let before = Before::of(h1)?;
     init_refused(h1, &[FREE], 4, "/etc/rancher/k3s/config.yaml")?;
     h1.sh("rm -r /etc/rancher")?;
@@ -113,7 +113,7 @@ fn a_host_that_is_not_free() -> Result<()> {
     h1.sh(
         "systemctl disable --now k3s; rm /etc/systemd/system/k3s.service; systemctl daemon-reload",
     )?;
-    h1.sh("mkdir -p /etc/rancher/k3s && echo 'node-name: other' > /etc/rancher/k3s/config.yaml")?;
+    h1.sh("mkdir -p /etc/rancher/k3s && echo 'token: other' > /etc/rancher/k3s/config.yaml")?;
     before.unchanged(h1)?;
     h1.sh("rm -r /etc/rancher")?;
     // somebody else's keepalived

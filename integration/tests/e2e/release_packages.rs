@@ -14,6 +14,7 @@ use crate::common::{Before, Control, LONG, done, init, smartup, yaml};
 
 const INSTALL: &str = include_str!("../../../docs/getting-started/installation.md");
 const OPERATOR_PAGE: &str = include_str!("../../../docs/concepts/operator.md");
+const MANIFESTS: &str = "/usr/share/smart-updates";
 const OPERATOR: &str = "vz-maintenance-operator";
 
 /// Section of the page on installing.
@@ -72,6 +73,8 @@ fn installs(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
     ])?;
     let completed = ". /usr/share/bash-completion/completions/smartup && complete -p smartup";
     host.run(["bash", "-c", completed])?;
+    let packaged = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
+    ensure!(packaged == documents(&done(host, &["operator", "manifest"])?)?);
     if heading == "Debian and Ubuntu" {
         is_used(lab, host)?;
     }
@@ -91,7 +94,25 @@ fn is_used(lab: &Lab, host: &Host) -> Result<()> {
         Ok(status.stdout.lines().any(applied).then_some(()))
     })?;
     host.run(["systemctl", "stop", "smartup-apply@root"])?;
+    checks_the_update_manager(host)?;
     done(host, &["reset", "--yes", "--local"]).map(drop)
+}
+
+/// Checks that the packaged CRD accepts the packaged `UpdateManager` without a warning.
+fn checks_the_update_manager(host: &Host) -> Result<()> {
+    // The packaged UpdateManager must not count as a decision to update at any time.
+    let unscheduled = smartup(host, &["enable-updates", "--yes", "--local"])?;
+    ensure!(unscheduled.code == 2, "{unscheduled:?}");
+    let mut items = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
+    items.retain(|item| item["kind"] == "Namespace" || item["kind"] == "CustomResourceDefinition");
+    let list = serde_json::json!({ "apiVersion": "v1", "kind": "List", "items": items });
+    host.write("/root/definitions.json", 0o600, list.to_string())?;
+    host.sh(&format!(
+        "k3s kubectl apply -f /root/definitions.json &&
+         k3s kubectl wait --for=condition=Established crd/updatemanagers.maintenance.virtuozzo.io &&
+         k3s kubectl apply --dry-run=server --warnings-as-errors -f {MANIFESTS}/update-manager.yaml"
+    ))
+    .map(drop)
 }
 
 #[test]

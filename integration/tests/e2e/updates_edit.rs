@@ -23,7 +23,7 @@ fn server(lab: &Lab) -> Result<&Host> {
         Ok((host.sh("k3s kubectl get node h1 -o name")?.trim() == "node/h1").then_some(()))
     })?;
     // the reference's lines are typed as they are
-    host.sh("printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
+    host.sh("rm -f /usr/local/bin/kubectl; printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
     Ok(host)
 }
 

@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use async_trait::async_trait;
 use engine::{Context as _, Error, Host, Result, Step, StepState};
 
+use crate::paths;
 use crate::restore::{RestoreMarker, RestoreStage};
 use crate::secrets_encryption::SECRETS_KEY;
-use crate::settings::paths;
 
 /// Files of a cluster's identity, which a server has and the restored cluster has not.
 const IDENTITY: [&str; 5] = ["tls", "cred", "token", "node-token", "agent-token"];
@@ -24,7 +24,7 @@ pub struct ArchiveDataStep {
 impl ArchiveDataStep {
     /// Folder for the data that a restore found which began then.
     pub fn archive_folder(at: i64) -> PathBuf {
-        Path::new(paths::DATA).join(format!("server/before-restore-{at}"))
+        paths::data().join(format!("server/before-restore-{at}"))
     }
 
     fn load_marker() -> Result<RestoreMarker> {
@@ -49,7 +49,7 @@ impl Step for ArchiveDataStep {
             RestoreStage::Archived | RestoreStage::Rejoined => StepState::InSync,
             _ => StepState::drifted(format!(
                 "move {} to {}",
-                paths::ETCD,
+                paths::etcd().display(),
                 Self::archive_folder(mark.started_at).display()
             )),
         })
@@ -63,14 +63,14 @@ impl Step for ArchiveDataStep {
             .mode(0o700)
             .create(&folder)
             .context(format!("cannot create the directory {}", folder.display()))?;
-        let server = Path::new(paths::DATA).join("server");
+        let server = paths::data().join("server");
         let identity = IDENTITY
             .iter()
             .filter(|_| self.identity)
             .map(|name| server.join(name));
         // k3s ends where it has a newer one than the cluster
         let secrets_key = SECRETS_KEY.iter().map(|name| server.join(name));
-        let etcd = std::iter::once(PathBuf::from(paths::ETCD));
+        let etcd = std::iter::once(paths::etcd());
         for path in etcd.chain(identity).chain(secrets_key) {
             let Some(name) = path.file_name() else {
                 continue;

@@ -8,9 +8,9 @@ use cluster::Role;
 use engine::{Error, Host, ProbeResult, Result, Step, StepState, last_lines, remove_file};
 use jiff::Timestamp;
 
+use crate::paths;
 use crate::restore::{RestoreMarker, RestoreStage};
 use crate::secrets_encryption::SECRETS_KEY;
-use crate::settings::paths;
 
 /// k3s's restore goes on as a unit of its own when smartup is killed, and is found again.
 const UNIT: &str = "smartup-restore.service";
@@ -19,13 +19,33 @@ const UNIT: &str = "smartup-restore.service";
 const RESET_FLAG: &str = "server/db/reset-flag";
 
 /// Returns the flags that follow the unit's flags in a restore and in a trial restore. With
-/// `--etcd-s3`, k3s would treat the path as the name of an object in its bucket.
-pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 3] {
+/// `--etcd-s3`, k3s would treat the path as the name of an object in its bucket. k3s refuses
+/// to restore while `server` is set.
+pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 4] {
     [
         "--cluster-reset".to_owned(),
         format!("--cluster-reset-restore-path={}", snapshot.display()),
         "--etcd-s3=false".to_owned(),
+        "--server=".to_owned(),
     ]
+}
+
+/// Checks that a restore can pass `--server`. k3s does not accept two spellings of one flag.
+///
+/// # Errors
+/// Returns `Refused` if the settings use the short spelling. Fails if the settings are unreadable.
+pub fn check_server_flag() -> Result<()> {
+    let words = crate::effective_settings(Role::Server)?.node_args();
+    if words.iter().any(|word| word == "-s" || word == "--s") {
+        return Err(Error::refused(
+            "cannot override the k3s setting `server`, because the setting is written as `s`",
+        )
+        .hint(
+            "move the setting to the config.yaml of k3s, and write the key as `server`. If you \
+             edited the unit, run `systemctl daemon-reload`",
+        ));
+    }
+    Ok(())
 }
 
 /// k3s makes this server a cluster of one with the snapshot's data (`--cluster-reset`), as its unit
@@ -63,7 +83,7 @@ impl ClusterResetStep {
                 .hint(format!(
                     "read the full log with `journalctl -u {UNIT}`. The old etcd data is in \
                      {}/server/db",
-                    paths::DATA
+                    paths::data().display()
                 )))
             }
             // a moment before it starts it is inactive
@@ -98,11 +118,11 @@ impl Step for ClusterResetStep {
         let since = Timestamp::now();
         let state = host.systemd.unit_state(UNIT).await?;
         if !matches!(state.active.as_str(), "active" | "activating") {
-            remove_file(&Path::new(paths::DATA).join(RESET_FLAG))?;
+            remove_file(&paths::data().join(RESET_FLAG))?;
             if !self.encrypted_secrets {
                 // the key of another cluster, or of a later time; it is in etcd's old data as well
                 for path in SECRETS_KEY {
-                    remove_file(&Path::new(paths::DATA).join("server").join(path))?;
+                    remove_file(&paths::data().join("server").join(path))?;
                 }
             }
             host.systemd
@@ -131,7 +151,7 @@ impl Step for ClusterResetStep {
 /// etcd's old data that k3s has moved away since then (in seconds since 1970), the oldest first:
 /// `etcd-old-TIME` beside the new.
 pub fn old_data(since: i64) -> Vec<PathBuf> {
-    let folder = Path::new(paths::ETCD).with_file_name("");
+    let folder = paths::etcd().with_file_name("");
     let mut found: Vec<(i64, PathBuf)> = fs::read_dir(folder)
         .into_iter()
         .flatten()

@@ -5,13 +5,15 @@
 mod archive_data;
 mod cluster_reset;
 mod progress_marker;
+mod rejoin_drop_in;
 mod restore_env;
 mod stop_unit;
 mod trial;
 
 pub use archive_data::ArchiveDataStep;
-pub use cluster_reset::{ClusterResetStep, old_data};
+pub use cluster_reset::{ClusterResetStep, check_server_flag, old_data};
 pub use progress_marker::{RestoreMarker, RestoreStage, WriteMarkerStep};
+pub use rejoin_drop_in::{remove_rejoin_drop_in, write_rejoin_drop_in};
 pub use restore_env::restore_env_step;
 pub use stop_unit::StopUnitStep;
 pub use trial::try_snapshot;

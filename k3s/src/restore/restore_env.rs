@@ -1,8 +1,9 @@
 //! The environment of a server in the restored cluster.
 
 use cluster::{JoinToken, Role};
-use engine::FileStep;
+use engine::StepPlan;
 
+use crate::kept_settings::KeptValues;
 use crate::steps::AGENT_TOKEN;
 use crate::{EnvFile, K3sFlags};
 
@@ -11,13 +12,21 @@ use crate::{EnvFile, K3sFlags};
 /// the snapshot starts once, and then never again. k3s refuses to restore a server that has an
 /// address to join. Secrets are encrypted there or not, as they are in the snapshot; None = as
 /// before.
+///
+/// On an adopted host, the plan changes only the tokens and the encryption setting. The command
+/// line of the restore or of the rejoin determines whether the server joins.
 pub fn restore_env_step(
     first: bool,
     token: Option<JoinToken>,
     agent_token: Option<JoinToken>,
     secrets_encryption: Option<bool>,
-) -> FileStep {
-    EnvFile::edit_step(Role::Server, move |now| {
+) -> StepPlan {
+    let values = KeptValues {
+        token: token.clone(),
+        agent_token: agent_token.clone(),
+        secrets_encryption,
+    };
+    let managed = EnvFile::edit_step(Role::Server, move |now| {
         restored_env(
             now.unwrap_or_default(),
             first,
@@ -25,7 +34,8 @@ pub fn restore_env_step(
             agent_token.as_ref(),
             secrets_encryption,
         )
-    })
+    });
+    values.plan(Role::Server, managed)
 }
 
 fn restored_env(

@@ -9,9 +9,8 @@ use cluster::{JoinToken, Role};
 use engine::{Context as _, Error, Host, Result, remove_tree, run_command, write_atomically};
 
 use super::cluster_reset::cluster_reset_flags;
-use crate::settings::paths;
-use crate::unit::exec_flags;
-use crate::{EnvFile, K3sFlags, SnapshotFile, host_binary};
+use crate::role_flags::unknown_flags;
+use crate::{EnvFile, K3sFlags, SnapshotFile, effective_settings, host_binary};
 
 /// Time limit: as long as a big database on a slow disk takes.
 const LIMIT: Duration = Duration::from_secs(900);
@@ -22,7 +21,6 @@ const LOG: u64 = 128 << 20;
 /// The memory limit of a trial is this number of bytes plus twice the size of the snapshot. The
 /// limit does not depend on the host, so a small host can still complete a trial.
 const BASE_MEMORY: u64 = 1 << 30;
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Flags of the server unit that the trial omits, including their short forms.
 const OMITTED_FLAGS: &[&str] = &[
     // The trial's network has only a loopback interface.
@@ -47,6 +45,8 @@ const OMITTED_FLAGS: &[&str] = &[
     "o",
     "log",
     "l",
+    // The trial reads no config file of the host.
+    "config",
     // The trial uses the snapshot's token.
     "token",
     "t",
@@ -70,7 +70,7 @@ pub async fn try_snapshot(snapshot: &Path, token: &JoinToken) -> Result<()> {
     let what = format!("cannot read {}", snapshot.display());
     let size = fs::metadata(snapshot).context(what)?.len();
     refuse_without_room(size)?;
-    let mut flags = unit_flags().await?;
+    let mut flags = server_flags().await?;
     flags.set_secrets_encryption(file.encrypted_secrets);
     fs::DirBuilder::new()
         .recursive(true)
@@ -82,18 +82,13 @@ pub async fn try_snapshot(snapshot: &Path, token: &JoinToken) -> Result<()> {
     tried
 }
 
-/// Returns the flags that a real restore inherits: the flags in the unit's `ExecStart`, followed by
-/// the flags in the unit's environment file.
-async fn unit_flags() -> Result<K3sFlags> {
-    let unit = paths::unit(Role::Server);
-    let out = run_command("systemctl", &["cat", unit.as_str()], SYSTEMCTL_TIMEOUT).await?;
-    if !out.success() {
-        let why = out.last_lines(1);
-        return Err(Error::failed(format!("cannot read {unit}: {why}")));
-    }
-    let in_unit = exec_flags(&out.stdout);
-    let in_environment = EnvFile::of_unit(Role::Server).flags();
-    Ok(in_unit.iter().chain(in_environment.iter()).collect())
+/// Returns the settings that a real restore inherits, as flags. k3s skips an unknown key in a
+/// config file, but exits on an unknown flag.
+async fn server_flags() -> Result<K3sFlags> {
+    let mut flags = effective_settings(Role::Server)?.flags();
+    let unknown = unknown_flags(&host_binary()?, Role::Server, &flags).await?;
+    flags.remove_all(&unknown);
+    Ok(flags)
 }
 
 /// Returns true if a flag of the server unit works in the trial's network and directory.
@@ -118,6 +113,10 @@ async fn restore_into(
     // a reset takes no `--token-file`, and `--token` would be for all to see
     let mut environment = EnvFile::parse("");
     environment.set("K3S_TOKEN", token.password());
+    // Old k3s releases exit if the config file that a variable names does not exist.
+    let config_file = folder.join("none.yaml");
+    write_atomically(&config_file, b"", 0o600)?;
+    environment.set("K3S_CONFIG_FILE", &config_file.to_string_lossy());
     write_atomically(&folder.join("env"), environment.text().as_bytes(), 0o600)?;
     let program = host_binary()?;
     let arguments = trial_arguments(folder, &program, snapshot, size, flags);
@@ -243,6 +242,7 @@ mod tests {
             "-i=10.0.0.11",
             "--service-cidr=fd00:43::/112",
             "--log=/var/log/k3s.log",
+            "--config=/etc/k3s.yaml",
             "--token-file=/etc/token",
             "--etcd-s3-bucket=backups",
             "--etcd-arg=--wal-dir=/mnt/wal",

@@ -66,7 +66,7 @@ fn innermost_error(error: &dyn std::error::Error) -> String {
 
 /// The checks `api` and `clock-offset`.
 pub fn check_api(answer: &Result<ApiAnswer>, url: &str) -> Vec<DoctorFinding> {
-    let hint = "run `smartup status`, and check `journalctl -u k3s-server` on the servers";
+    let hint = "run `smartup status`, and check `journalctl -u 'k3s*'` on the servers";
     match answer {
         Err(e) => vec![
             DoctorFinding::fail(
@@ -195,13 +195,22 @@ fn json_text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-/// The checks `nodes` and `node-ip`. `own` is this host's node.
-pub fn check_nodes(nodes: &[NodeAddresses], own: &str, vip: IpAddr) -> Vec<DoctorFinding> {
-    let mut found: Vec<DoctorFinding> = nodes
+/// Returns the findings `nodes` and `node-ip`. `own` is the name of this host's node. If
+/// `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
+pub fn check_nodes(
+    nodes: &[NodeAddresses],
+    own: &str,
+    vip: IpAddr,
+    external_cni: bool,
+) -> Vec<DoctorFinding> {
+    let (waiting, failed): (Vec<&NodeAddresses>, Vec<&NodeAddresses>) = nodes
         .iter()
         .filter(|n| n.ready.0 != "True")
-        .map(not_ready)
-        .collect();
+        .partition(|n| external_cni && k3s::reports_missing_cni(&n.ready.0, n.ready.1.as_deref()));
+    let mut found: Vec<DoctorFinding> = failed.into_iter().map(not_ready).collect();
+    if !waiting.is_empty() {
+        found.push(missing_cni(&waiting));
+    }
     found.extend(
         nodes
             .iter()
@@ -221,7 +230,7 @@ pub fn check_nodes(nodes: &[NodeAddresses], own: &str, vip: IpAddr) -> Vec<Docto
         found.push(DoctorFinding::fail(
             NODES,
             format!("node {own} is not registered in the cluster"),
-            "check `journalctl -u k3s-server -u k3s-agent` on the node",
+            "check `journalctl -u 'k3s*'` on the node",
         ));
     }
     if found.is_empty() {
@@ -265,6 +274,20 @@ pub fn check_nodes(nodes: &[NodeAddresses], own: &str, vip: IpAddr) -> Vec<Docto
     found
 }
 
+fn missing_cni(nodes: &[&NodeAddresses]) -> DoctorFinding {
+    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    DoctorFinding::fail(
+        NODES,
+        format!(
+            "no CNI plugin is installed on {}: {}",
+            cluster::pluralize(names.len(), "node"),
+            names.join(", ")
+        ),
+        "install a CNI plugin, for example with `manifests:` in cluster.yaml. If a plugin is \
+         already deployed, check its pods with `kubectl get pods -A -o wide`",
+    )
+}
+
 fn not_ready(node: &NodeAddresses) -> DoctorFinding {
     let what = match node.ready.0.as_str() {
         "False" => format!(
@@ -281,7 +304,7 @@ fn not_ready(node: &NodeAddresses) -> DoctorFinding {
         NODES,
         what,
         "check that the node can reach the API through the VIP, and read `journalctl -u \
-         k3s-server -u k3s-agent` on the node",
+         'k3s*'` on the node",
     )
 }
 
@@ -305,7 +328,7 @@ mod tests {
     }
 
     fn said(nodes: &[NodeAddresses]) -> Vec<String> {
-        let found = check_nodes(nodes, "h1", "10.0.0.10".parse().unwrap());
+        let found = check_nodes(nodes, "h1", "10.0.0.10".parse().unwrap(), false);
         found
             .into_iter()
             .filter(|f| f.verdict != DoctorVerdict::Ok)
@@ -342,6 +365,31 @@ mod tests {
             ..node("h1", "True", "10.0.0.11", "10.0.0.11")
         };
         insta::assert_snapshot!(said(&[cordoned]).join("\n"), @"node h1 is cordoned");
+    }
+
+    #[test]
+    fn a_missing_cni_is_reported_once() {
+        let waiting = |name: &str| NodeAddresses {
+            ready: ("False".into(), Some("NetworkPluginNotReady".into())),
+            ..node(name, "False", "10.0.0.11", "")
+        };
+        let nodes = [
+            waiting("h1"),
+            waiting("h2"),
+            node("h3", "False", "10.0.0.13", ""),
+        ];
+        let failures = |external_cni| {
+            check_nodes(&nodes, "h1", "10.0.0.10".parse().unwrap(), external_cni)
+                .into_iter()
+                .filter(|f| f.verdict == DoctorVerdict::Fail)
+                .map(|f| f.message)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(failures(false).len(), 3);
+        insta::assert_snapshot!(failures(true).join("\n"), @"
+        node h3 is NotReady: PLEG is not healthy
+        no CNI plugin is installed on 2 nodes: h1, h2
+        ");
     }
 
     #[test]

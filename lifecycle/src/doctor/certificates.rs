@@ -131,8 +131,8 @@ fn certificate_problem(why: &CertificateError, vip: IpAddr) -> Option<(String, &
     Some(match why {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => (
             format!("the API server certificate does not include the VIP {vip} as a SAN"),
-            "(1) add the VIP to the k3s flags by running `smartup apply`, `smartup init` or \
-             `smartup join` again, (2) stop k3s, (3) run `k3s certificate rotate`, (4) start k3s",
+            "run `smartup apply`, or add the VIP to the k3s setting `tls-san` on one server and \
+             restart k3s on that server",
         ),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => (
             "the API server certificate has expired".to_owned(),

@@ -36,6 +36,16 @@ pub fn check_etcd(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
     found
 }
 
+/// Returns the finding that replaces the etcd checks on a server that uses SQLite.
+pub fn sqlite_warning() -> DoctorFinding {
+    DoctorFinding::warn(
+        MEMBERS,
+        "skipped the etcd checks because the server uses SQLite, which supports neither snapshots \
+         nor additional servers",
+        "run `smartup apply` to migrate the datastore to etcd. The migration cannot be undone",
+    )
+}
+
 /// The check `secrets-encryption`: whoever gets the disk or a snapshot of a server reads no Secret
 /// there. `plain`: how many of `all` are in the clear in etcd.
 pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
@@ -81,7 +91,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "start k3s-server on the servers that are down, and check that the servers can reach \
+            "start k3s on the servers that are down, and check that the servers can reach \
              each other on 2379-2380/tcp. If the servers are permanently lost, restore a \
              snapshot, which discards all later changes: (1) choose a snapshot from `smartup \
              snapshot list -f cluster.yaml`, (2) run `smartup snapshot restore -f cluster.yaml \
@@ -93,7 +103,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             what,
-            "check `journalctl -u k3s-server` on the affected server. If the server cannot be \
+            "check `journalctl -u 'k3s*'` on the affected server. If the server cannot be \
              repaired, replace it to restore fault tolerance: (1) run `smartup remove -f FILE \
              HOST` (or `smartup remove --local HOST` on a healthy server), (2) add a new server",
         );
@@ -106,7 +116,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         return DoctorFinding::fail(
             MEMBERS,
             format!("etcd has quorum, but reports an error: {alarm}"),
-            "check `journalctl -u k3s-server` on the servers",
+            "check `journalctl -u 'k3s*'` on the servers",
         );
     }
     if !learners.is_empty() {
@@ -118,7 +128,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
             MEMBERS,
             what,
             "wait for the learner (non-voting etcd member) to catch up with the leader. If the \
-             learner is not promoted, check `journalctl -u k3s-server` on its server",
+             learner is not promoted, check `journalctl -u 'k3s*'` on its server",
         );
     }
     DoctorFinding::ok(MEMBERS, sum)

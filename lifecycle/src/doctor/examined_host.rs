@@ -1,16 +1,17 @@
 //! The host that is looked at: what it is, or is to be.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::{InterfaceName, JoinToken, Role, TcpPort, Vip, VrrpSettings};
+use cluster::{InterfaceName, JoinToken, K3sConfig, Role, TcpPort, Vip, VrrpSettings};
 use engine::{Error, EventReporter, Host, Result};
 use fleet::protocol::{DoctorJob, VrrpWire};
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
-use crate::membership::Membership;
+use crate::membership::{Membership, node_addresses};
 use crate::setup::existing_vrrp_settings;
 
 /// The host that is looked at.
@@ -101,9 +102,15 @@ impl ExaminedHost {
 
     /// k3s's settings, with a token that is nowhere valid; None without an address.
     pub fn k3s(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
-        if let Some(member) = &self.membership {
-            return Some(member.k3s_settings(token, k3s::K3sFlags::default(), false));
-        }
+        let mut settings = match &self.membership {
+            Some(member) => member.k3s_settings(token, K3sConfig::default(), false),
+            None => self.k3s_of_new_host(token)?,
+        };
+        settings.addresses = node_addresses(&self.host.facts, &settings);
+        Some(settings)
+    }
+
+    fn k3s_of_new_host(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
         let (interface, node_ip) = self.place.clone()?;
         Some(k3s::K3sSettings {
             role: self.role().unwrap_or(Role::Server),
@@ -123,10 +130,13 @@ impl ExaminedHost {
             runtime: cluster::ContainerRuntime::default(),
             etcd: None,
             secrets_encryption: None,
-            args: k3s::K3sFlags::default(),
+            config: K3sConfig::default(),
+            env: BTreeMap::new(),
             declarative: false,
-            left_out: k3s::K3sFlags::default(),
+            addresses: Vec::new(),
+            network: None,
             adopts: false,
+            adds_vip_san: false,
             registered: false,
         })
     }
@@ -156,7 +166,7 @@ impl ExaminedHost {
     ///
     /// # Errors
     /// When this host is no member.
-    pub fn kubeconfig(&self) -> Result<&'static Path> {
+    pub fn kubeconfig(&self) -> Result<PathBuf> {
         Ok(k3s::paths::kubeconfig(self.member()?.role))
     }
 
@@ -217,6 +227,8 @@ fn keepalived_settings(
             node: m.node_ip,
             port: m.port,
             vrrp,
+            k3s_unit: k3s::paths::unit(Role::Server),
+            k3s_tls_dir: k3s::paths::server_certificates(),
         }));
     }
     let Some(job) = job.filter(|w| w.role == Role::Server) else {
@@ -239,5 +251,7 @@ fn keepalived_settings(
         node: own.addr(),
         port,
         vrrp,
+        k3s_unit: k3s::paths::unit(Role::Server),
+        k3s_tls_dir: k3s::paths::server_certificates(),
     }))
 }

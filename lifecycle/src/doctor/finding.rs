@@ -244,7 +244,8 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "nodes",
         scope: CheckScope::Cluster,
         description: "Checks that all nodes are Ready, and that this host is registered as a node. \
-            Warns if a node is cordoned.",
+            Warns if a node is cordoned. In a cluster without flannel, reports all nodes that have \
+            no CNI plugin in one finding.",
     },
     DoctorCheck {
         name: "node-ip",
@@ -258,14 +259,15 @@ pub const CHECKS: &[DoctorCheck] = &[
         description: "Checks that the pods in `kube-system` can start. Reports pods in \
             ImagePullBackOff, ErrImagePull, ErrImageNeverPull, CrashLoopBackOff or \
             CreateContainerConfigError. Also reports pods that have been Pending or in \
-            ContainerCreating for more than 5 minutes. Skipped on agent nodes and etcd-only \
-            servers.",
+            ContainerCreating for more than 5 minutes, unless the pods wait for a CNI plugin. \
+            Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
         name: "etcd-members",
         scope: CheckScope::Cluster,
         description: "Checks that every etcd member is healthy and responds within 4 seconds. \
-            Warns if a member is still a learner (non-voting). Servers only.",
+            Warns if a member is still a learner (non-voting), or if the server uses SQLite \
+            instead of etcd. Servers only.",
     },
     DoctorCheck {
         name: "etcd-space",

@@ -5,6 +5,7 @@ use engine::Result;
 
 use super::{DoctorFinding, ExaminedHost};
 use crate::immutable::{check_cluster_settings, settings_differences};
+use crate::membership::node_addresses;
 use crate::setup::generate_token;
 
 const IDENTITY: &str = "identity";
@@ -20,10 +21,11 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
         Err(e) => DoctorFinding::fail(IDENTITY, e.chain(), e.hint.unwrap_or_default()),
     }];
     if member.role == Role::Server {
-        // With cluster.yaml, the result is the same as in `plan`. Otherwise, the flags on disk count.
-        let listed = examined.job.iter().flat_map(|job| job.k3s_args.clone());
-        let declarative = examined.job.is_some();
-        let mut requested = member.k3s_settings(generate_token()?, listed.collect(), declarative);
+        // With cluster.yaml, the result is the same as in `plan`. Otherwise, the files on disk count.
+        let job = examined.job.as_ref();
+        let config = job.map(|job| job.k3s_config.clone()).unwrap_or_default();
+        let mut requested = member.k3s_settings(generate_token()?, config, job.is_some());
+        requested.addresses = node_addresses(facts, &requested);
         requested.registered = true;
         let (_, differences) = settings_differences(Some(member), &requested)?;
         findings.push(check_cluster_settings(&differences).map_or_else(

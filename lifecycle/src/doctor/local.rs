@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use engine::{FileDrift, HostOption, UnitState, WrittenFile, setup_command};
 use firewall::RuleState;
-use k3s::{AGENT_TOKEN, EnvFile};
 
 use super::finding::DoctorFinding;
 
@@ -14,13 +13,10 @@ const FILES: &str = "files";
 const RULES: &str = "firewall-rules";
 const LEFTOVERS: &str = "leftovers";
 
-/// The check `agent-token`: agents are let in with another secret than servers, as the environment
-/// of a server's k3s has it.
-pub fn check_agent_secret(env: &EnvFile) -> DoctorFinding {
-    if env
-        .get(AGENT_TOKEN)
-        .is_some_and(|secret| !secret.is_empty())
-    {
+/// Returns the finding `agent-token`. `agent_token` is the separate token for agent nodes in a
+/// server's k3s settings.
+pub fn check_agent_secret(agent_token: Option<&str>) -> DoctorFinding {
+    if agent_token.is_some_and(|token| !token.is_empty()) {
         return DoctorFinding::ok(SECRET, "agent nodes use a separate token");
     }
     DoctorFinding::warn(
@@ -179,9 +175,6 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
     }
 }
 
-/// Units of k3s's.
-pub const UNIT_NAMES: [&str; 3] = ["k3s-server.service", "k3s-agent.service", "k3s.service"];
-
 /// Folders that k3s and its pods fill; an empty one is nothing.
 const FOLDERS: [&str; 7] = [
     "/var/lib/rancher",
@@ -205,7 +198,7 @@ const INTERFACES: [&str; 5] = [
 /// Leftovers on a host that is no member of a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
-    /// Of [`UNIT_NAMES`].
+    /// The k3s units that exist.
     pub units: Vec<String>,
     /// Of the folders that k3s fills.
     pub folders: Vec<PathBuf>,
@@ -235,8 +228,8 @@ fn holds_data(root: &Path, folder: &Path) -> bool {
         .flatten()
         .map(|entry| folder.join(entry.file_name()))
         .any(|path| {
-            let leads_to_images = Path::new(k3s::paths::IMAGES).starts_with(&path);
-            !leads_to_images || path != Path::new(k3s::paths::IMAGES) && holds_data(root, &path)
+            let images = k3s::paths::images();
+            !images.starts_with(&path) || path != images && holds_data(root, &path)
         })
 }
 

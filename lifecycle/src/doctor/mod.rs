@@ -16,11 +16,11 @@ mod snapshots;
 mod system_pods;
 mod vrrp;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::Role;
+use cluster::{NodeService, Role};
 use engine::{Error, Result, written_files};
 use firewall::NodeFilter;
 use keepalived::{KeepalivedSettings, preflight as keepalived_preflight};
@@ -193,6 +193,9 @@ impl DoctorProbe {
                 Err("this check runs only on the server that holds the VIP")
             }
             Self::Snapshots if server => Ok(()),
+            Self::Secrets if server && uses_sqlite() => {
+                Err("this check requires etcd, but the server uses SQLite")
+            }
             Self::AgentSecret | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
                 Ok(())
             }
@@ -210,6 +213,7 @@ impl DoctorProbe {
             Self::Host => Ok(from(engine::host_checks(
                 &examined.host,
                 examined.own_address(),
+                k3s::node_name(&examined.host.facts),
             ))),
             Self::Fsync => Ok(from([k3s::check_fsync(Path::new("/var/lib"))])),
             Self::K3s => k3s_findings(examined).await,
@@ -228,9 +232,9 @@ impl DoctorProbe {
             },
             Self::Wire => vrrp_findings(examined).await,
             Self::Certificates => {
-                let mut folders = vec![PathBuf::from(k3s::NODE_CERTIFICATES)];
+                let mut folders = vec![k3s::paths::node_certificates()];
                 if examined.role() == Some(Role::Server) {
-                    folders.push(k3s::SERVER_CERTIFICATES.into());
+                    folders.push(k3s::paths::server_certificates());
                 }
                 let (found, unread) = k3s::read_certificates(&folders);
                 Ok(certificates::check_certificates(
@@ -240,8 +244,8 @@ impl DoctorProbe {
                 ))
             }
             Self::AgentSecret => {
-                let env = k3s::EnvFile::of_unit(Role::Server);
-                Ok(vec![local::check_agent_secret(&env)])
+                let token = k3s::effective_settings(Role::Server)?.agent_token()?;
+                Ok(vec![local::check_agent_secret(token.as_deref())])
             }
             Self::Secrets => {
                 let found = k3s::StoredSecrets::read().await?;
@@ -273,7 +277,7 @@ impl DoctorProbe {
                     jiff::Timestamp::now().as_second(),
                 );
                 Ok(vec![certificates::check_api_certificate(
-                    Path::new(k3s::paths::SERVER_CA),
+                    &k3s::paths::server_ca(),
                     at,
                     m.vip.addr(),
                     now,
@@ -282,31 +286,55 @@ impl DoctorProbe {
             }
             Self::Api => {
                 let url = examined.url()?;
-                let client = k3s::api_client(examined.kubeconfig()?, Some(&url)).await?;
+                let client = k3s::api_client(&examined.kubeconfig()?, Some(&url)).await?;
                 let answer =
                     api::ask_api(&client, || jiff::Timestamp::now().as_millisecond()).await;
                 Ok(api::check_api(&answer, &url))
             }
             Self::Nodes => {
-                let client = k3s::api_client(examined.kubeconfig()?, None).await?;
+                let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
                 let nodes = api::list_nodes(&client).await?;
                 Ok(api::check_nodes(
                     &nodes,
-                    examined.host.facts.node_name()?.as_str(),
+                    k3s::node_name(&examined.host.facts)?.as_str(),
                     examined.member()?.vip.addr(),
+                    uses_external_cni(examined),
                 ))
             }
             Self::SystemPods => {
-                let client = k3s::api_client(examined.kubeconfig()?, None).await?;
+                let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
                 let pods = system_pods::list_pods(&client).await?;
-                Ok(system_pods::check_pods(&pods, jiff::Timestamp::now()))
+                let nodes = if uses_external_cni(examined) {
+                    k3s::list_nodes(&client).await?
+                } else {
+                    Vec::new()
+                };
+                let now = jiff::Timestamp::now();
+                Ok(system_pods::check_pods(&pods, &nodes, now))
             }
+            Self::Etcd if uses_sqlite() => Ok(vec![etcd::sqlite_warning()]),
             Self::Etcd => Ok(etcd::check_etcd(
                 &k3s::etcd_members_patiently().await?,
-                etcd::etcd_quota(&k3s::EnvFile::of_unit(Role::Server).flags()),
+                etcd::etcd_quota(&k3s::effective_settings(Role::Server)?.flags()),
             )),
         }
     }
+}
+
+/// True if the cluster uses a CNI plugin other than flannel. For a host that has not joined yet,
+/// cluster.yaml decides.
+pub(crate) fn uses_external_cni(examined: &ExaminedHost) -> bool {
+    match &examined.membership {
+        Some(member) => member.services.contains(&NodeService::ExternalCni),
+        None => examined
+            .job
+            .as_ref()
+            .is_some_and(|job| job.k3s_config.value("flannel-backend") == Some("none")),
+    }
+}
+
+fn uses_sqlite() -> bool {
+    k3s::Installation::of_role(Role::Server).uses_sqlite()
 }
 
 fn from(found: impl IntoIterator<Item = engine::PreflightFinding>) -> Vec<DoctorFinding> {
@@ -391,15 +419,15 @@ async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
 
 async fn find_leftovers(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let mut units = Vec::new();
-    for unit in local::UNIT_NAMES {
-        let state = examined.host.systemd.unit_state(unit).await?;
+    for unit in k3s::paths::known_units() {
+        let state = examined.host.systemd.unit_state(&unit).await?;
         // one that a package ships is nobody's leftover while it rests
         if state.exists()
             && (state.is_running()
                 || state.is_enabled()
                 || state.fragment.is_some_and(|f| f.starts_with("/etc")))
         {
-            units.push(unit.to_owned());
+            units.push(unit);
         }
     }
     Ok(vec![local::check_leftovers(&local::Leftovers {

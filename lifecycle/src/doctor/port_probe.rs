@@ -34,17 +34,18 @@ pub fn api_port(port: TcpPort) -> HostPort {
     tcp_port(port.get())
 }
 
-/// Ports that others must reach on a host of this role (docs/reference/networking.md).
-pub fn required_ports(role: Role, port: TcpPort) -> Vec<HostPort> {
-    let both = [KUBELET, VXLAN];
-    match role {
-        Role::Server => [api_port(port)]
-            .into_iter()
-            .chain(ETCD)
-            .chain(both)
-            .collect(),
-        Role::Agent => both.to_vec(),
+/// Returns the ports that other hosts must reach on a host with this role
+/// (docs/reference/networking.md). The ports of an external CNI plugin are unknown.
+pub fn required_ports(role: Role, port: TcpPort, external_cni: bool) -> Vec<HostPort> {
+    let mut ports = match role {
+        Role::Server => [api_port(port)].into_iter().chain(ETCD).collect(),
+        Role::Agent => Vec::new(),
+    };
+    ports.push(KUBELET);
+    if !external_cni {
+        ports.push(VXLAN);
     }
+    ports
 }
 
 /// Long enough for TCP's second try, after one second (RFC 6298, 2.1), and for the kernel to find

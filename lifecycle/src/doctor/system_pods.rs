@@ -2,6 +2,7 @@
 
 use engine::{Error, Result};
 use jiff::{SignedDuration, Timestamp};
+use k3s::NodeInfo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::{Api, ListParams};
@@ -38,10 +39,13 @@ pub(super) async fn list_pods(client: &Client) -> Result<Vec<Pod>> {
     })
 }
 
-/// Returns a failure for each pod that cannot start.
-pub(super) fn check_pods(pods: &[Pod], now: Timestamp) -> Vec<DoctorFinding> {
-    let mut found: Vec<DoctorFinding> = pods
-        .iter()
+/// Returns a failure for each pod that cannot start. Pods that wait for a CNI plugin on `nodes` are
+/// skipped, because the check `nodes` reports the missing plugin.
+pub(super) fn check_pods(pods: &[Pod], nodes: &[NodeInfo], now: Timestamp) -> Vec<DoctorFinding> {
+    let (skipped, checked): (Vec<&Pod>, Vec<&Pod>) =
+        pods.iter().partition(|pod| awaits_cni(pod, nodes));
+    let mut found: Vec<DoctorFinding> = checked
+        .into_iter()
         .filter_map(|pod| {
             let problem = start_problem(pod, now)?;
             let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -52,6 +56,11 @@ pub(super) fn check_pods(pods: &[Pod], now: Timestamp) -> Vec<DoctorFinding> {
             ))
         })
         .collect();
+    if !skipped.is_empty() {
+        let count = cluster::pluralize(skipped.len(), "pod");
+        let why = format!("skipped {count} in {NAMESPACE} because the pod network is not ready");
+        found.push(DoctorFinding::unknown(CHECK, why, None));
+    }
     if found.is_empty() {
         found.push(DoctorFinding::ok(
             CHECK,
@@ -59,6 +68,19 @@ pub(super) fn check_pods(pods: &[Pod], now: Timestamp) -> Vec<DoctorFinding> {
         ));
     }
     found
+}
+
+/// True if the pod needs the pod network, and its node has no CNI plugin. An unscheduled pod waits
+/// for the plugin only if no node is Ready.
+fn awaits_cni(pod: &Pod, nodes: &[NodeInfo]) -> bool {
+    let spec = pod.spec.as_ref();
+    if spec.is_some_and(|spec| spec.host_network == Some(true)) {
+        return false;
+    }
+    match spec.and_then(|spec| spec.node_name.as_deref()) {
+        Some(name) => nodes.iter().any(|n| n.name == name && n.awaits_cni()),
+        None => nodes.iter().any(NodeInfo::awaits_cni) && !nodes.iter().any(NodeInfo::is_ready),
+    }
 }
 
 fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
@@ -125,7 +147,30 @@ mod tests {
     /// Returns true if the check fails for a pod that was created `minutes` ago.
     fn fails(pod: Value, minutes: u8) -> bool {
         let now = format!("2026-01-01T00:{minutes:02}:00Z").parse().unwrap();
-        check_pods(&[serde_json::from_value(pod).unwrap()], now)[0].verdict == DoctorVerdict::Fail
+        let pods: [Pod; 1] = [serde_json::from_value(pod).unwrap()];
+        check_pods(&pods, &[], now)[0].verdict == DoctorVerdict::Fail
+    }
+
+    #[test]
+    fn a_missing_cni_excuses_only_pods_that_need_the_pod_network() {
+        let nodes: Vec<NodeInfo> = serde_json::from_value(json!([{
+            "name": "h1", "role": "server", "ready": "False", "reason": "NetworkPluginNotReady",
+            "version": "", "address": "", "cordoned": false,
+        }]))
+        .unwrap();
+        let now: Timestamp = "2026-01-01T00:30:00Z".parse().unwrap();
+        for (node, host_network, verdict) in [
+            (None, false, DoctorVerdict::Unknown),
+            (Some("h1"), false, DoctorVerdict::Unknown),
+            (Some("h1"), true, DoctorVerdict::Fail),
+            (Some("h2"), false, DoctorVerdict::Fail),
+        ] {
+            let mut pending = pod("Pending", None);
+            pending["spec"] =
+                json!({ "containers": [], "nodeName": node, "hostNetwork": host_network });
+            let found = check_pods(&[serde_json::from_value(pending).unwrap()], &nodes, now);
+            assert_eq!(found[0].verdict, verdict, "{node:?} {host_network}");
+        }
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub async fn take_part(
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .context("cannot read the boot ID")?;
     say(DrillReply::Ready(ParticipantInfo {
-        name: host.facts.node_name()?.to_string(),
+        name: k3s::node_name(&host.facts)?.to_string(),
         role: member.role,
         address: member.node_ip,
         boot: boot.trim().to_owned(),
@@ -200,7 +200,7 @@ impl DrillParticipant {
                 "https://{}",
                 SocketAddr::from((self.member.node_ip, self.member.port.get()))
             );
-            if let Err(e) = k3s::check_api(k3s::paths::kubeconfig(Role::Server), &own).await {
+            if let Err(e) = k3s::check_api(&k3s::paths::kubeconfig(Role::Server), &own).await {
                 problems.push(format!("the API server is not ready: {}", e.chain()));
             }
         }
@@ -211,7 +211,7 @@ impl DrillParticipant {
     async fn survey_cluster(&self) -> Result<fleet::drill::ClusterSurvey> {
         let member = &self.member;
         let vip = member.vip.addr();
-        let kubeconfig = k3s::paths::kubeconfig(Role::Server);
+        let kubeconfig = &k3s::paths::kubeconfig(Role::Server);
         let url = member.api_url();
         let vrrp = member
             .vrrp
@@ -236,7 +236,7 @@ impl DrillParticipant {
 
     async fn take_lease(&self, fault: DrillFault) -> Result<ClusterLease> {
         // its own API: the one behind the VIP is about to go away
-        let client = k3s::api_client(k3s::paths::kubeconfig(Role::Server), None).await?;
+        let client = k3s::api_client(&k3s::paths::kubeconfig(Role::Server), None).await?;
         acquire_server_lease(
             &self.host,
             &client,
@@ -256,13 +256,16 @@ impl DrillParticipant {
     async fn ask_api(&self) -> Result<JoinSet<()>> {
         let base = self.member.api_url();
         let reader = ApiProbe::new(
-            k3s::paths::kubeconfig(self.member.role),
+            &k3s::paths::kubeconfig(self.member.role),
             base.clone(),
             ANSWER,
         )
         .await?;
-        let writer = ApiProbe::new(Path::new(k3s::paths::KUBELET_KUBECONFIG), base, ANSWER).await?;
-        let (node, say) = (self.host.facts.node_name()?.to_string(), self.say.clone());
+        let writer = ApiProbe::new(&k3s::paths::kubelet_kubeconfig(), base, ANSWER).await?;
+        let (node, say) = (
+            k3s::node_name(&self.host.facts)?.to_string(),
+            self.say.clone(),
+        );
         let mut asking = JoinSet::new();
         asking.spawn(async move {
             let mut tick = tokio::time::interval(GAP);

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{NodeAttributes, NodeName, Role};
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Result};
 use fleet::apply_status::ApplyStatus;
-use fleet::protocol::{ClusterDescription, ClusterNode, KubeconfigAnswer, WireSecret};
+use fleet::protocol::{ClusterNode, KubeconfigAnswer, WireSecret};
 use k3s::NodeInfo;
 use serde::{Deserialize, Serialize};
 
@@ -15,35 +15,6 @@ use super::{Job, JobContext};
 use crate::apply_status::write_apply_status;
 use crate::disruption::admin_client;
 use crate::membership::Membership;
-
-/// Describes a cluster that was created by the k3s installer.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DescribeCluster;
-
-impl Job for DescribeCluster {
-    type Output = ClusterDescription;
-    const RUNS_IN_ANY_CLUSTER: bool = true;
-
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        let install = k3s::UpstreamInstall::find()?.filter(|install| install.role == Role::Server);
-        let install = install.ok_or_else(|| {
-            Error::refused(
-                "no k3s server to adopt on this host: either the k3s installer did not install a \
-                 server here, or smartup already manages the server",
-            )
-            .hint("specify a server that runs the systemd unit k3s.service")
-        })?;
-        let nodes = cluster_nodes(Role::Server).await;
-        if nodes.is_empty() {
-            return Err(Error::failed("the API on this host is unavailable")
-                .hint("check the log with `journalctl -u k3s`"));
-        }
-        Ok(ClusterDescription {
-            port: install.port,
-            nodes,
-        })
-    }
-}
 
 /// Returns the administrator's kubeconfig.
 #[derive(Debug, Clone, Serialize, Deserialize)]

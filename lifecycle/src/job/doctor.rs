@@ -31,6 +31,7 @@ impl Job for DoctorJob {
                 let wanted = port_probe::required_ports(
                     examined.role().unwrap_or(Role::Agent),
                     examined.port(),
+                    doctor::uses_external_cni(&examined),
                 );
                 Some(OpenPorts::open(*address, &wanted, &password).await)
             }
@@ -69,14 +70,16 @@ async fn describe_examined(
     let saved = examined.membership.as_ref();
     let vip = examined.vip();
     let ipv6 = examined.own_address().is_ipv6();
+    let external_cni = doctor::uses_external_cni(examined);
     let pod_network = facts
         .links
         .iter()
+        .filter(|_| !external_cni)
         .find(|l| l.name.as_str() == if ipv6 { "flannel-v6.1" } else { "flannel.1" });
     Ok(HostExamination {
         findings,
         member: match vip {
-            Some(vip) => member_of(&examined.host, saved, vip, false)?,
+            Some(vip) => member_of(&examined.host, saved, vip)?,
             None => None,
         },
         cluster: saved.map(|m| (m.vip.addr(), m.port)),
@@ -85,6 +88,7 @@ async fn describe_examined(
         pod_network: pod_network
             .and_then(|l| l.addrs.first())
             .map(ipnet::IpNet::addr),
+        external_cni,
         runs: k3s_runs(&examined.host).await?,
         blocked_ports: blocked_ports(examined, &listening_ports).await?,
         listening_ports,

@@ -14,7 +14,7 @@ use crate::support::{self, SupportFiles};
 /// The identity of a host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostInfo {
-    /// The node name for the current hostname. `None` if the hostname is not a valid node name.
+    /// The k3s setting `node-name`, or the hostname. `None` if the name is not a valid node name.
     pub node: Option<NodeName>,
     /// All addresses of the host.
     pub addresses: Vec<IpAddr>,
@@ -24,6 +24,9 @@ pub struct HostInfo {
     pub ca: Option<String>,
     /// True if any k3s unit is running or starting.
     pub runs_k3s: bool,
+    /// True if another tool installed k3s on the host.
+    #[serde(default)]
+    pub adopted: bool,
 }
 
 /// The membership of a host in a cluster.
@@ -59,11 +62,12 @@ impl Job for GetHostInfo {
         };
         let addresses = host.facts.links.iter().flat_map(|link| &link.addrs);
         Ok(HostInfo {
-            node: host.facts.node_name().ok(),
+            node: k3s::node_name(&host.facts).ok(),
             addresses: addresses.map(ipnet::IpNet::addr).collect(),
             member,
             ca: host_ca()?,
             runs_k3s: k3s_runs(&host).await?,
+            adopted: k3s::Installation::is_adopted(),
         })
     }
 }
@@ -96,7 +100,7 @@ impl Job for CollectSupport {
 
 /// Returns true if any k3s unit is running or starting.
 pub(super) async fn k3s_runs(host: &Host) -> Result<bool> {
-    for unit in ["k3s-server.service", "k3s-agent.service", "k3s.service"] {
+    for unit in &k3s::paths::known_units() {
         if host.systemd.is_running(unit).await? {
             return Ok(true);
         }

@@ -4,9 +4,11 @@
 //! the job over SSH and calls the same function.
 
 pub mod cluster;
+pub mod describe;
 mod doctor;
 mod dry_run;
 pub mod host;
+pub mod manifests;
 pub mod operator;
 pub mod removal;
 pub mod secrets;
@@ -81,10 +83,11 @@ jobs! {
     "get-host-info" => host::GetHostInfo,
     "get-status" => host::GetStatus,
     "collect-support-bundle" => host::CollectSupport,
-    "describe-cluster" => cluster::DescribeCluster,
+    "describe-cluster" => describe::DescribeCluster,
     "get-kubeconfig" => cluster::GetKubeconfig,
     "list-nodes" => cluster::ListNodes,
     "set-labels-and-taints" => cluster::SetAttributes,
+    "sync-manifests" => manifests::SyncManifests,
     "write-apply-status" => cluster::WriteApplyStatus,
     "reset" => removal::ResetHost,
     "leave" => removal::LeaveCluster,
@@ -131,12 +134,19 @@ jobs! {
 /// the user runs the command on this host.
 ///
 /// # Errors
-/// Refuses if this host is a member of another cluster. Otherwise returns the error of the job.
+/// Refuses if this host is a member of another cluster, and fails if the k3s installation cannot be
+/// identified. Jobs that run in any cluster are exempt. Otherwise returns the error of the job.
 pub async fn execute<J: Job>(
     job: J,
     cluster: Option<&ClusterIdentity>,
     context: &mut JobContext,
 ) -> Result<J::Output> {
+    if let Err(error) = Box::pin(k3s::Installation::load()).await {
+        if !J::RUNS_IN_ANY_CLUSTER {
+            return Err(error);
+        }
+        tracing::debug!("cannot identify the k3s installation: {}", error.chain());
+    }
     if let Some(expected) = cluster.filter(|_| !J::RUNS_IN_ANY_CLUSTER) {
         // A cluster that smartup did not set up has a CA, but no recorded VIP.
         expected.check(&ClusterIdentity {

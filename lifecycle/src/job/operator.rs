@@ -36,6 +36,9 @@ pub struct EnableUpdates {
     pub timeout: Duration,
     /// True if another server started the job and was lost. The cluster then gets time to recover.
     pub resumed: bool,
+    /// True if nodes still wait for a CNI plugin. The job then applies the objects, but does not
+    /// wait for the operator's pods.
+    pub awaits_cni: bool,
 }
 
 impl Job for EnableUpdates {
@@ -43,7 +46,7 @@ impl Job for EnableUpdates {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
-        operator_install::enable_updates(&host, &self.request, self.resumed).await
+        operator_install::enable_updates(&host, &self.request, self.resumed, self.awaits_cni).await
     }
 }
 

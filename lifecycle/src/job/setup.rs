@@ -13,13 +13,15 @@ use fleet::protocol::{
     self, ClusterMember, FromNode, HostPlacement, HostState, SetupJob, SetupSurvey, ToNode,
     VrrpWire,
 };
-use k3s::{EnvFile, ImageArchive, ImageSources};
+use k3s::{ImageArchive, ImageSources, Installation, Origin};
 
 use super::cluster::cluster_nodes;
+use super::describe::api_port;
 use super::{Job, JobContext};
-use crate::disruption::Disruption;
+use crate::disruption::{Disruption, is_disruptive};
 use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
+use crate::reset::roll_back_adoption;
 use crate::secrets_encryption;
 use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
 use crate::ticket::issue_tickets;
@@ -29,7 +31,7 @@ impl Job for SetupJob {
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
         engine::use_cluster_file_syntax();
-        set_up(self, context).await
+        Box::pin(set_up(self, context)).await
     }
 }
 
@@ -37,19 +39,21 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let timeout = Duration::from_secs(job.timeout_s);
     let mut host = context.open_host(timeout).await?;
     let _lock = lock_host(&host, job.plan)?;
+    setup::plan_installation(&job.options, &job.payload)?;
+    let is_first_adoption = Installation::is_adopted() && Membership::load()?.is_none();
     let upgrade = pending_upgrade(&job).await?;
     if upgrade.is_some() {
         // Only the upgrade replaces the binary. All other steps are checked with the installed one.
-        job.options.k3s = K3sSource::File(k3s::paths::BINARY.into());
+        job.options.k3s = K3sSource::File(k3s::paths::binary());
     }
     if let K3sSource::Sent { sha256, size, .. } = &job.options.k3s
-        && !engine::has_content(Path::new(k3s::paths::BINARY), sha256, *size)?
+        && !engine::has_content(&k3s::paths::binary(), sha256, *size)?
     {
         context.send(FromNode::NeedsFile {
             sha256: sha256.clone(),
         });
     }
-    context.send(FromNode::State(host_state(&host, &job.options)?));
+    context.send(FromNode::State(host_state(&host, &job.options).await?));
 
     let begin = match next_order(context).await {
         Some(ToNode::Begin(begin)) => Some(begin),
@@ -90,11 +94,13 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     }
     let found = survey.summary();
     let needs_join_token = setup.awaits_ticket;
+    let adopts_without_restart = setup.k3s.adopts && !is_disruptive(&host, &parts).await?;
     context.send(FromNode::Surveyed(SetupSurvey {
         changed: found.changed + usize::from(needs_upgrade),
         unchanged: found.unchanged,
         needs_join_token,
         needs_upgrade,
+        adopts_without_restart,
         nodes,
     }));
     if plan_only {
@@ -108,8 +114,33 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     host.deadline = Instant::now() + timeout;
     let membership = setup.membership.clone();
     let disruption = Disruption::begin_setup(&host, &membership, &parts).await?;
-    let result = apply(&mut host, &mut setup, parts, &ignore, timeout, context).await;
+    let result = match apply(&mut host, &mut setup, parts, &ignore, timeout, context).await {
+        // An interrupted adoption keeps its changes, so that the next run can resume.
+        Err(error) if is_first_adoption && !host.stop.is_cancelled() => {
+            host.report_waiting("rollback", "rolling back the adoption");
+            let unit = k3s::paths::unit(role);
+            let rollback = Box::pin(roll_back_adoption(&mut host)).await;
+            Err(failed_adoption(error, rollback, &unit))
+        }
+        result => result,
+    };
     disruption.end(&host, result).await
+}
+
+/// Adds the outcome of the rollback to the error of an adoption.
+fn failed_adoption(error: Error, rollback: Result<()>, unit: &str) -> Error {
+    match rollback {
+        Ok(()) => error.within("the adoption failed and was rolled back"),
+        Err(cause) => Error::failed(format!(
+            "the adoption failed ({}), and the rollback also failed",
+            error.chain()
+        ))
+        .because(cause)
+        .hint(format!(
+            "on the host, check the log with `journalctl -u {unit}`. To revert any remaining \
+             changes, run `smartup reset --local`"
+        )),
+    }
 }
 
 /// Returns the k3s upgrade that must precede the setup of this host, if any.
@@ -237,46 +268,50 @@ pub(super) async fn receive_images(
 }
 
 /// Returns the state of this host before any change.
-fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
-    let member = member_of(
-        host,
-        Membership::load()?.as_ref(),
-        options.vip,
-        options.adopts,
-    )?;
+async fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
+    let saved = Membership::load()?;
+    let mut member = member_of(host, saved.as_ref(), options.vip)?;
+    if let Some(member) = &mut member
+        && member.role == Role::Server
+        && !options.witness
+        && Installation::is_adopted()
+    {
+        let port = api_port(&k3s::effective_settings(Role::Server)?)?;
+        let serves = k3s::serves_address(port, options.vip.addr()).await;
+        // If k3s is down, a server that is already adopted loads the VIP from its drop-in.
+        member.lacks_vip_san = serves.map_or(saved.is_none(), |serves| !serves);
+    }
     let address = host
         .facts
         .place_vip(options.vip, options.interface.as_ref(), options.node_ip)
         .ok()
         .map(|(_, own)| own.addr());
     Ok(HostState {
-        name: host.facts.node_name().ok(),
+        name: k3s::node_name(&host.facts).ok(),
         member,
         address,
         holds_vip: host.facts.has_address(options.vip.addr()),
     })
 }
 
-/// Returns the membership of this host, also if k3s was installed manually.
+/// Returns the membership of this host, also if smartup did not install k3s. The caller sets
+/// `lacks_vip_san`.
 pub(super) fn member_of(
     host: &Host,
     saved: Option<&Membership>,
     vip: cluster::Vip,
-    adopts: bool,
 ) -> Result<Option<ClusterMember>> {
-    let installed = if adopts {
-        k3s::UpstreamInstall::find()?.map(|install| install.role)
-    } else {
-        None
-    };
-    let role = saved.map(|m| m.role).or_else(by_hand).or(installed);
-    let Some(role) = role else {
+    let Some(role) = saved.map(|m| m.role).or_else(joined_role) else {
         return Ok(None);
     };
+    let settings = k3s::effective_settings(role)?;
+    // A manually installed server without a URL to join created the cluster.
+    let created_cluster = role == Role::Server && settings.value("server").is_none();
     Ok(Some(ClusterMember {
         role,
-        first: saved.map_or_else(|| started_here(role), |m| m.first),
+        first: saved.map_or(created_cluster, |m| m.first),
         ca: ca_hash(role)?,
+        lacks_vip_san: false,
         vrrp: match role {
             Role::Server => setup::existing_vrrp_settings(host, saved, vip)?
                 .as_ref()
@@ -284,7 +319,7 @@ pub(super) fn member_of(
             Role::Agent => None,
         },
         etcd: if role == Role::Server {
-            EnvFile::of_unit(role).flags().etcd_timing()
+            settings.flags().etcd_timing()
         } else {
             None
         },
@@ -292,19 +327,15 @@ pub(super) fn member_of(
     }))
 }
 
-/// Returns the role of a manually installed host on which k3s has run.
-fn by_hand() -> Option<Role> {
+/// Returns the role in which k3s has run on a host that smartup did not set up.
+fn joined_role() -> Option<Role> {
+    if let Some(adopted) = Installation::current().filter(|k3s| k3s.origin == Origin::Adopted) {
+        return setup::has_joined(adopted.role).then_some(adopted.role);
+    }
+    // A planned installation also exists on a new host, so only the environment file is evidence.
     [Role::Server, Role::Agent]
         .into_iter()
         .find(|role| k3s::paths::env(*role).exists() && setup::has_joined(*role))
-}
-
-/// Returns true if a manually installed server created the cluster.
-fn started_here(role: Role) -> bool {
-    role == Role::Server
-        && EnvFile::of_unit(role)
-            .get("K3S_URL")
-            .is_none_or(|url| url.is_empty())
 }
 
 pub(super) fn image_archives(images: Vec<protocol::ImageArchiveWire>) -> Vec<ImageArchive> {
@@ -358,6 +389,25 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
                 .map_err(|e| Error::invalid(e.to_string()))?,
         },
         declarative: true,
+        payload: job.payload,
+        adds_vip_san: begin.adds_vip_san,
         options: job.options,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_adoption_reports_the_outcome_of_the_rollback() {
+        let error = || Error::refused("k3s did not start").hint("read the log");
+        let restored = failed_adoption(error(), Ok(()), "k3s.service");
+        assert_eq!(restored.kind, ErrorKind::Failed);
+        insta::assert_snapshot!(restored.chain_with_hint(), @"the adoption failed and was rolled back: k3s did not start (hint: read the log)");
+        let broken = failed_adoption(error(), Err(Error::failed("disk full")), "k3s.service");
+        insta::assert_snapshot!(broken.chain(), @"the adoption failed (k3s did not start), and the rollback also failed: disk full");
+    }
 }

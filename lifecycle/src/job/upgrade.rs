@@ -91,7 +91,7 @@ impl Job for UpgradeK3s {
             upgrade.survey_changes(&host).await?
         };
         Ok(UpgradeResult {
-            node: host.facts.node_name()?,
+            node: k3s::node_name(&host.facts)?,
             summary,
             drains,
         })

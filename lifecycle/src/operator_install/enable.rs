@@ -1,7 +1,6 @@
 //! The operator is brought into the cluster, and works when this ends.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Instant;
 
 use engine::{Context as _, Error, Host, ProbeResult, Result};
@@ -50,6 +49,9 @@ impl EnableResult {
 /// Installs the operator from a server, and waits until every node has a status. If `resumed` is
 /// true, another server started the installation and was lost, so the cluster gets time to recover.
 ///
+/// If `awaits_cni` is true, nodes without a CNI plugin count as healthy. The operator's pods cannot
+/// start on such nodes, so the function returns after it has applied the objects.
+///
 /// # Errors
 /// Refuses if the cluster is unhealthy, or if another operation is in progress. Fails as soon as
 /// the operator cannot start.
@@ -57,9 +59,10 @@ pub async fn enable_updates(
     host: &Host,
     request: &EnableRequest,
     resumed: bool,
+    awaits_cni: bool,
 ) -> Result<EnableResult> {
     let client = disruption::admin_client(None).await?;
-    check_cluster_health(host, &client, resumed).await?;
+    check_cluster_health(host, &client, resumed, awaits_cni).await?;
     let objects = ApiObjects {
         host,
         client: client.clone(),
@@ -86,7 +89,9 @@ pub async fn enable_updates(
         if let Some(before) = previous_plans.filter(|old| options.plans.as_ref() != Some(old)) {
             revoke_plans(&objects, before, options, &mut enabled).await?;
         }
-        await_job(&objects, &job, &pods).await?;
+        if !awaits_cni {
+            await_job(&objects, &job, &pods).await?;
+        }
         for old in objects.other_jobs(&pods.namespace, Some(&job.name)).await? {
             objects.delete(&old).await?;
             enabled.deleted.push(old.to_string());
@@ -101,7 +106,9 @@ pub async fn enable_updates(
                 }
             }
         }
-        enabled.nodes = await_reports(&objects, &manager).await?;
+        if !awaits_cni {
+            enabled.nodes = await_reports(&objects, &manager).await?;
+        }
         Ok(enabled)
     };
     let done = done.await;
@@ -110,11 +117,16 @@ pub async fn enable_updates(
 }
 
 /// Checks that the cluster is well; with `waits`, waits until it is.
-async fn check_cluster_health(host: &Host, client: &Client, waits: bool) -> Result<()> {
+async fn check_cluster_health(
+    host: &Host,
+    client: &Client,
+    waits: bool,
+    awaits_cni: bool,
+) -> Result<()> {
     if waits {
         return host
             .wait_for("cluster", "the cluster to become healthy", async || {
-                Ok(match find_cluster_problems(client).await {
+                Ok(match find_cluster_problems(client, awaits_cni).await {
                     Ok(found) if found.is_empty() => ProbeResult::Done(()),
                     Ok(found) => ProbeResult::Missing(found.join("; ")),
                     Err(e) => ProbeResult::Missing(e.chain()),
@@ -122,7 +134,7 @@ async fn check_cluster_health(host: &Host, client: &Client, waits: bool) -> Resu
             })
             .await;
     }
-    let found = find_cluster_problems(client).await?;
+    let found = find_cluster_problems(client, awaits_cni).await?;
     if found.is_empty() {
         return Ok(());
     }
@@ -137,10 +149,12 @@ async fn check_cluster_health(host: &Host, client: &Client, waits: bool) -> Resu
 }
 
 /// Problems of the cluster's nodes and of etcd's members, in words.
-async fn find_cluster_problems(client: &Client) -> Result<Vec<String>> {
-    let nodes = k3s::list_nodes(client).await?;
+async fn find_cluster_problems(client: &Client, awaits_cni: bool) -> Result<Vec<String>> {
+    let mut nodes = k3s::list_nodes(client).await?;
+    nodes.retain(|node| !(awaits_cni && node.awaits_cni()));
     // a cluster that smartup has not made may keep its data elsewhere
-    let members = if Path::new(k3s::paths::ETCD).exists() {
+    let uses_sqlite = k3s::Installation::of_role(cluster::Role::Server).uses_sqlite();
+    let members = if k3s::paths::etcd().exists() && !uses_sqlite {
         k3s::etcd_members().await?
     } else {
         Vec::new()

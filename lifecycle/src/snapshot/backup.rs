@@ -81,7 +81,7 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
         cluster,
         taken: Timestamp::now(),
         lineage,
-        node: facts.node_name()?.to_string(),
+        node: k3s::node_name(&facts)?.to_string(),
     };
     let snapshot = take_snapshot(&membership).await?;
     let sent = send_snapshot(&snapshot, &schedule, &name, &due, &mut failures).await;
@@ -176,7 +176,7 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
 /// Fails if the server CA certificate cannot be read.
 pub fn cluster_digits(membership: &Membership) -> Result<String> {
     let mut whose =
-        fs::read(k3s::paths::SERVER_CA).context("cannot read the cluster CA certificate")?;
+        fs::read(k3s::paths::server_ca()).context("cannot read the cluster CA certificate")?;
     whose.extend(membership.vip.addr().to_string().bytes());
     let mut digits = engine::encode_hex(&Sha256::digest(whose));
     digits.truncate(8);

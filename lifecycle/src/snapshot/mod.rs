@@ -16,9 +16,11 @@ use engine::{Error, ErrorReason, Host, HostLock, Result, StepPlan, read_optional
 use fleet::protocol::WireSecret;
 use k3s::restore::{
     ArchiveDataStep, ClusterResetStep, RestoreMarker, RestoreStage, StopUnitStep, WriteMarkerStep,
-    old_data, restore_env_step,
+    check_server_flag, old_data, remove_rejoin_drop_in, restore_env_step, write_rejoin_drop_in,
 };
-use k3s::{EtcdSnapshot, ImageSources, Quorum, SnapshotFile, SnapshotName};
+use k3s::{
+    EtcdSnapshot, ImageSources, Installation, KeptSetting, Quorum, SnapshotFile, SnapshotName,
+};
 use kube::Client;
 
 pub(crate) use backup::preview_backup;
@@ -45,7 +47,7 @@ fn own_membership() -> Result<Membership> {
 /// Membership of this server.
 ///
 /// # Errors
-/// Refused on a host that is none.
+/// Refuses if this host is not a server with etcd.
 pub fn server_membership() -> Result<Membership> {
     let membership = own_membership()?;
     if membership.role == Role::Agent {
@@ -54,12 +56,24 @@ pub fn server_membership() -> Result<Membership> {
                 .hint("run the command on a server"),
         );
     }
+    require_etcd()?;
     Ok(membership)
+}
+
+/// Refuses on a server whose datastore is SQLite. During a restore, a server can lack etcd data.
+fn require_etcd() -> Result<()> {
+    if Installation::of_role(Role::Server).uses_sqlite() && RestoreMarker::load()?.is_none() {
+        return Err(Error::refused(
+            "this operation requires etcd, but the datastore of k3s is SQLite",
+        )
+        .hint("run `smartup apply` to migrate the datastore to etcd"));
+    }
+    Ok(())
 }
 
 /// The token that this server's k3s has.
 pub(crate) fn own_token() -> Result<Option<JoinToken>> {
-    let Some(file) = read_optional(Path::new(k3s::paths::NODE_TOKEN))? else {
+    let Some(file) = read_optional(&k3s::paths::node_token())? else {
         return Ok(None);
     };
     Ok(Some(JoinToken::parse(&String::from_utf8_lossy(
@@ -95,7 +109,7 @@ pub(crate) async fn save_with_token(
     let snapshot = k3s::save_snapshot(name, membership.port).await?;
     let recipients = or_saved(recipients, membership);
     let token = token_store::store_token(&snapshot.path, &token, recipients)?;
-    token_store::tidy_tokens(&k3s::snapshot_folder(), &membership.snapshot_recipients)?;
+    token_store::tidy_tokens(&k3s::snapshot_folder()?, &membership.snapshot_recipients)?;
     Ok(ListedSnapshot { snapshot, token })
 }
 
@@ -103,7 +117,7 @@ fn require_own_token() -> Result<JoinToken> {
     own_token()?.ok_or_else(|| {
         Error::failed(format!(
             "k3s has not written {} yet",
-            k3s::paths::NODE_TOKEN
+            k3s::paths::node_token().display()
         ))
         .hint("wait until k3s is ready (see `smartup status --local`), and try again")
     })
@@ -116,7 +130,7 @@ pub(crate) fn preview_save(name: &SnapshotName) -> Result<Vec<String>> {
     Ok(vec![format!(
         "save a snapshot with the prefix {} in {}",
         String::from(name.clone()),
-        k3s::snapshot_folder().display()
+        k3s::snapshot_folder()?.display()
     )])
 }
 
@@ -145,7 +159,7 @@ pub fn keep_token_of_snapshots(
             token_store::store_token(&snapshot.path, token, recipients)?;
         }
     }
-    token_store::tidy_tokens(&k3s::snapshot_folder(), &membership.snapshot_recipients)
+    token_store::tidy_tokens(&k3s::snapshot_folder()?, &membership.snapshot_recipients)
 }
 
 /// The snapshots on this host, and how their tokens are kept.
@@ -176,6 +190,13 @@ pub async fn examine_restore(
 ) -> Result<RestoreState> {
     let saved = Membership::load()?;
     let role = saved.as_ref().map(|m| m.role);
+    let mut fixed_settings = Vec::new();
+    if role == Some(Role::Server) {
+        require_etcd()?;
+        check_server_flag()?;
+        fixed_settings.extend(KeptSetting::ALL);
+        fixed_settings.retain(|setting| setting.require_changeable(Role::Server).is_err());
+    }
     let running = match role {
         Some(role) => host.systemd.is_running(&k3s::paths::unit(role)).await?,
         None => false,
@@ -195,13 +216,14 @@ pub async fn examine_restore(
     Ok(RestoreState {
         node: match &saved {
             Some(membership) => membership.node_name(&host.facts)?,
-            None => host.facts.node_name()?,
+            None => k3s::node_name(&host.facts)?,
         },
         role,
         running,
         quorum: (!members.is_empty()).then(|| Quorum::of(&members)),
         healthy: others.map(|m| m.name.clone()).collect(),
         marker: RestoreMarker::load()?,
+        fixed_settings,
         found: match (role, EtcdSnapshot::find(snapshot)) {
             (Some(Role::Server), Ok(found)) => Some(examine_snapshot(found, token)?),
             (_, Err(e)) if e.kind != engine::ErrorKind::Invalid => return Err(e),
@@ -233,6 +255,10 @@ fn examine_snapshot(snapshot: EtcdSnapshot, given: Option<&JoinToken>) -> Result
         (Ok(file), Some(token)) => file.belongs_to_this_cluster(&snapshot.path, token)?,
         _ => false,
     };
+    let changed_settings = match (&read, fitting) {
+        (Ok(file), Some(token)) => find_changes(file, &snapshot.path, token, own.as_ref())?,
+        _ => Vec::new(),
+    };
     let encrypted_token = if let KeptToken::Sealed(text) = kept {
         Some(text)
     } else {
@@ -245,7 +271,38 @@ fn examine_snapshot(snapshot: EtcdSnapshot, given: Option<&JoinToken>) -> Result
         token,
         same_cluster,
         encrypted_token,
+        changed_settings,
     })
+}
+
+/// Returns the settings in which the snapshot differs from this server. `token` is the server token
+/// of the snapshot, and `own` is the current server token.
+fn find_changes(
+    file: &SnapshotFile,
+    path: &Path,
+    token: &JoinToken,
+    own: Option<&JoinToken>,
+) -> Result<Vec<KeptSetting>> {
+    let settings = k3s::effective_settings(Role::Server)?;
+    let own_agent = settings.agent_token()?.map(|text| JoinToken::parse(&text));
+    let own_agent = own_agent.transpose()?;
+    let differs = |new: &JoinToken, old: Option<&JoinToken>| {
+        old.is_none_or(|old| old.password() != new.password())
+    };
+    let mut changes = Vec::new();
+    if differs(token, own) {
+        changes.push(KeptSetting::Token);
+    }
+    // Without an agent token, agent nodes use the server token.
+    if let Some(agent) = file.agents_secret(path, token)?
+        && differs(&agent, own_agent.as_ref().or(own))
+    {
+        changes.push(KeptSetting::AgentToken);
+    }
+    if file.encrypted_secrets != settings.is_true("secrets-encryption") {
+        changes.push(KeptSetting::SecretsEncryption);
+    }
+    Ok(changes)
 }
 
 /// The token that is the snapshot's. Where the file does not tell, the nearest is taken.
@@ -282,7 +339,10 @@ pub async fn stop_for_restore(host: &Host) -> Result<Vec<String>> {
         unit: k3s::paths::unit(Role::Server),
     });
     run_plans(host, &[&plan]).await?;
-    Ok(vec![format!("{}: stopped k3s", host.facts.node_name()?)])
+    Ok(vec![format!(
+        "{}: stopped k3s",
+        k3s::node_name(&host.facts)?
+    )])
 }
 
 /// Checks, where the API answers, that no other operation of smartup's is under way.
@@ -317,7 +377,7 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
             interface: Some(membership.interface.clone()),
             node_ip: Some(membership.node_ip),
             runtime: Some(membership.runtime),
-            firewall: membership.firewall,
+            firewall: Some(membership.firewall),
             ..HostOptions::new(membership.role, membership.vip)
         },
         first,
@@ -332,6 +392,8 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
         agent_token: None,
         images: ImageSources::default(),
         declarative: false,
+        payload: cluster::HostPayload::default(),
+        adds_vip_san: false,
     }
 }
 
@@ -360,6 +422,9 @@ pub async fn restore_snapshot(
     }
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let seen = examine_restore(host, snapshot, token.as_ref()).await?;
+    if let Some(found) = &seen.found {
+        found.check_settings(&seen)?;
+    }
     let found = EtcdSnapshot::find(snapshot)?;
     let Some(FoundSnapshot {
         error: None,
@@ -406,7 +471,7 @@ pub async fn restore_snapshot(
         before.push(StopUnitStep {
             unit: k3s::paths::unit(Role::Server),
         });
-        before.push(restore_env_step(
+        before.append(restore_env_step(
             true,
             Some(bare.clone()),
             agent_token,
@@ -431,7 +496,7 @@ pub async fn restore_snapshot(
     if last {
         RestoreMarker::clear()?;
     }
-    let name = host.facts.node_name()?;
+    let name = k3s::node_name(&host.facts)?;
     Ok(RestoreResult {
         changes: vec![if through {
             format!(
@@ -464,7 +529,7 @@ async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) 
         Ok(Ok(_)) => {
             let what = format!(
                 "cannot restore on {} while another server is serving the API at {vip}",
-                host.facts.node_name()?
+                k3s::node_name(&host.facts)?
             );
             Err(other_servers_error(what))
         }
@@ -489,9 +554,13 @@ pub async fn rejoin_cluster(
 ) -> Result<Vec<String>> {
     let membership = own_membership()?;
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let name = host.facts.node_name()?;
+    let name = k3s::node_name(&host.facts)?;
     let setup = rejoin_setup(host, &membership, ticket).await?;
     if membership.role == Role::Agent {
+        if Installation::is_adopted() && !accepts_own_agent_token(&setup).await? {
+            let plan = k3s::token_step(Role::Agent, setup.k3s.token.clone(), None);
+            run_plans(host, &[&plan]).await?;
+        }
         engine::mark_changed(&k3s::paths::unit(Role::Agent))?;
         return settle_in(host, &setup)
             .await
@@ -501,22 +570,24 @@ pub async fn rejoin_cluster(
     let folder = ArchiveDataStep::archive_folder(mark.started_at);
     if mark.stage == RestoreStage::Stopped {
         let joined = setup.k3s.join_target().ask_cluster(Role::Server).await?;
-        let here = read_optional(Path::new(k3s::paths::SERVER_CA))?;
+        let here = read_optional(&k3s::paths::server_ca())?;
         let identity = here.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
         let mut before = StepPlan::default();
         before.push(StopUnitStep {
             unit: k3s::paths::unit(Role::Server),
         });
-        before.push(restore_env_step(
+        before.append(restore_env_step(
             false,
-            None,
-            joined.agent_token,
+            Some(setup.k3s.token.clone()),
+            joined.agent_token.or_else(|| setup.k3s.agent_token.clone()),
             joined.secrets_encryption,
         ));
         before.push(ArchiveDataStep { identity });
         run_plans(host, &[&before]).await?;
     }
+    write_rejoin_drop_in(host, &membership.api_url()).await?;
     settle_in(host, &setup).await?;
+    remove_rejoin_drop_in(host).await?;
     if last {
         RestoreMarker::clear()?;
     } else {
@@ -532,13 +603,28 @@ pub async fn rejoin_cluster(
     )])
 }
 
+/// True if the restored cluster accepts the token that this agent node already has. An adopted
+/// agent node keeps such a token, because smartup cannot change a token on the command line.
+async fn accepts_own_agent_token(setup: &HostSetup) -> Result<bool> {
+    let Some(text) = k3s::effective_settings(Role::Agent)?.token()? else {
+        return Ok(false);
+    };
+    let mut target = setup.k3s.join_target();
+    target.token = JoinToken::parse(&text)?;
+    match target.ask_cluster(Role::Agent).await {
+        Ok(_) => Ok(true),
+        Err(e) if e.kind == engine::ErrorKind::Invalid => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
 /// Runs the checks of [`rejoin_cluster`], and returns the changes that rejoining would make.
 pub(crate) async fn preview_rejoin(host: &Host, ticket: Option<JoinTicket>) -> Result<Vec<String>> {
     let membership = own_membership()?;
     let setup = rejoin_setup(host, &membership, ticket).await?;
     let mut changes = Vec::new();
     if membership.role == Role::Server {
-        let marker = stopped_marker(&host.facts.node_name()?)?;
+        let marker = stopped_marker(&k3s::node_name(&host.facts)?)?;
         if marker.stage == RestoreStage::Stopped {
             setup.k3s.join_target().ask_cluster(Role::Server).await?;
             let directory = ArchiveDataStep::archive_folder(marker.started_at);
@@ -610,6 +696,7 @@ pub async fn finish_restore(host: &Host, forget: &[NodeName]) -> Result<Vec<Stri
             }
         }
     }
+    remove_rejoin_drop_in(host).await?;
     RestoreMarker::clear()?;
     Ok(done)
 }

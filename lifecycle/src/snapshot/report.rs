@@ -6,7 +6,7 @@ use cluster::{NodeName, Role};
 use engine::{Error, Result};
 use fleet::protocol::JoinTickets;
 use k3s::restore::RestoreMarker;
-use k3s::{EtcdSnapshot, Quorum};
+use k3s::{EtcdSnapshot, KeptSetting, Quorum};
 use serde::{Deserialize, Serialize};
 
 /// A snapshot, and how its token is kept.
@@ -48,6 +48,8 @@ pub struct RestoreState {
     pub marker: Option<RestoreMarker>,
     /// The snapshot, if this host has it.
     pub found: Option<FoundSnapshot>,
+    /// The k3s settings that smartup cannot change on this server.
+    pub fixed_settings: Vec<KeptSetting>,
 }
 
 /// A snapshot that could be restored.
@@ -65,6 +67,8 @@ pub struct FoundSnapshot {
     pub encrypted_secrets: bool,
     /// The encrypted token that is kept with it, in base64.
     pub encrypted_token: Option<String>,
+    /// The k3s settings that every server must change to run with the data of the snapshot.
+    pub changed_settings: Vec<KeptSetting>,
 }
 
 /// The token that goes with a snapshot.
@@ -93,6 +97,23 @@ pub struct RestoreResult {
 }
 
 impl FoundSnapshot {
+    /// Checks that `server` can get the settings that the snapshot requires.
+    ///
+    /// # Errors
+    /// Refuses if a setting must change that smartup cannot change on that server.
+    pub fn check_settings(&self, server: &RestoreState) -> Result<()> {
+        let mut changed = self.changed_settings.iter();
+        match changed.find(|setting| server.fixed_settings.contains(setting)) {
+            Some(setting) => Err(Error::refused(format!(
+                "the snapshot requires another value of the k3s setting `{setting}`, but a drop-in \
+                 cannot override the setting on {}",
+                server.node
+            ))
+            .hint(setting.hint())),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that it can be restored.
     ///
     /// # Errors

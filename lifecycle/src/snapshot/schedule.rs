@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::SnapshotSchedule;
+use cluster::{Role, SnapshotSchedule};
 use engine::{
     Context as _, Error, FileStep, OnChange, RestoreFileStep, Result, StepPlan, UnitStep,
     read_optional,
@@ -72,9 +72,11 @@ pub fn schedule_plan(sent: Option<&ScheduleWire>) -> Result<StepPlan> {
 }
 
 fn timer_plan() -> Result<StepPlan> {
+    let k3s_unit = k3s::paths::unit(Role::Server);
     let service = BackupService {
         program: PROGRAM,
         schedule: SCHEDULE,
+        k3s_unit: &k3s_unit,
     };
     let mut plan = StepPlan::default();
     plan.push(ProgramCopyStep::new(PROGRAM, SERVICE)?);

@@ -141,7 +141,7 @@ impl Step for SnapshotTokensStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let stale = stale_tokens(&k3s::snapshot_folder(), &self.recipients)?;
+        let stale = stale_tokens(&k3s::snapshot_folder()?, &self.recipients)?;
         let orphans = stale
             .iter()
             .filter(|stale| matches!(stale, StaleToken::Orphan(_)))
@@ -159,7 +159,7 @@ impl Step for SnapshotTokensStep {
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        tidy_tokens(&k3s::snapshot_folder(), &self.recipients)
+        tidy_tokens(&k3s::snapshot_folder()?, &self.recipients)
     }
 }
 

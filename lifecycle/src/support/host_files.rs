@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster::{Role, SnapshotSchedule};
-use engine::{Error, Result, read_optional};
-use k3s::paths;
+use engine::{Error, Result, UnitCommand, read_optional};
+use k3s::{ENV_FILE, EnvFile, Installation, Origin, paths};
 use serde_json::Value;
 
 use super::{CollectedFile, Redactor, pretty_json};
@@ -34,9 +34,21 @@ pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<Collecte
             .for_each(|secret| redactor.learn_secret(secret));
     }
     let mut collected = Vec::new();
+    if let Some(k3s) = Installation::current() {
+        for token in k3s::known_tokens(k3s.role) {
+            redactor.learn_secret(&token);
+        }
+        if k3s.origin == Origin::Adopted {
+            let command = describe_command(&k3s.command);
+            redactor.learn_from(&command);
+            collected.push(("k3s-command.txt".to_owned(), Ok(command)));
+        }
+    }
     for (path, text) in read_existing(configuration_files())? {
-        let mut packed = if path.extension().is_some_and(|kind| kind == "yaml") {
+        let mut packed = if is_yaml(&path) || path == paths::config_file() {
             yaml_as_json(&text)
+        } else if path == Path::new(ENV_FILE) {
+            Ok(without_secret_variables(&text, redactor))
         } else {
             Ok(without_comments(&text))
         };
@@ -59,26 +71,66 @@ fn configuration_files() -> Vec<PathBuf> {
     let mut files = vec![
         paths::env(Role::Server),
         paths::env(Role::Agent),
-        paths::UPSTREAM_CONFIG.into(),
+        paths::config_file(),
         paths::REGISTRIES.into(),
         keepalived::paths::CONFIG.into(),
         SnapshotSchedule::PATH.into(),
         Membership::path(),
     ];
-    files.extend(files_in("/etc/rancher/k3s/config.yaml.d", "yaml"));
+    let drop_ins = format!("{}.d", paths::config_file().display());
+    let drop_ins = engine::folder_entries(Path::new(&drop_ins)).map(|entry| entry.path());
+    files.extend(drop_ins.filter(|path| is_yaml(path) && !path.is_dir()));
+    files.push(ENV_FILE.into());
+    if let Some(k3s) = Installation::current() {
+        files.extend(k3s.command.environment_files.iter().cloned());
+    }
+    files.sort();
+    files.dedup();
     files
+}
+
+/// True if the file has an extension that k3s accepts for a config drop-in.
+fn is_yaml(path: &Path) -> bool {
+    path.extension()
+        .is_some_and(|kind| kind.eq_ignore_ascii_case("yaml") || kind.eq_ignore_ascii_case("yml"))
+}
+
+/// Returns the variables and the command line of a unit, in a form in which the redactor finds the
+/// secrets.
+fn describe_command(command: &UnitCommand) -> String {
+    let mut lines = command.environment.clone();
+    let mut words = vec![command.program.display().to_string()];
+    for word in &command.argv {
+        words.push(match word.strip_prefix("-t") {
+            Some(rest) if rest.is_empty() || rest.starts_with('=') => format!("--token{rest}"),
+            _ => word.clone(),
+        });
+    }
+    lines.push(words.join(" "));
+    lines.join("\n") + "\n"
+}
+
+/// Returns the text of [`ENV_FILE`] without the values below the line `# secrets`. These variables
+/// can have any name, so the redactor learns their values.
+fn without_secret_variables(text: &str, redactor: &mut Redactor) -> String {
+    let (public, secret) = text.split_once("# secrets\n").unwrap_or((text, ""));
+    let mut packed = without_comments(public);
+    for (name, value) in EnvFile::parse(secret).variables() {
+        redactor.learn_secret(&value);
+        packed.extend([name.as_str(), "=(redacted)\n"]);
+    }
+    packed
 }
 
 /// Files of which each line is a secret.
 fn secret_files() -> Vec<PathBuf> {
     let files = [
-        paths::NODE_TOKEN,
-        paths::AGENT_TOKEN,
-        "/etc/rancher/node/password",
-        "/var/lib/rancher/k3s/server/cred/ipsec.psk",
+        paths::node_token(),
+        paths::agent_token(),
+        "/etc/rancher/node/password".into(),
+        paths::data().join("server/cred/ipsec.psk"),
     ];
     files
-        .map(PathBuf::from)
         .into_iter()
         .chain(files_in(schedule::FOLDER, "key"))
         .collect()
@@ -86,16 +138,14 @@ fn secret_files() -> Vec<PathBuf> {
 
 /// Files with secrets behind their names, which are not packed.
 fn credential_files() -> Vec<PathBuf> {
-    let encryption = Path::new(paths::DATA).join("server/cred/encryption-config.json");
+    let encryption = paths::data().join("server/cred/encryption-config.json");
     // k3s's own installer keeps the token in its unit, or beside it
-    let units = [
-        "k3s.service",
-        "k3s.service.env",
-        "k3s-agent.service",
-        "k3s-agent.service.env",
-    ];
-    let units = units.map(|name| Path::new("/etc/systemd/system").join(name));
-    units.into_iter().chain([encryption]).collect()
+    let units = paths::known_units().into_iter();
+    units
+        .flat_map(|unit| [format!("{unit}.env"), unit])
+        .map(|name| Path::new("/etc/systemd/system").join(name))
+        .chain([encryption])
+        .collect()
 }
 
 fn files_in(folder: &str, extension: &str) -> impl Iterator<Item = PathBuf> {
@@ -174,6 +224,19 @@ mod tests {
                 .chain()
                 .contains("PLANTED")
         );
+    }
+
+    #[test]
+    fn secret_variables_and_short_token_flags_are_redacted() {
+        let mut redactor = Redactor::new().unwrap();
+        let packed = without_secret_variables("A=b\n# secrets\nC=PLANTED\n", &mut redactor);
+        assert_eq!(packed, "A=b\nC=(redacted)\n");
+        assert!(!redactor.redact("log: PLANTED").contains("PLANTED"));
+        let command = UnitCommand {
+            argv: ["server", "-t", "XYZ"].map(str::to_owned).into(),
+            ..UnitCommand::default()
+        };
+        assert!(!redactor.redact(&describe_command(&command)).contains("XYZ"));
     }
 
     #[test]

@@ -58,9 +58,8 @@ const COMMANDS: [(&str, &str); 7] = [
     ),
 ];
 
-/// Filters for journalctl, by the files that get the last lines.
-const JOURNALS: [(&str, &str); 6] = [
-    ("k3s.log", "-u k3s-server -u k3s-agent -u k3s"),
+/// File names with their journalctl filters. The filter for `k3s.log` depends on the host.
+const JOURNALS: [(&str, &str); 5] = [
     ("keepalived.log", "-u keepalived"),
     ("firewalld.log", "-u firewalld"),
     ("smartup-runs.log", "-t smartup"),
@@ -117,14 +116,18 @@ async fn doctor_findings(stop: CancellationToken) -> Result<String> {
 /// Outputs of the commands and journals whose files are wanted.
 async fn command_outputs(is_wanted: fn(&str) -> bool) -> Vec<CollectedFile> {
     let commands = COMMANDS.map(|(name, line)| (name, line.to_owned()));
-    let journals = JOURNALS.map(|(name, filter)| {
+    let k3s_filter = format!("-u '{}'", k3s::paths::known_units().join("' -u '"));
+    let filters = [("k3s.log", k3s_filter.as_str())]
+        .into_iter()
+        .chain(JOURNALS);
+    let journals = filters.map(|(name, filter)| {
         (
             name,
             format!("journalctl --utc -o short-iso -n 5000 {filter}"),
         )
     });
-    let all = commands.iter().chain(&journals);
-    let wanted = all.filter(|(name, _)| is_wanted(name));
+    let all: Vec<_> = commands.into_iter().chain(journals).collect();
+    let wanted = all.iter().filter(|(name, _)| is_wanted(name));
     join_all(wanted.map(async |(name, line)| {
         let output = run_command("sh", &["-c", line], TIMEOUT).await;
         (

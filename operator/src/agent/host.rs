@@ -53,10 +53,25 @@ impl HostHandle {
     /// # Errors
     /// When its system bus cannot be reached.
     pub(super) async fn connect() -> Result<Self> {
-        Ok(Self {
+        let host = Self {
             state_dir: StateDir::in_root(&Self::root_path()),
             systemd: Systemd::connect_to_root(&Self::root_path()).await?,
-        })
+        };
+        host.discover_k3s().await;
+        Ok(host)
+    }
+
+    /// Updates the k3s installation that [`k3s::paths`] follows. After an error, the previous
+    /// result remains in effect.
+    pub(super) async fn discover_k3s(&self) {
+        let root = Self::root_path();
+        match Box::pin(k3s::Installation::discover(&self.systemd, &root)).await {
+            Ok(Some(installation)) => {
+                installation.make_current();
+            }
+            Ok(None) => {}
+            Err(e) => tracing::warn!("cannot identify the k3s installation: {}", e.chain()),
+        }
     }
 
     /// The host's root.

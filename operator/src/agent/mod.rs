@@ -731,6 +731,7 @@ impl NodeAgent {
         let Some(listing) = update_check::check_due(&self.checks, asked) else {
             return Ok(());
         };
+        host.discover_k3s().await;
         let begun = BegunCheck {
             at: now,
             check: spec.check.clone(),

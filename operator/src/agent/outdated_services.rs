@@ -63,12 +63,14 @@ impl OutdatedServices {
         for process in outdated_processes(Path::new("/proc"))? {
             names.extend(systemd.unit_of_process(process).await?);
         }
-        Ok(Self::of_units(&names))
+        Ok(Self::of_units(&names, &k3s::paths::known_units()))
     }
 
-    fn of_units(names: &BTreeSet<String>) -> Self {
+    /// `k3s_units` are ignored, because the unit of an adopted host can have any name.
+    fn of_units(names: &BTreeSet<String>, k3s_units: &[String]) -> Self {
         let services = names
             .iter()
+            .filter(|name| !k3s_units.contains(name))
             .filter_map(|name| name.parse::<ServiceName>().ok());
         let (reboot_only, restartable) = services
             .filter(|name| !starts_with_any(name, &IGNORED))
@@ -263,10 +265,12 @@ mod tests {
             "getty@tty1.service",
             "init.scope",
             "k3s-agent.service",
+            "kube.service",
             "openvpn-client@office.service",
             "ssh.service",
         ];
-        let found = OutdatedServices::of_units(&units.map(str::to_owned).into());
+        let found =
+            OutdatedServices::of_units(&units.map(str::to_owned).into(), &["kube.service".into()]);
         let names =
             |all: &BTreeSet<ServiceName>| all.iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(names(&found.restartable), ["cron.service", "ssh.service"]);

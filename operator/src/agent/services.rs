@@ -5,11 +5,9 @@ use std::fmt;
 use updates::ServiceName;
 use updates::api::HostRules;
 
-/// k3s and what it needs, what pods run in, the floating address, SSH, the firewall, the clock.
-const CRITICAL: [&str; 18] = [
-    "k3s-server.service",
-    "k3s-agent.service",
-    "k3s.service",
+/// The critical services in addition to k3s: container runtimes, keepalived, SSH, firewalls, time
+/// synchronization and D-Bus.
+const CRITICAL: [&str; 15] = [
     "containerd.service",
     "docker.service",
     "keepalived.service",
@@ -29,10 +27,11 @@ const CRITICAL: [&str; 18] = [
 
 /// All that count: ours, the storage services that are enabled, and those that the user names.
 pub(super) fn critical_services(rules: &HostRules, storage: &[String]) -> Vec<ServiceName> {
+    let k3s_units = k3s::paths::known_units();
     let ours = CRITICAL
         .iter()
         .copied()
-        .chain(storage.iter().map(String::as_str))
+        .chain(k3s_units.iter().chain(storage).map(String::as_str))
         .filter_map(|name| name.parse().ok());
     let mut all: Vec<ServiceName> = ours
         .chain(rules.critical_services.iter().cloned())
@@ -122,6 +121,7 @@ mod tests {
             ..HostRules::default()
         };
         let all = critical_services(&rules, &["vstorage-mdsd.service".into()]);
-        assert_eq!(all.len(), CRITICAL.len() + 2, "{all:?}");
+        let built_in = CRITICAL.len() + k3s::paths::known_units().len();
+        assert_eq!(all.len(), built_in + 2, "{all:?}");
     }
 }

@@ -11,8 +11,7 @@ use engine::{
     Context as _, Error, Host, Result, Step, StepState, UndoRecord, UndoneChange, replace_file,
     run_command,
 };
-use k3s::host_binary;
-use k3s::paths::IMAGES;
+use k3s::{host_binary, paths};
 use serde::{Deserialize, Serialize};
 
 use super::archive::archived_digest;
@@ -44,7 +43,7 @@ struct PutRecord {
 
 /// Path where k3s finds an image. The name says what is in it, so it need not be read again.
 fn archive_path(tag: &str) -> PathBuf {
-    Path::new(IMAGES).join(format!("{}{tag}{}", FILE.0, FILE.1))
+    paths::images().join(format!("{}{tag}{}", FILE.0, FILE.1))
 }
 
 #[async_trait(?Send)]
@@ -94,7 +93,9 @@ impl Step for ImageStep {
             return loaded;
         }
         let file = archive_path(reference.tag());
-        fs::create_dir_all(IMAGES).context(format!("cannot create directory {IMAGES}"))?;
+        let directory = paths::images();
+        fs::create_dir_all(&directory)
+            .context(format!("cannot create directory {}", directory.display()))?;
         self.write_archive(&file)?;
         forget_older(&file)?;
         match containerd::find_image(&reference.to_string()).await? {
@@ -175,8 +176,10 @@ async fn import_archive(binary: &str, args: &[&str], file: &Path) -> Result<()> 
 
 /// Only the newest is imported at the next start; what runs from older ones goes on.
 fn forget_older(newest: &Path) -> Result<()> {
-    for entry in fs::read_dir(IMAGES).context(format!("cannot list {IMAGES}"))? {
-        let path = entry.context(format!("cannot list {IMAGES}"))?.path();
+    let directory = paths::images();
+    let what = format!("cannot list {}", directory.display());
+    for entry in fs::read_dir(&directory).context(&what)? {
+        let path = entry.context(&what)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if path != newest && name.starts_with(FILE.0) && name.ends_with(FILE.1) {
             engine::remove_file(&path)?;
@@ -203,7 +206,7 @@ pub async fn undo_image(_host: &Host, data: &serde_json::Value) -> Result<Undone
             let there = file.exists();
             engine::remove_file(&file)?;
             // not empty: somebody else's images; not there: k3s's folder is gone already
-            engine::remove_empty_folder(Path::new(IMAGES))?;
+            engine::remove_empty_folder(&paths::images())?;
             containerd::remove_image(&put.image).await? || there
         }
     };

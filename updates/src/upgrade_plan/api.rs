@@ -193,7 +193,7 @@ pub struct PlanDrain {
     /// The drain does not wait for pods that have been terminating for more than this number of
     /// seconds. If unset or 0, the drain waits for all pods.
     pub skip_wait_for_delete_timeout: u32,
-    /// Label selector for the pods to evict. If unset, all pods are evicted.
+    /// Label selector for the pods to evict. If unset or empty, all pods are evicted.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::kubernetes_object")]
     pub pod_selector: Option<LabelSelector>,
@@ -211,7 +211,7 @@ pub struct PlanWindow {
     /// Time of day when the window closes. If this time is before `startTime`, the window closes on
     /// the next day. Defaults to the end of the day.
     pub end_time: String,
-    /// IANA time zone of the window, e.g. `Europe/Berlin`. Defaults to UTC.
+    /// IANA time zone of the window, e.g. `Europe/Berlin`. `Local` means UTC. Defaults to UTC.
     pub time_zone: String,
 }
 

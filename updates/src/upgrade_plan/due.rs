@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::digest::release_digest;
 use super::{PlanBackoff, PlanDrain, PlanRun, UpgradePlanSpec, UpgradePlanStatus, node_label};
 use crate::api::DrainSettings;
-use crate::{LabelValue, MarkName};
+use crate::{LabelValue, MarkName, PodSelector};
 
 /// A Plan never selects a node without this label.
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -249,11 +249,6 @@ fn drain_settings(drain: &PlanDrain) -> Result<DrainSettings, String> {
     if drain.delete_emptydir_data.is_some() && drain.delete_local_data.is_some() {
         return Err("drain: deleteEmptydirData and deleteLocalData are mutually exclusive".into());
     }
-    let pod_selector = drain.pod_selector.clone().map(|selector| {
-        let selector = Selector::try_from(selector).map_err(|e| e.to_string())?;
-        let parsed = selector.to_string().parse();
-        parsed.map_err(|e: cluster::InvalidInput| e.to_string())
-    });
     Ok(DrainSettings {
         grace_period_seconds: drain.grace_period.and_then(|s| u32::try_from(s).ok()),
         delete_empty_dir_data: drain
@@ -265,11 +260,20 @@ fn drain_settings(drain: &PlanDrain) -> Result<DrainSettings, String> {
         disable_eviction: drain.disable_eviction,
         skip_wait_for_delete_timeout_seconds: Some(drain.skip_wait_for_delete_timeout)
             .filter(|seconds| *seconds > 0),
-        pod_selector: pod_selector
-            .transpose()
-            .map_err(|e: String| format!("drain.podSelector: {e}"))?,
+        pod_selector: pod_selector(drain).map_err(|e| format!("drain.podSelector: {e}"))?,
         ..DrainSettings::default()
     })
+}
+
+/// Returns `None` if the drain evicts all pods. An empty label selector matches every pod.
+fn pod_selector(drain: &PlanDrain) -> Result<Option<PodSelector>, String> {
+    let selector = drain.pod_selector.clone().unwrap_or_default();
+    let selector = Selector::try_from(selector).map_err(|e| e.to_string())?;
+    if selector.selects_all() {
+        return Ok(None);
+    }
+    let parsed = selector.to_string().parse::<PodSelector>();
+    parsed.map(Some).map_err(|e| e.to_string())
 }
 
 fn drain_timeout(drain: &PlanDrain) -> Result<Option<SignedDuration>, String> {
@@ -341,6 +345,21 @@ pub(super) mod tests {
 
     fn release(plan: &ObservedPlan) -> PlanRelease {
         plan.release(&BTreeMap::new(), |_| None).unwrap()
+    }
+
+    #[test]
+    fn an_empty_pod_selector_drains_all_pods() {
+        let selected = |selector: Value| {
+            let drain = PlanDrain::deserialize(json!({ "podSelector": selector })).unwrap();
+            let settings = drain_settings(&drain).unwrap();
+            settings.pod_selector.as_ref().map(ToString::to_string)
+        };
+        assert_eq!(selected(json!({})), None);
+        assert_eq!(selected(json!({ "matchLabels": {} })), None);
+        assert_eq!(
+            selected(json!({ "matchLabels": { "app": "web" } })).as_deref(),
+            Some("app=web")
+        );
     }
 
     #[test]

@@ -13,7 +13,8 @@ impl PlanWindow {
     /// What is not understood of it.
     pub(super) fn contains(&self, now: Timestamp) -> Result<bool, String> {
         let zone: TimeZoneName = match self.time_zone.as_str() {
-            "" => TimeZoneName::default(),
+            // In Go, `Local` is the time zone of the controller's container, which defaults to UTC.
+            "" | "Local" => TimeZoneName::default(),
             name => name
                 .parse()
                 .map_err(|e: cluster::InvalidInput| e.to_string())?,
@@ -96,6 +97,19 @@ mod tests {
         ] {
             assert!(wrong.contains(Timestamp::UNIX_EPOCH).is_err(), "{wrong:?}");
         }
+    }
+
+    #[test]
+    fn the_time_zone_local_is_utc() {
+        let window = PlanWindow {
+            days: vec!["fri".into()],
+            start_time: "22:00".into(),
+            end_time: "23:00".into(),
+            time_zone: "Local".into(),
+        };
+        let is_open = |at: &str| window.contains(at.parse().unwrap());
+        assert_eq!(is_open("2026-12-25T22:30:00Z"), Ok(true));
+        assert_eq!(is_open("2026-12-25T21:30:00Z"), Ok(false));
     }
 
     #[test]

@@ -1,0 +1,145 @@
+//! Reports the nodes that wait for a CNI plugin after `apply` has set up a cluster without flannel.
+
+use std::time::{Duration, Instant};
+
+use engine::{Result, RunEvent};
+use fleet::apply::HostNews;
+use fleet::orchestrator::Orchestrator;
+use k3s::NodeInfo;
+
+use crate::cluster_nodes::list_nodes;
+use crate::output::MultiHostProgress;
+use crate::remote::RemoteHosts;
+
+/// The time that a CNI plugin gets to start on all nodes.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Warns about each host whose node still waits for a CNI plugin, and returns true if any node
+/// waits. A missing plugin is not a failure.
+///
+/// Does nothing unless the cluster config sets `flannel-backend: none` and all hosts have succeeded.
+pub async fn report(
+    remote: &RemoteHosts,
+    orchestrator: &Orchestrator,
+    hosts: &mut MultiHostProgress,
+) -> bool {
+    let mut servers = remote.cluster.api_servers();
+    let is_external = servers.any(|host| host.k3s_config.value("flannel-backend") == Some("none"));
+    if !is_external || !orchestrator.results().all_succeeded() {
+        return false;
+    }
+    let has_manifests = !remote.cluster.manifests.is_empty();
+    let nodes = match wait_for_cni(remote, has_manifests).await {
+        Ok(nodes) => nodes,
+        Err(e) => {
+            tracing::warn!("cannot check for a CNI plugin: {}", e.chain());
+            return false;
+        }
+    };
+    let Some(state) = MissingCni::of(&nodes, has_manifests) else {
+        return false;
+    };
+    let warning = state.warning();
+    for (host, ..) in orchestrator.host_ends() {
+        let name = orchestrator.node_name(host);
+        let is_own = |node: &NodeInfo| name.is_some_and(|name| name.as_str() == node.name);
+        if nodes.iter().any(|node| is_own(node) && node.awaits_cni()) {
+            hosts.handle_news(host, &HostNews::Event(&warning));
+        }
+    }
+    hosts.print_warnings();
+    true
+}
+
+/// Lists the nodes. While a plugin may be starting, repeats that for up to [`START_TIMEOUT`].
+async fn wait_for_cni(remote: &RemoteHosts, has_manifests: bool) -> Result<Vec<NodeInfo>> {
+    let start = Instant::now();
+    loop {
+        let nodes = list_nodes(remote).await?;
+        if MissingCni::of(&nodes, has_manifests) != Some(MissingCni::NotStarted)
+            || start.elapsed() >= START_TIMEOUT
+            || remote.stop.is_cancelled()
+        {
+            return Ok(nodes);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The reason why nodes wait for a CNI plugin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MissingCni {
+    /// No node has a plugin, and no manifest can install a plugin.
+    NotInstalled,
+    /// Other nodes have a plugin, or a manifest may install a plugin.
+    NotStarted,
+}
+
+impl MissingCni {
+    /// Returns `None` if no node waits for a plugin.
+    fn of(nodes: &[NodeInfo], has_manifests: bool) -> Option<Self> {
+        if !nodes.iter().any(NodeInfo::awaits_cni) {
+            None
+        } else if has_manifests || nodes.iter().any(NodeInfo::is_ready) {
+            Some(Self::NotStarted)
+        } else {
+            Some(Self::NotInstalled)
+        }
+    }
+
+    fn warning(self) -> RunEvent {
+        let (cause, action) = match self {
+            Self::NotInstalled => (
+                "no CNI plugin is installed",
+                "install a CNI plugin such as Cilium or Calico, for example with `manifests:` in \
+                 cluster.yaml (see Recipes in the documentation)",
+            ),
+            Self::NotStarted => (
+                "no CNI plugin has started on the node yet",
+                "check the pods of the CNI plugin with `kubectl get pods -A -o wide`, or install \
+                 a plugin with `manifests:` in cluster.yaml (see Recipes in the documentation)",
+            ),
+        };
+        RunEvent::Warning {
+            message: format!("the node is NotReady because {cause}"),
+            hint: Some(format!(
+                "{action}. Open the plugin's ports in the firewall of every node"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(ready: &str, reason: Option<&str>) -> NodeInfo {
+        serde_json::from_value(json!({
+            "name": "h1", "role": "server", "ready": ready, "reason": reason,
+            "version": "", "address": "", "cordoned": false,
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn only_a_manifest_or_a_ready_node_is_a_reason_to_wait() {
+        let waiting = || node("False", Some("NetworkPluginNotReady"));
+        let (ready, dead) = (|| node("True", None), || node("Unknown", None));
+        assert_eq!(MissingCni::of(&[ready(), dead()], true), None);
+        assert_eq!(
+            MissingCni::of(&[waiting(), dead()], false),
+            Some(MissingCni::NotInstalled)
+        );
+        assert_eq!(
+            MissingCni::of(&[waiting()], true),
+            Some(MissingCni::NotStarted)
+        );
+        assert_eq!(
+            MissingCni::of(&[waiting(), ready()], false),
+            Some(MissingCni::NotStarted)
+        );
+    }
+}

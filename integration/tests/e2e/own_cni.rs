@@ -1,0 +1,107 @@
+//! A cluster without flannel (the case `12-own-cni`): `apply` finishes before a CNI plugin exists,
+//! and a plugin from `manifests` makes the nodes Ready.
+
+use anyhow::{Context as _, Result, ensure};
+use integration::{Host, Lab, LabSpec, until};
+use serde_json::Value;
+
+use crate::common::driven::kubectl;
+use crate::common::{Control, LONG, SMALL_CLUSTER, events, is_one_cluster, status, yaml};
+
+const BRIDGE_CNI: &str = include_str!("../../fixtures/bridge-cni.yaml");
+/// The lab has no images for the packaged components of a real k3s.
+const COMMON_SETTINGS: &str = "\
+updates: {suspend: true, anyTime: true}
+roles:
+  server:
+    k3s: {config: {disable: [coredns, local-storage, metrics-server, servicelb, traefik]}}";
+const CASE_12: &str = "k3sArgs: [--flannel-backend=none, --disable-network-policy]";
+/// The checks whose results depend on the machine that runs the lab.
+const MACHINE_CHECKS: [&str; 4] = ["clock", "memory", "disk", "fsync"];
+
+fn config(settings: &str) -> String {
+    yaml(&format!("{COMMON_SETTINGS}\n{settings}"), &SMALL_CLUSTER)
+}
+
+/// Returns the exit code of `smartup doctor`, and the findings that are not `ok`.
+fn doctor(control: &Control<'_>) -> Result<(i32, Vec<Value>)> {
+    let outcome = control.run("doctor", &["-o", "json"])?;
+    let mut findings: Vec<Value> = serde_json::from_str(&outcome.stdout).context(outcome.stderr)?;
+    findings.retain(|f| f["verdict"] != "ok" && !MACHINE_CHECKS.iter().any(|c| f["check"] == *c));
+    Ok((outcome.code, findings))
+}
+
+/// Checks that the node filter runs, and that no firewall rule mentions flannel's port.
+fn has_no_flannel_rules(host: &Host) -> Result<()> {
+    let filter = until("the node filter is loaded", LONG, || {
+        host.sh("nft list table inet smartup_nodes").map(Some)
+    })?;
+    for rules in [filter, host.sh("firewall-cmd --list-ports")?] {
+        ensure!(
+            rules.contains("10250") && !rules.contains("8472"),
+            "{}: {rules}",
+            host.name()
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_cni_from_a_manifest_makes_the_nodes_ready() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(3))?;
+    let (server, agent) = (lab.host("h1")?, lab.host("h2")?);
+
+    // The agent node finishes its start only if smartup disables the network policy controller.
+    let control = Control::on(&lab, "h3", &config("k3sArgs: [--flannel-backend=none]"))?;
+    let run = events(&control.apply(&["--events", "json"])?.checked()?)?;
+    for host in [server, agent] {
+        let warns = |event: &Value| {
+            let hint = event["hint"].as_str().unwrap_or_default();
+            event["event"] == "warning" && event["host"] == host.name() && hint.contains("CNI")
+        };
+        ensure!(run.iter().any(warns), "{}: {run:#?}", host.name());
+        has_no_flannel_rules(host)?;
+    }
+    let report = status(server)?;
+    let nodes = report["nodes"].as_array().context("no node list")?;
+    ensure!(
+        nodes.len() == 2 && nodes.iter().all(|node| node["ready"] == "False"),
+        "{report:#}"
+    );
+    kubectl(server, "get updatemanager default")?;
+
+    // The explicit flag equals the setting that smartup has added.
+    control.says(&config(CASE_12))?;
+    control.is_settled()?;
+
+    let (code, findings) = doctor(&control)?;
+    let failures = || findings.iter().filter(|f| f["verdict"] == "fail");
+    ensure!(
+        code == 1
+            && failures().all(|f| f["check"] == "nodes")
+            && failures().filter(|f| f["host"] == "h1").count() == 1
+            && findings.iter().all(|f| f["check"] != "connectivity"),
+        "exit code {code}: {findings:#?}"
+    );
+
+    control
+        .host
+        .write("/root/bridge-cni.yaml", 0o644, BRIDGE_CNI)?;
+    control.says(&config(&format!("{CASE_12}\nmanifests: [bridge-cni.yaml]")))?;
+    control.applied(&[])?;
+    is_one_cluster(&[server], &[agent])?;
+    until("the operator's pods start on the pod network", LONG, || {
+        let json = kubectl(server, "get daemonset smartup-agent -o json")?;
+        let daemon_set: Value = serde_json::from_str(&json)?;
+        Ok((daemon_set["status"]["numberReady"] == 2).then_some(()))
+    })?;
+    until("doctor finds no problem", LONG, || {
+        let (code, findings) = doctor(&control)?;
+        ensure!(
+            code == 0 && findings.is_empty(),
+            "exit code {code}: {findings:#?}"
+        );
+        Ok(Some(()))
+    })?;
+    control.is_settled()
+}

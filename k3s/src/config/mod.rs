@@ -1,0 +1,151 @@
+//! Reads the settings of k3s from its environment, its config files and its command line.
+//!
+//! The rules are those of k3s 1.36 (`pkg/configfilearg`). The tests compare the result with the
+//! `k3s.io/node-args` annotations in `testdata/configs`. This module writes nothing.
+
+mod arguments;
+mod effective;
+mod scalar;
+mod sources;
+#[cfg(test)]
+mod tests;
+mod yaml;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use cluster::{K3sConfig, K3sValue};
+use engine::{Context as _, Result, UnitCommand, read_optional, resolve_in};
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+
+pub(crate) use self::effective::parse_bool;
+pub use self::effective::{EffectiveSettings, SettingSource};
+pub use self::sources::SettingSources;
+use self::yaml::Value;
+use crate::{EnvFile, api_failure};
+
+/// Reads one of smartup's own drop-ins. The result is empty if the file does not exist.
+///
+/// # Errors
+/// Fails if the file is unreadable or is not a YAML map.
+pub fn read_drop_in(path: &Path) -> Result<K3sConfig> {
+    let text = read_text(path)?.unwrap_or_default();
+    let mut config = K3sConfig::default();
+    for entry in yaml::parse(path, &text)? {
+        let value = match entry.value {
+            Value::Null => K3sValue::One(String::new()),
+            Value::Text(text) => K3sValue::One(text),
+            Value::List(items) => K3sValue::List(items),
+        };
+        config.set(&entry.key, value);
+    }
+    Ok(config)
+}
+
+/// Returns the settings with which k3s last started on a node, from the annotations of the Node.
+/// Returns `None` if the Node or its `k3s.io/node-args` annotation is missing.
+///
+/// # Errors
+/// Fails if the API request fails or an annotation is malformed.
+pub async fn reported_settings(
+    client: &kube::Client,
+    node: &str,
+) -> Result<Option<EffectiveSettings>> {
+    let found = Api::<Node>::all(client.clone())
+        .get_opt(node)
+        .await
+        .map_err(|e| api_failure(&format!("cannot read the Node {node}"), &e))?;
+    let annotations = found
+        .and_then(|found| found.metadata.annotations)
+        .unwrap_or_default();
+    let Some(args) = annotations.get(effective::NODE_ARGS) else {
+        return Ok(None);
+    };
+    let env = annotations
+        .get(effective::NODE_ENV)
+        .map_or("{}", String::as_str);
+    EffectiveSettings::from_annotations(args, env)
+        .map(Some)
+        .map_err(|e| e.within(format!("cannot read the k3s settings of the Node {node}")))
+}
+
+/// Returns the directory that contains the drop-ins of a config file.
+pub(crate) fn drop_in_directory(config_file: &Path) -> PathBuf {
+    let mut directory = config_file.as_os_str().to_owned();
+    directory.push(".d");
+    directory.into()
+}
+
+/// Reads the command line and the environment of a unit, but no config file. A missing environment
+/// file is empty. `root` is the root directory of the host.
+pub(crate) fn read_unit(root: &Path, command: &UnitCommand) -> Result<SettingSources> {
+    let inline: BTreeMap<String, String> = command
+        .environment
+        .iter()
+        .filter_map(|entry| entry.split_once('='))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
+    let mut env = vec![(None, inline)];
+    for path in &command.environment_files {
+        let text = read_text(&resolve_in(root, path))?.unwrap_or_default();
+        env.push((Some(path.clone()), EnvFile::parse(&text).variables()));
+    }
+    Ok(SettingSources {
+        argv: command.argv.clone(),
+        env,
+        files: Vec::new(),
+    })
+}
+
+/// Reads all sources of the settings of a unit.
+pub(crate) fn read_sources(root: &Path, command: &UnitCommand) -> Result<SettingSources> {
+    let mut sources = read_unit(root, command)?;
+    if let Some(config_file) = sources.config_file() {
+        sources.files = read_config_files(root, &config_file)?;
+    }
+    Ok(sources)
+}
+
+/// Reads a config file, and then its drop-ins in the byte order of their names.
+fn read_config_files(root: &Path, config_file: &Path) -> Result<Vec<(PathBuf, String)>> {
+    let directory = drop_in_directory(config_file);
+    let what = || format!("cannot list {}", directory.display());
+    let mut paths = Vec::new();
+    match fs::read_dir(resolve_in(root, &directory)) {
+        Ok(entries) => {
+            for entry in entries {
+                let entry = entry.context(what())?;
+                let name = entry.file_name();
+                if is_yaml(&name.to_string_lossy()) && !entry.file_type().context(what())?.is_dir()
+                {
+                    paths.push(directory.join(name));
+                }
+            }
+        }
+        Err(e) if e.kind() == ErrorKind::NotFound => {}
+        Err(e) => return Err(e).context(what()),
+    }
+    paths.sort();
+    paths.insert(0, config_file.to_owned());
+    let mut files = Vec::new();
+    for path in paths {
+        if let Some(text) = read_text(&resolve_in(root, &path))? {
+            files.push((path, text));
+        }
+    }
+    Ok(files)
+}
+
+/// True if k3s reads a drop-in with this file name. Hidden files are included.
+fn is_yaml(name: &str) -> bool {
+    name.rsplit_once('.').is_some_and(|(_, extension)| {
+        extension.eq_ignore_ascii_case("yaml") || extension.eq_ignore_ascii_case("yml")
+    })
+}
+
+fn read_text(path: &Path) -> Result<Option<String>> {
+    Ok(read_optional(path)?.map(|file| String::from_utf8_lossy(&file.content).into_owned()))
+}

@@ -1,0 +1,340 @@
+//! Decides which settings smartup adds to the host's own k3s configuration.
+//!
+//! The drop-in contains only the difference between the desired settings and the host's own
+//! settings. smartup then predicts how k3s merges all sources, and refuses the setup if the result
+//! lacks a desired value.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::{EtcdTiming, K3sConfig, K3sValue, Role, k3s_keys};
+use engine::{Error, Result};
+
+use crate::own_flags::{OwnFlags, render_environment};
+use crate::{
+    DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, K3sFlags, K3sSettings, Origin,
+    SettingSource, SettingSources, paths, read_drop_in,
+};
+
+pub(crate) const NETWORK_POLICY: &str = "disable-network-policy";
+pub(crate) const ENCRYPTION: &str = "secrets-encryption";
+
+/// The boolean settings that k3s enables by default (`pkg/cli/cmds/server.go`).
+const ENABLED_BY_DEFAULT: [&str; 1] = ["tls-san-security"];
+
+/// The k3s configuration that a host has before the setup.
+pub(crate) struct HostConfig {
+    pub(crate) installation: Installation,
+    /// All sources except [`DropIn::Config`].
+    sources: SettingSources,
+    /// The content of [`DropIn::Config`].
+    drop_in: K3sConfig,
+    /// The content of [`DropIn::Node`].
+    node_drop_in: K3sConfig,
+    /// The environment file of a managed unit.
+    env_file: EnvFile,
+}
+
+/// The k3s configuration that a host has after the setup.
+pub(crate) struct ConfigPlan {
+    /// The content of [`DropIn::Config`].
+    pub(crate) drop_in: K3sConfig,
+    /// The flags that smartup sets. Empty on an adopted host.
+    pub(crate) own_flags: K3sFlags,
+    /// The value of `K3S_EXTRA_FLAGS`, including hand-written flags. Empty on an adopted host.
+    pub(crate) flags: K3sFlags,
+    /// The etcd timing in [`DropIn::Node`]. `None` on a managed host.
+    pub(crate) node_timing: Option<EtcdTiming>,
+    /// The settings that k3s will use, without `node_timing`.
+    pub(crate) effective: EffectiveSettings,
+}
+
+impl HostConfig {
+    /// Reads the configuration of the current installation.
+    pub(crate) fn read(role: Role) -> Result<Self> {
+        let installation = Installation::clone(&Installation::of_role(role));
+        let path = installation.drop_in(DropIn::Config);
+        Ok(Self {
+            sources: installation.sources()?.without(&path),
+            drop_in: read_drop_in(&path)?,
+            node_drop_in: read_drop_in(&installation.drop_in(DropIn::Node))?,
+            env_file: EnvFile::of_unit(role),
+            installation,
+        })
+    }
+
+    /// Returns the settings from the administrator's config files only.
+    pub(crate) fn file_settings(&self) -> Result<EffectiveSettings> {
+        SettingSources {
+            argv: vec![self.installation.role.to_string()],
+            env: Vec::new(),
+            files: self.sources.files.clone(),
+        }
+        .evaluate()
+    }
+
+    /// Returns the user's settings. Unless `declarative`, the settings of earlier runs persist.
+    fn desired(&self, config: &K3sConfig, declarative: bool) -> K3sConfig {
+        let mut desired = if declarative {
+            K3sConfig::default()
+        } else {
+            self.drop_in.clone()
+        };
+        desired.merge(config);
+        // Encryption has its own procedure, because all servers must change together.
+        desired.remove(ENCRYPTION);
+        desired
+    }
+
+    /// Returns the host's own sources. If `declarative`, `env` replaces [`ENV_FILE`].
+    fn sources_with(&self, env: &BTreeMap<String, String>, declarative: bool) -> SettingSources {
+        let sources = self.sources.clone();
+        if declarative {
+            sources.without(Path::new(ENV_FILE)).with_env(env)
+        } else {
+            sources
+        }
+    }
+
+    /// Plans the configuration. This function does no I/O.
+    ///
+    /// # Errors
+    /// Returns `Refused` if another source overrides a setting in `settings.config`. Returns
+    /// `Invalid` if k3s cannot parse the sources, if a dual-stack node lacks an address, or if the
+    /// primary IP family of a server is not the family of the VIP.
+    pub(crate) fn plan(&self, settings: &K3sSettings) -> Result<ConfigPlan> {
+        let mut desired = self.desired(&settings.config, settings.declarative);
+        let mut sources = self.sources_with(&settings.env, settings.declarative);
+        let (mut own_flags, mut flags) = (K3sFlags::default(), K3sFlags::default());
+        let mut node_timing = None;
+        if self.installation.origin == Origin::Managed {
+            let own = OwnFlags {
+                settings,
+                desired: &desired,
+                files: &self.file_settings()?,
+                present: &sources.evaluate()?,
+            };
+            own_flags = own.flags()?;
+            flags = own.merge_into(&self.env_file.flags(), &own_flags);
+            let env_file = render_environment(self.env_file.clone(), settings, &flags);
+            let path = Some(paths::env(settings.role));
+            for (_, variables) in sources.env.iter_mut().filter(|(file, _)| *file == path) {
+                *variables = env_file.variables();
+            }
+        } else if settings.role == Role::Server {
+            let present = K3sFlags::from_iter(self.node_drop_in.to_flags()).etcd_timing();
+            node_timing = settings.etcd.or(present);
+            let mut node = self.node_drop_in.clone();
+            node.remove("etcd-arg");
+            if !settings.witness {
+                node.append("tls-san", &[settings.vip.addr().to_string()]);
+            }
+            sources = sources.with_file(&self.installation.drop_in(DropIn::Node), &node.to_yaml());
+        }
+        let base = sources.evaluate()?;
+        if self.disables_network_policy(settings, &desired, &base) {
+            desired.set(NETWORK_POLICY, K3sValue::One("true".into()));
+        }
+        let drop_in = difference(&desired, &base);
+        let path = self.installation.drop_in(DropIn::Config);
+        let effective = sources.with_file(&path, &drop_in.to_yaml()).evaluate()?;
+        for (key, _) in settings.config.iter().filter(|(key, _)| *key != ENCRYPTION) {
+            check_takes_effect(key, &drop_in, &effective)?;
+        }
+        if settings.role == Role::Server {
+            check_primary_family(&effective, settings.node_ip)?;
+        }
+        Ok(ConfigPlan {
+            drop_in,
+            own_flags,
+            flags,
+            node_timing: node_timing.filter(|_| effective.flags().etcd_timing().is_none()),
+            effective,
+        })
+    }
+
+    /// True if smartup disables the network policy controller. Without a CNI, the controller stops
+    /// k3s after 15 minutes. The setting must match on all servers, so a member keeps its value.
+    fn disables_network_policy(
+        &self,
+        settings: &K3sSettings,
+        desired: &K3sConfig,
+        base: &EffectiveSettings,
+    ) -> bool {
+        let backend = desired
+            .value("flannel-backend")
+            .or(base.value("flannel-backend"));
+        settings.role == Role::Server
+            && backend == Some("none")
+            && desired.get(NETWORK_POLICY).is_none()
+            && base.source(NETWORK_POLICY).is_none()
+            && (!settings.registered || self.drop_in.value(NETWORK_POLICY) == Some("true"))
+    }
+}
+
+/// Returns the installation of `role` as it will be with the user's settings and variables. Unless
+/// `declarative`, the settings and the variables of earlier runs persist.
+///
+/// # Errors
+/// Fails if the host's configuration is unreadable or invalid, or if the node name is invalid.
+pub fn planned_installation(
+    role: Role,
+    config: &K3sConfig,
+    env: &BTreeMap<String, String>,
+    declarative: bool,
+) -> Result<Installation> {
+    let host = HostConfig::read(role)?;
+    let sources = host.sources_with(env, declarative);
+    let drop_in = difference(&host.desired(config, declarative), &sources.evaluate()?);
+    let env = sources
+        .env
+        .into_iter()
+        .rfind(|(path, _)| path.as_deref() == Some(Path::new(ENV_FILE)))
+        .map(|(_, variables)| variables)
+        .unwrap_or_default();
+    host.installation.planned(&drop_in, &env)
+}
+
+/// Returns the addresses in the setting `node-ip`. On a managed host, the `--node-ip` flag does not
+/// count, because smartup sets that flag.
+///
+/// # Errors
+/// Fails if the host's configuration is unreadable, or if an item is not an IP address.
+pub fn configured_node_ips(
+    role: Role,
+    config: &K3sConfig,
+    declarative: bool,
+) -> Result<Vec<IpAddr>> {
+    let host = HostConfig::read(role)?;
+    let mut items = items_of(&host.desired(config, declarative), "node-ip");
+    if items.is_empty() {
+        let own = match host.installation.origin {
+            Origin::Managed => host.file_settings()?,
+            Origin::Adopted => host.sources.evaluate()?,
+        };
+        items = own.values("node-ip");
+    }
+    let parse = |item: &String| {
+        item.parse::<IpAddr>().map_err(|_| {
+            Error::invalid(format!(
+                "invalid k3s setting `node-ip`: {item} is not an IP address"
+            ))
+        })
+    };
+    items.iter().map(parse).collect()
+}
+
+/// Returns the text of one of smartup's drop-ins.
+pub(crate) fn drop_in_text(config: &K3sConfig) -> String {
+    format!(
+        "# Managed by smartup. Put your own k3s settings in another file.\n{}",
+        config.to_yaml()
+    )
+}
+
+/// Returns the items of a key in the form of [`EffectiveSettings::values`].
+pub(crate) fn items_of(config: &K3sConfig, key: &str) -> Vec<String> {
+    let items = config.values(key);
+    let trimmed = items.iter().map(|item| item.trim());
+    trimmed
+        .filter(|item| !item.is_empty())
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the desired settings that `base` lacks.
+fn difference(desired: &K3sConfig, base: &EffectiveSettings) -> K3sConfig {
+    let mut missing = K3sConfig::default();
+    for (key, value) in desired.iter() {
+        if is_appended(key) {
+            let present = base.values(key);
+            let mut items = items_of(desired, key);
+            items.retain(|item| !present.contains(item));
+            missing.append(key, &items);
+        } else if !has_value(base, desired, key) {
+            missing.set(key, value.clone());
+        }
+    }
+    missing
+}
+
+fn is_appended(key: &str) -> bool {
+    k3s_keys::is_list(key) && !k3s_keys::is_address_list(key)
+}
+
+/// True if `settings` has the value that `config` specifies for a single value or an address list.
+fn has_value(settings: &EffectiveSettings, config: &K3sConfig, key: &str) -> bool {
+    if k3s_keys::is_address_list(key) {
+        return settings.values(key) == items_of(config, key);
+    }
+    match (config.value(key).unwrap_or_default(), settings.value(key)) {
+        ("false", None) => !ENABLED_BY_DEFAULT.contains(&key),
+        ("true", _) => settings.is_true(key),
+        (wanted, present) => wanted == present.unwrap_or_default(),
+    }
+}
+
+/// Checks that the primary IP family of a server is the family of `node_ip`, and thus of the VIP.
+/// etcd uses the first node address, and smartup identifies the etcd member by `node_ip`.
+fn check_primary_family(effective: &EffectiveSettings, node_ip: IpAddr) -> Result<()> {
+    for key in ["cluster-cidr", "node-ip"] {
+        if let Some(first) = effective.values(key).first()
+            && first.contains(':') != node_ip.is_ipv6()
+        {
+            let (own, other) = if node_ip.is_ipv6() {
+                ("IPv6", "IPv4")
+            } else {
+                ("IPv4", "IPv6")
+            };
+            return Err(Error::invalid(format!(
+                "the VIP is an {own} address, but the k3s setting `{key}` starts with {first}"
+            ))
+            .hint(format!(
+                "use an {other} VIP. For a new cluster, you can instead list the {own} value first \
+                 in `cluster-cidr`, `service-cidr` and `node-ip`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no later source overrides the value that the drop-in gives to a key.
+fn check_takes_effect(key: &str, drop_in: &K3sConfig, effective: &EffectiveSettings) -> Result<()> {
+    if drop_in.get(key).is_none() {
+        return Ok(());
+    }
+    let takes_effect = if is_appended(key) {
+        let (written, merged) = (items_of(drop_in, key), effective.values(key));
+        // Of several items of the form NAME=VALUE, the last item takes effect.
+        written.iter().all(|item| {
+            let name = item.split_inclusive('=').next().unwrap_or_default();
+            let is_rival = |other: &&String| {
+                *other == item || (key != "node-taint" && name != item && other.starts_with(name))
+            };
+            let last = merged.iter().rfind(is_rival);
+            last.is_some_and(|last| written.contains(last))
+        })
+    } else {
+        has_value(effective, drop_in, key)
+    };
+    if takes_effect {
+        return Ok(());
+    }
+    let source = effective.source(key);
+    let place = source.map_or_else(|| "another config file".to_owned(), ToString::to_string);
+    let hint = match source {
+        Some(SettingSource::CommandLine) => format!(
+            "remove --{key} from the k3s unit or from K3S_EXTRA_FLAGS in its environment file, or \
+             give smartup the same value"
+        ),
+        _ => format!("remove `{key}` from {place}, or give smartup the same value"),
+    };
+    Err(Error::refused(format!(
+        "cannot apply the k3s setting `{key}`: {place} sets a conflicting value"
+    ))
+    .hint(hint))
+}
+
+#[cfg(test)]
+mod tests;

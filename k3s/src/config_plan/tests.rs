@@ -1,0 +1,283 @@
+use std::fs;
+use std::path::PathBuf;
+
+use cluster::{JoinToken, NodeService};
+use engine::{ErrorKind, folder_entries};
+
+use super::*;
+use crate::ClusterNetwork;
+use crate::settings::tests::{config, settings};
+
+/// Returns a managed host with this `K3S_EXTRA_FLAGS` and this config.yaml.
+fn managed(role: Role, flags: &str, config_file: &str) -> HostConfig {
+    let installation = Installation::managed(role);
+    let mut env_file = EnvFile::default();
+    env_file.set_flags(&K3sFlags::parse(flags));
+    HostConfig {
+        sources: SettingSources {
+            argv: installation.command.argv.clone(),
+            env: vec![(Some(paths::env(role)), env_file.variables())],
+            files: vec![(installation.config_file.clone(), config_file.to_owned())],
+        },
+        installation,
+        drop_in: K3sConfig::default(),
+        node_drop_in: K3sConfig::default(),
+        env_file,
+    }
+}
+
+/// Returns an adopted server with these flags in its unit and this config.yaml.
+fn adopted(flags: &str, config_file: &str) -> HostConfig {
+    let mut host = managed(Role::Server, flags, config_file);
+    host.installation.origin = Origin::Adopted;
+    host
+}
+
+fn server(flags: &str) -> K3sSettings {
+    K3sSettings {
+        config: config(flags),
+        declarative: true,
+        ..settings(Role::Server, true)
+    }
+}
+
+#[test]
+fn the_settings_of_an_adopted_host_need_no_drop_in() {
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/configs");
+    for name in [
+        "01-unknown-key",
+        "02-dual-stack",
+        "07-drop-in-replaces-list",
+        "08-unquoted-mode",
+        "09-empty-key",
+    ] {
+        let case = cases.join(name);
+        let mut host = adopted("", &fs::read_to_string(case.join("config.yaml")).unwrap());
+        let directory = PathBuf::from(format!("{}.d", paths::DEFAULT_CONFIG));
+        for entry in folder_entries(&case.join("config.yaml.d")) {
+            let text = fs::read_to_string(entry.path()).unwrap();
+            let path = directory.join(entry.file_name());
+            host.sources = host.sources.with_file(&path, &text);
+        }
+        let settings = K3sSettings {
+            config: host.sources.evaluate().unwrap().to_config(),
+            ..server("")
+        };
+        assert!(host.plan(&settings).unwrap().drop_in.is_empty(), "{name}");
+    }
+}
+
+#[test]
+fn the_drop_in_adds_to_lists_and_replaces_other_values() {
+    let host = adopted("-d /srv/k3s", "disable: [traefik]\nnode-name: a\n");
+    let wanted = "--disable=traefik,servicelb --node-name=b --data-dir=/srv/k3s --debug=false \
+                  --tls-san-security=false --secrets-encryption";
+    let plan = host.plan(&server(wanted)).unwrap();
+    assert_eq!(
+        plan.drop_in,
+        config("--disable=servicelb --node-name=b --tls-san-security=false")
+    );
+    assert_eq!(plan.effective.values("disable"), ["traefik", "servicelb"]);
+    assert_eq!(plan.effective.values("tls-san"), ["10.0.0.10"]);
+}
+
+#[test]
+fn a_setting_that_the_command_line_overrides_is_refused() {
+    for (unit, wanted) in [
+        ("--node-name=a", "--node-name=b"),
+        ("--node-ip=10.0.0.11", "--node-ip=10.0.0.12"),
+        ("--kubelet-arg=max-pods=90", "--kubelet-arg=max-pods=91"),
+    ] {
+        let error = adopted(unit, "").plan(&server(wanted)).err().unwrap();
+        assert_eq!(error.kind, ErrorKind::Refused, "{wanted}");
+    }
+    let host = adopted("--kubelet-arg=v=1", "kubelet-arg: [max-pods=90]");
+    assert!(host.plan(&server("--kubelet-arg=max-pods=91")).is_ok());
+}
+
+#[test]
+fn only_a_declarative_run_removes_settings() {
+    let mut host = managed(Role::Server, "--debug", "");
+    host.drop_in = config("--disable=traefik");
+    let mut settings = server("--kubelet-arg=v=1");
+    let plan = host.plan(&settings).unwrap();
+    assert_eq!(plan.drop_in, config("--kubelet-arg=v=1"));
+    assert!(plan.flags.has("--debug"));
+    settings.declarative = false;
+    assert_eq!(
+        host.plan(&settings).unwrap().drop_in,
+        config("--disable=traefik --kubelet-arg=v=1")
+    );
+}
+
+#[test]
+fn the_vip_is_in_the_certificate_and_is_not_the_node_address() {
+    let flags = |role, first| {
+        let plan = managed(role, "", "").plan(&settings(role, first));
+        plan.unwrap().flags.to_string()
+    };
+    assert_eq!(
+        flags(Role::Server, true),
+        "--cluster-init --tls-san=10.0.0.10 --https-listen-port=9443 --node-ip=10.0.0.11 --flannel-iface=eth0"
+    );
+    assert_eq!(
+        flags(Role::Agent, false),
+        "--node-ip=10.0.0.11 --flannel-iface=eth0"
+    );
+}
+
+#[test]
+fn the_config_replaces_the_flags_of_smartup() {
+    let present = "--node-ip=10.0.0.11 --flannel-iface=eth0 --etcd-arg=election-timeout=1000";
+    let host = managed(Role::Server, present, "flannel-iface: eth1");
+    let settings = K3sSettings {
+        etcd: Some(EtcdTiming::K3S),
+        ..server("--node-ip=10.0.0.11 --etcd-arg=election-timeout=9000")
+    };
+    let plan = host.plan(&settings).unwrap();
+    assert!(!plan.flags.has("--node-ip") && !plan.flags.has("--flannel-iface"));
+    assert_eq!(plan.effective.values("node-ip"), ["10.0.0.11"]);
+    assert_eq!(
+        plan.effective.values("etcd-arg"),
+        ["election-timeout=9000", "heartbeat-interval=500"]
+    );
+}
+
+#[test]
+fn an_ipv6_server_gets_ipv6_networks_unless_they_are_configured() {
+    let settings = K3sSettings {
+        node_ip: "fd00::11".parse().unwrap(),
+        ..server("--cluster-cidr=fd00:99::/56")
+    };
+    let host = managed(Role::Server, "--cluster-cidr=fd00:42::/56", "");
+    let effective = host.plan(&settings).unwrap().effective;
+    assert_eq!(effective.values("cluster-cidr"), ["fd00:99::/56"]);
+    assert_eq!(effective.values("service-cidr"), ["fd00:43::/112"]);
+}
+
+#[test]
+fn a_dual_stack_node_gets_one_address_of_each_family() {
+    let mut settings = server("--cluster-cidr=10.42.0.0/16,fd00:42::/56");
+    let node_ip = |present: &str, settings: &K3sSettings| {
+        let plan = managed(settings.role, present, "").plan(settings);
+        plan.map(|plan| plan.effective.values("node-ip").join(","))
+    };
+    assert_eq!(node_ip("", &settings).unwrap_err().kind, ErrorKind::Invalid);
+    settings.addresses = ["10.0.0.11", "fd00::11", "fd00::12"]
+        .map(|address| address.parse().unwrap())
+        .into();
+    assert_eq!(node_ip("", &settings).unwrap(), "10.0.0.11,fd00::11");
+    assert_eq!(
+        node_ip("--node-ip=10.0.0.11,fd00::12", &settings).unwrap(),
+        "10.0.0.11,fd00::12"
+    );
+
+    settings.role = Role::Agent;
+    settings.config = config("--cluster-cidr=fd00:42::/56,10.42.0.0/16");
+    settings.take_network_keys();
+    assert_eq!(node_ip("", &settings).unwrap(), "fd00::11,10.0.0.11");
+}
+
+#[test]
+fn the_primary_family_of_a_server_is_the_family_of_the_vip() {
+    for wanted in [
+        "--cluster-cidr=fd00:42::/56,10.42.0.0/16",
+        "--node-ip=fd00::11,10.0.0.11",
+    ] {
+        let mut settings = server(wanted);
+        settings.addresses = vec![settings.node_ip, "fd00::11".parse().unwrap()];
+        for host in [managed(Role::Server, "", ""), adopted("", "")] {
+            let error = host.plan(&settings).err().unwrap();
+            assert_eq!(error.kind, ErrorKind::Invalid, "{wanted}");
+        }
+        settings.addresses.reverse();
+        settings.node_ip = settings.addresses[0];
+        assert!(managed(Role::Server, "", "").plan(&settings).is_ok());
+    }
+}
+
+#[test]
+fn a_new_server_without_flannel_disables_network_policies() {
+    let mut host = managed(Role::Server, "--flannel-iface=eth0", "");
+    let mut wanted = server("--flannel-backend=none");
+    let plan = host.plan(&wanted).unwrap();
+    assert!(plan.effective.is_true(NETWORK_POLICY) && !plan.flags.has("--flannel-iface"));
+
+    let explicit = server("--flannel-backend=none --disable-network-policy=false");
+    let effective = host.plan(&explicit).unwrap().effective;
+    assert!(!effective.is_true(NETWORK_POLICY));
+
+    wanted.registered = true;
+    let effective = host.plan(&wanted).unwrap().effective;
+    assert!(!effective.is_true(NETWORK_POLICY));
+    host.drop_in = plan.drop_in;
+    assert_eq!(host.plan(&wanted).unwrap().drop_in, host.drop_in);
+
+    let agent = K3sSettings {
+        network: Some(ClusterNetwork {
+            cidrs: Vec::new(),
+            services: [NodeService::ExternalCni].into(),
+        }),
+        ..settings(Role::Agent, false)
+    };
+    let plan = managed(Role::Agent, "", "").plan(&agent).unwrap();
+    assert!(plan.drop_in.is_empty() && !plan.flags.has("--flannel-iface"));
+}
+
+#[test]
+fn the_etcd_timing_of_the_administrator_takes_precedence() {
+    let settings = K3sSettings {
+        etcd: Some(EtcdTiming::K3S),
+        ..server("")
+    };
+    let timing = |host: HostConfig| host.plan(&settings).unwrap().node_timing;
+    assert_eq!(timing(adopted("", "")), Some(EtcdTiming::K3S));
+    assert_eq!(
+        timing(adopted("", "etcd-arg: [election-timeout=9000]")),
+        None
+    );
+}
+
+#[test]
+fn encryption_is_decided_when_a_server_joins() {
+    let encrypts = |present: &str, wanted: &str, secrets_encryption, registered| {
+        let settings = K3sSettings {
+            secrets_encryption,
+            registered,
+            ..server(wanted)
+        };
+        let plan = managed(Role::Server, present, "").plan(&settings);
+        plan.unwrap().effective.is_true(ENCRYPTION)
+    };
+    let flag = "--secrets-encryption";
+    assert!(encrypts("", "", Some(true), false));
+    assert!(encrypts("", flag, None, false));
+    assert!(!encrypts("", flag, Some(false), false));
+    assert!(encrypts(flag, "", None, true));
+    assert!(!encrypts("", flag, None, true));
+}
+
+#[test]
+fn the_environment_file_keeps_hand_written_lines_and_the_agent_token() {
+    let render = |text: &str, settings: &K3sSettings| {
+        let mut host = managed(Role::Server, "", "");
+        host.env_file = EnvFile::parse(text);
+        let flags = host.plan(settings).unwrap().flags;
+        render_environment(host.env_file, settings, &flags).text()
+    };
+    let lines = "# proxy\nHTTPS_PROXY=http://p:3128\nK3S_TOKEN=s3cret\n";
+    let by_hand = format!("{lines}K3S_EXTRA_FLAGS=\"--cluster-init --disable traefik\"\n");
+    let founder = K3sSettings {
+        agent_token: Some(JoinToken::parse("agents").unwrap()),
+        ..server("")
+    };
+    let once = render(&by_hand, &founder);
+    assert!(once.starts_with(lines), "{once}");
+    assert!(once.contains("--disable=traefik"), "{once}");
+    assert!(once.contains("\nK3S_AGENT_TOKEN=agents\n"), "{once}");
+    assert!(!once.contains("K3S_URL"), "{once}");
+    assert_eq!(render(&once, &server("")), once);
+
+    let joiner = EnvFile::parse(&render("", &settings(Role::Server, false)));
+    assert_eq!(joiner.get("K3S_URL").unwrap(), "https://10.0.0.10:9443");
+}

@@ -1,0 +1,350 @@
+//! The description of k3s on this host: its unit, its binary and its directories.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use cluster::{K3sConfig, NodeName, Role};
+use engine::{Context as _, Error, FileStep, Host, HostFacts, Result, Systemd, UnitCommand};
+use serde::{Deserialize, Serialize};
+
+use crate::config::{drop_in_directory, read_sources};
+use crate::{EffectiveSettings, SettingSources, discovery, paths};
+
+/// The environment file for the variables from `env` in cluster.yaml.
+pub const ENV_FILE: &str = "/etc/k3s/smartup.env";
+
+static CURRENT: RwLock<Option<Arc<Installation>>> = RwLock::new(None);
+
+/// Specifies whether smartup controls the unit of k3s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// The unit is `k3s-ROLE.service` and reads `/etc/k3s/k3s-ROLE.env`, or no unit exists yet. This
+    /// includes vendor units and hosts that were built from Virtuozzo's manual.
+    Managed,
+    /// Another tool installed k3s. smartup only adds drop-ins.
+    Adopted,
+}
+
+/// One of smartup's drop-ins in the config directory of k3s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DropIn {
+    /// The settings from `k3s.config` in cluster.yaml.
+    Config,
+    /// The settings that smartup adds to an adopted server, such as the VIP in `tls-san`.
+    Node,
+    /// The tokens and the encryption setting of an adopted host. The data of the cluster depends on
+    /// this file, so `reset` keeps the file.
+    Kept,
+}
+
+/// k3s on one host. All paths are host paths, even in the operator's pod.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Installation {
+    /// Whether smartup controls the unit.
+    pub origin: Origin,
+    /// The subcommand that the unit runs.
+    pub role: Role,
+    /// The full name of the unit, for example `k3s.service`.
+    pub unit: String,
+    /// The binary that the unit runs.
+    pub binary: PathBuf,
+    /// The data directory. The default is `/var/lib/rancher/k3s`.
+    pub data_dir: PathBuf,
+    /// The main config file, which may not exist. The default is `/etc/rancher/k3s/config.yaml`.
+    pub config_file: PathBuf,
+    /// The configured node name. If `None`, the node name is the hostname.
+    pub node_name: Option<NodeName>,
+    /// The command of the unit. The command can contain secrets and is never recorded.
+    #[serde(skip)]
+    pub command: UnitCommand,
+}
+
+impl Installation {
+    /// Finds k3s on a host. Returns `None` if k3s is not set up.
+    ///
+    /// The unit of a running k3s process takes precedence, then the recorded unit, then a unit with
+    /// a well-known name. `root` is `/`, or the root of the host in a pod that shares the PID
+    /// namespace of the host. If the settings are unreadable, the data directory and the node name
+    /// come from the record or the defaults, so that `doctor` and `reset` still work.
+    ///
+    /// # Errors
+    /// Returns `Refused` if k3s runs in two units and neither is the recorded unit, or if the
+    /// running unit starts k3s through a wrapper. Fails if systemd does not respond.
+    pub async fn discover(systemd: &Systemd, root: &Path) -> Result<Option<Self>> {
+        discovery::discover(systemd, root).await
+    }
+
+    /// Discovers k3s on this host, and replaces the current installation with the result. Does
+    /// nothing unless the process runs as root on a host with systemd.
+    ///
+    /// # Errors
+    /// Fails if the system bus is unreachable, or if [`Self::discover`] fails.
+    pub async fn load() -> Result<()> {
+        if !rustix::process::geteuid().is_root() || !Path::new("/run/systemd/system").is_dir() {
+            return Ok(());
+        }
+        let systemd = Systemd::connect().await?;
+        let found = Self::discover(&systemd, Path::new("/")).await?;
+        set_current(found.map(Arc::new));
+        Ok(())
+    }
+
+    /// Makes a unit that a package ships for `role` the current installation, unless k3s has joined
+    /// a cluster or runs in another way. [`Self::discover`] skips a unit that is not in use yet, but
+    /// the flags of that unit apply as soon as the setup starts k3s.
+    ///
+    /// # Errors
+    /// Fails if systemd does not respond.
+    pub async fn load_unused_unit(systemd: &Systemd, role: Role) -> Result<()> {
+        let is_new = Self::current().is_none_or(|current| {
+            current.origin == Origin::Managed && current.role == role && !paths::ca(role).exists()
+        });
+        if is_new && let Some(found) = discovery::of_unused_unit(systemd, role).await? {
+            found.make_current();
+        }
+        Ok(())
+    }
+
+    /// Returns the installation that this process works with, if one was loaded or planned.
+    pub fn current() -> Option<Arc<Self>> {
+        CURRENT
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// Returns the installation that the last setup recorded on this host, without its command.
+    pub fn recorded() -> Option<Self> {
+        discovery::read_record(Path::new("/"))
+    }
+
+    /// Makes this the current installation of the process. [`crate::paths`] follows the change.
+    pub fn make_current(self) -> Arc<Self> {
+        let installation = Arc::new(self);
+        set_current(Some(Arc::clone(&installation)));
+        installation
+    }
+
+    /// Returns the current installation if it has this role. Otherwise, returns the installation
+    /// that smartup would create with the default settings.
+    pub fn of_role(role: Role) -> Arc<Self> {
+        Self::current()
+            .filter(|current| current.role == role)
+            .unwrap_or_else(|| Arc::new(Self::managed(role)))
+    }
+
+    /// True if the current installation is [`Origin::Adopted`].
+    pub fn is_adopted() -> bool {
+        Self::current().is_some_and(|current| current.origin == Origin::Adopted)
+    }
+
+    /// Returns this installation as it will be after `config` has replaced [`DropIn::Config`] and
+    /// `env` has replaced [`ENV_FILE`]. To keep the present content of either file, include that
+    /// content in the argument.
+    ///
+    /// # Errors
+    /// Fails if the settings are unreadable or invalid, or if the node name is invalid.
+    pub fn planned(&self, config: &K3sConfig, env: &BTreeMap<String, String>) -> Result<Self> {
+        let env_file = PathBuf::from(ENV_FILE);
+        let settings = self
+            .sources()?
+            .without(&env_file)
+            .with_env(env)
+            .with_file(&self.drop_in(DropIn::Config), &config.to_yaml())
+            .evaluate()?;
+        let mut planned = self.clone();
+        planned.follow(&settings)?;
+        if !env.is_empty() && !planned.command.environment_files.contains(&env_file) {
+            planned.command.environment_files.push(env_file);
+        }
+        Ok(planned)
+    }
+
+    /// Reads the environment files and the config files below `/`. Nothing is cached.
+    ///
+    /// # Errors
+    /// Fails if an existing file is unreadable.
+    pub fn sources(&self) -> Result<SettingSources> {
+        read_sources(Path::new("/"), &self.command)
+    }
+
+    /// Returns the settings that k3s would use if it started now.
+    ///
+    /// # Errors
+    /// Fails if [`Self::sources`] or [`SettingSources::evaluate`] fails.
+    pub fn settings(&self) -> Result<EffectiveSettings> {
+        self.sources()?.evaluate()
+    }
+
+    /// Returns the path of a drop-in. The prefix `zz-` sorts after the administrator's drop-ins.
+    pub fn drop_in(&self, which: DropIn) -> PathBuf {
+        drop_in_directory(&self.config_file).join(match which {
+            DropIn::Config => "zz-smartup-config.yaml",
+            DropIn::Node => "zz-smartup-node.yaml",
+            DropIn::Kept => "zz-smartup-kept.yaml",
+        })
+    }
+
+    /// True if this server has a SQLite database and is not an etcd member.
+    pub fn uses_sqlite(&self) -> bool {
+        let database = self.data_dir.join("server/db");
+        database.join("state.db").exists() && !database.join("etcd/member").exists()
+    }
+
+    /// Returns the step that records this installation in `/var/lib/smartup/k3s.json`. The record
+    /// identifies the unit while k3s is stopped.
+    ///
+    /// # Errors
+    /// Fails if a path is not valid UTF-8.
+    pub fn record_step(&self) -> Result<FileStep> {
+        let mut text =
+            serde_json::to_string_pretty(self).context("cannot serialize the k3s installation")?;
+        text.push('\n');
+        Ok(FileStep::new(record_path(), text).with_mode(0o600))
+    }
+
+    /// Returns the installation that smartup's own unit describes, with the default settings.
+    pub(crate) fn managed(role: Role) -> Self {
+        let binary = PathBuf::from(paths::DEFAULT_BINARY);
+        Self {
+            origin: Origin::Managed,
+            role,
+            unit: format!("k3s-{role}.service"),
+            data_dir: PathBuf::from(paths::DEFAULT_DATA),
+            config_file: PathBuf::from(paths::DEFAULT_CONFIG),
+            node_name: None,
+            command: UnitCommand {
+                program: binary.clone(),
+                argv: vec![role.to_string(), "$K3S_EXTRA_FLAGS".to_owned()],
+                environment: Vec::new(),
+                environment_files: vec![paths::env(role)],
+            },
+            binary,
+        }
+    }
+
+    /// Takes the data directory and the node name from the settings. An error changes nothing.
+    pub(crate) fn follow(&mut self, settings: &EffectiveSettings) -> Result<()> {
+        self.node_name = settings
+            .value("node-name")
+            .map(|name| {
+                name.parse::<NodeName>().map_err(|_| {
+                    Error::invalid(format!("invalid k3s setting `node-name`: {name}"))
+                        .hint("use a DNS name (letters, digits, '-' and '.') other than localhost")
+                })
+            })
+            .transpose()?;
+        self.data_dir = settings.value("data-dir").map_or_else(
+            || PathBuf::from(paths::DEFAULT_DATA),
+            |directory| Path::new("/").join(directory).components().collect(),
+        );
+        Ok(())
+    }
+}
+
+/// Returns the name of this host's Node: the configured `node-name`, or else the hostname.
+///
+/// # Errors
+/// Returns `Invalid` if the hostname is needed and is not a valid node name.
+pub fn node_name(facts: &HostFacts) -> Result<NodeName> {
+    Installation::current()
+        .and_then(|current| current.node_name.clone())
+        .map_or_else(|| facts.host_name(), Ok)
+}
+
+/// Returns the settings that k3s would use if it started now in this role.
+///
+/// # Errors
+/// Fails if a file is unreadable or invalid.
+pub fn effective_settings(role: Role) -> Result<EffectiveSettings> {
+    Installation::of_role(role).settings()
+}
+
+pub(crate) fn record_path() -> PathBuf {
+    Path::new(Host::STATE).join("k3s.json")
+}
+
+fn set_current(installation: Option<Arc<Installation>>) {
+    *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = installation;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use cluster::K3sValue;
+    use engine::FileContent;
+
+    use super::*;
+
+    /// Returns an installation whose files are all in `directory`.
+    fn installation(directory: &Path) -> Installation {
+        let config_file = directory.join("config.yaml");
+        Installation {
+            command: UnitCommand {
+                argv: vec![
+                    "server".to_owned(),
+                    "--token=hunter2".to_owned(),
+                    format!("--config={}", config_file.display()),
+                ],
+                ..UnitCommand::default()
+            },
+            config_file,
+            data_dir: directory.join("data"),
+            ..Installation::managed(Role::Server)
+        }
+    }
+
+    #[test]
+    fn a_plan_replaces_the_drop_in_and_respects_other_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let present = installation(directory.path());
+        let drop_in = present.drop_in(DropIn::Config);
+        fs::create_dir(drop_in.parent().unwrap()).unwrap();
+        fs::write(&drop_in, "node-name: old").unwrap();
+        fs::write(&present.config_file, "data-dir: /srv/k3s/").unwrap();
+
+        let mut config = K3sConfig::default();
+        let planned = present.planned(&config, &BTreeMap::new()).unwrap();
+        assert_eq!(planned.node_name, None);
+        assert_eq!(planned.data_dir.to_str(), Some("/srv/k3s"));
+
+        let env = BTreeMap::from([("K3S_NODE_NAME".to_owned(), "variable".to_owned())]);
+        let planned = present.planned(&config, &env).unwrap();
+        assert_eq!(planned.node_name.unwrap().as_str(), "variable");
+        assert_eq!(planned.command.environment_files, [Path::new(ENV_FILE)]);
+
+        config.set("node-name", K3sValue::One("CP1".to_owned()));
+        let planned = present.planned(&config, &env).unwrap();
+        assert_eq!(planned.node_name.unwrap().as_str(), "cp1");
+
+        config.set("node-name", K3sValue::One("a b".to_owned()));
+        assert!(present.planned(&config, &env).is_err());
+    }
+
+    #[test]
+    fn sqlite_is_in_use_until_etcd_has_a_member() {
+        let directory = tempfile::tempdir().unwrap();
+        let server = installation(directory.path());
+        let database = server.data_dir.join("server/db");
+        fs::create_dir_all(database.join("etcd")).unwrap();
+        assert!(!server.uses_sqlite());
+        fs::write(database.join("state.db"), "").unwrap();
+        assert!(server.uses_sqlite());
+        fs::create_dir(database.join("etcd/member")).unwrap();
+        assert!(!server.uses_sqlite());
+    }
+
+    #[test]
+    fn the_record_omits_the_command() {
+        let step = installation(Path::new("/srv")).record_step().unwrap();
+        let FileContent::Exactly(content) = step.content else {
+            panic!("the record must have fixed content");
+        };
+        assert!(!String::from_utf8_lossy(&content).contains("hunter2"));
+        let record: Installation = serde_json::from_slice(&content).unwrap();
+        assert_eq!(record.data_dir, Path::new("/srv/data"));
+    }
+}

@@ -1,0 +1,168 @@
+//! The paths and unit names of k3s on this host.
+//!
+//! The functions follow [`Installation::current`]. They return the defaults if no installation has
+//! been discovered.
+
+use std::path::PathBuf;
+
+use cluster::Role;
+
+use crate::{Installation, Origin};
+
+/// The kubelet's directory, which is independent of the data directory of k3s.
+pub const KUBELET: &str = "/var/lib/kubelet";
+/// The configuration of registry mirrors and credentials.
+pub const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
+/// The administrator's kubeconfig on a server. If `write-kubeconfig` names another path, k3s
+/// creates a symbolic link here.
+pub const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
+/// The default of the k3s setting `data-dir`.
+pub const DEFAULT_DATA: &str = "/var/lib/rancher/k3s";
+/// The path at which smartup installs the k3s binary.
+pub const DEFAULT_BINARY: &str = "/usr/local/bin/k3s";
+/// The default of the k3s setting `config`.
+pub const DEFAULT_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
+
+/// The units that smartup, Virtuozzo's manual and the k3s installer create.
+const STANDARD_UNITS: [&str; 3] = ["k3s-server.service", "k3s-agent.service", "k3s.service"];
+
+/// Returns the data directory of k3s.
+pub fn data() -> PathBuf {
+    Installation::current().map_or_else(|| DEFAULT_DATA.into(), |k3s| k3s.data_dir.clone())
+}
+
+/// Returns the main config file of k3s. The file is optional.
+pub fn config_file() -> PathBuf {
+    Installation::current().map_or_else(|| DEFAULT_CONFIG.into(), |k3s| k3s.config_file.clone())
+}
+
+/// Returns the binary that smartup installs and upgrades: the unit's binary on an adopted host,
+/// otherwise [`DEFAULT_BINARY`].
+pub fn binary() -> PathBuf {
+    Installation::current()
+        .filter(|k3s| k3s.origin == Origin::Adopted)
+        .map_or_else(|| DEFAULT_BINARY.into(), |k3s| k3s.binary.clone())
+}
+
+/// Returns the directory from which k3s imports image archives at startup.
+pub fn images() -> PathBuf {
+    data().join("agent/images")
+}
+
+/// Returns the list of imported image archives. k3s maintains the list only if the file exists.
+pub fn imported() -> PathBuf {
+    images().join(".cache.json")
+}
+
+/// Returns the file with the passwords of servers and agent nodes.
+pub fn passwd() -> PathBuf {
+    data().join("server/cred/passwd")
+}
+
+/// Returns the file with the server token, in the format `K10<hash>::server:<secret>`.
+pub fn node_token() -> PathBuf {
+    data().join("server/node-token")
+}
+
+/// Returns the file with the agent token. Without a separate agent token, the file contains the
+/// server token.
+pub fn agent_token() -> PathBuf {
+    data().join("server/agent-token")
+}
+
+/// Returns the directory with a server's certificates.
+pub fn server_certificates() -> PathBuf {
+    data().join("server/tls")
+}
+
+/// Returns the directory with the certificates that every node has.
+pub fn node_certificates() -> PathBuf {
+    data().join("agent")
+}
+
+/// Returns the CA certificate that signs the API server's certificate, as served at `/cacerts`.
+pub fn server_ca() -> PathBuf {
+    server_certificates().join("server-ca.crt")
+}
+
+/// Returns an agent node's copy of [`server_ca`].
+pub fn agent_ca() -> PathBuf {
+    node_certificates().join("server-ca.crt")
+}
+
+/// Returns the data directory of etcd, which a server creates at its first start.
+pub fn etcd() -> PathBuf {
+    data().join("server/db/etcd")
+}
+
+/// Returns the directory whose manifests a server applies.
+pub fn manifests() -> PathBuf {
+    data().join("server/manifests")
+}
+
+/// Returns the kubeconfig of the k3s agent, which can read all Nodes. A kubelet cannot read other
+/// Nodes in Kubernetes 1.32 and later.
+pub fn agent_kubeconfig() -> PathBuf {
+    data().join("agent/k3scontroller.kubeconfig")
+}
+
+/// Returns the kubelet's kubeconfig, which can access the objects of its own node.
+pub fn kubelet_kubeconfig() -> PathBuf {
+    data().join("agent/kubelet.kubeconfig")
+}
+
+/// Returns the cluster's CA certificate. The file exists after k3s has joined in `role`.
+pub fn ca(role: Role) -> PathBuf {
+    match role {
+        Role::Server => server_ca(),
+        Role::Agent => agent_ca(),
+    }
+}
+
+/// Returns the kubeconfig with which a host in `role` queries the API.
+pub fn kubeconfig(role: Role) -> PathBuf {
+    match role {
+        Role::Server => KUBECONFIG.into(),
+        Role::Agent => agent_kubeconfig(),
+    }
+}
+
+/// Returns the environment file of a managed unit (Virtuozzo's manual, section 7.4.1).
+pub fn env(role: Role) -> PathBuf {
+    format!("/etc/k3s/k3s-{role}.env").into()
+}
+
+/// Returns the unit that runs k3s in `role`. The default is `k3s-ROLE.service` (Virtuozzo's manual,
+/// section 7.4.1).
+pub fn unit(role: Role) -> String {
+    Installation::of_role(role).unit.clone()
+}
+
+/// Returns every unit that can run k3s on this host, without duplicates. The units may not exist.
+pub fn known_units() -> Vec<String> {
+    standard_units_and(Installation::current().map(|k3s| k3s.unit.clone()))
+}
+
+fn standard_units_and(current: Option<String>) -> Vec<String> {
+    let custom = current.filter(|unit| !STANDARD_UNITS.contains(&unit.as_str()));
+    let standard = STANDARD_UNITS.into_iter().map(str::to_owned);
+    standard.chain(custom).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_unit_is_listed_once() {
+        assert_eq!(standard_units_and(None), STANDARD_UNITS);
+        assert_eq!(
+            standard_units_and(Some("k3s.service".into())),
+            STANDARD_UNITS
+        );
+        assert_eq!(
+            standard_units_and(Some("k3s-node.service".into()))[3..],
+            ["k3s-node.service"]
+        );
+    }
+}

@@ -1,0 +1,2 @@
+tls-san:
+node-label: [a=b]

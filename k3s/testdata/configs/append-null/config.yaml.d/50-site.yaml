@@ -1,0 +1,2 @@
+tls-san+: [a.example.org]
+node-label+:

@@ -1,0 +1,3 @@
+node-name: first
+debug: true
+node-name: second

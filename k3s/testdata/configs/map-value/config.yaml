@@ -1,0 +1,3 @@
+node-label:
+  zone: a
+  rack: 7

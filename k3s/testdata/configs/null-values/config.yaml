@@ -1,0 +1,3 @@
+node-name: ~
+cluster-domain: null
+tls-san:

@@ -1,0 +1,4 @@
+disable: [traefik, servicelb]
+tls-san: a.example.org
+node-label: [a=b]
+node-name: first

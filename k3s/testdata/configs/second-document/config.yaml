@@ -1,0 +1,5 @@
+---
+node-name: first
+---
+node-name: second
+debug: true

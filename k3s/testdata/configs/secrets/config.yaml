@@ -1,0 +1,2 @@
+token: example
+etcd-s3-session-token: example

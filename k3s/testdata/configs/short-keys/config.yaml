@@ -1,0 +1,2 @@
+t: example
+d: /srv/k3s

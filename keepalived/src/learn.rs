@@ -1,0 +1,62 @@
+//! Reads the VRRP settings of an existing cluster from its advertisements.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use cluster::{AdvertInterval, InterfaceName, RouterId};
+
+use crate::wire::{self, VrrpAdvert};
+
+/// Three times the default advertisement interval of keepalived.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the router ID and the interval with which another host advertises `vip`. Listens for at
+/// most 3 s.
+///
+/// Returns `None` if no advertisement arrives, or if the interface cannot be used. The preflight
+/// checks report both conditions. The password is never taken from the network.
+pub async fn learn_vrrp(
+    interface: &InterfaceName,
+    vip: IpAddr,
+) -> Option<(RouterId, AdvertInterval)> {
+    let heard = wire::listen_for_adverts(interface, vip.is_ipv6(), LISTEN_TIMEOUT, move |router| {
+        settings_for(&router.advert, vip).is_some()
+    });
+    let heard = heard.await.ok()?;
+    heard
+        .iter()
+        .find_map(|router| settings_for(&router.advert, vip))
+}
+
+fn settings_for(advert: &VrrpAdvert, vip: IpAddr) -> Option<(RouterId, AdvertInterval)> {
+    let router_id = RouterId::try_from(advert.router_id).ok()?;
+    let interval = AdvertInterval::try_from(advert.interval).ok()?;
+    advert
+        .addresses
+        .contains(&vip)
+        .then_some((router_id, interval))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_valid_advertisement_of_the_vip_counts() {
+        let vip = IpAddr::from([10, 0, 0, 10]);
+        let mut advert = VrrpAdvert {
+            source: IpAddr::from([10, 0, 0, 11]),
+            version: 2,
+            router_id: 51,
+            priority: 100,
+            interval: 100,
+            addresses: vec![vip],
+            password: None,
+        };
+        let (router_id, interval) = settings_for(&advert, vip).unwrap();
+        assert_eq!((router_id.get(), interval), (51, AdvertInterval::SECOND));
+        assert!(settings_for(&advert, IpAddr::from([10, 0, 0, 9])).is_none());
+        advert.interval = 0;
+        assert!(settings_for(&advert, vip).is_none());
+    }
+}

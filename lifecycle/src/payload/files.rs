@@ -1,0 +1,149 @@
+//! The files from `files` in cluster.yaml.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cluster::{ADDON_PREFIX, HostFile};
+use engine::{
+    Context as _, Error, FileStep, Host, RestoreFileStep, Result, StepPlan, read_optional,
+    run_command,
+};
+use k3s::{DropIn, ENV_FILE, Installation, paths};
+
+use super::{MAX_DIFF_INPUT, env};
+
+/// The time limit for looking up a user or a group, which can involve a directory service.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the steps that write `files` and restore the files that are no longer listed.
+///
+/// An index lists the delivered paths. The index is updated between the two phases, so that an
+/// interrupted run never leaves a delivered file that the index lacks.
+pub(super) async fn plan(installation: &Installation, files: &[HostFile]) -> Result<StepPlan> {
+    let index = Path::new(Host::STATE).join("files.json");
+    let delivered: Vec<PathBuf> = match read_optional(&index)? {
+        Some(file) => serde_json::from_slice(&file.content)
+            .context(format!("cannot parse {}", index.display()))?,
+        None if files.is_empty() => return Ok(StepPlan::default()),
+        None => Vec::new(),
+    };
+    let mut listed: Vec<&PathBuf> = files.iter().map(|file| &file.path).collect();
+    listed.sort();
+
+    let mut plan = StepPlan::default();
+    for path in delivered {
+        if !listed.contains(&&path) {
+            let read_by = installation.unit.clone();
+            plan.push(RestoreFileStep { path, read_by });
+        }
+    }
+    let text = serde_json::to_string(&listed).context("cannot serialize the list of files")?;
+    let index_step = FileStep::new(index, text + "\n");
+    plan.push(index_step.with_mode(0o600).with_hidden_diff());
+    for file in files {
+        if let Some(key) = responsible_key(installation, &file.path) {
+            return Err(Error::invalid(format!(
+                "cannot write {} through `files`: smartup manages this path through `{key}`",
+                file.path.display()
+            ))
+            .hint(format!("move the content to `{key}` in cluster.yaml")));
+        }
+        let owner = file.owner.as_str();
+        let (user, group) = owner.split_once(':').unwrap_or((owner, "root"));
+        let uid = resolve_id("passwd", "user", user, &file.path).await?;
+        let gid = resolve_id("group", "group", group, &file.path).await?;
+        let content = file.content.0.as_str();
+        let mut step = FileStep::new(&file.path, content)
+            .with_mode(file.mode)
+            .with_owner(uid, gid)
+            .read_by(&installation.unit);
+        let present = read_optional(&file.path)?.map_or(0, |now| now.content.len());
+        if file.secret || present + content.len() > MAX_DIFF_INPUT {
+            step = step.with_hidden_diff();
+        }
+        plan.push(step);
+    }
+    Ok(plan)
+}
+
+/// Returns the key of cluster.yaml that controls `path`. Delivering such a file would bypass the
+/// validation of k3s settings, or conflict with another step in every run.
+fn responsible_key(installation: &Installation, path: &Path) -> Option<&'static str> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let env_files = [
+        PathBuf::from(ENV_FILE),
+        paths::env(installation.role),
+        env::drop_in_path(&installation.unit),
+    ];
+    let mut env_files = env_files
+        .iter()
+        .chain(&installation.command.environment_files);
+    if path == installation.config_file
+        || path.parent() == installation.drop_in(DropIn::Config).parent()
+    {
+        Some("k3s.config")
+    } else if env_files.any(|file| file == path) {
+        Some("env")
+    } else if path == Path::new(paths::REGISTRIES) {
+        Some("registries")
+    } else if path.starts_with(paths::manifests()) && name.starts_with(ADDON_PREFIX) {
+        Some("manifests")
+    } else {
+        None
+    }
+}
+
+/// Returns the ID of a user or a group. `database` is the database of `getent`. A numeric ID needs
+/// no entry in the database.
+async fn resolve_id(database: &str, kind: &str, name: &str, path: &Path) -> Result<u32> {
+    if let Ok(id) = name.parse::<u32>() {
+        return Ok(id);
+    }
+    let output = run_command("getent", &[database, name], LOOKUP_TIMEOUT).await?;
+    let id = output.stdout.split(':').nth(2);
+    id.and_then(|id| id.parse().ok()).ok_or_else(|| {
+        Error::invalid(format!(
+            "invalid owner of {}: the {kind} {name} does not exist on this host",
+            path.display()
+        ))
+        .hint(format!(
+            "create the {kind}, or use a numeric ID in `owner` in cluster.yaml"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::Role;
+
+    use super::*;
+
+    #[test]
+    fn paths_that_other_keys_control_are_recognized() {
+        let installation = Installation::of_role(Role::Server);
+        for (path, key) in [
+            ("/etc/rancher/k3s/config.yaml", Some("k3s.config")),
+            ("/etc/rancher/k3s/config.yaml.d/a.yaml", Some("k3s.config")),
+            ("/etc/rancher/k3s/registries.yaml", Some("registries")),
+            ("/etc/k3s/k3s-server.env", Some("env")),
+            ("/etc/k3s/smartup.env", Some("env")),
+            (
+                "/var/lib/rancher/k3s/server/manifests/smartup-a.yaml",
+                Some("manifests"),
+            ),
+            ("/etc/rancher/k3s/audit.yaml", None),
+        ] {
+            let found = responsible_key(&installation, Path::new(path));
+            assert_eq!(found, key, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn owners_are_names_or_numeric_ids() {
+        let user = async |name: &str| resolve_id("passwd", "user", name, Path::new("/a")).await;
+        assert_eq!(user("root").await.unwrap(), 0);
+        assert_eq!(user("54321").await.unwrap(), 54321);
+        let error = user("no-such-user").await.unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+    }
+}

@@ -1,0 +1,35 @@
+//! The steps that deliver `env`, `files` and `manifests` from cluster.yaml to this host.
+
+mod env;
+mod files;
+pub(crate) mod manifests;
+
+use cluster::HostPayload;
+use engine::{Host, Result, StepPlan};
+use k3s::Installation;
+
+use crate::Membership;
+
+/// The maximum combined size of the old and the new content for which a diff is shown, in bytes.
+/// A diff travels to the workstation in a single protocol message.
+const MAX_DIFF_INPUT: usize = 1 << 20;
+
+/// Returns the steps that write the payload, and that remove the items that an earlier payload had.
+///
+/// The steps must run after the unit file and the record of the k3s data exist, and before k3s
+/// starts. A changed variable or file marks the k3s unit for a restart. A changed manifest does not.
+///
+/// # Errors
+/// Returns `Invalid` for an unknown file owner, for a path that smartup manages in another way, and
+/// for a variable that a k3s setting overrides. Fails if a file is unreadable.
+pub async fn payload_plan(
+    host: &Host,
+    membership: &Membership,
+    payload: &HostPayload,
+) -> Result<StepPlan> {
+    let installation = Installation::of_role(membership.role);
+    let mut plan = env::plan(host, membership, &installation, &payload.env)?;
+    plan.append(files::plan(&installation, &payload.files).await?);
+    plan.append(manifests::plan(host, &payload.manifests)?);
+    Ok(plan)
+}
