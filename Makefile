@@ -6,7 +6,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all test lint unit core e2e e2e-list e2e-setup e2e-durations demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint unit core e2e e2e-list e2e-setup e2e-durations arm64 demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -35,9 +35,12 @@ core: lab
 # FILTER=WORD selects the tests whose names contain WORD, and EXPR=FILTERSET takes a nextest filterset. SHARD=1/4 runs the first quarter.
 # With SMARTUP_LAB_K3S, only the tests that support a real k3s run.
 PROFILE ?= $(if $(SMARTUP_LAB_K3S),real-k3s,e2e)
-E2E_TESTS = --profile $(PROFILE) --run-ignored all --lib --bins --test e2e --test ssh
+E2E_TESTS = --profile $(PROFILE) --run-ignored all --lib --bins --test e2e --test ssh --test core_suite
+# An unfiltered run ends with `make arm64`. Of several shards, only the first does.
+E2E_SUBSET = $(FILTER)$(EXPR)$(SMARTUP_LAB_K3S)$(filter-out 1/%,$(SHARD))
 e2e: e2e-setup
 	cargo nextest run $(E2E_TESTS) $(if $(SHARD),--partition slice:$(SHARD)) $(if $(EXPR),--filterset '$(EXPR)') $(FILTER)
+	$(if $(E2E_SUBSET),,$(MAKE) arm64)
 
 e2e-list: $(TOOLS)/cargo-nextest
 	cargo nextest list $(E2E_TESTS) --message-format oneline | cut -d ' ' -f 2
@@ -45,11 +48,16 @@ e2e-list: $(TOOLS)/cargo-nextest
 e2e-setup: lab
 	integration/setup go e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
-	integration/prepare-lab debian13 plain debian12 testing images $(if $(SMARTUP_LAB_K3S),,kubernetes kine)
+	integration/prepare-lab debian13 plain debian12 testing images $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
 # Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
 e2e-durations:
 	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
+
+# Builds the arm64 binary, and runs the unit tests and a few commands under emulation.
+arm64: lab-binaries
+	integration/setup arm64
+	.ci/arm64
 
 demo: lab
 	@integration/demo $(if $(KEEP),--keep)

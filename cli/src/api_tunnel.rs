@@ -1,27 +1,16 @@
 //! Clients for a Kubernetes API server that is reachable only through SSH or through a proxy.
 
-use std::time::Duration;
-
 use engine::{Error, Result};
 use fleet::ssh::SshTunnel;
-use http::{Request, Response, Uri};
-use http_body_util::BodyExt as _;
-use hyper_timeout::TimeoutConnector;
-use hyper_util::client::legacy::Client as HttpClient;
+use http::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
-use hyper_util::client::legacy::connect::{Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
+use k3s::{ApiService, client_with_connector};
 use kube::Config;
-use kube::client::{Body, ClientBuilder, ConfigExt as _, DynBody};
-use tower::util::BoxService;
-use tower::{BoxError, Service, ServiceBuilder, ServiceExt as _};
-
-/// Time that a connection may take: another server may have to be logged in to first.
-const CONNECT: Duration = Duration::from_secs(30);
-
-/// HTTP as [`ClientBuilder`] has it by itself.
-pub type ApiService = BoxService<Request<Body>, Response<Box<DynBody>>, BoxError>;
+use kube::client::{ClientBuilder, ConfigExt as _};
+use tower::BoxError;
 
 /// Makes a client as `ClientBuilder::try_from` does, but for its connections. TLS ends at the API
 /// itself.
@@ -91,33 +80,4 @@ impl ApiProxy {
         }
         client_with_connector(config, tunnel)
     }
-}
-
-fn client_with_connector<C>(
-    config: &Config,
-    connector: C,
-) -> kube::Result<ClientBuilder<ApiService>>
-where
-    C: Service<Uri> + Clone + Send + Sync + 'static,
-    C::Response: Connection + hyper::rt::Read + hyper::rt::Write + Send + Unpin + 'static,
-    C::Future: Send + 'static,
-    C::Error: Into<BoxError>,
-{
-    let mut connector =
-        TimeoutConnector::new(config.rustls_https_connector_with_connector(connector)?);
-    connector.set_connect_timeout(Some(CONNECT));
-    connector.set_read_timeout(config.read_timeout);
-    let service = ServiceBuilder::new()
-        .layer(config.base_uri_layer())
-        .option_layer(config.auth_layer()?)
-        .layer(config.extra_headers_layer()?)
-        .map_err(BoxError::from)
-        .service(HttpClient::builder(TokioExecutor::new()).build(connector))
-        .map_response(|response: Response<_>| {
-            response.map(|body| Box::new(body.map_err(BoxError::from)) as Box<DynBody>)
-        });
-    Ok(ClientBuilder::new(
-        service.boxed(),
-        config.default_namespace.clone(),
-    ))
 }

@@ -40,7 +40,7 @@ pub async fn report(
     let Some(state) = MissingCni::of(&nodes, has_manifests) else {
         return false;
     };
-    let warning = state.warning();
+    let warning = state.warning(remote.payload_files.cni(&remote.cluster).is_some());
     for (host, ..) in orchestrator.host_ends() {
         let name = orchestrator.node_name(host);
         let is_own = |node: &NodeInfo| name.is_some_and(|name| name.as_str() == node.name);
@@ -88,7 +88,8 @@ impl MissingCni {
         }
     }
 
-    fn warning(self) -> RunEvent {
+    /// `has_known_plugin` is true if a manifest names a plugin whose ports smartup has opened.
+    fn warning(self, has_known_plugin: bool) -> RunEvent {
         let (cause, action) = match self {
             Self::NotInstalled => (
                 "no CNI plugin is installed",
@@ -101,11 +102,15 @@ impl MissingCni {
                  a plugin with `manifests:` in cluster.yaml (see Recipes in the documentation)",
             ),
         };
+        let ports = if has_known_plugin {
+            ""
+        } else {
+            ". After you install Cilium or Calico, run `smartup apply` again to open its ports. For \
+             another plugin, list the ports in `firewall.allow`"
+        };
         RunEvent::Warning {
             message: format!("the node is NotReady because {cause}"),
-            hint: Some(format!(
-                "{action}. Open the plugin's ports in the firewall of every node"
-            )),
+            hint: Some(format!("{action}{ports}")),
         }
     }
 }

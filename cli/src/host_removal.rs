@@ -25,8 +25,9 @@ pub struct DepartingHost {
 /// Takes a host out of the cluster, and undoes there what smartup did if it can be reached. Answers
 /// what was done, in words.
 ///
-/// A healthy server leaves by itself and hands over the VIP. Any other host is removed by another
-/// server. The Node is deleted after k3s has stopped, because k3s would register the Node again.
+/// A healthy server leaves by itself and hands over the API traffic. Any other host is removed by
+/// another server. The Node is deleted after k3s has stopped, because k3s would register the Node
+/// again.
 ///
 /// # Errors
 /// As `node_removal::remove_node`; when no other server can be reached; refused when the host is in

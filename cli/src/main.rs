@@ -1,4 +1,4 @@
-//! smartup: a highly available k3s cluster behind a floating address, from the hosts themselves.
+//! smartup builds highly available k3s clusters and keeps their hosts patched.
 
 mod api_tunnel;
 mod certificate_renewal;
@@ -49,6 +49,7 @@ use tracing_subscriber::EnvFilter;
 use crate::commands::{LogFormat, parse_command_line};
 
 fn main() -> ExitCode {
+    lifecycle::operator_image::set_build_id(env!("SMARTUP_BUILD_ID"));
     // its memory may have a cluster's secrets: no core dump, and no other process of this user
     // reads it
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);

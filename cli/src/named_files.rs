@@ -38,6 +38,7 @@ pub fn check_named_files(cluster: &ClusterSpec, directory: &Path) -> Result<()> 
         }
         others.extend(host.images.iter().map(|image| resolve(image.path())));
         others.extend(host.ssh.identity_files.iter().flatten().map(|p| resolve(p)));
+        others.extend(host.ssh.sudo_password_file.as_deref().map(resolve));
     }
     for store in cluster.snapshot_schedule.iter().flat_map(|s| &s.targets) {
         others.extend(secret_file(Some(store.key_file.as_path())));
@@ -117,13 +118,13 @@ mod tests {
 registries: file-2
 k3s: {path: file-3}
 images: [file-4.tar]
-ssh: {identityFiles: [file-5]}
+ssh: {identityFiles: [file-5], sudoPasswordFile: file-9}
 env: {A: {file: file-6}}
 files: [{source: file-7, path: /etc/a}]
 manifests: [file-8.yaml]";
         let error = check(top, directory.path()).unwrap_err();
         assert_eq!(error.kind.exit_code(), 2);
-        for n in 1..=8 {
+        for n in 1..=9 {
             assert!(error.what.contains(&format!("file-{n}")), "{}", error.what);
         }
     }

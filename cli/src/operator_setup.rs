@@ -176,7 +176,10 @@ async fn put_images(
     let failed: Vec<_> = hosts
         .iter()
         .zip(all)
-        .filter_map(|(host, put)| Some(format!("{}: {}", host.spec.host, put.err()?.chain())))
+        .filter_map(|(host, put)| {
+            let error = put.err()?.chain_with_hint();
+            Some(format!("{}: {error}", host.spec.host))
+        })
         .collect();
     if failed.is_empty() {
         return Ok(());
@@ -197,8 +200,7 @@ async fn put_image(
     host.reached()?;
     let host = host.spec;
     let (step, began) = (format!("operator image on {}", host.host), Instant::now());
-    let runtime = host.runtime;
-    let new = remote.call(host, &InstallImage { runtime }).await?;
+    let new = remote.call(host, &InstallImage::new(host.runtime)).await?;
     let outcome = if new {
         StepOutcome::Changed
     } else {

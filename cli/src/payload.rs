@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cluster::{
-    ClusterSpec, EnvValue, EnvVariable, HostFile, HostPayload, HostSpec, Manifest, SecretText,
+    ClusterSpec, Cni, EnvValue, EnvVariable, HostFile, HostPayload, HostSpec, Manifest, SecretText,
     check_manifest, check_variable, k3s_keys,
 };
 use engine::{Context as _, Error, Result};
@@ -98,6 +98,12 @@ impl PayloadFiles {
                 source.display()
             ))
         })
+    }
+
+    /// Returns the CNI plugin of the first manifest that names a known plugin.
+    pub fn cni(&self, cluster: &ClusterSpec) -> Option<Cni> {
+        let mut manifests = cluster.manifests.iter();
+        manifests.find_map(|manifest| Cni::named_in(&self.0.get(&manifest.source)?.0))
     }
 
     /// Returns the payload of a host. Only servers that run the API receive the manifests.
@@ -198,6 +204,27 @@ mod tests {
         assert!(found[2].env["A"].secret);
         assert_eq!(found[2].env["A"].value.0, "hunter2");
         assert_eq!(found[2].files[0].content.0, "hunter2\n");
+    }
+
+    #[test]
+    fn only_manifests_select_the_cni_plugin() {
+        let contents = [
+            ("a.yaml", MANIFEST),
+            ("b.yaml", "chart: cilium"),
+            ("c", "calico"),
+        ];
+        let files =
+            PayloadFiles(BTreeMap::from(contents.map(|(name, text)| {
+                (PathBuf::from(name), SecretText(text.to_owned()))
+            })));
+        let cni = |manifests: &str| {
+            let text = format!(
+                "vip: 10.0.0.10\nmanifests: [{manifests}]\nhosts: [{{host: a, role: server}}]"
+            );
+            files.cni(&ClusterSpec::parse(&text, |_| None).unwrap())
+        };
+        assert_eq!(cni("a.yaml"), None);
+        assert_eq!(cni("a.yaml, b.yaml"), Some(Cni::Cilium));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use fleet::orchestrator::ListedHost;
 use fleet::protocol::{FromNode, ImageArchiveWire, SetupJob, ToNode, WireSecret};
 use fleet::session::{SessionContext, SessionInput, run_session};
 use fleet::snapshot::ScheduleWire;
-use fleet::ssh::{self, PassphraseStore};
+use fleet::ssh::{self, PassphraseStore, SudoPasswords};
 use fleet::upload::{FileKind, LocalFile, ProgramSet};
 use k3s::ComparableVersion;
 use lifecycle::job::Job;
@@ -153,10 +153,14 @@ impl RemoteHosts {
         let passphrases = PassphraseStore::from(|file: &Path| {
             output::suspend_live_lines(|| ssh::ask_on_terminal(file))
         });
+        let sudo_passwords = SudoPasswords::new(|user: &str| {
+            output::suspend_live_lines(|| ssh::ask_sudo_password(user))
+        });
         let common = SessionContext {
             ssh: ssh::SshOptions {
                 accept_new: connect.accept_new_host_keys,
                 passphrases,
+                sudo_passwords,
                 ..ssh::SshOptions::default()
             },
             programs: ProgramSet::find(&connect.binary)?,
@@ -347,14 +351,21 @@ impl RemoteHosts {
         })
     }
 
+    /// Returns the options of a host in the form that a job can carry.
+    pub fn host_options(&self, host: &HostSpec) -> HostOptions {
+        HostOptions {
+            adopts: self.adopts,
+            k3s: self.k3s_source(host),
+            cni: self.payload_files.cni(&self.cluster),
+            ..HostOptions::from_spec(&self.cluster, host)
+        }
+    }
+
     fn setup_job(&self, host: &HostSpec, plan: bool) -> Result<SetupJob> {
         Ok(SetupJob {
             plan,
-            options: HostOptions {
-                adopts: self.adopts,
-                k3s: self.k3s_source(host),
-                ..HostOptions::from_spec(&self.cluster, host)
-            },
+            build: lifecycle::operator_image::build_id().to_owned(),
+            options: self.host_options(host),
             auth_pass: self.auth_pass.clone().filter(|_| host.role == Role::Server),
             unicast: self.cluster.unicast.clone(),
             images: self.image_archives(host),
@@ -391,6 +402,7 @@ impl RemoteHosts {
     /// SSH target of a host.
     pub fn ssh_target(&self, host: &HostSpec) -> ssh::SshTarget {
         let files = host.ssh.identity_files.iter().flatten();
+        let password_file = host.ssh.sudo_password_file.as_deref();
         let jump = host.ssh.jump.as_ref().map(|hops| {
             if hops.is_empty() {
                 vec!["none".to_owned()]
@@ -405,6 +417,7 @@ impl RemoteHosts {
             identity_files: files.map(|f| resolve_path(&self.folder, f)).collect(),
             jump: jump.unwrap_or_default(),
             host_key: host.host_key.clone(),
+            sudo_password_file: password_file.map(|path| self.local_path(path)),
         }
     }
 
@@ -428,7 +441,7 @@ impl RemoteHosts {
         Ok(JobRequest {
             job: J::NAME.to_owned(),
             cluster: ClusterIdentity {
-                vip: self.cluster.vip.addr(),
+                api: self.cluster.api.host(),
                 ca: self.ca.get().cloned(),
             },
             input: Payload::encode(job)?,

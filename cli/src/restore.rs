@@ -35,7 +35,7 @@ impl<'a> ClusterRestore<'a> {
         snapshot: &'a str,
         replaces_ca: bool,
     ) -> Result<Self> {
-        let hosts = remote.survey_vips(&remote.cluster.hosts).await?;
+        let hosts = remote.survey_without_ca(&remote.cluster.hosts).await?;
         let candidates = hosts
             .iter()
             .map(|host| examine_host(remote, host, snapshot, None));
@@ -86,7 +86,11 @@ impl<'a> ClusterRestore<'a> {
         let mut done =
             rolling::require_all(rollout.run(self.select(&plan.stop), stop).await)?.concat();
 
+        let servers = (self.hosts.iter())
+            .filter(|host| host.role() == Role::Server)
+            .filter_map(|host| Some(host.info.as_ref().ok()?.member.as_ref()?.address));
         let job = RestoreSnapshot {
+            servers: servers.collect(),
             snapshot: self.snapshot.to_owned(),
             token: token.map(wire_token),
             finish: false,

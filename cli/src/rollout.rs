@@ -58,18 +58,18 @@ impl RemoteHosts {
     /// with their errors. All later jobs carry the hash of the cluster's CA.
     ///
     /// # Errors
-    /// Refuses if a host has another VIP, or if the hosts have different CAs.
+    /// Refuses if a host has another API address, or if the hosts have different CAs.
     pub async fn survey<'a>(
         &self,
         hosts: impl IntoIterator<Item = &'a HostSpec>,
     ) -> Result<Vec<SurveyedHost<'a>>> {
-        let hosts = self.survey_vips(hosts).await?;
+        let hosts = self.survey_without_ca(hosts).await?;
         self.pin_ca(common_ca(&hosts)?);
         Ok(hosts)
     }
 
     /// Like [`Self::survey`], but does not compare CAs. A restore can change the CA.
-    pub async fn survey_vips<'a>(
+    pub async fn survey_without_ca<'a>(
         &self,
         hosts: impl IntoIterator<Item = &'a HostSpec>,
     ) -> Result<Vec<SurveyedHost<'a>>> {

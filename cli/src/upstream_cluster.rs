@@ -1,6 +1,6 @@
 //! Discovers the hosts of a k3s cluster that another tool installed.
 
-use cluster::{SshHost, Vip};
+use cluster::{ApiAddress, SshHost};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::ClusterDescription;
 use lifecycle::job::describe::DescribeCluster;
@@ -12,14 +12,14 @@ use crate::remote::{ConnectArgs, RemoteHosts};
 /// none, and a file must name one.
 const NO_VIP: &str = "100::1";
 
-/// Queries a server for the description of its cluster. Without `vip`, the description contains no
+/// Queries a server for the description of its cluster. Without `api`, the description contains no
 /// k3s settings and no secrets.
 ///
 /// # Errors
 /// Fails if the host is unreachable. Refuses a host that is not a server of such a cluster.
 pub async fn describe_cluster(
     server: &SshHost,
-    vip: Option<Vip>,
+    api: Option<ApiAddress>,
     connect: &ConnectArgs,
 ) -> Result<ClusterDescription> {
     let alone = format!("vip: {NO_VIP}\nhosts: [{{host: {server}, role: server}}]\n");
@@ -29,7 +29,7 @@ pub async fn describe_cluster(
         .hosts
         .first()
         .ok_or_else(|| Error::failed("no server was specified"))?;
-    let description = remote.call(spec, &DescribeCluster { vip }).await;
+    let description = remote.call(spec, &DescribeCluster { api }).await;
     description.map_err(|e| e.on_host(server))
 }
 
@@ -39,7 +39,7 @@ pub async fn describe_cluster(
 /// As [`describe_cluster`].
 pub async fn upstream_hosts(server: &SshHost, connect: &ConnectArgs) -> Result<RemoteHosts> {
     let cluster = describe_cluster(server, None, connect).await?;
-    let config = generate_config(server, NO_VIP.parse()?, &cluster);
+    let config = generate_config(server, &ApiAddress::Vip(NO_VIP.parse()?), &cluster);
     load_text(&config.text, connect)
 }
 

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{InvalidInput, TcpPort};
+use crate::InvalidInput;
 
 /// The floating address of the cluster's API, with or without a prefix length.
 ///
@@ -33,17 +33,13 @@ impl Vip {
         self.prefix
     }
 
-    /// The address as it stands in a URL: IPv6 in brackets.
-    fn url_host(&self) -> String {
-        match self.addr {
-            IpAddr::V4(a) => a.to_string(),
-            IpAddr::V6(a) => format!("[{a}]"),
+    /// Returns the VIP without a prefix length.
+    #[must_use]
+    pub fn without_prefix(self) -> Self {
+        Self {
+            prefix: None,
+            ..self
         }
-    }
-
-    /// URL of the API, reached through the VIP.
-    pub fn api_url(&self, port: TcpPort) -> String {
-        format!("https://{}:{port}", self.url_host())
     }
 
     /// Puts the VIP into the subnet of `own`, an address of the interface, and answers the address
@@ -129,20 +125,25 @@ impl FromStr for Vip {
                 }
             },
         };
-        let why = match addr {
-            _ if addr.is_unspecified() => "must not be the unspecified address",
-            _ if addr.is_loopback() => "must not be a loopback address",
-            _ if addr.is_multicast() => "must not be a multicast address",
-            IpAddr::V4(a) if a == Ipv4Addr::BROADCAST => "must not be the broadcast address",
-            IpAddr::V4(a) if a.is_link_local() => "must not be a link-local address",
-            IpAddr::V6(a) if a.is_unicast_link_local() => "must not be a link-local address",
-            IpAddr::V6(a) if a.to_ipv4_mapped().is_some() => {
-                "must be a plain IPv4 address, not an IPv4-mapped IPv6 address"
-            }
-            _ => return Ok(Self { addr, prefix }),
-        };
-        Err(bad(why))
+        check_unicast(addr).map_err(bad)?;
+        Ok(Self { addr, prefix })
     }
+}
+
+/// Checks that other hosts can connect to `addr`. The error is the violated rule.
+pub(crate) fn check_unicast(addr: IpAddr) -> Result<(), &'static str> {
+    Err(match addr {
+        _ if addr.is_unspecified() => "must not be the unspecified address",
+        _ if addr.is_loopback() => "must not be a loopback address",
+        _ if addr.is_multicast() => "must not be a multicast address",
+        IpAddr::V4(a) if a == Ipv4Addr::BROADCAST => "must not be the broadcast address",
+        IpAddr::V4(a) if a.is_link_local() => "must not be a link-local address",
+        IpAddr::V6(a) if a.is_unicast_link_local() => "must not be a link-local address",
+        IpAddr::V6(a) if a.to_ipv4_mapped().is_some() => {
+            "must be a plain IPv4 address, not an IPv4-mapped IPv6 address"
+        }
+        _ => return Ok(()),
+    })
 }
 
 impl TryFrom<String> for Vip {
@@ -234,13 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn stands_in_a_url() {
-        assert_eq!(vip("fd00::10/64").url_host(), "[fd00::10]");
-        assert_eq!(vip("10.0.0.10/24").url_host(), "10.0.0.10");
-        assert_eq!(
-            vip("fd00::10/64").api_url(TcpPort::API),
-            "https://[fd00::10]:9443"
-        );
+    fn the_prefix_length_can_be_removed() {
+        assert_eq!(vip("10.0.0.10/24").without_prefix(), vip("10.0.0.10"));
     }
 
     proptest::proptest! {

@@ -18,7 +18,9 @@ pub enum PreflightCheck {
     Systemd,
     Hostname,
     DefaultRoute,
+    NetworkOverlap,
     Memory,
+    MemoryCgroup,
     Disk,
     Clock,
     Selinux,
@@ -36,7 +38,9 @@ pub enum PreflightCheck {
     ClusterSettings,
     Cluster,
     ClockOffset,
+    BootSettings,
     Firewall,
+    SourceAddress,
     Keepalived,
     KeepalivedConfig,
     Vip,
@@ -46,12 +50,14 @@ pub enum PreflightCheck {
 
 impl PreflightCheck {
     /// All, as they are reported.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 32] = [
         Self::Root,
         Self::Systemd,
         Self::Hostname,
         Self::DefaultRoute,
+        Self::NetworkOverlap,
         Self::Memory,
+        Self::MemoryCgroup,
         Self::Disk,
         Self::Clock,
         Self::Selinux,
@@ -69,7 +75,9 @@ impl PreflightCheck {
         Self::ClusterSettings,
         Self::Cluster,
         Self::ClockOffset,
+        Self::BootSettings,
         Self::Firewall,
+        Self::SourceAddress,
         Self::Keepalived,
         Self::KeepalivedConfig,
         Self::Vip,
@@ -84,7 +92,9 @@ impl PreflightCheck {
             Self::Systemd => "systemd",
             Self::Hostname => "hostname",
             Self::DefaultRoute => "default-route",
+            Self::NetworkOverlap => "network-overlap",
             Self::Memory => "memory",
+            Self::MemoryCgroup => "memory-cgroup",
             Self::Disk => "disk",
             Self::Clock => "clock",
             Self::Selinux => "selinux",
@@ -102,7 +112,9 @@ impl PreflightCheck {
             Self::ClusterSettings => "cluster-settings",
             Self::Cluster => "cluster",
             Self::ClockOffset => "clock-offset",
+            Self::BootSettings => "boot-settings",
             Self::Firewall => "firewall",
+            Self::SourceAddress => "source-address",
             Self::Keepalived => "keepalived",
             Self::KeepalivedConfig => "keepalived-config",
             Self::Vip => "vip",
@@ -125,9 +137,19 @@ impl PreflightCheck {
                 "Checks that the host has a default route, even on an air-gapped network",
                 "Fails",
             ),
+            Self::NetworkOverlap => (
+                "Checks that the pod and service networks do not overlap an address or a route of \
+                 the host",
+                "Refuses. Warns on a host that has already joined",
+            ),
             Self::Memory => (
                 "Checks that the host has enough memory",
                 "Fails below 480 MiB, warns below 1900 MiB",
+            ),
+            Self::MemoryCgroup => (
+                "Checks that the kernel has enabled the memory cgroup controller, which Raspberry \
+                 Pi OS disables by default",
+                "Fails",
             ),
             Self::Disk => (
                 "Checks that `/var/lib` has enough free disk space",
@@ -139,8 +161,8 @@ impl PreflightCheck {
                 "Warns",
             ),
             Self::Selinux => (
-                "Checks that the k3s SELinux policy is installed if SELinux is enforcing",
-                "Warns",
+                "Checks that the k3s SELinux policy is installed if SELinux is enabled",
+                "Fails if SELinux is enforcing now or after the next boot. Otherwise warns",
             ),
             Self::ExistingK3s => (
                 "Checks that no other tool has installed k3s or Kubernetes",
@@ -172,7 +194,7 @@ impl PreflightCheck {
             ),
             Self::Ports => (
                 "Checks that no process other than k3s listens on the API port or on ports 2379, \
-                 2380 and 10250",
+                 2380 and 10250. With an endpoint, also checks the health port 9440",
                 "Refuses and names the listening process",
             ),
             Self::Fsync => (
@@ -196,17 +218,30 @@ impl PreflightCheck {
             ),
             Self::Cluster => (
                 "Checks that a new node can reach the cluster, that the cluster CA matches the \
-                 hash in the token, and that the cluster accepts the token",
+                 hash in the token, and that the cluster accepts the token. A new server must \
+                 also reach etcd. The endpoint of a new cluster must not lead to another cluster",
                 "Fails",
             ),
             Self::ClockOffset => (
                 "Checks that the clock of a new node is within 5 seconds of the server's clock",
                 "Warns",
             ),
+            Self::BootSettings => (
+                "Checks that no other configuration file overrides the sysctls, kernel modules or \
+                 NetworkManager settings of smartup at the next boot",
+                "Warns",
+            ),
             Self::Firewall => (
-                "Checks that no firewall other than firewalld is active. Passes with \
-                 `--no-firewall` or `firewall: false`",
-                "Refuses",
+                "Checks that the firewall mode suits the host's firewall, and that \
+                 `firewall.allow` does not restrict the SSH, API or health port to nodes",
+                "Refuses such a restriction, and refuses the mode `firewalld` if another firewall \
+                 is active. Warns if you must open ports yourself",
+            ),
+            Self::SourceAddress => (
+                "Checks that the host connects to the other nodes from an address that the node \
+                 filter accepts. A host that cannot list the nodes checks only the route to the VIP",
+                "Fails and stops the run if the host has joined and would get the node filter. \
+                 Otherwise warns",
             ),
             Self::Keepalived => (
                 "Checks that keepalived, if installed, is version 2.0 or later. An image-based OS \

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AgeRecipient, ClusterSpec, ContainerRuntime, HostSpec, InterfaceName, K3sConfig, K3sSource,
-    Role, TcpPort, Vip,
+    AgeRecipient, AllowedPort, ApiAddress, ClusterSpec, Cni, ContainerRuntime, DnsName,
+    FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, TcpPort,
 };
 
 /// Options of a host that reach its setup as they were given. None of them is a secret.
@@ -21,11 +21,13 @@ pub struct HostOptions {
     pub witness: bool,
     /// True if k3s as its own installer has left it is taken over.
     pub adopts: bool,
-    /// The floating address.
-    pub vip: Vip,
+    /// The VIP or the endpoint.
+    pub api: ApiAddress,
+    /// A DNS name of the VIP, for the API certificate and for kubeconfigs.
+    pub dns_name: Option<DnsName>,
     /// The API's port; None = as before, or the default.
     pub port: Option<TcpPort>,
-    /// Interface of the VIP and the pod network; None = the one whose subnet holds the VIP.
+    /// The interface of the node and of the VIP. If `None`, the host selects the interface.
     pub interface: Option<InterfaceName>,
     /// The node's own address; None = as before, or the interface's.
     pub node_ip: Option<IpAddr>,
@@ -33,9 +35,12 @@ pub struct HostOptions {
     pub runtime: Option<ContainerRuntime>,
     /// Source of the k3s binary.
     pub k3s: K3sSource,
-    /// True if smartup manages the firewall. `None` selects the default, which is true except on an
-    /// adopted host.
-    pub firewall: Option<bool>,
+    /// The firewall mode. `None` keeps the previous mode, or selects `auto` on a new host.
+    pub firewall: Option<FirewallMode>,
+    /// Additional ports to open.
+    pub firewall_allow: Vec<AllowedPort>,
+    /// The CNI plugin that the manifests of the cluster or the join token name.
+    pub cni: Option<Cni>,
     /// The user's k3s settings.
     pub k3s_config: K3sConfig,
     /// True if a new cluster encrypts Secrets in etcd; None = as k3s's flags say it, or yes. A host
@@ -48,40 +53,52 @@ pub struct HostOptions {
 
 impl HostOptions {
     /// Options of a host of which nothing more is said.
-    pub fn new(role: Role, vip: Vip) -> Self {
+    pub fn new(role: Role, api: ApiAddress) -> Self {
         Self {
             role,
             witness: false,
             adopts: false,
-            vip,
+            api,
+            dns_name: None,
             port: None,
             interface: None,
             node_ip: None,
             runtime: None,
             k3s: K3sSource::Host,
             firewall: None,
+            firewall_allow: Vec::new(),
+            cni: None,
             k3s_config: K3sConfig::default(),
             secrets_encryption: None,
             snapshot_recipients: Vec::new(),
         }
     }
 
-    /// Options that cluster.yaml gives one of its hosts.
+    /// Returns the options that cluster.yaml specifies for a host. `cni` is `None`, because this
+    /// crate does not read the manifests.
     pub fn from_spec(cluster: &ClusterSpec, host: &HostSpec) -> Self {
         Self {
             role: host.role,
             witness: host.witness,
             adopts: false,
-            vip: cluster.vip,
+            api: cluster.api.clone(),
+            dns_name: cluster.dns_name.clone(),
             port: cluster.port,
             interface: host.interface.clone(),
             node_ip: host.node_ip,
             runtime: host.runtime,
             k3s: host.k3s.clone(),
-            firewall: host.firewall,
+            firewall: Some(host.firewall.mode),
+            firewall_allow: host.firewall.allow.clone(),
+            cni: None,
             k3s_config: host.k3s_config.clone(),
             secrets_encryption: cluster.secrets_encryption,
             snapshot_recipients: cluster.snapshot_recipients.clone(),
         }
+    }
+
+    /// Returns true for a server that runs the API of a cluster with a VIP.
+    pub fn runs_keepalived(&self) -> bool {
+        self.role == Role::Server && !self.witness && self.api.vip().is_some()
     }
 }

@@ -168,7 +168,7 @@ pub fn unsupported(key: &str, value: &str) -> Option<&'static str> {
             "smartup requires the supervisor and the Kubernetes API to share one port"
         }
         "bind-address" if !value.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
-            "k3s must listen on all addresses (0.0.0.0 or ::) to serve the VIP"
+            "k3s must listen on all addresses (0.0.0.0 or ::) to serve the VIP or the endpoint"
         }
         "config" if value.starts_with("http://") || value.starts_with("https://") => {
             "smartup requires the k3s config to be a local file"

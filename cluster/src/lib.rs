@@ -2,9 +2,11 @@
 
 mod address;
 mod age_recipient;
+mod api_address;
 mod check;
 mod etcd_timing;
 pub mod file;
+mod firewall;
 mod host_options;
 mod image_archive;
 mod k3s;
@@ -17,6 +19,7 @@ mod node_attributes;
 mod node_service;
 mod payload;
 mod plural;
+mod ports;
 mod role;
 mod secret;
 mod shorten_list;
@@ -28,9 +31,11 @@ mod vrrp;
 
 pub use address::{Subnet, Vip};
 pub use age_recipient::AgeRecipient;
+pub use api_address::{ApiAddress, ApiHost, DnsName, Endpoint, HEALTH_PORT};
 pub use check::PreflightCheck;
 pub use etcd_timing::{EtcdTiming, ServerLatency};
 pub use file::{ClusterSpec, HostSpec, RegistriesConfig};
+pub use firewall::{AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings};
 pub use host_options::HostOptions;
 pub use image_archive::ImageArchive;
 pub use k3s::{K3sArg, K3sMirror, K3sVersion};
@@ -45,6 +50,7 @@ pub use payload::{
     SecretText, addon_name, check_manifest, check_variable,
 };
 pub use plural::pluralize;
+pub use ports::{PortProtocol, PortRange, PortSpec};
 pub use role::{ContainerRuntime, RequestedRole, Role};
 pub use secret::{AuthPass, JoinToken};
 pub use shorten_list::shorten_list;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{InvalidInput, Vip};
+use crate::{ApiAddress, InvalidInput};
 
 macro_rules! string_serde {
     ($t:ty) => {
@@ -166,11 +166,7 @@ impl FromStr for NodeName {
                 "must be unique in the cluster, because the hostname becomes the node name",
             ));
         }
-        if name.len() > 253
-            || !name
-                .split('.')
-                .all(|label| label.len() <= 63 && is_dns_label(label))
-        {
+        if !is_dns_subdomain(&name) {
             return Err(InvalidInput::new(
                 "hostname",
                 s,
@@ -180,6 +176,14 @@ impl FromStr for NodeName {
         }
         Ok(Self(name))
     }
+}
+
+/// Returns true if `name` is a lowercase DNS name without a final dot (RFC 1123).
+pub(crate) fn is_dns_subdomain(name: &str) -> bool {
+    name.len() <= 253
+        && name
+            .split('.')
+            .all(|label| label.len() <= 63 && is_dns_label(label))
 }
 
 /// True if it has the form of a part of a DNS name, in lower case; of whatever length.
@@ -199,11 +203,13 @@ string_serde!(NodeName);
 pub struct ClusterName(String);
 
 impl ClusterName {
-    /// Returns the name for a generated config. Clusters on one network have different VIPs, so
-    /// their names differ too.
-    pub fn for_vip(vip: Vip) -> Self {
-        let address = vip.addr().to_string().replace(['.', ':'], "-");
-        Self(format!("cluster-{}", address.trim_end_matches('-')))
+    /// Returns the name for a generated config: `cluster-` and the host of `api`, truncated to 63
+    /// characters.
+    pub fn for_api(api: &ApiAddress) -> Self {
+        let mut name = format!("cluster-{}", api.host()).replace(['.', ':'], "-");
+        // Hosts consist of ASCII characters, so every index is a character boundary.
+        name.truncate(63);
+        Self(name.trim_end_matches('-').to_owned())
     }
 
     /// Returns the name.
@@ -285,6 +291,16 @@ mod tests {
         for bad in ["0", "65536", "-1", "", "x"] {
             assert!(bad.parse::<TcpPort>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_long_endpoint_gives_a_valid_cluster_name() {
+        let label = "a".repeat(54);
+        let api = ApiAddress::Endpoint(format!("{label}.example.org:6443").parse().unwrap());
+        assert_eq!(
+            format!("cluster-{label}").parse(),
+            Ok(ClusterName::for_api(&api))
+        );
     }
 
     #[test]

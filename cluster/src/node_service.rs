@@ -10,6 +10,6 @@ pub enum NodeService {
     Wireguard,
     /// Images from each other (`--embedded-registry`).
     EmbeddedRegistry,
-    /// A CNI plugin other than flannel (`flannel-backend: none`). smartup does not know its ports.
+    /// A CNI plugin other than flannel (`flannel-backend: none`). See [`Cni`](crate::Cni).
     ExternalCni,
 }

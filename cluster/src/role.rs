@@ -12,7 +12,7 @@ use crate::InvalidInput;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Runs the control plane and etcd, and may hold the VIP.
+    /// Runs the control plane and etcd.
     Server,
     /// Runs pods only.
     Agent,

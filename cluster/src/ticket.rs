@@ -7,16 +7,22 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AdvertInterval, AuthPass, EtcdTiming, InvalidInput, JoinToken, K3sVersion, Role, RouterId,
-    TcpPort, Vip, VrrpSettings, VrrpVersion,
+    AdvertInterval, ApiAddress, AuthPass, Cni, DnsName, EtcdTiming, InvalidInput, JoinToken,
+    K3sVersion, Role, RouterId, TcpPort, VrrpSettings, VrrpVersion,
 };
 
 /// Everything a host must know to join, on one line. A secret, since it holds the token: a server's
 /// for as long as the cluster has that token, an agent's for a day.
 #[derive(Debug, Clone)]
 pub struct JoinTicket {
-    /// The floating address, with the prefix it has on the servers.
-    pub vip: Vip,
+    /// The role with which a host can join.
+    pub role: Role,
+    /// The endpoint, or the VIP with the prefix length that the servers use.
+    pub api: ApiAddress,
+    /// A DNS name of the VIP, for the API certificate and for kubeconfigs.
+    pub dns_name: Option<DnsName>,
+    /// The CNI plugin whose ports the host must open.
+    pub cni: Option<Cni>,
     /// The API's port.
     pub port: TcpPort,
     /// The token of the role, in the long form that pins the CA.
@@ -24,7 +30,7 @@ pub struct JoinTicket {
     /// The agents' secret, for another server; None where the cluster has one secret for all, or it
     /// is not known.
     pub agent_token: Option<JoinToken>,
-    /// VRRP settings of the servers; a ticket with them is a server's, one without them an agent's.
+    /// The VRRP settings of the servers. `None` for an agent node, and with an endpoint.
     pub vrrp: Option<VrrpSettings>,
     /// The timing of the servers' etcd, for another server; None = k3s's own.
     pub etcd: Option<EtcdTiming>,
@@ -38,7 +44,12 @@ const PREFIX: &str = "smartup1.";
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TicketWire {
-    vip: Vip,
+    role: Role,
+    api: ApiAddress,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    dns_name: Option<DnsName>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cni: Option<Cni>,
     port: TcpPort,
     token: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,22 +74,16 @@ struct TicketVrrp {
 }
 
 impl JoinTicket {
-    /// The role it is for.
-    pub fn role(&self) -> Role {
-        if self.vrrp.is_some() {
-            Role::Server
-        } else {
-            Role::Agent
-        }
-    }
-
     /// The line itself.
     ///
     /// # Errors
     /// None in practice: every part of it can be written as JSON.
     pub fn expose(&self) -> Result<String, InvalidInput> {
         let wire = TicketWire {
-            vip: self.vip,
+            role: self.role,
+            api: self.api.clone(),
+            dns_name: self.dns_name.clone(),
+            cni: self.cni,
             port: self.port,
             token: self.token.expose().to_owned(),
             agent_token: self.agent_token.as_ref().map(|t| t.expose().to_owned()),
@@ -133,7 +138,10 @@ impl JoinTicket {
             }),
         };
         Ok(Self {
-            vip: wire.vip,
+            role: wire.role,
+            api: wire.api,
+            dns_name: wire.dns_name,
+            cni: wire.cni,
             port: wire.port,
             token: JoinToken::parse(&wire.token)?,
             agent_token: wire.agent_token.map(|t| JoinToken::parse(&t)).transpose()?,
@@ -154,7 +162,10 @@ mod tests {
         )
         .unwrap();
         JoinTicket {
-            vip: "10.0.0.10/24".parse().unwrap(),
+            role: vrrp.as_ref().map_or(Role::Agent, |_| Role::Server),
+            api: ApiAddress::Vip("10.0.0.10/24".parse().unwrap()),
+            dns_name: Some("k8s.example.org".parse().unwrap()),
+            cni: Some(Cni::Cilium),
             port: TcpPort::API,
             token,
             agent_token: Some(JoinToken::parse("agents").unwrap()),
@@ -175,14 +186,29 @@ mod tests {
         .unwrap();
         let line = ticket(Some(vrrp)).expose().unwrap();
         let t = JoinTicket::parse(&format!("{line}\n")).unwrap();
-        assert_eq!(t.role(), Role::Server);
+        assert_eq!(t.role, Role::Server);
+        assert_eq!(t.dns_name, ticket(None).dns_name);
+        assert_eq!(t.cni, Some(Cni::Cilium));
         assert_eq!(t.expose().unwrap(), line);
         assert_eq!(
             JoinTicket::parse(&ticket(None).expose().unwrap())
                 .unwrap()
-                .role(),
+                .role,
             Role::Agent
         );
+    }
+
+    #[test]
+    fn a_server_of_a_cluster_with_an_endpoint_needs_no_vrrp_settings() {
+        let sent = JoinTicket {
+            role: Role::Server,
+            api: ApiAddress::Endpoint("lb.example.org:6443".parse().unwrap()),
+            dns_name: None,
+            ..ticket(None)
+        };
+        let received = JoinTicket::parse(&sent.expose().unwrap()).unwrap();
+        assert_eq!((received.role, received.api), (Role::Server, sent.api));
+        assert!(received.vrrp.is_none());
     }
 
     #[test]

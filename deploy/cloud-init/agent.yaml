@@ -10,6 +10,4 @@ runcmd:
     curl --fail --location --retry 5 --output /root/smartup.tar.gz TARBALL_URL
     echo 'TARBALL_SHA256  /root/smartup.tar.gz' | sha256sum --check
     tar -xf /root/smartup.tar.gz -C /usr/local/bin --strip-components 1 --wildcards --no-wildcards-match-slash '*/smartup'
-    # firewalld conflicts with cloud-init on Debian 13, so smartup configures firewalld only if the image includes it.
-    command -v firewall-cmd > /dev/null || firewall=--no-firewall
-    smartup join --role agent --join-token-file /run/agent.token $firewall --k3s-version v1.36.3+k3s1
+    smartup join --role agent --join-token-file /run/agent.token --k3s-version v1.36.3+k3s1

@@ -9,6 +9,16 @@ use tokio::process::Command;
 
 use crate::{Context as _, Error, OutputTail, Result};
 
+/// The environment variable that contains the sudo password for SSH hosts.
+pub const SUDO_PASSWORD_VARIABLE: &str = "SMARTUP_SUDO_PASSWORD";
+
+/// Returns a command for `program` that does not inherit [`SUDO_PASSWORD_VARIABLE`].
+pub fn child_command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env_remove(SUDO_PASSWORD_VARIABLE);
+    command
+}
+
 /// Exit code and output of a command.
 #[derive(Debug, Clone)]
 pub struct CommandOutput {
@@ -85,7 +95,7 @@ async fn run<A: AsRef<OsStr>>(
     timeout: Duration,
     limit: usize,
 ) -> Result<(Option<i32>, [OutputTail; 2])> {
-    let mut child = Command::new(binary)
+    let mut child = child_command(binary)
         .args(args)
         .env("LC_ALL", "C.UTF-8")
         .env("DEBIAN_FRONTEND", "noninteractive")
@@ -132,6 +142,13 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
+
+    #[test]
+    fn a_child_does_not_inherit_the_sudo_password() {
+        let command = child_command("git");
+        let changes: Vec<_> = command.as_std().get_envs().collect();
+        assert_eq!(changes, [(OsStr::new(SUDO_PASSWORD_VARIABLE), None)]);
+    }
 
     #[tokio::test]
     async fn a_hook_may_say_more_than_is_kept() {

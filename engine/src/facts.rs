@@ -4,10 +4,11 @@ use std::fs;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{InterfaceName, NodeName, Subnet, Vip};
+use cluster::{InterfaceName, NodeName, Subnet};
 use serde::Deserialize;
 
-use crate::{Context as _, Error, HostOption, PackageInstaller, Result, run_command};
+use crate::routes::{Family, Route, default_interface, parse_routes};
+use crate::{Context as _, Error, PackageInstaller, Result, run_command};
 
 /// SELinux's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,17 +36,6 @@ pub struct NetworkLink {
     pub addrs: Vec<Subnet>,
 }
 
-impl NetworkLink {
-    /// Own address in the VIP's subnet: `node_ip`, or the first one; never the VIP itself.
-    fn address_beside_vip(&self, vip: Vip, node_ip: Option<IpAddr>) -> Option<Subnet> {
-        self.addrs
-            .iter()
-            .filter(|a| a.addr() != vip.addr() && a.trunc().contains(&vip.addr()))
-            .find(|a| node_ip.is_none_or(|n| n == a.addr()))
-            .copied()
-    }
-}
-
 /// Facts about a host: interfaces, routes, memory, SELinux.
 #[derive(Debug, Clone)]
 pub struct HostFacts {
@@ -55,6 +45,8 @@ pub struct HostFacts {
     pub links: Vec<NetworkLink>,
     /// The interface of the default route of IPv4, then of IPv6.
     pub default_routes: [Option<InterfaceName>; 2],
+    /// The unicast routes of the main routing table, for IPv4 and IPv6.
+    pub routes: Vec<Route>,
     /// Memory in bytes.
     pub memory: u64,
     /// SELinux's state.
@@ -67,22 +59,6 @@ pub struct HostFacts {
     pub systemd: bool,
 }
 
-/// Kinds that carry tunnels, as `ip -d link` names them.
-const TUNNELS: [&str; 12] = [
-    "vxlan",
-    "tun",
-    "wireguard",
-    "ipip",
-    "sit",
-    "gre",
-    "gretap",
-    "ip6tnl",
-    "vti",
-    "dummy",
-    "geneve",
-    "ip6gre",
-];
-
 impl HostFacts {
     /// Looks at the host. Changes nothing.
     ///
@@ -90,8 +66,8 @@ impl HostFacts {
     /// When `ip` is missing or says what is not understood.
     pub async fn gather() -> Result<Self> {
         let links = parse_links(&run_ip(&["-j", "-d", "addr", "show"]).await?)?;
-        let route4 = parse_route(&run_ip(&["-j", "-4", "route", "show", "default"]).await?)?;
-        let route6 = parse_route(&run_ip(&["-j", "-6", "route", "show", "default"]).await?)?;
+        let ipv4 = parse_routes(&run_ip(&["-j", "-4", "route", "show"]).await?, Family::V4)?;
+        let ipv6 = parse_routes(&run_ip(&["-j", "-6", "route", "show"]).await?, Family::V6)?;
         let selinux = match fs::read_to_string("/sys/fs/selinux/enforce")
             .as_deref()
             .map(str::trim)
@@ -107,7 +83,8 @@ impl HostFacts {
                 .to_string_lossy()
                 .into_owned(),
             links,
-            default_routes: [route4, route6],
+            default_routes: [default_interface(&ipv4), default_interface(&ipv6)],
+            routes: [ipv4, ipv6].concat(),
             memory: info.totalram.saturating_mul(u64::from(info.mem_unit)),
             selinux,
             manager: PackageInstaller::detect(),
@@ -139,128 +116,17 @@ impl HostFacts {
         self.default_routes[usize::from(like.is_ipv6())].is_some()
     }
 
-    /// The interface that the VIP belongs on and this node's own address there.
-    ///
-    /// Without `wanted`, it is the one whose subnet holds the VIP, never one of containers or a
-    /// tunnel. The node's own address is `node_ip`, or the first one in the VIP's subnet; never the
-    /// VIP itself.
-    ///
-    /// # Errors
-    /// Invalid when there is none, or more than one, or what was asked for is not there.
-    pub fn place_vip(
-        &self,
-        vip: Vip,
-        wanted: Option<&InterfaceName>,
-        node_ip: Option<IpAddr>,
-    ) -> Result<(InterfaceName, Subnet)> {
-        let hosts: Vec<&NetworkLink> = self
-            .links
-            .iter()
-            .filter(|l| !is_container_or_tunnel(l))
-            .collect();
-        if let Some(n) = node_ip
-            && n == vip.addr()
-        {
-            return Err(Error::invalid(format!(
-                "{} is the VIP, but a node needs its own IP address",
-                HostOption::NodeIp.with_value(&n.to_string())
-            )));
-        }
-        if let Some(n) = node_ip
-            && !self.has_address(n)
-        {
-            return Err(Error::invalid(format!(
-                "{} is not an IP address of this host",
-                HostOption::NodeIp.with_value(&n.to_string())
-            ))
-            .hint(self.overview()));
-        }
-        let found: Vec<(&NetworkLink, Subnet)> = match wanted {
-            Some(name) => {
-                let link = self.links.iter().find(|l| &l.name == name).ok_or_else(|| {
-                    Error::invalid(format!("interface {name} not found on this host"))
-                        .hint(self.overview())
-                })?;
-                link.address_beside_vip(vip, node_ip)
-                    .map(|a| (link, a))
-                    .into_iter()
-                    .collect()
-            }
-            None => hosts
-                .iter()
-                .filter_map(|l| l.address_beside_vip(vip, node_ip).map(|a| (*l, a)))
-                .collect(),
-        };
-        match found.as_slice() {
-            [(link, own)] => {
-                vip.place_in_subnet(own)?;
-                Ok((link.name.clone(), *own))
-            }
-            [] => {
-                // the VIP may be the only address of its subnet, or the node's own
-                if let Some(own) = hosts
-                    .iter()
-                    .flat_map(|l| &l.addrs)
-                    .find(|a| a.addr() == vip.addr() && a.prefix_len() < a.max_prefix_len())
-                {
-                    vip.place_in_subnet(own)?;
-                }
-                let what = match wanted {
-                    Some(name) => {
-                        format!(
-                            "the VIP {} is outside the subnets of interface {name}",
-                            vip.addr()
-                        )
-                    }
-                    None => format!("the VIP {} is outside the subnets of this host", vip.addr()),
-                };
-                Err(Error::invalid(what).hint(self.overview()))
-            }
-            more => {
-                let names: Vec<_> = more.iter().map(|(l, _)| l.name.to_string()).collect();
-                Err(Error::invalid(format!(
-                    "the VIP {} matches the subnets of multiple interfaces: {}",
-                    vip.addr(),
-                    names.join(", ")
-                ))
-                .hint(format!(
-                    "select an interface with {}",
-                    HostOption::Interface
-                )))
-            }
-        }
+    /// Returns true if `interface` can reach `address` on the layer 2 network, without a router or
+    /// a tunnel. ARP and VRRP probes work only for such an address.
+    pub fn is_on_link(&self, interface: &InterfaceName, address: IpAddr) -> bool {
+        self.link(interface).is_some_and(|link| {
+            link.mac.is_some() && link.addrs.iter().any(|own| own.contains(&address))
+        })
     }
 
-    fn overview(&self) -> String {
-        let all: Vec<String> = self
-            .links
-            .iter()
-            .filter(|l| !is_container_or_tunnel(l) && !l.addrs.is_empty())
-            .map(|l| {
-                format!(
-                    "{} {}",
-                    l.name,
-                    l.addrs
-                        .iter()
-                        .map(ToString::to_string)
-                        .collect::<Vec<_>>()
-                        .join(" ")
-                )
-            })
-            .collect();
-        if all.is_empty() {
-            "assign an IP address to a network interface of this host".into()
-        } else {
-            format!(
-                "use settings that match one of the network interfaces of this host: {}",
-                all.join(", ")
-            )
-        }
+    pub(crate) fn link(&self, name: &InterfaceName) -> Option<&NetworkLink> {
+        self.links.iter().find(|link| link.name == *name)
     }
-}
-
-fn is_container_or_tunnel(link: &NetworkLink) -> bool {
-    link.name.is_container_or_tunnel() || link.kind.as_deref().is_some_and(|k| TUNNELS.contains(&k))
 }
 
 async fn run_ip(args: &[&str]) -> Result<String> {
@@ -335,24 +201,8 @@ fn parse_mac(text: &str) -> Option<[u8; 6]> {
     bytes.try_into().ok()
 }
 
-pub(crate) fn parse_route(json: &str) -> Result<Option<InterfaceName>> {
-    #[derive(Deserialize)]
-    struct RawRoute {
-        dev: Option<String>,
-    }
-    if json.trim().is_empty() {
-        return Ok(None);
-    }
-    let routes: Vec<RawRoute> =
-        serde_json::from_str(json).context("cannot parse the output of `ip -j route`")?;
-    Ok(routes
-        .into_iter()
-        .find_map(|r| r.dev)
-        .and_then(|d| d.parse().ok()))
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// `ip -j -d addr show` of a node with the VIP, flannel and a docker bridge; shortened to what
@@ -363,11 +213,12 @@ mod tests {
       {"ifname":"docker0","flags":[],"linkinfo":{"info_kind":"bridge"},"addr_info":[{"local":"172.17.0.1","prefixlen":16,"scope":"global"}]},
       {"ifname":"ovpn","flags":["UP"],"linkinfo":{"info_kind":"tun"},"addr_info":[{"local":"10.8.0.2","prefixlen":24,"scope":"global"}]}]"#;
 
-    fn facts() -> HostFacts {
+    pub(crate) fn facts() -> HostFacts {
         HostFacts {
             hostname: "h1".into(),
             links: parse_links(ADDR).unwrap(),
             default_routes: [None, None],
+            routes: Vec::new(),
             memory: 0,
             selinux: SeLinux::Disabled,
             manager: None,
@@ -376,96 +227,33 @@ mod tests {
         }
     }
 
-    fn place(vip: &str, wanted: Option<&str>, node_ip: Option<&str>) -> Result<String, String> {
-        let wanted = wanted.map(|w| w.parse().unwrap());
-        facts()
-            .place_vip(
-                vip.parse().unwrap(),
-                wanted.as_ref(),
-                node_ip.map(|n| n.parse().unwrap()),
-            )
-            .map(|(i, a)| format!("{i} {a}"))
-            .map_err(|e| e.what)
-    }
-
-    #[test]
-    fn finds_the_hosts_own_interface_and_address() {
-        assert_eq!(place("10.0.0.50", None, None).unwrap(), "eth0 10.0.0.11/24");
-        assert_eq!(place("fd00::50", None, None).unwrap(), "eth0 fd00::11/64");
-    }
-
-    #[test]
-    fn never_takes_the_vip_for_the_nodes_own_address() {
-        assert_eq!(
-            place("10.0.0.10", None, None).unwrap(),
-            "eth0 10.0.0.11/24",
-            "also on the second run, when the VIP is up"
-        );
-        assert!(
-            place("10.0.0.10", None, Some("10.0.0.10"))
-                .unwrap_err()
-                .contains("is the VIP")
-        );
-    }
-
-    #[test]
-    fn never_takes_a_container_or_tunnel_interface() {
-        for vip in ["172.17.0.5", "10.8.0.9"] {
-            assert!(
-                place(vip, None, None)
-                    .unwrap_err()
-                    .contains("outside the subnets"),
-                "{vip}"
-            );
-        }
-        assert_eq!(
-            place("10.8.0.9", Some("ovpn"), None).unwrap(),
-            "ovpn 10.8.0.2/24",
-            "unless it is named"
-        );
-    }
-
-    #[test]
-    fn says_what_is_wrong() {
-        for (vip, wanted, node_ip, what) in [
-            ("192.168.7.7", None, None, "outside the subnets"),
-            ("10.0.0.50", Some("eth9"), None, "interface eth9 not found"),
-            (
-                "10.0.0.50",
-                Some("docker0"),
-                None,
-                "outside the subnets of interface docker0",
-            ),
-            (
-                "10.0.0.50",
-                None,
-                Some("10.0.0.99"),
-                "not an IP address of this host",
-            ),
-            ("10.0.0.255", None, None, "broadcast"),
-        ] {
-            let e = place(vip, wanted, node_ip).unwrap_err();
-            assert!(e.contains(what), "{vip}: {e}");
+    /// Returns a host with one Ethernet interface for each name and address, and with the output
+    /// of `ip -j -4 route` as its routes.
+    pub(crate) fn host_with(addresses: &[(&str, &str)], routes: &str) -> HostFacts {
+        let links = addresses.iter().map(|(name, address)| NetworkLink {
+            name: name.parse().unwrap(),
+            kind: None,
+            mac: Some([2, 0, 0, 0, 0, 1]),
+            up: true,
+            addrs: vec![address.parse().unwrap()],
+        });
+        let routes = parse_routes(routes, Family::V4).unwrap();
+        HostFacts {
+            links: links.collect(),
+            default_routes: [default_interface(&routes), None],
+            routes,
+            ..facts()
         }
     }
 
     #[test]
-    fn the_only_address_cannot_float() {
-        let mut f = facts();
-        f.links[1].addrs = vec!["10.0.0.11/24".parse().unwrap()];
-        let e = f
-            .place_vip("10.0.0.11".parse().unwrap(), None, None)
-            .unwrap_err()
-            .what;
-        assert!(e.contains("own address"), "{e}");
-    }
-
-    #[test]
-    fn reads_routes() {
-        assert_eq!(parse_route("").unwrap(), None);
-        assert_eq!(parse_route("[]").unwrap(), None);
-        let r = parse_route(r#"[{"dst":"default","gateway":"10.0.0.1","dev":"eth0","flags":[]}]"#)
-            .unwrap();
-        assert_eq!(r.unwrap().as_str(), "eth0");
+    fn an_address_is_on_link_only_in_a_subnet_of_an_ethernet_interface() {
+        let on_link = |interface: &str, address: &str| {
+            facts().is_on_link(&interface.parse().unwrap(), address.parse().unwrap())
+        };
+        assert!(on_link("eth0", "10.0.0.50") && on_link("eth0", "fd00::50"));
+        assert!(!on_link("eth0", "10.0.1.50"));
+        assert!(!on_link("ovpn", "10.8.0.9"));
+        assert!(!on_link("eth9", "10.0.0.50"));
     }
 }

@@ -1,7 +1,14 @@
-//! Parsers of what `ip` prints, for the fuzz targets.
+//! Entry points for the fuzz targets.
 
-/// Reads interfaces and routes.
-pub fn read_network(json: &str) {
-    let _ = crate::facts::parse_links(json);
-    let _ = crate::facts::parse_route(json);
+use cluster::PortProtocol;
+
+use crate::routes::{Family, parse_routes};
+
+/// Parses the text as interfaces, as routes and as a socket table.
+pub fn read_network(text: &str) {
+    let _ = crate::facts::parse_links(text);
+    let _ = parse_routes(text, Family::V4);
+    let _ = parse_routes(text, Family::V6);
+    crate::listeners::parse_listeners(text, PortProtocol::Tcp);
+    crate::listeners::parse_listeners(text, PortProtocol::Udp);
 }

@@ -48,6 +48,10 @@ impl Syntax {
 /// `--node-ip`, or as a key followed by "in cluster.yaml".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostOption {
+    /// The load balancer or DNS name that replaces the VIP.
+    Endpoint,
+    /// The firewall mode.
+    Firewall,
     /// The preflight checks that may fail.
     Ignore,
     /// The interface of the VIP and the pod network.
@@ -60,8 +64,6 @@ pub enum HostOption {
     K3sPath,
     /// The k3s release to download.
     K3sVersion,
-    /// Disables the management of the firewall.
-    NoFirewall,
     /// The IP address of the node.
     NodeIp,
     /// The port of the API.
@@ -85,13 +87,14 @@ impl HostOption {
 
     fn render(self, syntax: Syntax, value: Option<&str>) -> String {
         let (flag, key) = match self {
+            Self::Endpoint => ("--endpoint", "endpoint"),
+            Self::Firewall => ("--firewall", "firewall"),
             Self::Ignore => ("--ignore", "ignore"),
             Self::Interface => ("--interface", "interface"),
             Self::K3sArg => ("--k3s-arg", "k3sArgs"),
             Self::K3sMirror => ("--k3s-mirror", "k3s.mirror"),
             Self::K3sPath => ("--k3s-binary", "k3s.path"),
             Self::K3sVersion => ("--k3s-version", "k3s.version"),
-            Self::NoFirewall => ("--no-firewall", "firewall: false"),
             Self::NodeIp => ("--node-ip", "nodeIp"),
             Self::Port => ("--port", "port"),
             Self::Runtime => ("--runtime", "runtime"),
@@ -129,11 +132,11 @@ mod tests {
 
     #[test]
     fn an_option_is_rendered_as_a_flag_or_as_a_key() {
-        use HostOption::{Ignore, Interface, K3sArg, K3sPath, NoFirewall, NodeIp, Runtime};
+        use HostOption::{Firewall, Ignore, Interface, K3sArg, K3sPath, NodeIp, Runtime};
         for (option, value, flag, key) in [
             (Interface, None, "--interface", "interface"),
             (NodeIp, None, "--node-ip", "nodeIp"),
-            (NoFirewall, None, "--no-firewall", "firewall: false"),
+            (Firewall, Some("none"), "--firewall none", "firewall: none"),
             (K3sPath, None, "--k3s-binary", "k3s.path"),
             (
                 K3sPath,

@@ -61,8 +61,8 @@ pub(crate) fn is_loaded(module: &str) -> bool {
     Path::new("/sys/module").join(&name).exists() || feature_present(&name) || is_built_in(&name)
 }
 
-/// True if the running kernel has this module built in; `name` is written with underscores.
-fn is_built_in(name: &str) -> bool {
+/// Returns true if a module is built into the running kernel. Write `name` with underscores.
+pub fn is_built_in(name: &str) -> bool {
     let release = rustix::system::uname()
         .release()
         .to_string_lossy()
@@ -137,6 +137,37 @@ impl Step for SysctlStep {
     }
 }
 
+/// Returns the value of a sysctl in the running kernel, or `None` if the sysctl cannot be read.
+pub fn read_sysctl(key: &str) -> Option<String> {
+    let value = fs::read_to_string(sysctl_path(key)).ok()?;
+    Some(value.trim().to_owned())
+}
+
+/// Exchanges dots and slashes, which converts between a sysctl key and its path below `/proc/sys`.
+/// For example, the interface `eth0.100` is written as `eth0/100` in a key (sysctl.d(5)).
+pub fn swap_sysctl_separators(name: &str) -> String {
+    name.chars()
+        .map(|c| match c {
+            '.' => '/',
+            '/' => '.',
+            other => other,
+        })
+        .collect()
+}
+
 pub(crate) fn sysctl_path(key: &str) -> PathBuf {
-    Path::new("/proc/sys").join(key.replace('.', "/"))
+    Path::new("/proc/sys").join(swap_sysctl_separators(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slash_in_a_key_is_a_dot_in_the_path() {
+        assert_eq!(
+            sysctl_path("net.ipv6.conf.eth0/100.accept_ra"),
+            Path::new("/proc/sys/net/ipv6/conf/eth0.100/accept_ra")
+        );
+    }
 }

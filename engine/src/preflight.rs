@@ -7,7 +7,7 @@ use std::path::Path;
 use cluster::PreflightCheck;
 use rustix::fs::statvfs;
 
-use crate::{Error, ErrorKind, Host, HostOption, SeLinux};
+use crate::{Error, ErrorKind, Host, HostOption, selinux};
 
 /// Result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -160,19 +160,33 @@ pub fn host_checks(
             )
         },
         check_memory(facts.memory),
+        check_memory_cgroup(has_memory_cgroup(Path::new("/sys/fs/cgroup"))),
     ];
     found.push(check_disk(Path::new("/var/lib")));
     found.push(check_clock());
-    if facts.selinux == SeLinux::Enforcing
-        && !Path::new("/usr/share/selinux/packages/k3s.pp").exists()
-    {
-        found.push(PreflightFinding::warn(
-            PreflightCheck::Selinux,
-            "SELinux is enforcing, but the k3s SELinux policy is not installed",
-            "install the k3s-selinux package",
-        ));
-    }
+    found.extend(selinux::check_policy(facts.selinux));
     found
+}
+
+/// Returns true if the memory controller is available in the cgroup file system at `root`. cgroup
+/// v2 lists its controllers in a file, and cgroup v1 mounts each controller on a directory.
+fn has_memory_cgroup(root: &Path) -> bool {
+    match fs::read_to_string(root.join("cgroup.controllers")) {
+        Ok(controllers) => controllers.split_whitespace().any(|name| name == "memory"),
+        Err(_) => root.join("memory").exists(),
+    }
+}
+
+/// k3s does not start without the memory controller, which Raspberry Pi OS disables by default.
+fn check_memory_cgroup(is_enabled: bool) -> PreflightFinding {
+    if is_enabled {
+        return PreflightFinding::ok(PreflightCheck::MemoryCgroup, "the memory cgroup is enabled");
+    }
+    let error = Error::failed("k3s requires the memory cgroup, which is disabled").hint(
+        "add `cgroup_enable=memory cgroup_memory=1` to the kernel command line, and reboot. On a \
+         Raspberry Pi, append both parameters to the line in /boot/firmware/cmdline.txt",
+    );
+    PreflightFinding::fail(PreflightCheck::MemoryCgroup, &error)
 }
 
 /// k3s asks for 512 MB on an agent and 2 GB on a server (k3s's requirements page); below the former
@@ -262,6 +276,22 @@ fn is_time_daemon_running() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_memory_cgroup_is_found_in_both_cgroup_versions() {
+        let verdict = |root: &Path| check_memory_cgroup(has_memory_cgroup(root)).verdict;
+        let v1 = tempfile::tempdir().unwrap();
+        assert_eq!(verdict(v1.path()), CheckVerdict::Fail);
+        fs::create_dir(v1.path().join("memory")).unwrap();
+        assert_eq!(verdict(v1.path()), CheckVerdict::Ok);
+
+        let v2 = tempfile::tempdir().unwrap();
+        let controllers = v2.path().join("cgroup.controllers");
+        fs::write(&controllers, "cpuset cpu io pids\n").unwrap();
+        assert_eq!(verdict(v2.path()), CheckVerdict::Fail);
+        fs::write(&controllers, "cpuset cpu io memory pids\n").unwrap();
+        assert_eq!(verdict(v2.path()), CheckVerdict::Ok);
+    }
 
     #[test]
     fn all_failures_are_in_one_report_and_can_be_ignored_by_name() {

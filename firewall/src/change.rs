@@ -1,6 +1,6 @@
 //! Changes to the firewall, as the journal has them.
 
-use engine::{Context as _, FileState, Result, UndoRecord};
+use engine::{Context as _, FileState, Host, Result, UndoRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::FirewallRule;
@@ -19,7 +19,26 @@ pub(crate) enum FirewallChange {
         /// Configuration where the rule was missing.
         runtime: bool,
         permanent: bool,
+        /// True if the rule came from `firewall.allow` or from a CNI plugin.
+        optional: bool,
+        /// See [`ChangeHistory::generation`].
+        generation: usize,
     },
+    /// A rule was added to ufw.
+    Ufw {
+        /// The arguments of `ufw`, separated by spaces.
+        command: String,
+        /// The rule that required the command.
+        rule: FirewallRule,
+        /// True if the rule came from `firewall.allow` or from a CNI plugin.
+        optional: bool,
+        /// See [`ChangeHistory::generation`].
+        generation: usize,
+    },
+    /// The rule of an earlier addition was removed, because the rule was no longer required.
+    Removed { addition: Box<FirewallChange> },
+    /// The node filter was installed.
+    NodeFilter,
     /// The unit was masked until ssh is let in.
     Mask,
     /// A zone's files are about to be written by firewalld.
@@ -44,6 +63,35 @@ impl FirewallChange {
             }
             _ => None,
         }
+    }
+}
+
+/// The firewall changes in the journal, oldest first.
+pub(crate) struct ChangeHistory(pub Vec<FirewallChange>);
+
+impl ChangeHistory {
+    pub fn of(host: &Host) -> Self {
+        let entries = host.journal.entries();
+        let changes = entries
+            .iter()
+            .filter_map(|entry| FirewallChange::from_record(&entry.undo));
+        Self(changes.collect())
+    }
+
+    /// Returns the number of removals. The journal drops duplicate entries, so an addition records
+    /// this number to differ from an earlier addition of the same rule.
+    pub fn generation(&self) -> usize {
+        self.0
+            .iter()
+            .filter(|change| matches!(change, FirewallChange::Removed { .. }))
+            .count()
+    }
+
+    /// True if smartup has already removed the rule that `change` added.
+    pub fn was_removed(&self, change: &FirewallChange) -> bool {
+        self.0.iter().any(
+            |other| matches!(other, FirewallChange::Removed { addition } if **addition == *change),
+        )
     }
 }
 

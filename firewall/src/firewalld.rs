@@ -4,16 +4,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::time::Duration;
 
-use engine::{Error, Host, HostOption, Result};
+use cluster::FirewallMode;
+use engine::{Error, Host, Result};
 use ipnet::IpNet;
 use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
 
+use crate::backend::mode_option;
+use crate::programs::{has_nft, list_table};
 use crate::settings::{ActiveZones, ServiceSettings, Services, ZoneSettings};
-use crate::{FirewallRule, RuleState};
+use crate::{FirewallRule, PortProtocol, PortRange, RuleState};
 
 /// firewalld's unit.
 pub(crate) const UNIT: &str = "firewalld.service";
+const CONFIG: &str = "/etc/firewalld/firewalld.conf";
 /// Zone of pods and services.
 pub(crate) const TRUSTED: &str = "trusted";
 /// An answer takes milliseconds; a change that must wait for a busy netfilter, a second or two.
@@ -170,6 +174,20 @@ impl<'a> Firewalld<'a> {
     /// put there.
     pub async fn daemon_state(&self) -> Result<String> {
         call_firewalld("cannot read the state of firewalld", self.main.state()).await
+    }
+
+    /// Returns the ports that one configuration of `zone` opens directly.
+    pub async fn open_ports(
+        &self,
+        zone: &str,
+        protocol: PortProtocol,
+        target: ConfigTarget,
+    ) -> Result<Vec<PortRange>> {
+        let state = self.read_zone(zone, None).await?;
+        Ok(match target {
+            ConfigTarget::Runtime => state.runtime.ports(protocol),
+            ConfigTarget::Permanent => state.permanent.ports(protocol),
+        })
     }
 
     async fn active_zones(&self) -> Result<ActiveZones> {
@@ -377,6 +395,25 @@ impl<'a> Firewalld<'a> {
     }
 }
 
+/// True if a running firewalld has lost its nftables table. firewalld 1.3 does not notice `nft
+/// flush ruleset`, and keeps reporting its rules.
+///
+/// Call this function after a D-Bus call, which returns only after firewalld has loaded its rules.
+pub(crate) async fn was_flushed() -> bool {
+    let config = std::fs::read_to_string(CONFIG).unwrap_or_default();
+    uses_nftables(&config) && has_nft() && matches!(list_table("firewalld").await, Ok(None))
+}
+
+/// True unless firewalld.conf(5) selects the iptables backend.
+fn uses_nftables(config: &str) -> bool {
+    !config
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .any(|(key, value)| {
+            key.trim() == "FirewallBackend" && value.trim().eq_ignore_ascii_case("iptables")
+        })
+}
+
 /// True if a rule belongs in `zone`: a network in the trusted one, any other in each of `zones`.
 fn belongs_in_zone(rule: &FirewallRule, zone: &str, zones: &BTreeSet<String>) -> bool {
     if rule.is_source() {
@@ -400,7 +437,7 @@ fn call_error(what: &str, error: &zbus::Error) -> Error {
             format!(
                 "upgrade firewalld to version 0.9 or later, or open the required ports manually \
                  and use {}",
-                HostOption::NoFirewall
+                mode_option(FirewallMode::None)
             )
         }
         _ if error_code(error) == Some("ACCESS_DENIED") => {
@@ -425,4 +462,19 @@ async fn call_firewalld<T>(what: &str, future: impl Future<Output = zbus::Result
     with_timeout(future)
         .await?
         .map_err(|e| call_error(what, &e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_nftables_backend_needs_a_table() {
+        for config in ["", "FirewallBackend=nftables", "#FirewallBackend=iptables"] {
+            assert!(uses_nftables(config), "{config}");
+        }
+        assert!(!uses_nftables(
+            "LogDenied=off\nFirewallBackend = iptables\n"
+        ));
+    }
 }

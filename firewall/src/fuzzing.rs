@@ -1,8 +1,10 @@
 //! Parsers of what firewalls and sshd print, for the fuzz targets.
 
-use crate::other_firewalls::{iptables_filters, nft_filters, ufw_enabled};
+use crate::other_firewalls::{iptables_filters, nft_filters};
 use crate::settings::parse_network;
 use crate::ssh::configured_ports;
+use crate::ufw::is_yes;
+use crate::ufw_command::AddedRules;
 use crate::zone_file::xml_tags;
 use crate::{FirewallRule, PortRange};
 
@@ -10,7 +12,8 @@ use crate::{FirewallRule, PortRange};
 pub fn read_output(text: &str) {
     nft_filters(text);
     iptables_filters(text);
-    ufw_enabled(text);
+    is_yes(text, "ENABLED");
+    AddedRules::parse(text);
     configured_ports(text);
     xml_tags(text.as_bytes());
     if let Ok(ports) = text.parse::<PortRange>() {

@@ -1,10 +1,13 @@
-//! firewalld on a host: what each role needs to be let in, over firewalld's own D-Bus interface.
+//! The host firewall (firewalld or ufw) and the node filter.
 //!
-//! [`FirewallRules`] says what a role needs; [`plan`] makes it so, at once and after a reload, and
-//! touches nothing that is right already; [`undo`] takes back exactly what was added; [`preflight`]
-//! finds firewalls that are not ours to change; [`state`] says what is let in now.
+//! [`FirewallRules`] lists the traffic that a host must accept. [`preflight`] checks the firewalls
+//! of the host, [`plan`] adds the missing rules, [`firewall_state`] reports the rules in force, and
+//! [`undo_change`] removes the added rules. The host firewall opens a port to every source, and the
+//! [`NodeFilter`] restricts the cluster-internal ports to nodes and pods.
 
+mod backend;
 mod change;
+mod closing_ports;
 mod firewalld;
 #[cfg(fuzzing)]
 pub mod fuzzing;
@@ -13,20 +16,24 @@ mod node_filter;
 mod offline;
 mod other_firewalls;
 mod preflight;
+mod programs;
 mod rule;
 mod settings;
 mod ssh;
+mod stale;
 mod state;
 mod steps;
+mod ufw;
+mod ufw_command;
 mod undo;
-mod vrrp;
 mod zone_file;
 
+pub use backend::Backend;
 pub use change::BY;
-pub use node_filter::NodeFilter;
+pub use cluster::{PortProtocol, PortRange};
+pub use node_filter::{NodeFilter, NodeFilterLoader};
 pub use preflight::preflight;
-pub use rule::{FirewallRule, FirewallRules, PortProtocol, PortRange};
-pub use state::{RuleState, firewall_state};
-pub use steps::{is_left_alone, plan};
+pub use rule::{FirewallRule, FirewallRules};
+pub use state::{FirewallState, RuleState, firewall_state};
+pub use steps::plan;
 pub use undo::undo_change;
-pub use vrrp::vrrp_plan;

@@ -1,97 +1,131 @@
-//! The packet filter that refuses everybody but nodes where only nodes have business: etcd, the
-//! kubelet, and the pods' network, whose packets nothing authenticates.
+//! The node filter: an nftables table that restricts cluster-internal ports to nodes and pods.
+//!
+//! The table is independent of the host firewall. A packet must pass both.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
 
-use engine::{Context as _, Error, FileStep, Result, replace_file, run_command};
+use async_trait::async_trait;
+use cluster::PortSpec;
+use engine::{
+    Context as _, FileStep, Host, PackageStep, ProbeResult, Result, Step, StepState, UndoneChange,
+    remove_file,
+};
 use ipnet::IpNet;
-use templates::firewall::{NodeFilterRules, NodeFilterUnit, SourceNetwork};
+use templates::firewall::{NodeFilterRules, NodeFilterUnit, RestrictedPorts, SourceNetwork};
 
-/// Program of nftables, where all distributions have it.
-const NFT: &str = "/usr/sbin/nft";
-/// Rules on their way into the kernel; thousands of nodes are too many for a command line.
-const RULES: &str = "/run/smartup-nodes.nft";
-const LIMIT: Duration = Duration::from_secs(10);
+use crate::change::{ChangeHistory, FirewallChange};
+use crate::programs::{NFT, has_nft, list_table, run_nft};
 
-/// Sources that may reach what is for nodes only.
+/// The last ruleset that nft accepted. The unit loads this file at boot.
+const SAVED_RULES: &str = "/var/lib/smartup/nodes.nft";
+/// A ruleset that nft has not accepted yet.
+const NEW_RULES: &str = "/var/lib/smartup/nodes.nft.new";
+
+/// The restricted ports, and the sources that can reach those ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFilter {
-    /// Addresses of the cluster's nodes.
+    /// The addresses of the cluster's nodes.
     pub nodes: BTreeSet<IpAddr>,
-    /// Networks of pods and services.
+    /// The pod and service networks.
     pub pods: Vec<IpNet>,
-    /// Networks in which servers are, and may reach etcd before they are nodes.
+    /// The sources that can reach only etcd. A server connects to etcd before its Node exists.
     pub servers: Vec<IpNet>,
-    /// True if the filter also restricts flannel's VXLAN port.
-    pub flannel: bool,
+    /// The ports that all other sources cannot reach.
+    pub ports: Vec<PortSpec>,
 }
 
 impl NodeFilter {
-    /// Table of nftables that holds the filter.
+    /// The name of the nftables table.
     pub(crate) const TABLE: &'static str = "smartup_nodes";
-    /// Name of the unit that keeps the filter right.
+    /// The unit that maintains the table.
     pub const UNIT: &'static str = "smartup-node-filter.service";
 
-    /// True if this host has nftables' program.
-    pub fn is_possible() -> bool {
-        Path::new(NFT).exists()
+    fn unit_file() -> String {
+        format!("/etc/systemd/system/{}", Self::UNIT)
     }
 
-    /// The step that writes the unit, which runs `program node-filter`.
+    /// True if the unit file exists.
+    pub(crate) fn is_installed() -> bool {
+        Path::new(&Self::unit_file()).exists()
+    }
+
+    /// Returns the step that installs `nft`. The step does not enable `nftables.service`.
+    pub fn package_step() -> PackageStep {
+        PackageStep {
+            package: "nftables",
+            program: "nft",
+            unit: None,
+        }
+    }
+
+    /// Returns the step that makes `reset` delete the table. The step must precede the unit's
+    /// steps, so that `reset` stops the unit first.
+    pub fn record_step() -> impl Step + 'static {
+        RecordStep
+    }
+
+    /// Returns the step that writes the unit. The unit runs `program node-filter`, and starts
+    /// before `k3s_unit`.
     ///
     /// # Errors
-    /// None in practice.
-    pub fn unit_step(program: &str) -> Result<FileStep> {
+    /// Fails if the template cannot be rendered.
+    pub fn unit_step(program: &str, k3s_unit: &str) -> Result<FileStep> {
         let unit = NodeFilterUnit {
             program,
             nft: NFT,
-            table: Self::TABLE,
+            saved_rules: SAVED_RULES,
+            k3s_unit,
         };
         let text = unit.render()?;
-        Ok(FileStep::new(format!("/etc/systemd/system/{}", Self::UNIT), text).read_by(Self::UNIT))
+        Ok(FileStep::new(Self::unit_file(), text).read_by(Self::UNIT))
     }
 
-    /// Puts the filter into the kernel, in the place of an older one.
+    /// Returns the step that waits until the unit has loaded the table.
+    pub fn rules_step() -> impl Step + 'static {
+        RulesStep
+    }
+
+    /// True if the kernel has the table with its drop rules. False if `nft` is not installed.
     ///
     /// # Errors
-    /// When nftables does not take it; what was there before then stays.
-    pub async fn load(&self) -> Result<()> {
+    /// Fails if `nft` cannot read the ruleset, for example without root privileges.
+    pub async fn is_loaded() -> Result<bool> {
+        Ok(has_nft() && loaded_rules().await?.is_some())
+    }
+
+    /// Replaces the table atomically, and saves the ruleset for the next boot.
+    async fn load(&self) -> Result<()> {
         let rules = self.rules().render()?;
-        replace_file(Path::new(RULES), 0o600, |file| {
-            file.write_all(rules.as_bytes())
-        })
-        .context(format!("cannot write {RULES}"))?;
-        let out = run_command(NFT, &["-f", RULES], LIMIT).await?;
-        if out.success() {
-            return Ok(());
-        }
-        let what = format!(
-            "cannot load the nftables rules that restrict the etcd, kubelet and VXLAN ports to \
-             cluster nodes: {}",
-            out.last_lines(3)
-        );
-        Err(Error::failed(what).hint(format!(
-            "check `systemctl status {}`. Until the rules are loaded, hosts outside the cluster \
-             may be able to reach the etcd, kubelet and VXLAN ports",
-            Self::UNIT
-        )))
+        write_new_rules(&rules).context(format!("cannot write {NEW_RULES}"))?;
+        run_nft(&["-f", NEW_RULES]).await?;
+        fs::rename(NEW_RULES, SAVED_RULES).context(format!("cannot write {SAVED_RULES}"))
     }
 
     fn rules(&self) -> NodeFilterRules<'static> {
         let (nodes4, nodes6) = self.nodes.iter().partition(|a| a.is_ipv4());
+        let ports = self.ports.iter().map(|spec| RestrictedPorts {
+            protocol: spec.protocol.as_str(),
+            ports: spec.ports.to_string(),
+        });
         NodeFilterRules {
             table: Self::TABLE,
             nodes4,
             nodes6,
             pods: self.pods.iter().map(source_network).collect(),
             servers: self.servers.iter().map(source_network).collect(),
-            flannel: self.flannel,
+            restricted: ports.collect(),
         }
     }
+}
+
+fn write_new_rules(rules: &str) -> io::Result<()> {
+    let mut file = File::create(NEW_RULES)?;
+    file.write_all(rules.as_bytes())?;
+    file.sync_all()
 }
 
 fn source_network(network: &IpNet) -> SourceNetwork {
@@ -102,5 +136,155 @@ fn source_network(network: &IpNet) -> SourceNetwork {
             "ip6"
         },
         network: network.trunc().to_string(),
+    }
+}
+
+/// Returns the listing of the table, or `None` if the table is missing or was flushed.
+async fn loaded_rules() -> Result<Option<String>> {
+    let listing = list_table(NodeFilter::TABLE).await?;
+    Ok(listing.filter(|listing| has_final_rules(listing)))
+}
+
+/// True if the chain has a drop rule, or the `return` of a filter without restricted ports.
+fn has_final_rules(listing: &str) -> bool {
+    listing
+        .lines()
+        .any(|line| line.ends_with(" drop") || line.trim() == "return")
+}
+
+/// Keeps the table in the kernel equal to the desired filter.
+#[derive(Debug, Default)]
+pub struct NodeFilterLoader {
+    /// The filter that was loaded last. `None` stands for the saved ruleset.
+    filter: Option<NodeFilter>,
+    /// The kernel's listing after that load.
+    listing: Option<String>,
+    /// True if that load opened etcd.
+    etcd_is_open: bool,
+}
+
+impl NodeFilterLoader {
+    /// Loads `desired` if the filter or the table in the kernel has changed since the last load.
+    /// If the nodes are unknown, pass `None` to load the saved ruleset, if there is one. Returns
+    /// true after a load.
+    ///
+    /// With `open_etcd`, every source can reach etcd, which still requires a client certificate.
+    /// The saved ruleset never contains that exception.
+    ///
+    /// # Errors
+    /// Fails if nft rejects the ruleset. The previous table and the saved ruleset then remain.
+    pub async fn enforce(&mut self, desired: Option<NodeFilter>, open_etcd: bool) -> Result<bool> {
+        if self.filter == desired
+            && self.etcd_is_open == open_etcd
+            && self.listing.is_some()
+            && self.listing == loaded_rules().await?
+        {
+            return Ok(false);
+        }
+        match &desired {
+            Some(filter) => filter.load().await?,
+            None if Path::new(SAVED_RULES).exists() => _ = run_nft(&["-f", SAVED_RULES]).await?,
+            None => return Ok(false),
+        }
+        if open_etcd {
+            let table = NodeFilter::TABLE;
+            let rule = format!("insert rule inet {table} input tcp dport 2379-2380 accept");
+            run_nft(&[&rule]).await?;
+        }
+        self.etcd_is_open = open_etcd;
+        self.listing = loaded_rules().await?;
+        self.filter = desired;
+        Ok(true)
+    }
+}
+
+/// Deletes the table and the saved ruleset.
+pub(crate) async fn remove_filter() -> Result<UndoneChange> {
+    let what = format!("nftables table {}", NodeFilter::TABLE);
+    remove_file(Path::new(NEW_RULES))?;
+    remove_file(Path::new(SAVED_RULES))?;
+    // `nft` also fails on a kernel without nftables, which must not prevent a reset.
+    if !matches!(list_table(NodeFilter::TABLE).await, Ok(Some(_))) {
+        return Ok(UndoneChange::already_gone(what));
+    }
+    run_nft(&["delete", "table", "inet", NodeFilter::TABLE]).await?;
+    Ok(UndoneChange::reverted(format!("{what} removed")))
+}
+
+struct RecordStep;
+
+#[async_trait(?Send)]
+impl Step for RecordStep {
+    fn name(&self) -> String {
+        "node filter".into()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let history = ChangeHistory::of(host);
+        Ok(if history.0.contains(&FirewallChange::NodeFilter) {
+            StepState::InSync
+        } else {
+            StepState::drifted("restrict the cluster-internal ports to nodes and pods")
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        host.journal.record(FirewallChange::NodeFilter.to_record()?)
+    }
+}
+
+struct RulesStep;
+
+#[async_trait(?Send)]
+impl Step for RulesStep {
+    fn name(&self) -> String {
+        "node filter rules".into()
+    }
+
+    async fn check(&self, _host: &Host) -> Result<StepState> {
+        Ok(if NodeFilter::is_loaded().await? {
+            StepState::InSync
+        } else {
+            StepState::drifted(format!("load the nftables table {}", NodeFilter::TABLE))
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        host.wait_for(&self.name(), "the node filter", async || {
+            Ok(if NodeFilter::is_loaded().await? {
+                ProbeResult::Done(())
+            } else {
+                ProbeResult::still_missing(format!(
+                    "the nftables table {} is not loaded",
+                    NodeFilter::TABLE
+                ))
+            })
+        })
+        .await
+        .map_err(|error| {
+            error.hint(format!(
+                "check `journalctl -u {}`, then run the same command again",
+                NodeFilter::UNIT
+            ))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flushed_table_does_not_count_as_loaded() {
+        let listing = |rules: &str| {
+            format!(
+                "table inet smartup_nodes {{\n\tchain input {{\n\t\ttype filter hook input \
+                 priority filter - 5; policy accept;\n{rules}\t}}\n}}\n"
+            )
+        };
+        assert!(has_final_rules(&listing("\t\ttcp dport 10250 drop\n")));
+        assert!(has_final_rules(&listing("\t\treturn\n")));
+        assert!(!has_final_rules(&listing("\t\tiif \"lo\" accept\n")));
+        assert!(!has_final_rules(&listing("")));
     }
 }

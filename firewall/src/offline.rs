@@ -1,23 +1,21 @@
 //! firewalld's configuration while it does not run.
 
-use std::path::Path;
 use std::time::Duration;
 
 use engine::{CommandOutput, Error, Result, run_command};
 
 use crate::FirewallRule;
+use crate::backend::suggest_no_firewall;
 use crate::firewalld::RuleAction;
-use crate::steps::suggest_no_firewall;
+use crate::programs::find_program;
 
 /// Works on firewalld's files while it does not run; its D-Bus interface is not there then.
 const BINARY: &str = "firewall-offline-cmd";
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// True if firewalld is installed; its programs are in folders that a user's PATH may not have.
+/// True if firewalld is installed.
 pub(crate) fn is_installed() -> bool {
-    ["/usr/sbin", "/usr/bin", "/sbin", "/usr/local/sbin"]
-        .iter()
-        .any(|d| Path::new(d).join("firewalld").exists())
+    find_program("firewalld").is_some()
 }
 
 async fn run_offline(args: &[String]) -> Result<CommandOutput> {

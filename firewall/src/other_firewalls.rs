@@ -1,7 +1,6 @@
-//! Firewalls that are not firewalld: what they would block is for their owner to open.
+//! Detects the administrator's own nftables and iptables rules, which smartup does not change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -30,9 +29,6 @@ const LIMIT: Duration = Duration::from_secs(10);
 
 /// The firewalls that filter what comes in, in words; empty when there is none.
 pub(crate) async fn active_firewalls() -> Vec<String> {
-    if fs::read_to_string("/etc/ufw/ufw.conf").is_ok_and(|conf| ufw_enabled(&conf)) {
-        return vec!["ufw is active".into()];
-    }
     let mut found = Vec::new();
     if let Some(json) = program_output("nft", &["-j", "list", "ruleset"]).await {
         found.extend(
@@ -67,14 +63,6 @@ async fn program_output(program: &str, args: &[&str]) -> Option<String> {
         .ok()
         .filter(engine::CommandOutput::success)
         .map(|out| out.stdout)
-}
-
-pub(crate) fn ufw_enabled(conf: &str) -> bool {
-    conf.lines().any(|l| {
-        l.trim()
-            .strip_prefix("ENABLED=")
-            .is_some_and(|v| v.trim_matches('"').eq_ignore_ascii_case("yes"))
-    })
 }
 
 /// A chain: whether it refuses packets itself, and the chains that it hands them to.
@@ -207,12 +195,6 @@ pub(crate) fn iptables_filters(save: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn ufw() {
-        assert!(ufw_enabled("# comment\nENABLED=yes\nLOGLEVEL=low\n"));
-        assert!(!ufw_enabled("ENABLED=no\n") && !ufw_enabled("#ENABLED=yes\n") && !ufw_enabled(""));
-    }
 
     fn nft(objects: &str) -> BTreeSet<String> {
         nft_filters(&format!(

@@ -1,154 +1,249 @@
 //! The check `firewall`.
 
-use cluster::PreflightCheck;
-use engine::{Error, Host, HostOption, PreflightFinding, Result};
+use std::collections::BTreeSet;
 
-use crate::firewalld::UNIT;
-use crate::steps::{FirewallSituation, examine_firewall};
-use crate::{FirewallRules, other_firewalls};
+use cluster::{
+    AllowedFrom, FirewallMode, HEALTH_PORT, PortProtocol, PortRange, PreflightCheck, Role,
+};
+use engine::{Error, Host, PreflightFinding, Result, setup_command};
 
-/// The check `firewall`: whether the host's firewall is one that smartup can open.
+use crate::backend::{FirewalldStatus, masked_error, mode_option};
+use crate::{FirewallRules, other_firewalls, ssh, ufw};
+
+const CHECK: PreflightCheck = PreflightCheck::Firewall;
+
+/// Checks that the firewall mode fits the firewalls of this host. Returns one finding.
 ///
-/// firewalld counts when it runs, will be started, or will be installed; ufw, and rules of nftables
-/// or iptables that nobody but the administrator made, are refused where firewalld does not run
-/// beside them. With `--no-firewall` nothing is.
-pub async fn preflight(
-    host: &Host,
-    rules: &FirewallRules,
-    no_firewall: bool,
-) -> Vec<PreflightFinding> {
-    let found = async {
-        if no_firewall {
-            return Ok(left_alone(rules, &others_or_firewalld(host).await?));
+/// The check fails if the mode `firewalld` would add firewalld to another firewall, if ufw cannot
+/// filter an address family of the cluster, or if `firewall.allow` would restrict SSH, the API or
+/// the health endpoint to nodes. The check warns about a firewall that smartup does not configure.
+pub async fn preflight(host: &Host, rules: &FirewallRules) -> Vec<PreflightFinding> {
+    let finding = examine(host, rules).await;
+    vec![finding.unwrap_or_else(|error| PreflightFinding::fail(CHECK, &error))]
+}
+
+async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding> {
+    let allowed = &rules.settings.allow;
+    if allowed.iter().any(|entry| entry.from == AllowedFrom::Nodes) {
+        check_public_ports(rules, &ssh::ssh_ports().await)?;
+    }
+    let firewalld = FirewalldStatus::of(host).await?;
+    let ufw = ufw::is_active(host).await?;
+    let mut others = Vec::new();
+    // The rules of firewalld and ufw would look like the administrator's own rules.
+    if firewalld != FirewalldStatus::Running {
+        if !ufw {
+            others = other_firewalls::active_firewalls().await;
+        } else if rules.settings.mode == FirewallMode::Auto {
+            ufw::check_ipv6(rules)?;
         }
-        let situation = examine_firewall(host).await?;
-        let others = if situation == FirewallSituation::Runs {
-            Vec::new()
-        } else {
-            other_firewalls::active_firewalls().await
-        };
-        Ok(check_situation(situation, &others, rules))
+    }
+    let detected = HostFirewalls {
+        firewalld,
+        ufw,
+        others,
     };
-    vec![
-        found
-            .await
-            .unwrap_or_else(|e: Error| PreflightFinding::fail(PreflightCheck::Firewall, &e)),
-    ]
+    detected.check(rules)
 }
 
-async fn others_or_firewalld(host: &Host) -> Result<Vec<String>> {
-    let runs = host.systemd.is_running(UNIT).await?;
-    Ok(if runs {
-        vec!["firewalld is running".into()]
-    } else {
-        other_firewalls::active_firewalls().await
-    })
-}
-
-fn left_alone(rules: &FirewallRules, others: &[String]) -> PreflightFinding {
-    if others.is_empty() {
-        return PreflightFinding::ok(
-            PreflightCheck::Firewall,
-            format!(
-                "no firewall is active, and firewall management is disabled ({})",
-                HostOption::NoFirewall
-            ),
-        );
-    }
-    PreflightFinding::warn(
-        PreflightCheck::Firewall,
-        format!(
-            "{}, but firewall management is disabled ({})",
-            others.join(" and "),
-            HostOption::NoFirewall
-        ),
-        format!(
-            "make sure that the firewall allows {}",
-            rules.summary_text()
-        ),
-    )
-}
-
-fn check_situation(
-    situation: FirewallSituation,
-    others: &[String],
-    rules: &FirewallRules,
-) -> PreflightFinding {
-    if !others.is_empty() {
-        let what = format!(
-            "{}, but smartup can only configure firewalld",
-            others.join(" and ")
-        );
-        let hint = format!(
-            "allow the required traffic in the firewall ({}), then run {} with {}",
-            rules.summary_text(),
-            engine::setup_command(),
-            HostOption::NoFirewall
-        );
-        return PreflightFinding::fail(PreflightCheck::Firewall, &Error::refused(what).hint(hint));
-    }
-    match situation {
-        FirewallSituation::Runs => {
-            PreflightFinding::ok(PreflightCheck::Firewall, "firewalld is running")
+/// Refuses to restrict a port to nodes if other clients need the port.
+fn check_public_ports(rules: &FirewallRules, ssh_ports: &BTreeSet<u16>) -> Result<()> {
+    let ssh = ssh_ports.iter().map(|port| ("SSH", *port));
+    let api = (rules.role == Role::Server).then_some(("API", rules.port.get()));
+    let health = rules.health.then_some(("health endpoint", HEALTH_PORT));
+    let restricted = rules.node_only_ports();
+    for (purpose, port) in ssh.chain(api).chain(health) {
+        if restricted.iter().any(|spec| {
+            spec.protocol == PortProtocol::Tcp && spec.ports.covers(PortRange::single(port))
+        }) {
+            return Err(Error::refused(format!(
+                "`firewall.allow` would restrict the {purpose} port {port}/tcp to cluster nodes"
+            ))
+            .hint(format!(
+                "in cluster.yaml, remove the port from `firewall.allow`, or add the entry \
+                 `{{port: {port}/tcp, from: anywhere}}`"
+            )));
         }
-        FirewallSituation::WillStart => PreflightFinding::ok(
-            PreflightCheck::Firewall,
-            "firewalld will be started with SSH allowed",
-        ),
-        FirewallSituation::Absent => PreflightFinding::ok(
-            PreflightCheck::Firewall,
-            "firewalld will be installed and started with SSH allowed",
-        ),
-        FirewallSituation::LeftAlone => PreflightFinding::warn(
-            PreflightCheck::Firewall,
-            "firewalld is installed but disabled, so no firewall rules are added",
-            "to use firewalld, run `systemctl enable --now firewalld`, then run smartup again",
-        ),
+    }
+    Ok(())
+}
+
+/// The firewalls of a host.
+struct HostFirewalls {
+    firewalld: FirewalldStatus,
+    /// True if ufw is active.
+    ufw: bool,
+    /// One clause for each other set of rules that filters incoming traffic.
+    others: Vec<String>,
+}
+
+impl HostFirewalls {
+    fn check(&self, rules: &FirewallRules) -> Result<PreflightFinding> {
+        match rules.settings.mode {
+            FirewallMode::Auto => Ok(self.check_auto(rules)),
+            FirewallMode::Firewalld => self.check_firewalld(rules),
+            FirewallMode::None => Ok(self.check_none(rules)),
+        }
+    }
+
+    fn check_auto(&self, rules: &FirewallRules) -> PreflightFinding {
+        let required = rules.summary_text();
+        match (self.firewalld, self.ufw) {
+            (FirewalldStatus::Running, true) => PreflightFinding::warn(
+                CHECK,
+                "firewalld and ufw are both active, but smartup configures only firewalld",
+                format!("run `ufw disable`, or make sure that ufw allows {required}"),
+            ),
+            (FirewalldStatus::Running, false) => {
+                PreflightFinding::ok(CHECK, "firewalld is running")
+            }
+            (FirewalldStatus::Stopped, _) => PreflightFinding::warn(
+                CHECK,
+                "firewalld is stopped but starts at the next boot, and smartup does not configure \
+                 a stopped firewalld",
+                format!(
+                    "run `systemctl disable firewalld`, or run `systemctl start firewalld` and \
+                     then {}. The cluster requires {required}",
+                    setup_command()
+                ),
+            ),
+            (_, true) => PreflightFinding::ok(CHECK, "ufw is active"),
+            _ if self.others.is_empty() => {
+                PreflightFinding::ok(CHECK, "no firewall is active, and smartup installs none")
+            }
+            _ => PreflightFinding::warn(
+                CHECK,
+                format!(
+                    "{}, but smartup can only configure firewalld and ufw",
+                    self.others.join(" and ")
+                ),
+                format!("make sure that the firewall allows {required}"),
+            ),
+        }
+    }
+
+    fn check_firewalld(&self, rules: &FirewallRules) -> Result<PreflightFinding> {
+        let auto = mode_option(FirewallMode::Auto);
+        if self.ufw {
+            return Err(
+                Error::refused("cannot use firewalld: ufw is active").hint(format!(
+                    "run `ufw disable`, or use {auto} to configure the active firewall"
+                )),
+            );
+        }
+        if !self.others.is_empty() {
+            let what = format!("cannot use firewalld: {}", self.others.join(" and "));
+            return Err(Error::refused(what).hint(format!(
+                "allow the required traffic in the existing firewall ({}), and use {auto}",
+                rules.summary_text()
+            )));
+        }
+        let what = match self.firewalld {
+            FirewalldStatus::Masked => return Err(masked_error()),
+            FirewalldStatus::Running => "firewalld is running",
+            FirewalldStatus::Absent => "firewalld will be installed and started with SSH allowed",
+            FirewalldStatus::Stopped | FirewalldStatus::Disabled => {
+                "firewalld will be started with SSH allowed"
+            }
+        };
+        Ok(PreflightFinding::ok(CHECK, what))
+    }
+
+    fn check_none(&self, rules: &FirewallRules) -> PreflightFinding {
+        let mut active: Vec<&str> = self.others.iter().map(String::as_str).collect();
+        active
+            .extend((self.firewalld == FirewalldStatus::Running).then_some("firewalld is running"));
+        active.extend(self.ufw.then_some("ufw is active"));
+        let disabled = format!(
+            "firewall management is disabled ({})",
+            mode_option(FirewallMode::None)
+        );
+        if active.is_empty() {
+            return PreflightFinding::ok(CHECK, format!("no firewall is active, and {disabled}"));
+        }
+        PreflightFinding::warn(
+            CHECK,
+            format!("{}, but {disabled}", active.join(" and ")),
+            format!(
+                "make sure that the firewall allows {}",
+                rules.summary_text()
+            ),
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster::{Role, TcpPort};
     use engine::{CheckVerdict, ErrorKind};
 
     use super::*;
+    use crate::rule::tests::{allowing, rules};
+
+    /// Returns the findings for the modes `auto`, `firewalld` and `none`.
+    fn findings(firewalld: FirewalldStatus, ufw: bool, other: bool) -> [PreflightFinding; 3] {
+        let other = other.then(|| "iptables filters incoming traffic".to_owned());
+        let detected = HostFirewalls {
+            firewalld,
+            ufw,
+            others: other.into_iter().collect(),
+        };
+        [
+            FirewallMode::Auto,
+            FirewallMode::Firewalld,
+            FirewallMode::None,
+        ]
+        .map(|mode| {
+            let mut rules = rules(Role::Agent);
+            rules.settings.mode = mode;
+            detected
+                .check(&rules)
+                .unwrap_or_else(|error| PreflightFinding::fail(CHECK, &error))
+        })
+    }
 
     #[test]
-    fn a_firewall_of_the_hosts_own_is_refused_with_what_to_open() {
-        let rules = FirewallRules {
-            role: Role::Agent,
-            port: TcpPort::API,
-            interface: "eth0".parse().unwrap(),
-            trusted: vec![],
-            services: std::collections::BTreeSet::new(),
-        };
-        for situation in [
-            FirewallSituation::Absent,
-            FirewallSituation::LeftAlone,
-            FirewallSituation::WillStart,
+    fn each_mode_has_a_verdict_for_each_host() {
+        let (ok, warn, fail) = (CheckVerdict::Ok, CheckVerdict::Warn, CheckVerdict::Fail);
+        for (firewalld, ufw, other, expected) in [
+            (FirewalldStatus::Running, false, false, [ok, ok, warn]),
+            (FirewalldStatus::Running, true, false, [warn, fail, warn]),
+            (FirewalldStatus::Absent, true, false, [ok, fail, warn]),
+            (FirewalldStatus::Absent, false, true, [warn, fail, warn]),
+            (FirewalldStatus::Absent, false, false, [ok, ok, ok]),
+            (FirewalldStatus::Disabled, false, false, [ok, ok, ok]),
+            (FirewalldStatus::Stopped, false, false, [warn, ok, ok]),
+            (FirewalldStatus::Masked, false, false, [ok, fail, ok]),
         ] {
-            let finding = check_situation(situation, &["ufw is active".into()], &rules);
-            assert_eq!(
-                (finding.verdict, finding.kind),
-                (CheckVerdict::Fail, ErrorKind::Refused)
-            );
-            let hint = finding.hint.unwrap();
-            assert!(
-                hint.contains("10250/tcp, 8472/udp") && hint.contains("--no-firewall"),
-                "{hint}"
-            );
+            let findings = findings(firewalld, ufw, other);
+            let verdicts: Vec<_> = findings.iter().map(|finding| finding.verdict).collect();
+            assert_eq!(verdicts, expected, "{findings:#?}");
+            for finding in findings {
+                if finding.verdict == fail {
+                    assert_eq!(finding.kind, ErrorKind::Refused);
+                } else if finding.verdict == warn {
+                    let hint = finding.hint.unwrap();
+                    assert!(hint.contains("10250/tcp, 8472/udp"), "{hint}");
+                    assert!(hint.contains("10.42.0.0/16"), "{hint}");
+                }
+            }
         }
-        assert_eq!(
-            check_situation(FirewallSituation::Absent, &[], &rules).verdict,
-            CheckVerdict::Ok
-        );
-        assert_eq!(
-            check_situation(FirewallSituation::LeftAlone, &[], &rules).verdict,
-            CheckVerdict::Warn
-        );
-        let warned = left_alone(&rules, &["ufw is active".into()]);
-        assert!(warned.verdict == CheckVerdict::Warn && warned.hint.unwrap().contains("8472/udp"));
-        assert_eq!(left_alone(&rules, &[]).verdict, CheckVerdict::Ok);
+    }
+
+    #[test]
+    fn public_ports_cannot_be_restricted_to_nodes() {
+        let is_accepted = |role, nodes: &[&str], anywhere: &[&str]| {
+            let rules = FirewallRules {
+                health: role == Role::Server,
+                ..allowing(role, nodes, anywhere)
+            };
+            check_public_ports(&rules, &BTreeSet::from([2222])).is_ok()
+        };
+        for port in ["2000-3000/tcp", "9443/tcp", "9440/tcp"] {
+            assert!(!is_accepted(Role::Server, &[port], &[]), "{port}");
+            assert!(is_accepted(Role::Server, &[], &[port]), "{port}");
+        }
+        assert!(is_accepted(Role::Server, &["2222/udp", "22/tcp"], &[]));
+        assert!(is_accepted(Role::Server, &["2000-3000/tcp"], &["2222/tcp"]));
+        assert!(is_accepted(Role::Agent, &["9440-9443/tcp"], &[]));
     }
 }

@@ -2,11 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::str::FromStr;
 
-use cluster::{InterfaceName, NodeService, Role, TcpPort};
+use cluster::{
+    AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings, HEALTH_PORT, InterfaceName,
+    NodeService, PortProtocol, PortRange, PortSpec, Role, TcpPort,
+};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+
+use crate::NodeFilter;
 
 /// flannel's VXLAN between all nodes (k3s, "Networking requirements").
 const VXLAN: u16 = 8472;
@@ -21,6 +25,7 @@ const REGISTRY: u16 = 5001;
 
 /// Rules that a host needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct FirewallRules {
     /// The host's role.
     pub role: Role,
@@ -32,36 +37,113 @@ pub struct FirewallRules {
     pub trusted: Vec<IpNet>,
     /// Services between nodes that this cluster has.
     pub services: BTreeSet<NodeService>,
+    /// True if the host runs keepalived.
+    pub vrrp: bool,
+    /// True if the host serves the health endpoint for a load balancer.
+    pub health: bool,
+    /// True if the node's address is an IPv6 address.
+    pub ipv6: bool,
+    /// The CNI plugin that replaces flannel, if smartup knows its ports.
+    pub cni: Option<Cni>,
+    /// The firewall mode, and the additional ports.
+    pub settings: FirewallSettings,
+    /// True if the host firewall must not open [`Self::node_only_ports`].
+    pub omits_node_ports: bool,
 }
 
 impl FirewallRules {
-    /// The rules, each once: the reference's table (7.4.1, step 2), the kubelet's port, and the
-    /// trusted networks.
+    /// Returns the rules for a host that `adopt` leaves without the node filter. In the mode `auto`,
+    /// the existing firewall already admits the other nodes. Without the filter, another rule would
+    /// open etcd, the kubelet and VXLAN to everyone.
+    #[must_use]
+    pub fn for_adopted_host(mut self) -> Self {
+        self.omits_node_ports =
+            self.settings.mode == FirewallMode::Auto && !NodeFilter::is_installed();
+        self
+    }
+
+    /// Returns the rules for the host firewall, without duplicates: the ports of the cluster (k3s,
+    /// "Networking requirements"), of the CNI plugin and of `firewall.allow`, then the trusted
+    /// networks.
     pub fn required_rules(&self) -> Vec<FirewallRule> {
-        let api = self.port.get();
-        let mut rules = match self.role {
-            Role::Server => vec![
-                FirewallRule::Vrrp,
-                port_rule(api, api, PortProtocol::Tcp),
-                port_rule(ETCD.0, ETCD.1, PortProtocol::Tcp),
-                port_rule(KUBELET, KUBELET, PortProtocol::Tcp),
-            ],
-            Role::Agent => vec![port_rule(KUBELET, KUBELET, PortProtocol::Tcp)],
-        };
-        if !self.services.contains(&NodeService::ExternalCni) {
-            rules.push(port_rule(VXLAN, VXLAN, PortProtocol::Udp));
+        let additional = self.additional_ports();
+        let ports = additional
+            .iter()
+            .map(|entry| FirewallRule::from(entry.port));
+        let networks = self.trusted.iter().map(IpNet::trunc);
+        let networks = networks.map(|net| FirewallRule::Source { net });
+        let cluster = self.cluster_rules();
+        let mut required = without_duplicates(cluster.into_iter().chain(ports).chain(networks));
+        if self.omits_node_ports {
+            for spec in self.node_only_ports() {
+                required.retain(|rule| !rule.covers(&spec.into()));
+            }
         }
-        rules.extend(self.services.iter().filter_map(|service| match service {
-            NodeService::Wireguard => Some(port_rule(WIREGUARD.0, WIREGUARD.1, PortProtocol::Udp)),
-            NodeService::EmbeddedRegistry => Some(port_rule(REGISTRY, REGISTRY, PortProtocol::Tcp)),
-            NodeService::ExternalCni => None,
-        }));
-        rules.extend(
-            self.trusted
+        required
+    }
+
+    /// Returns the ports that the node filter restricts to nodes and pods: etcd, the kubelet,
+    /// flannel's VXLAN, and the additional ports with `from: nodes`. A port that an entry with
+    /// `from: anywhere` covers is not restricted.
+    pub fn node_only_ports(&self) -> Vec<PortSpec> {
+        let (internal, public): (Vec<_>, Vec<_>) = self
+            .additional_ports()
+            .into_iter()
+            .partition(|entry| entry.from == AllowedFrom::Nodes);
+        let mut restricted = vec![tcp(ETCD.0, ETCD.1), tcp(KUBELET, KUBELET)];
+        restricted.extend(self.vxlan());
+        restricted.extend(internal.iter().map(|entry| entry.port));
+        let mut remaining = Vec::new();
+        for PortSpec { ports, protocol } in restricted {
+            let exempt: Vec<PortRange> = public
                 .iter()
-                .map(|net| FirewallRule::Source { net: net.trunc() }),
-        );
-        rules
+                .filter(|entry| entry.port.protocol == protocol)
+                .map(|entry| entry.port.ports)
+                .collect();
+            for ports in subtract(ports, &exempt) {
+                remaining.push(PortSpec { ports, protocol });
+            }
+        }
+        without_duplicates(remaining)
+    }
+
+    /// True if only `firewall.allow` or the CNI plugin requires this required rule.
+    pub(crate) fn is_optional(&self, rule: &FirewallRule) -> bool {
+        !rule.is_source() && !self.cluster_rules().contains(rule)
+    }
+
+    /// Returns the rules that k3s, keepalived and the health endpoint require.
+    fn cluster_rules(&self) -> Vec<FirewallRule> {
+        let (api, is_server) = (self.port.get(), self.role == Role::Server);
+        let ports = [
+            is_server.then_some(tcp(api, api)),
+            self.health.then_some(tcp(HEALTH_PORT, HEALTH_PORT)),
+            is_server.then_some(tcp(ETCD.0, ETCD.1)),
+            Some(tcp(KUBELET, KUBELET)),
+            self.vxlan(),
+        ];
+        let services = self.services.iter().filter_map(|service| match service {
+            NodeService::Wireguard => Some(udp(WIREGUARD.0, WIREGUARD.1)),
+            NodeService::EmbeddedRegistry => Some(tcp(REGISTRY, REGISTRY)),
+            NodeService::ExternalCni => None,
+        });
+        let ports = ports.into_iter().flatten().chain(services);
+        let vrrp = self.vrrp.then_some(FirewallRule::Vrrp);
+        vrrp.into_iter()
+            .chain(ports.map(FirewallRule::from))
+            .collect()
+    }
+
+    /// Returns flannel's VXLAN port, unless another CNI plugin replaces flannel.
+    fn vxlan(&self) -> Option<PortSpec> {
+        (!self.services.contains(&NodeService::ExternalCni)).then_some(udp(VXLAN, VXLAN))
+    }
+
+    /// Returns the ports of the CNI plugin and of `firewall.allow`.
+    fn additional_ports(&self) -> Vec<AllowedPort> {
+        let mut ports = self.cni.map(Cni::ports).unwrap_or_default();
+        ports.extend_from_slice(&self.settings.allow);
+        ports
     }
 
     /// The rules in a few words, for a hint.
@@ -74,12 +156,47 @@ impl FirewallRules {
     }
 }
 
-/// Rule that lets in the ports from `first` to `last`.
-fn port_rule(first: u16, last: u16, protocol: PortProtocol) -> FirewallRule {
-    FirewallRule::Port {
+fn tcp(first: u16, last: u16) -> PortSpec {
+    PortSpec {
         ports: PortRange { first, last },
-        protocol,
+        protocol: PortProtocol::Tcp,
     }
+}
+
+fn udp(first: u16, last: u16) -> PortSpec {
+    PortSpec {
+        ports: PortRange { first, last },
+        protocol: PortProtocol::Udp,
+    }
+}
+
+/// Keeps the first occurrence of each item.
+fn without_duplicates<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut unique = Vec::new();
+    for item in items {
+        if !unique.contains(&item) {
+            unique.push(item);
+        }
+    }
+    unique
+}
+
+/// Returns the parts of `range` that none of `holes` covers, in ascending order.
+pub(crate) fn subtract(range: PortRange, holes: &[PortRange]) -> Vec<PortRange> {
+    let mut parts = vec![range];
+    for hole in holes {
+        for PortRange { first, last } in std::mem::take(&mut parts) {
+            if first < hole.first {
+                let last = last.min(hole.first - 1);
+                parts.push(PortRange { first, last });
+            }
+            if hole.last < last {
+                let first = first.max(hole.last + 1);
+                parts.push(PortRange { first, last });
+            }
+        }
+    }
+    parts
 }
 
 /// One thing to let in.
@@ -95,7 +212,7 @@ pub enum FirewallRule {
     },
     /// The IP protocol 112, for the adverts of other servers.
     Vrrp,
-    /// Everything from a network: it goes into the zone `trusted`.
+    /// All traffic from a network. With firewalld, the network is added to the zone `trusted`.
     Source {
         /// The network, without host bits.
         net: IpNet,
@@ -110,6 +227,26 @@ impl FirewallRule {
     pub(crate) fn is_source(&self) -> bool {
         matches!(self, Self::Source { .. })
     }
+
+    /// True if the rules are equal, or if this port range contains the ports of `other`.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (
+                Self::Port { ports, protocol },
+                Self::Port {
+                    ports: inner,
+                    protocol: inner_protocol,
+                },
+            ) => protocol == inner_protocol && ports.covers(*inner),
+            _ => self == other,
+        }
+    }
+}
+
+impl From<PortSpec> for FirewallRule {
+    fn from(PortSpec { ports, protocol }: PortSpec) -> Self {
+        Self::Port { ports, protocol }
+    }
 }
 
 impl fmt::Display for FirewallRule {
@@ -122,105 +259,8 @@ impl fmt::Display for FirewallRule {
     }
 }
 
-/// A port, or several in a row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct PortRange {
-    /// The first.
-    pub first: u16,
-    /// The last; equal to the first when it is one.
-    pub last: u16,
-}
-
-impl PortRange {
-    /// A single port.
-    pub fn single(port: u16) -> Self {
-        Self {
-            first: port,
-            last: port,
-        }
-    }
-
-    /// True if all of `other` is among them.
-    pub fn covers(self, other: Self) -> bool {
-        self.first <= other.first && other.last <= self.last
-    }
-}
-
-impl fmt::Display for PortRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.first == self.last {
-            self.first.fmt(f)
-        } else {
-            write!(f, "{}-{}", self.first, self.last)
-        }
-    }
-}
-
-impl FromStr for PortRange {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
-        let number = |n: &str| {
-            n.trim()
-                .parse::<u16>()
-                .map_err(|_| format!("invalid port or port range '{s}'"))
-        };
-        let (first, last) = s.split_once('-').unwrap_or((s, s));
-        let ports = Self {
-            first: number(first)?,
-            last: number(last)?,
-        };
-        if ports.first > ports.last {
-            Err(format!(
-                "invalid port range '{s}': the first port is greater than the last port"
-            ))
-        } else {
-            Ok(ports)
-        }
-    }
-}
-
-impl TryFrom<String> for PortRange {
-    type Error = String;
-    fn try_from(s: String) -> Result<Self, String> {
-        s.parse()
-    }
-}
-
-impl From<PortRange> for String {
-    fn from(p: PortRange) -> Self {
-        p.to_string()
-    }
-}
-
-/// Protocol of a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PortProtocol {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-}
-
-impl PortProtocol {
-    /// Name of the protocol, as firewalld spells it.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        }
-    }
-}
-
-impl fmt::Display for PortProtocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn rules(role: Role) -> FirewallRules {
@@ -233,7 +273,87 @@ mod tests {
                 "10.43.0.0/16".parse().unwrap(),
             ],
             services: BTreeSet::new(),
+            vrrp: role == Role::Server,
+            health: false,
+            ipv6: false,
+            cni: None,
+            settings: FirewallSettings::default(),
+            omits_node_ports: false,
         }
+    }
+
+    /// Returns rules whose `firewall.allow` has these ports.
+    pub(crate) fn allowing(role: Role, nodes: &[&str], anywhere: &[&str]) -> FirewallRules {
+        let mut rules = rules(role);
+        for (ports, from) in [
+            (nodes, AllowedFrom::Nodes),
+            (anywhere, AllowedFrom::Anywhere),
+        ] {
+            for port in ports {
+                let port = port.parse().unwrap();
+                rules.settings.allow.push(AllowedPort { port, from });
+            }
+        }
+        rules
+    }
+
+    pub(crate) fn port(spec: &str) -> FirewallRule {
+        spec.parse::<PortSpec>().unwrap().into()
+    }
+
+    fn restricted(rules: &FirewallRules) -> String {
+        let ports = rules.node_only_ports();
+        let ports: Vec<_> = ports.iter().map(ToString::to_string).collect();
+        ports.join(", ")
+    }
+
+    #[test]
+    fn a_host_without_the_node_filter_opens_only_public_ports() {
+        let mut rules = allowing(Role::Server, &["9100/tcp"], &["8080/tcp"]);
+        rules.trusted.clear();
+        rules.omits_node_ports = true;
+        assert_eq!(rules.summary_text(), "VRRP, 9443/tcp, 8080/tcp");
+        rules.settings.mode = FirewallMode::Firewalld;
+        assert!(!rules.for_adopted_host().omits_node_ports);
+    }
+
+    #[test]
+    fn a_server_behind_a_load_balancer_needs_the_health_port_instead_of_vrrp() {
+        let rules = FirewallRules {
+            vrrp: false,
+            health: true,
+            trusted: vec![],
+            ..rules(Role::Server)
+        };
+        assert_eq!(
+            rules.summary_text(),
+            "9443/tcp, 9440/tcp, 2379-2380/tcp, 10250/tcp, 8472/udp"
+        );
+        assert_eq!(restricted(&rules), "2379-2380/tcp, 10250/tcp, 8472/udp");
+    }
+
+    #[test]
+    fn additional_ports_are_opened_once_and_restricted_unless_public() {
+        let rules = FirewallRules {
+            services: [NodeService::ExternalCni].into(),
+            cni: Some(Cni::Calico),
+            trusted: vec![],
+            ..allowing(
+                Role::Agent,
+                &["9000-9200/tcp", "4789/udp"],
+                &["10250/tcp", "9100/tcp", "9000/udp"],
+            )
+        };
+        assert_eq!(
+            rules.summary_text(),
+            "10250/tcp, 4789/udp, 5473/tcp, 179/tcp, 51820-51821/udp, 9000-9200/tcp, 9100/tcp, 9000/udp"
+        );
+        assert_eq!(
+            restricted(&rules),
+            "2379-2380/tcp, 4789/udp, 5473/tcp, 9000-9099/tcp, 9101-9200/tcp"
+        );
+        assert!(rules.is_optional(&port("4789/udp")) && rules.is_optional(&port("9100/tcp")));
+        assert!(!rules.is_optional(&port("10250/tcp")));
     }
 
     #[test]
@@ -272,21 +392,6 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_firewalld_writes_them() {
-        assert_eq!(
-            "2379-2380".parse::<PortRange>().unwrap(),
-            PortRange {
-                first: 2379,
-                last: 2380
-            }
-        );
-        assert_eq!("22".parse::<PortRange>().unwrap(), PortRange::single(22));
-        for bad in ["", "x", "2-1", "1-2-3", "70000", "-1"] {
-            assert!(bad.parse::<PortRange>().is_err(), "{bad}");
-        }
-    }
-
-    #[test]
     fn the_journal_reads_back_what_it_wrote() {
         for rule in rules(Role::Server).required_rules() {
             let text = serde_json::to_string(&rule).unwrap();
@@ -300,12 +405,18 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_range_covers_what_lies_inside(a: u16, b: u16, c: u16) {
-            let [first, middle, last] = { let mut s = [a, b, c]; s.sort_unstable(); s };
-            let all = PortRange { first, last };
-            assert!(all.covers(PortRange::single(middle)) && all.covers(all));
-            assert_eq!(PortRange::single(middle).covers(all), first == last);
-            assert_eq!(all.to_string().parse::<PortRange>().unwrap(), all);
+        fn subtraction_keeps_exactly_the_uncovered_ports(ends: [(u16, u16); 4], other: u16) {
+            let ranges = ends.map(|(a, b)| PortRange { first: a.min(b), last: a.max(b) });
+            let (range, holes) = (ranges[0], &ranges[1..]);
+            let parts = subtract(range, holes);
+            assert!(parts.iter().all(|part| part.first <= part.last));
+            let edges = ends.iter().flat_map(|(a, b)| [*a, *b]);
+            let near = edges.flat_map(|edge| [edge.saturating_sub(1), edge, edge.saturating_add(1)]);
+            for port in near.chain([other]).map(PortRange::single) {
+                let is_kept = range.covers(port) && !holes.iter().any(|hole| hole.covers(port));
+                let count = parts.iter().filter(|part| part.covers(port)).count();
+                assert_eq!(count, usize::from(is_kept));
+            }
         }
     }
 }

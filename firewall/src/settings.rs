@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use ipnet::IpNet;
 
-use crate::{FirewallRule, PortRange};
+use crate::{FirewallRule, PortProtocol, PortRange};
 
 /// Settings of a zone, as firewalld has them; what it leaves out is empty.
 #[derive(Debug, Clone, Default, zbus::DeserializeDict, zbus::Type)]
@@ -67,6 +67,14 @@ impl ZoneSettings {
     /// The services that it lets in.
     pub fn services(&self) -> &[String] {
         self.services.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the ports that the zone opens directly, without the ports of its services.
+    pub fn ports(&self, protocol: PortProtocol) -> Vec<PortRange> {
+        let all = self.ports.iter().flatten();
+        all.filter(|(_, of)| of == protocol.as_str())
+            .filter_map(|(ports, _)| ports.parse().ok())
+            .collect()
     }
 
     /// True if what `rule` lets in is let in already: by itself, by a wider range or network, by a
@@ -133,19 +141,7 @@ fn networks_overlap(a: &IpNet, b: &IpNet) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PortProtocol;
-
-    fn port(text: &str) -> FirewallRule {
-        let (ports, protocol) = text.split_once('/').unwrap();
-        FirewallRule::Port {
-            ports: ports.parse().unwrap(),
-            protocol: if protocol == "tcp" {
-                PortProtocol::Tcp
-            } else {
-                PortProtocol::Udp
-            },
-        }
-    }
+    use crate::rule::tests::port;
 
     fn pairs(text: &[&str]) -> Vec<(String, String)> {
         text.iter()

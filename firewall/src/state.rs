@@ -2,13 +2,22 @@
 
 use engine::{Host, Result};
 
-use crate::firewalld::{Firewalld, UNIT};
-use crate::{FirewallRule, FirewallRules};
+use crate::firewalld::{Firewalld, UNIT, was_flushed};
+use crate::{Backend, FirewallRule, FirewallRules, ufw};
+
+/// The host firewall that smartup configures, and the state of the required rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirewallState {
+    /// `None` in the mode `none`, and in the mode `auto` without an active firewall.
+    pub backend: Option<Backend>,
+    /// The required rules. Empty without a backend.
+    pub rules: Vec<RuleState>,
+}
 
 /// A rule in a zone, and whether it is there: by itself or because something wider covers it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct RuleState {
-    /// The zone; None = unknown, since firewalld does not run.
+    /// The firewalld zone. `None` with ufw, and while firewalld is stopped.
     pub zone: Option<String>,
     /// The rule.
     pub rule: FirewallRule,
@@ -25,16 +34,32 @@ impl RuleState {
     }
 }
 
-/// Each rule, and whether it is there. Where firewalld does not run that is unknown: nothing may be
-/// blocked, or something else may do it.
+/// Compares the required rules with the firewall's configuration and with the kernel. In the mode
+/// `firewalld`, the states are unknown while firewalld is stopped.
 ///
 /// # Errors
-/// When firewalld runs but does not answer.
-pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<Vec<RuleState>> {
-    if host.systemd.active_state(UNIT).await? == "active" {
-        return required_states(&Firewalld::connect(host).await?, host, rules).await;
+/// Fails if systemd or the active firewall does not respond.
+pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<FirewallState> {
+    let backend = Backend::detect(host, rules.settings.mode).await?;
+    let rules = match backend {
+        None => Vec::new(),
+        Some(Backend::Ufw) => ufw::rule_states(rules).await?,
+        Some(Backend::Firewalld) => firewalld_states(host, rules).await?,
+    };
+    Ok(FirewallState { backend, rules })
+}
+
+async fn firewalld_states(host: &Host, rules: &FirewallRules) -> Result<Vec<RuleState>> {
+    if host.systemd.active_state(UNIT).await? != "active" {
+        return Ok(unknown_states(rules));
     }
-    Ok(unknown_states(rules))
+    let mut states = required_states(&Firewalld::connect(host).await?, host, rules).await?;
+    if was_flushed().await {
+        for state in &mut states {
+            state.runtime = Some(false);
+        }
+    }
+    Ok(states)
 }
 
 /// Each rule that the role needs, and whether this firewalld has it.
@@ -49,7 +74,7 @@ pub(crate) async fn required_states(
         .await
 }
 
-pub(crate) fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
+fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
     rules
         .required_rules()
         .into_iter()
@@ -63,7 +88,7 @@ pub(crate) fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
 }
 
 /// The subnets that other nodes are in.
-pub(crate) fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
+fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
     let link = host.facts.links.iter().find(|l| l.name == rules.interface);
     link.into_iter()
         .flat_map(|l| l.addrs.iter().map(cluster::Subnet::trunc))

@@ -1,19 +1,29 @@
-//! The steps that install and start firewalld, and open the ports.
+//! The plan for the host firewall, and the steps for firewalld.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cluster::FirewallMode;
 use engine::{
-    Error, Host, HostOption, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan,
-    StepState, UndoRecord, UnitState,
+    Error, Host, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan, StepState,
+    UndoRecord,
 };
 
-use crate::change::FirewallChange;
-use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT};
+use crate::backend::{FirewalldStatus, masked_error, mode_option, suggest_no_firewall};
+use crate::change::{ChangeHistory, FirewallChange};
+use crate::closing_ports::closing_ports;
+use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT, was_flushed};
+use crate::rule::subtract;
 use crate::state::{RuleState, required_states};
-use crate::{FirewallRule, FirewallRules, PortProtocol, PortRange, mask, offline, ssh, zone_file};
+use crate::ufw::UfwRulesStep;
+use crate::{
+    Backend, FirewallRule, FirewallRules, PortProtocol, PortRange, mask, offline, ssh, stale,
+    zone_file,
+};
 
+/// The name of the step that adds the rules, for both backends.
+pub(crate) const RULES_STEP: &str = "firewall rules";
 const PACKAGE: &str = "firewalld";
 /// File where firewalld writes why it does not work; its unit keeps that out of the journal.
 const LOG: &str = "/var/log/firewalld";
@@ -21,67 +31,34 @@ const LOG: &str = "/var/log/firewalld";
 /// systemd takes a unit for inactive until its start has come to the front of the queue.
 const QUEUED: Duration = Duration::from_secs(5);
 
-/// The steps that install firewalld where it is missing, start it with ssh let in, and let in what
-/// the role needs.
+/// Returns the steps that add the required rules to the host firewall. Only the mode `firewalld`
+/// installs and starts a firewall. The plan is empty if there is no firewall to configure.
 ///
-/// A firewalld that the administrator disabled blocks nothing: it is left alone, and so are its
-/// rules. No reload anywhere: it would wipe what k3s added by itself.
-pub fn plan(rules: &FirewallRules) -> StepPlan {
-    let mut plan = StepPlan::default();
-    plan.push(InstallStep(PackageStep {
-        package: PACKAGE,
-        program: "firewalld",
-        unit: None,
-    }));
-    plan.push(StartStep {
-        rules: rules.clone(),
-    });
-    plan.push(OpenPortsStep {
-        rules: rules.clone(),
-    });
-    plan
-}
-
-/// Situation of firewalld on this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FirewallSituation {
-    /// firewalld will be installed.
-    Absent,
-    /// firewalld runs, or is on its way.
-    Runs,
-    /// firewalld is enabled, or smartup installed it: it will be started.
-    WillStart,
-    /// The administrator does not want it.
-    LeftAlone,
-}
-
-pub(crate) async fn examine_firewall(host: &Host) -> Result<FirewallSituation> {
-    // the usual case, and several steps ask
-    if host.systemd.is_running(UNIT).await? {
-        return Ok(FirewallSituation::Runs);
-    }
-    Ok(judge_unit(host, &host.systemd.unit_state(UNIT).await?))
-}
-
-/// True if firewalld is there and its administrator does not want it: no rules are added then.
+/// A firewall is reloaded or restarted only if the kernel has lost its rules, because firewalld
+/// can then delete the rules of k3s.
 ///
 /// # Errors
-/// When systemd does not answer.
-pub async fn is_left_alone(host: &Host) -> Result<bool> {
-    Ok(examine_firewall(host).await? == FirewallSituation::LeftAlone)
-}
-
-fn judge_unit(host: &Host, unit: &UnitState) -> FirewallSituation {
-    let ours = is_ours(host);
-    if unit.is_running() {
-        FirewallSituation::Runs
-    } else if !offline::is_installed() {
-        FirewallSituation::Absent
-    } else if (unit.load == "masked" && !mask::is_ours(host)) || !(ours || unit.is_enabled()) {
-        FirewallSituation::LeftAlone
-    } else {
-        FirewallSituation::WillStart
+/// Fails if systemd does not respond.
+pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
+    let (mut plan, rules) = (StepPlan::default(), rules.clone());
+    match Backend::detect(host, rules.settings.mode).await? {
+        None => {}
+        Some(Backend::Ufw) => plan.push(UfwRulesStep { rules }),
+        Some(Backend::Firewalld) => {
+            if rules.settings.mode == FirewallMode::Firewalld {
+                plan.push(InstallStep(PackageStep {
+                    package: PACKAGE,
+                    program: "firewalld",
+                    unit: None,
+                }));
+            }
+            plan.push(StartStep {
+                rules: rules.clone(),
+            });
+            plan.push(OpenPortsStep { rules });
+        }
     }
+    Ok(plan)
 }
 
 /// True if smartup installed firewalld.
@@ -102,6 +79,9 @@ impl Step for InstallStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
+        if FirewalldStatus::of(host).await? == FirewalldStatus::Masked {
+            return Err(masked_error());
+        }
         self.0.check(host).await.map_err(suggest_no_firewall)
     }
 
@@ -114,19 +94,6 @@ impl Step for InstallStep {
         }
         done.map_err(suggest_no_firewall)
     }
-}
-
-/// Adds the alternative to the hint of an error that prevents the use of firewalld.
-pub(crate) fn suggest_no_firewall(error: Error) -> Error {
-    let alternative = format!(
-        "use {} to continue without firewalld",
-        HostOption::NoFirewall
-    );
-    let hint = match &error.hint {
-        Some(hint) => format!("{hint}; alternatively, {alternative}"),
-        None => alternative,
-    };
-    error.hint(hint)
 }
 
 /// firewalld runs, with ssh let in from its first moment on.
@@ -152,6 +119,8 @@ impl StartStep {
                         rule: rule.clone(),
                         runtime: false,
                         permanent: true,
+                        optional: false,
+                        generation: ChangeHistory::of(host).generation(),
                     };
                     zone_file::record_zone_files(host, zone)?;
                     host.journal.record(did.to_record()?)?;
@@ -205,7 +174,10 @@ fn broken_error(what: &str) -> Error {
     } else {
         format!("{what}:\n{last}")
     };
-    suggest_no_firewall(Error::failed(what).hint(format!("check {LOG} and `journalctl -u {UNIT}`")))
+    Error::failed(what).hint(format!(
+        "check {LOG} and `journalctl -u {UNIT}`. To continue without configuring firewalld, use {}",
+        mode_option(FirewallMode::None)
+    ))
 }
 
 #[async_trait(?Send)]
@@ -215,12 +187,14 @@ impl Step for StartStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        Ok(match examine_firewall(host).await? {
-            FirewallSituation::LeftAlone => StepState::InSync,
-            FirewallSituation::Absent | FirewallSituation::WillStart => {
-                StepState::drifted(format!("allow SSH and start {UNIT}"))
+        Ok(match FirewalldStatus::of(host).await? {
+            FirewalldStatus::Masked => return Err(masked_error()),
+            FirewalldStatus::Absent | FirewalldStatus::Stopped | FirewalldStatus::Disabled => {
+                let mut changes = vec![StateChange::new(format!("allow SSH and start {UNIT}"))];
+                changes.extend(closing_ports(&self.rules).await);
+                StepState::Drifted(changes)
             }
-            FirewallSituation::Runs => match host.systemd.active_state(UNIT).await?.as_str() {
+            FirewalldStatus::Running => match host.systemd.active_state(UNIT).await?.as_str() {
                 "active" => match Firewalld::connect(host)
                     .await?
                     .daemon_state()
@@ -239,7 +213,7 @@ impl Step for StartStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        if examine_firewall(host).await? == FirewallSituation::Runs {
+        if FirewalldStatus::of(host).await? == FirewalldStatus::Running {
             return self.wait_until_running(host).await;
         }
         let ports = ssh::ssh_ports().await;
@@ -269,11 +243,14 @@ impl Step for StartStep {
         let ssh: Vec<FirewallRule> = ports.into_iter().map(ssh_rule).collect();
         let interface = self.rules.interface.as_str();
         let states = firewalld.rule_states(&ssh, interface, &[]).await?;
-        add_rules(host, &firewalld, states).await
+        for state in states {
+            add_rule(host, &firewalld, state, false).await?;
+        }
+        Ok(())
     }
 }
 
-/// Step that lets in what the role needs.
+/// Adds the required rules to firewalld, and removes the rules that are no longer required.
 struct OpenPortsStep {
     rules: FirewallRules,
 }
@@ -281,41 +258,56 @@ struct OpenPortsStep {
 #[async_trait(?Send)]
 impl Step for OpenPortsStep {
     fn name(&self) -> String {
-        "firewall rules".into()
+        RULES_STEP.into()
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        match examine_firewall(host).await? {
-            FirewallSituation::LeftAlone => Ok(StepState::InSync),
-            FirewallSituation::Absent | FirewallSituation::WillStart => {
-                let interface = &self.rules.interface;
-                let each = self
-                    .rules
-                    .required_rules()
-                    .into_iter()
-                    .map(|rule| match rule {
-                        FirewallRule::Source { .. } => StateChange::new(format!("allow {rule}")),
-                        _ => StateChange::new(format!("allow {rule} on {interface}")),
-                    });
-                Ok(StepState::from_changes(each.collect()))
-            }
-            FirewallSituation::Runs => {
-                let firewalld = Firewalld::connect(host).await?;
-                let missing = missing_rules(&firewalld, host, &self.rules).await?;
-                for state in &missing {
-                    refuse_conflict(&firewalld, state).await?;
-                }
-                Ok(StepState::from_changes(
-                    missing.iter().map(describe_missing).collect(),
-                ))
-            }
+        let mut changes = stale::describe(host, Backend::Firewalld, &self.rules);
+        if FirewalldStatus::of(host).await? != FirewalldStatus::Running {
+            let interface = &self.rules.interface;
+            changes.extend(self.rules.required_rules().iter().map(|rule| match rule {
+                FirewallRule::Source { .. } => StateChange::new(format!("allow {rule}")),
+                _ => StateChange::new(format!("allow {rule} on {interface}")),
+            }));
+            return Ok(StepState::from_changes(changes));
         }
+        let firewalld = Firewalld::connect(host).await?;
+        for state in missing_rules(&firewalld, host, &self.rules).await? {
+            refuse_conflict(&firewalld, &state).await?;
+            changes.push(describe_missing(&state));
+        }
+        if was_flushed().await {
+            let restart = "restart firewalld (its rules are missing from the kernel)";
+            changes.insert(0, StateChange::new(restart));
+        }
+        Ok(StepState::from_changes(changes))
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let firewalld = Firewalld::connect(host).await?;
-        let missing = missing_rules(&firewalld, host, &self.rules).await?;
-        add_rules(host, &firewalld, missing).await
+        if was_flushed().await {
+            // After a flush, a reload of firewalld 1.3.3 fails and leaves a table that drops all
+            // new connections, including SSH.
+            host.systemd.restart_unit(UNIT).await?;
+            host.wait_for(&self.name(), "firewalld to load its rules", async || {
+                // D-Bus calls fail until the new process has registered its name.
+                Ok(match firewalld.daemon_state().await {
+                    Ok(state) if state == "RUNNING" && !was_flushed().await => {
+                        ProbeResult::Done(())
+                    }
+                    Ok(state) => ProbeResult::still_missing(state),
+                    Err(error) => ProbeResult::Missing(error.chain()),
+                })
+            })
+            .await?;
+        }
+        // The removal comes first, because a stale range can contain a required port.
+        stale::remove(host, Backend::Firewalld, &self.rules).await?;
+        for state in missing_rules(&firewalld, host, &self.rules).await? {
+            let optional = self.rules.is_optional(&state.rule);
+            add_rule(host, &firewalld, state, optional).await?;
+        }
+        Ok(())
     }
 }
 
@@ -329,7 +321,7 @@ async fn missing_rules(
     Ok(states)
 }
 
-pub(crate) fn describe_missing(state: &RuleState) -> StateChange {
+fn describe_missing(state: &RuleState) -> StateChange {
     let zone = state.zone.as_deref().unwrap_or_default();
     let when = match (state.runtime, state.permanent) {
         (Some(true), _) => " (permanent configuration)",
@@ -359,43 +351,55 @@ async fn refuse_conflict(firewalld: &Firewalld<'_>, state: &RuleState) -> Result
     }
 }
 
-/// Adds what is missing where it is missing, each written to the journal first.
-pub(crate) async fn add_rules(
+/// Adds a rule to each configuration that lacks the rule. Writes to the journal first.
+async fn add_rule(
     host: &Host,
     firewalld: &Firewalld<'_>,
-    missing: Vec<RuleState>,
+    state: RuleState,
+    optional: bool,
 ) -> Result<()> {
-    for state in missing.into_iter().filter(RuleState::is_missing) {
-        let RuleState {
-            zone: Some(zone),
-            rule,
-            runtime,
-            permanent,
-        } = state
-        else {
-            continue;
-        };
-        let (runtime, permanent) = (runtime == Some(false), permanent == Some(false));
-        if permanent {
-            zone_file::record_zone_files(host, &zone)?;
-        }
-        host.journal.record(
-            FirewallChange::Add {
-                zone: zone.clone(),
-                rule: rule.clone(),
-                runtime,
-                permanent,
+    let Some(zone) = &state.zone else {
+        return Ok(());
+    };
+    let targets: Vec<ConfigTarget> = [
+        (ConfigTarget::Runtime, state.runtime),
+        (ConfigTarget::Permanent, state.permanent),
+    ]
+    .into_iter()
+    .filter_map(|(target, present)| (present == Some(false)).then_some(target))
+    .collect();
+    let mut additions = Vec::new();
+    match state.rule {
+        // firewalld merges overlapping ranges. Removing the whole range later would also close the
+        // ports that were open before, possibly the SSH port. Add only the gaps.
+        FirewallRule::Port { ports, protocol } if optional && ports.first != ports.last => {
+            for target in targets {
+                let open = firewalld.open_ports(zone, protocol, target).await?;
+                for ports in subtract(ports, &open) {
+                    additions.push((FirewallRule::Port { ports, protocol }, vec![target]));
+                }
             }
-            .to_record()?,
-        )?;
-        if runtime {
-            firewalld
-                .change_rule(RuleAction::Add, &rule, &zone, ConfigTarget::Runtime)
-                .await?;
         }
+        _ if targets.is_empty() => {}
+        rule => additions.push((rule, targets)),
+    }
+    for (rule, targets) in additions {
+        let permanent = targets.contains(&ConfigTarget::Permanent);
         if permanent {
+            zone_file::record_zone_files(host, zone)?;
+        }
+        let change = FirewallChange::Add {
+            zone: zone.clone(),
+            rule: rule.clone(),
+            runtime: targets.contains(&ConfigTarget::Runtime),
+            permanent,
+            optional,
+            generation: ChangeHistory::of(host).generation(),
+        };
+        host.journal.record(change.to_record()?)?;
+        for target in targets {
             firewalld
-                .change_rule(RuleAction::Add, &rule, &zone, ConfigTarget::Permanent)
+                .change_rule(RuleAction::Add, &rule, zone, target)
                 .await?;
         }
     }

@@ -1,55 +1,66 @@
 //! Changes to the firewall, and taking them back.
 
-use crate::change::FirewallChange;
 use engine::{Context as _, Host, Result, UndoneChange};
 use serde::Deserialize;
 
+use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT};
-use crate::{mask, offline, zone_file};
+use crate::{mask, node_filter, offline, ufw, zone_file};
 
 /// Takes back one entry of the journal: a rule out of the configuration that it was added to, and
 /// no other.
 ///
 /// # Errors
-/// When the entry is not this crate's, or firewalld does not do it.
+/// When the entry is not this crate's, or the firewall cannot be changed.
 pub async fn undo_change(host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
-    let did = FirewallChange::deserialize(data)
+    let change = FirewallChange::deserialize(data)
         .context("cannot parse a firewall change in smartup's change record")?;
-    match did {
+    let what = match &change {
+        FirewallChange::Add { zone, rule, .. } => {
+            format!("firewall rule for {rule} in zone {zone}")
+        }
+        FirewallChange::Ufw { command, .. } => format!("ufw rule `{command}`"),
+        FirewallChange::Removed { .. } => "obsolete firewall rule".to_owned(),
+        FirewallChange::NodeFilter => return node_filter::remove_filter().await,
+        FirewallChange::Mask => return mask::unmask_firewalld(host).await,
+        FirewallChange::Zone(files) => return zone_file::restore_zone_files(files),
+    };
+    // If smartup has removed the rule before, an equal rule belongs to the administrator.
+    if !ChangeHistory::of(host).was_removed(&change) && remove_rule(host, &change).await? {
+        Ok(UndoneChange::reverted(format!("{what} removed")))
+    } else {
+        Ok(UndoneChange::already_gone(what))
+    }
+}
+
+/// Removes the rule that `change` added. Returns false if there is no such rule.
+pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<bool> {
+    let (zone, rule, runtime, permanent) = match change {
         FirewallChange::Add {
             zone,
             rule,
             runtime,
             permanent,
-        } => {
-            let what = format!("firewall rule for {rule} in zone {zone}");
-            let gone = if host.systemd.active_state(UNIT).await? == "active" {
-                let firewalld = Firewalld::connect(host).await?;
-                let now = runtime
-                    && firewalld
-                        .change_rule(RuleAction::Remove, &rule, &zone, ConfigTarget::Runtime)
-                        .await?;
-                let later = permanent
-                    && firewalld
-                        .change_rule(RuleAction::Remove, &rule, &zone, ConfigTarget::Permanent)
-                        .await?;
-                now || later
-            } else if permanent
-                && offline::is_installed()
-                && offline::has_rule(&rule, &zone).await?
-            {
-                offline::change_rule(RuleAction::Remove, &rule, &zone).await?;
-                true
-            } else {
-                false
-            };
-            Ok(if gone {
-                UndoneChange::reverted(format!("{what} removed"))
-            } else {
-                UndoneChange::already_gone(what)
-            })
-        }
-        FirewallChange::Mask => mask::unmask_firewalld(host).await,
-        FirewallChange::Zone(files) => zone_file::restore_zone_files(&files),
+            ..
+        } => (zone, rule, *runtime, *permanent),
+        FirewallChange::Ufw { command, .. } => return ufw::delete_rule(command).await,
+        _ => return Ok(false),
+    };
+    if host.systemd.active_state(UNIT).await? == "active" {
+        let firewalld = Firewalld::connect(host).await?;
+        let now = runtime
+            && firewalld
+                .change_rule(RuleAction::Remove, rule, zone, ConfigTarget::Runtime)
+                .await?;
+        let later = permanent
+            && firewalld
+                .change_rule(RuleAction::Remove, rule, zone, ConfigTarget::Permanent)
+                .await?;
+        return Ok(now || later);
     }
+    let exists = permanent && offline::is_installed() && offline::has_rule(rule, zone).await?;
+    if exists {
+        offline::change_rule(RuleAction::Remove, rule, zone).await?;
+    }
+    Ok(exists)
 }

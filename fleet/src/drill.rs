@@ -24,7 +24,7 @@ use std::str::FromStr;
 use cluster::Role;
 use serde::{Deserialize, Serialize};
 
-/// Fault that happens to the holder of the VIP.
+/// A fault that a drill injects on a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrillFault {
@@ -34,7 +34,7 @@ pub enum DrillFault {
     KillK3s,
     /// k3s's main process is stopped (SIGSTOP), as if it hung.
     FreezeK3s,
-    /// The VIP's interface is taken down.
+    /// The network interface of the node is taken down.
     LinkDown,
     /// The host reboots.
     Reboot,
@@ -101,7 +101,7 @@ pub enum DrillOrder {
     RenewLease,
     /// Give the lease back.
     ReleaseLease,
-    /// Ask the API through the VIP, again and again, or stop asking.
+    /// Start or stop probing the API through the VIP or the endpoint.
     ProbeApi {
         /// True to begin, false to stop.
         on: bool,

@@ -1,8 +1,8 @@
 //! The wire format of a job. `lifecycle::job` defines the jobs and their result types.
 
 use std::fmt;
-use std::net::IpAddr;
 
+use cluster::ApiHost;
 use engine::{Context as _, Error, ErrorReason, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -52,8 +52,8 @@ impl fmt::Debug for Payload {
 /// The values that distinguish a cluster from other clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
-    /// The virtual IP of the API.
-    pub vip: IpAddr,
+    /// The VIP, or the host of the endpoint.
+    pub api: ApiHost,
     /// The SHA-256 of the server CA certificate in hexadecimal. `None` if the CA is not known yet.
     pub ca: Option<String>,
 }
@@ -62,11 +62,12 @@ impl ClusterIdentity {
     /// Checks that a host with the identity `actual` belongs to this cluster.
     ///
     /// # Errors
-    /// Refuses with [`ErrorReason::OtherCluster`] if the VIPs differ, or if both CAs are known and
-    /// differ.
+    /// Refuses with [`ErrorReason::OtherCluster`] if the API addresses differ, or if both CAs are
+    /// known and differ.
     pub fn check(&self, actual: &Self) -> Result<()> {
-        if actual.vip != self.vip {
-            let difference = format!("the host uses the VIP {}, not {}", actual.vip, self.vip);
+        if actual.api != self.api {
+            let (actual, expected) = (&actual.api, &self.api);
+            let difference = format!("the host uses the API address {actual}, not {expected}");
             return Err(other_cluster_error(&difference));
         }
         match (&actual.ca, &self.ca) {
@@ -85,8 +86,9 @@ fn other_cluster_error(difference: &str) -> Error {
     Error::refused(format!("the host belongs to another cluster: {difference}"))
         .with_reason(ErrorReason::OtherCluster)
         .hint(
-            "check `vip` and the host's address in cluster.yaml (the VIP of an existing cluster \
-             cannot be changed). If the host is listed by mistake, delete its entry",
+            "check the host's address and `vip` or `endpoint` in cluster.yaml (the API address of \
+             an existing cluster cannot be changed). If the host is listed by mistake, delete its \
+             entry",
         )
 }
 
@@ -95,21 +97,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_different_vip_or_ca_is_another_cluster() {
-        let identity = |vip: &str, ca: Option<&str>| ClusterIdentity {
-            vip: vip.parse().unwrap(),
+    fn a_different_api_address_or_ca_is_another_cluster() {
+        let identity = |api: &str, ca: Option<&str>| ClusterIdentity {
+            api: api.parse().unwrap(),
             ca: ca.map(str::to_owned),
         };
         let expected = identity("10.0.0.10", Some("a"));
-        for (vip, ca, is_other) in [
+        for (api, ca, is_other) in [
             ("10.0.0.10", Some("a"), false),
             ("10.0.0.10", None, false),
             ("10.0.0.10", Some("b"), true),
             ("10.0.0.20", Some("a"), true),
             ("10.0.0.20", None, true),
+            ("lb.example.org", None, true),
         ] {
             let reason = expected
-                .check(&identity(vip, ca))
+                .check(&identity(api, ca))
                 .err()
                 .and_then(|e| e.reason);
             assert_eq!(reason, is_other.then_some(ErrorReason::OtherCluster));

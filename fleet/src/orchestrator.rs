@@ -7,9 +7,10 @@
 //! hosts are prepared at once (packages, files, firewall), so that only k3s's own start is waited
 //! for.
 //!
-//! If the API certificate of an adopted cluster lacks the VIP, a single server restarts to add the
-//! VIP. That server goes first, because the other servers wait for the new certificate. As soon as
-//! the API of the first server is ready, an adoption starts all servers that need no restart.
+//! If the API certificate of an adopted cluster lacks the API address (the VIP or the endpoint), a
+//! single server restarts to add the address. That server goes first, because the other servers
+//! wait for the new certificate. As soon as the API of the first server is ready, an adoption starts
+//! all servers that need no restart.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
@@ -42,7 +43,7 @@ pub struct ListedHost {
 }
 
 impl ListedHost {
-    /// True for a server that runs the API, and may hold the VIP.
+    /// Returns true for a server that is not a witness.
     pub fn runs_api(&self) -> bool {
         self.role == Role::Server && !self.witness
     }
@@ -223,7 +224,7 @@ impl HostProgress {
         self.state.as_ref().is_some_and(|state| state.holds_vip)
     }
 
-    /// Returns true if the host is a member whose API certificate lacks the VIP.
+    /// Returns true if the host is a member whose API certificate lacks the API address.
     fn lacks_vip_san(&self) -> bool {
         let member = self.state.as_ref().and_then(|state| state.member.as_ref());
         self.listed.runs_api() && member.is_some_and(|m| m.ca.is_some() && m.lacks_vip_san)
@@ -282,7 +283,7 @@ pub struct Orchestrator {
     operation: Operation,
     placing: PlacementStage,
     first_server: Option<HostId>,
-    /// The server that restarts to add the VIP to the API certificate.
+    /// The server that restarts to add the API address to the API certificate.
     vip_san_server: Option<HostId>,
     vrrp: Option<VrrpWire>,
     etcd: Option<EtcdTiming>,
@@ -704,7 +705,7 @@ impl Orchestrator {
             Operation::Adopt => (self.progress.iter().find(failed)?, "cannot be adopted"),
             Operation::Apply => (
                 self.progress.get(self.vip_san_server?).filter(failed)?,
-                "cannot add the VIP to the API certificate",
+                "cannot add the API address to the API certificate",
             ),
         };
         let name = &host.listed.name;
@@ -890,7 +891,7 @@ impl Orchestrator {
                 return Vec::new();
             }
             // One restart is enough, because k3s shares the certificate names between the servers.
-            // After an interruption, the server that has restarted may not have shared the VIP yet.
+            // After an interruption, the server that has restarted may not have shared the name yet.
             let is_added = self.listed_servers().any(|(_, s)| {
                 s.listed.runs_api() && s.cluster_ca().is_some() && !s.lacks_vip_san()
             });
@@ -974,6 +975,7 @@ impl Orchestrator {
     /// Tells those who have said what they are their place: agents at once, servers when it is
     /// decided.
     fn begin_placed(&mut self) -> Vec<HostOrder> {
+        let servers = self.server_addresses();
         let mut orders = Vec::new();
         for (host, host_progress) in self.progress.iter_mut().enumerate() {
             let waits = host_progress.listed.selected
@@ -1001,6 +1003,12 @@ impl Orchestrator {
                     etcd,
                     token: self.token.clone().filter(|_| first),
                     adds_vip_san: Some(host) == self.vip_san_server,
+                    // Only servers issue join tokens.
+                    servers: if host_progress.is_server() {
+                        servers.clone()
+                    } else {
+                        Vec::new()
+                    },
                 }),
             });
         }
@@ -1120,6 +1128,13 @@ impl Orchestrator {
             .filter(|(_, s)| s.is_server())
     }
 
+    /// Returns the addresses that the listed servers and witnesses have reported.
+    fn server_addresses(&self) -> Vec<IpAddr> {
+        self.listed_servers()
+            .filter_map(|(_, s)| s.state.as_ref()?.address)
+            .collect()
+    }
+
     /// The names of the servers that belong to the cluster with this CA, in words.
     fn member_names(&self, ca: &str) -> String {
         let names: Vec<&str> = self
@@ -1149,7 +1164,9 @@ impl Orchestrator {
                 self.asked = Some(host);
                 return vec![HostOrder {
                     host,
-                    say: ToNode::GetJoinTokens,
+                    say: ToNode::GetJoinTokens {
+                        servers: self.server_addresses(),
+                    },
                 }];
             }
         }
@@ -1398,7 +1415,7 @@ mod tests {
             ToNode::Go => "go".into(),
             ToNode::Measure { .. } => "measure".into(),
             ToNode::Join { token } => format!("join {}", token.0),
-            ToNode::GetJoinTokens => "join tokens?".into(),
+            ToNode::GetJoinTokens { .. } => "join tokens?".into(),
             ToNode::Stop => "stop".into(),
             other => format!("{other:?}"),
         };
@@ -1498,6 +1515,45 @@ mod tests {
             c.is_over()
                 && c.host_ends()
                     .all(|(_, _, e)| e.is_some_and(HostEnd::is_good))
+        );
+    }
+
+    #[test]
+    fn servers_receive_the_addresses_of_all_servers_and_witnesses() {
+        let address = |n: u8| IpAddr::from([10, 0, n, 11]);
+        let mut hosts = listed(3, 1);
+        hosts[2].witness = true;
+        let mut c = Orchestrator::new(hosts, 8, false);
+        let mut orders = Vec::new();
+        for n in (0..4).rev() {
+            let report = if n == 0 {
+                member(Some("ca"), true)
+            } else {
+                fresh()
+            };
+            let FromNode::State(mut state) = report else {
+                unreachable!()
+            };
+            state.address = Some(address(n));
+            orders.extend(c.handle_message(usize::from(n), &FromNode::State(state)));
+        }
+        for host in 0..4 {
+            c.handle_message(host, &surveyed(usize::from(host > 0), host > 0));
+        }
+        orders.extend(c.start_changes());
+        let received: Vec<(HostId, Vec<IpAddr>)> = orders
+            .into_iter()
+            .filter_map(|order| match order.say {
+                ToNode::Begin(HostPlacement { servers, .. })
+                | ToNode::GetJoinTokens { servers } => Some((order.host, servers)),
+                _ => None,
+            })
+            .collect();
+        let all = || [0, 1, 2].map(address).to_vec();
+        // The last order is the request for join tokens.
+        assert_eq!(
+            received,
+            [(3, vec![]), (0, all()), (1, all()), (2, all()), (0, all())]
         );
     }
 
@@ -2172,7 +2228,7 @@ mod tests {
                             }
                             queue[host].push(done());
                         }
-                        ToNode::GetJoinTokens => queue[host].push(joined()),
+                        ToNode::GetJoinTokens { .. } => queue[host].push(joined()),
                         _ => {}
                     }
                 }

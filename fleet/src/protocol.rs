@@ -44,9 +44,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cluster::{
-    AdvertInterval, AuthPass, EnvVariable, EtcdTiming, HostOptions, HostPayload, InterfaceName,
-    JoinTicket, K3sConfig, NodeName, PreflightCheck, Role, RouterId, TcpPort, Vip, VrrpSettings,
-    VrrpVersion,
+    AdvertInterval, ApiAddress, AuthPass, DnsName, EnvVariable, EtcdTiming, HostOptions,
+    HostPayload, JoinTicket, K3sConfig, NodeName, PreflightCheck, Role, RouterId, Subnet, TcpPort,
+    VrrpSettings, VrrpVersion,
 };
 use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,10 @@ pub enum ToNode {
         token: WireSecret,
     },
     /// A server is asked for the tickets of the cluster that it belongs to.
-    GetJoinTokens,
+    GetJoinTokens {
+        /// The addresses of all listed servers, as in [`HostPlacement::servers`].
+        servers: Vec<IpAddr>,
+    },
     /// The host is asked for its clock.
     Clock,
     /// Try whether these let it in, all at once.
@@ -100,18 +103,8 @@ pub enum ToNode {
 pub struct DoctorJob {
     /// Names of checks; empty = all.
     pub only: Vec<String>,
-    /// Server or agent.
-    pub role: Role,
-    /// The floating address.
-    pub vip: Vip,
-    /// The API's port; None = the default.
-    pub port: Option<TcpPort>,
-    /// Interface of the VIP and the pod network; None = the one whose subnet holds the VIP.
-    pub interface: Option<InterfaceName>,
-    /// The node's own address; None = the interface's.
-    pub node_ip: Option<IpAddr>,
-    /// The k3s settings that cluster.yaml specifies for the host.
-    pub k3s_config: K3sConfig,
+    /// The options that cluster.yaml specifies for the host.
+    pub options: HostOptions,
     /// Password that the host's own doors answer, which nobody else knows; None = it opens none.
     pub password: Option<String>,
 }
@@ -183,11 +176,13 @@ pub struct HostExamination {
     pub findings: Payload,
     /// Membership in a cluster; None = none yet.
     pub member: Option<ClusterMember>,
-    /// The floating address and the port of the API of its cluster.
-    pub cluster: Option<(IpAddr, TcpPort)>,
+    /// The API address of the host's cluster, and the port on which the servers listen.
+    pub cluster: Option<(ApiAddress, TcpPort)>,
+    /// The pod and service networks.
+    pub networks: Vec<Subnet>,
     /// True if it has the VIP now.
     pub holds_vip: bool,
-    /// Own address; None = it has none in the VIP's subnet.
+    /// The IP address of the node. `None` if the host has no suitable address.
     pub address: Option<IpAddr>,
     /// Address in the pod network; None = k3s has not made one.
     pub pod_network: Option<IpAddr>,
@@ -206,6 +201,9 @@ pub struct HostExamination {
 pub struct SetupJob {
     /// Only say what would change.
     pub plan: bool,
+    /// The build ID of the smartup binary that sends the job. A host refuses another build, because
+    /// the setup imports the operator's image.
+    pub build: String,
     /// Options of the host.
     #[serde(flatten)]
     pub options: HostOptions,
@@ -254,9 +252,14 @@ pub struct HostPlacement {
     pub etcd: Option<EtcdTiming>,
     /// The cluster's secret, for the server that starts it; None = as before, or a new one.
     pub token: Option<WireSecret>,
-    /// True if this server restarts k3s to add the VIP to the certificate of the API.
+    /// True if this server restarts k3s to add the VIP or the endpoint to the API certificate.
     #[serde(default)]
     pub adds_vip_san: bool,
+    /// The addresses of all listed servers, including witnesses. A server that issues join tokens
+    /// admits these addresses, so that servers in other subnets can reach etcd. Empty for an agent
+    /// node.
+    #[serde(default)]
+    pub servers: Vec<IpAddr>,
 }
 
 /// [`VrrpSettings`] on its way.
@@ -409,7 +412,7 @@ pub struct HostState {
     pub name: Option<NodeName>,
     /// Membership in a cluster; None = none yet.
     pub member: Option<ClusterMember>,
-    /// Own address; None where it has none in the VIP's subnet.
+    /// The IP address of the node. `None` if the host has no suitable address.
     pub address: Option<IpAddr>,
     /// True if it has the VIP now.
     pub holds_vip: bool,
@@ -425,13 +428,13 @@ pub struct ClusterMember {
     /// The SHA-256 of the cluster's CA, which tells clusters apart; None when k3s has not run here
     /// yet.
     pub ca: Option<String>,
-    /// VRRP settings of a server; None on an agent, or where they cannot be told.
+    /// The VRRP settings. `None` if the host runs no keepalived, or if the settings are unknown.
     pub vrrp: Option<VrrpWire>,
     /// The timing that a server's etcd is started with; None = k3s's own.
     pub etcd: Option<EtcdTiming>,
     /// True for a server that encrypts all Secrets in etcd.
     pub encrypts_secrets: bool,
-    /// True for an adopted server that runs the API with a certificate that lacks the VIP.
+    /// True for an adopted server whose API certificate lacks the VIP or the endpoint.
     #[serde(default)]
     pub lacks_vip_san: bool,
 }
@@ -507,10 +510,12 @@ impl JoinTickets {
 pub struct KubeconfigAnswer {
     /// Text as k3s wrote it, for use on the host itself.
     pub text: WireSecret,
-    /// The floating address.
-    pub vip: Vip,
-    /// The API's port.
+    /// The VIP or the endpoint.
+    pub api: ApiAddress,
+    /// The port on which the servers listen.
     pub port: TcpPort,
+    /// The DNS name of the VIP.
+    pub dns_name: Option<DnsName>,
 }
 
 /// [`engine::Error`] on its way.
@@ -603,7 +608,8 @@ mod tests {
         );
         for line in [
             r#"{"type":"go"}"#,
-            r#"{"type":"job","job":"reset","cluster":{"vip":"10.0.0.10","ca":null},"input":{"packages":true}}"#,
+            r#"{"type":"get_join_tokens","servers":["10.0.1.12"]}"#,
+            r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"input":{"packages":true}}"#,
             r#"{"type":"probe_ports","at":[{"at":"[fd00::11]:8472","transport":"udp","smartup":true}]}"#,
         ] {
             let back: ToNode = serde_json::from_str(line).unwrap();
@@ -624,13 +630,16 @@ mod tests {
             "files": [file],
             "manifests": [{ "addon": "smartup-a", "content": "b" }]
         });
+        let allow = json!([{ "port": "9100/tcp", "from": "nodes" }]);
         let job = json!({
-            "plan": true,
+            "plan": true, "build": "0123456789ab",
             "role": "server", "witness": false, "adopts": true,
-            "vip": "10.0.0.10/24", "port": 6443, "auth_pass": "mypasswd", "unicast": ["10.0.0.11"],
+            "api": { "vip": "10.0.0.10/24" }, "dns_name": "k8s.example.org",
+            "port": 6443, "auth_pass": "mypasswd", "unicast": ["10.0.0.11"],
             "interface": "eth0", "node_ip": "10.0.0.11", "runtime": "docker",
             "k3s": k3s, "images": images, "registries": "mirrors: {}",
-            "firewall": true, "k3s_config": config, "payload": payload, "secrets_encryption": null,
+            "firewall": "auto", "firewall_allow": allow, "cni": "cilium",
+            "k3s_config": config, "payload": payload, "secrets_encryption": null,
             "snapshot_recipients": [recipient], "snapshot_schedule": null,
             "ignore": ["clock-offset"], "timeout_s": 600
         });

@@ -6,7 +6,6 @@ use tokio::io::AsyncReadExt as _;
 use crate::printable::printable;
 use crate::session::SessionContext;
 use crate::ssh::{self, CommandExit, SshTarget};
-use crate::upload::as_root_quoted;
 
 /// Most that is taken of a command's output, in bytes.
 const MOST: u64 = 4 << 20;
@@ -15,7 +14,8 @@ const MOST: u64 = 4 << 20;
 /// it printed, without what would move a terminal's cursor.
 ///
 /// # Errors
-/// When the host cannot be reached, or the command not be started.
+/// Fails if the host is unreachable, if sudo does not grant root access, or if the command cannot
+/// be started.
 pub async fn run_command_line(
     context: &SessionContext,
     target: &SshTarget,
@@ -28,8 +28,10 @@ pub async fn run_command_line(
         .context("cannot acquire an SSH connection slot")?;
     let connection = ssh::connect(target, &context.ssh).await?;
     // both outputs are one, in their order
-    let command = as_root_quoted(&connection, &format!("exec 2>&1\n{line}"))?;
-    let mut process = connection.exec(&command).await?;
+    let script = format!("exec 2>&1\n{line}");
+    let quoted =
+        shlex::try_quote(&script).context("cannot quote the command for the remote shell")?;
+    let mut process = connection.exec_as_root(&quoted).await?;
     process.stdin = None;
     let mut output = Vec::new();
     if let Some(stdout) = process.stdout.take() {
@@ -40,6 +42,10 @@ pub async fn run_command_line(
             .context("cannot read the output of the remote command")?;
     }
     let exit = process.wait().await;
+    if exit != CommandExit::Code(0) {
+        // Only the login shell and sudo write to stderr. Their output can explain the failure.
+        output.splice(..0, process.stderr().into_bytes());
+    }
     connection.close().await;
     let text = String::from_utf8_lossy(&output);
     let lines: Vec<String> = text.lines().map(printable).collect();

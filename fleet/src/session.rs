@@ -14,7 +14,7 @@ use crate::job::JobRequest;
 use crate::printable::printable;
 use crate::protocol::{FromNode, ToNode};
 use crate::ssh::{self, CommandExit, RemoteProcess, RemoteStdin, SshConnection, SshTarget, Stdout};
-use crate::upload::{self, LocalFile, ProgramSet, as_root};
+use crate::upload::{self, LocalFile, ProgramSet};
 
 /// A node that hears nothing for a minute takes us for gone.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
@@ -172,6 +172,13 @@ async fn start_node(
                 }
                 program = Some(right.clone());
             }
+            StartResult::Noexec => {
+                if let Some(program) = &sent {
+                    // The mount option is the error to report, even if the removal fails.
+                    let _ = upload::remove_upload(connection, program).await;
+                }
+                return Err(noexec_error());
+            }
         }
     }
     Err(
@@ -183,7 +190,22 @@ async fn start_node(
 
 enum StartResult {
     Started(Box<StartedNode>),
-    Absent { arch: String },
+    Absent {
+        arch: String,
+    },
+    /// The binary is stored on a file system that is mounted with `noexec`.
+    Noexec,
+}
+
+fn noexec_error() -> Error {
+    let directory = engine::Host::PROGRAMS;
+    Error::failed(format!(
+        "cannot run smartup on the host: {directory} is on a file system that is mounted with \
+         noexec"
+    ))
+    .hint(format!(
+        "remove the mount option noexec, or mount a file system without noexec at {directory}"
+    ))
 }
 
 /// Runs a program that may not be there yet.
@@ -193,9 +215,13 @@ async fn run_program(
     job: &JobRequest,
 ) -> Result<StartResult> {
     let (path, sent_by) = (program.remote_path(), local_user());
-    let script =
-        format!("test -x {path} && exec {path} node --sent-by={sent_by}; echo absent; uname -m");
-    let mut process = connection.exec(&as_root(connection, &script)).await?;
+    // On a noexec mount, `test -x` fails although the file has the execute permission.
+    let script = format!(
+        "test -x {path} && exec {path} node --sent-by={sent_by}; \
+         test -n \"$(find {path} -type f -perm -100 2> /dev/null)\" && echo noexec && exit; \
+         echo absent; uname -m"
+    );
+    let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     let (Some(mut stdin), Some(stdout)) = (process.stdin.take(), process.stdout.take()) else {
         return Err(Error::failed("the remote command has no stdin or stdout"));
     };
@@ -203,6 +229,9 @@ async fn run_program(
     // where there is no program to read it, it is lost, and sent again
     let _ = write_message(&mut stdin, &ToNode::Job(job.clone())).await;
     let line = output.read_line().await?.unwrap_or_default();
+    if line.trim() == "noexec" {
+        return Ok(StartResult::Noexec);
+    }
     if line.trim() == "absent" {
         let arch = output.read_line().await?.unwrap_or_default();
         return Ok(StartResult::Absent {
@@ -220,7 +249,7 @@ async fn run_program(
     }
     drop((stdin, output));
     let exit = process.wait().await;
-    Err(not_started(connection, &exit, &line, &process.stderr()))
+    Err(not_started(&exit, &line, &process.stderr()))
 }
 
 /// The user at this keyboard and this machine, for the host's log: `bob@laptop`.
@@ -357,17 +386,8 @@ async fn pump_orders(mut stdin: RemoteStdin, mut orders: UnboundedReceiver<ToNod
     let _ = stdin.shutdown().await;
 }
 
-fn not_started(connection: &SshConnection, exit: &CommandExit, line: &str, stderr: &str) -> Error {
-    let (user, stderr) = (connection.user(), printable(stderr.trim()));
-    if stderr.contains("sudo") {
-        return Error::failed(format!(
-            "user {user} cannot run sudo without a password on the host: {stderr}"
-        ))
-        .hint(format!(
-            "add `{user} ALL=(ALL) NOPASSWD: ALL` to sudoers on the host, or log in as root with \
-             `ssh: {{user: root}}` in cluster.yaml"
-        ));
-    }
+fn not_started(exit: &CommandExit, line: &str, stderr: &str) -> Error {
+    let stderr = printable(stderr.trim());
     if *exit == CommandExit::Lost {
         return Error::failed("the SSH connection was lost before smartup started on the host")
             .hint("run the command again");
@@ -378,8 +398,8 @@ fn not_started(connection: &SshConnection, exit: &CommandExit, line: &str, stder
         stderr
     };
     Error::failed(format!("cannot run smartup on the host: {output}")).hint(format!(
-        "check that {} is not mounted with noexec, and that the shell startup files of the SSH \
-         user print nothing",
+        "check that the shell startup files of the SSH user print nothing, and that root can run \
+         the binaries in {}",
         engine::Host::PROGRAMS
     ))
 }

@@ -189,31 +189,6 @@ fn place_of_others(program: &Path, exe: &Path) -> std::io::Result<Option<PathBuf
     Ok(None)
 }
 
-/// A shell's command line for a script without single quotes, as root.
-pub(crate) fn as_root(connection: &SshConnection, script: &str) -> String {
-    shell_as_root(connection, &format!("'{script}'"))
-}
-
-/// `quoted`: the script as one word of a shell's.
-fn shell_as_root(connection: &SshConnection, quoted: &str) -> String {
-    let sudo = if connection.user() == "root" {
-        ""
-    } else {
-        "sudo -n "
-    };
-    format!("{sudo}sh -c {quoted}")
-}
-
-/// The same for a script of any kind.
-///
-/// # Errors
-/// When it has a zero byte in it.
-pub(crate) fn as_root_quoted(connection: &SshConnection, script: &str) -> Result<String> {
-    let script =
-        shlex::try_quote(script).context("cannot quote the command for the remote shell")?;
-    Ok(shell_as_root(connection, &script))
-}
-
 /// Sends a file, mode 0755; a smartup or k3s takes the place of the one that was sent before.
 /// `progress` is told each further percent.
 ///
@@ -245,7 +220,7 @@ pub async fn upload_file(
          chmod 755 $t; sync $t; mv $t {target}{older}",
         file.sha256
     );
-    let mut process = connection.exec(&as_root(connection, &script)).await?;
+    let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     let copied = copy_file(file, &mut process, progress).await;
     let exit = process.wait().await;
     match exit {
@@ -301,7 +276,7 @@ pub async fn remove_upload(connection: &SshConnection, file: &LocalFile) -> Resu
         "rm -f {}; rmdir {UPLOAD_DIR} /var/lib/smartup 2> /dev/null; true",
         file.remote_path()
     );
-    let mut process = connection.exec(&as_root(connection, &script)).await?;
+    let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     match process.wait().await {
         CommandExit::Code(0) => Ok(()),
         _ => Err(Error::failed(format!(

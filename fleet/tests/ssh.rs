@@ -627,6 +627,121 @@ async fn the_configuration_says_who_where_and_with_which_key() {
 }
 
 #[tokio::test]
+async fn ssh_evaluates_match_blocks_and_expands_tokens() {
+    let (jump, sshd) = (Sshd::start(&["ed25519"], ""), Sshd::start(&["ed25519"], ""));
+    sshd.write("authorized_keys", &jump.read("id.pub"));
+    fs::create_dir(sshd.path("my keys")).unwrap();
+    fs::copy(jump.path("id"), sshd.path("my keys/root")).unwrap();
+    for (name, host) in [("h1", &sshd), ("h1-jump", &jump)] {
+        let line = format!("{} {}\n", host.name(), host.public("host_ed25519"));
+        sshd.write(&format!("my keys/known-{name}"), &line);
+    }
+    let d = sshd.dir.path().display();
+    let included = format!(
+        "Match originalhost h1 exec \"echo %n >> {d}/queries\"\n Port {}\n ProxyJump %n-jump\n\
+         Match originalhost *-jump\n Port {}\n",
+        sshd.port, jump.port
+    );
+    sshd.write("included", &included);
+    let config = format!(
+        "Include {d}/included\nHost *\n HostName 127.0.0.1\n User root\n IdentityAgent none\n\
+         IdentityFile \"{d}/my keys/%r\"\n UserKnownHostsFile \"{d}/my keys/known-%n\" {d}/other\n"
+    );
+    sshd.write("config", &config);
+    let options = SshOptions {
+        known_hosts: Vec::new(),
+        ..sshd.options()
+    };
+    let target = SshTarget {
+        name: "h1".into(),
+        ..SshTarget::default()
+    };
+    connect(&target, &options).await.unwrap();
+    assert!(jump.read("sshd.log").contains("Accepted publickey"));
+
+    // A second connection uses the cached configuration.
+    let queries = sshd.read("queries");
+    connect(&target, &options).await.unwrap();
+    assert_eq!(sshd.read("queries"), queries);
+}
+
+#[tokio::test]
+async fn the_configuration_is_validated_by_ssh_and_ignored_without_ssh() {
+    let sshd = Sshd::start(&["ed25519"], "");
+    sshd.know("ed25519");
+    sshd.write("config", "NoSuchOption yes\n");
+    let e = sshd.connect().await.unwrap_err();
+    assert_eq!(e.kind, ErrorKind::Invalid);
+    assert_says(&e, &["nosuchoption", "ssh -G 127.0.0.1"]);
+
+    for program in [None, Some(sshd.path("missing-ssh"))] {
+        let options = SshOptions {
+            program,
+            ..sshd.options()
+        };
+        connect(&sshd.target(), &options).await.unwrap();
+    }
+}
+
+/// Connects through a `ProxyCommand` that runs `failure` and exits in the first `failures`
+/// attempts. Returns the result and the number of attempts.
+async fn connect_through_flaky_proxy(
+    sshd: &Sshd,
+    failures: usize,
+    failure: &str,
+) -> (Result<(), Error>, usize) {
+    let d = sshd.dir.path().display();
+    sshd.write("attempts", "");
+    let script = format!(
+        "echo >> {d}/attempts\n\
+         if [ $(wc -l < {d}/attempts) -le {failures} ]; then {failure}; exit 255; fi\n\
+         exec /usr/sbin/sshd -i -f {d}/sshd_config -E {d}/proxy.log\n"
+    );
+    sshd.write("proxy", &script);
+    let config = format!("IdentityAgent none\nProxyCommand sh {d}/proxy\n");
+    sshd.write("config", &config);
+    let result = sshd.connect().await.map(drop);
+    (result, sshd.read("attempts").lines().count())
+}
+
+#[tokio::test]
+async fn a_dropped_connection_is_retried_up_to_five_times() {
+    let sshd = Sshd::start(&["ed25519"], "");
+    sshd.know("ed25519");
+    let reset = "echo 'kex_exchange_identification: read: Connection reset by peer' >&2";
+    let (result, attempts) = connect_through_flaky_proxy(&sshd, 2, reset).await;
+    result.unwrap();
+    assert_eq!(attempts, 3);
+
+    let (result, attempts) = connect_through_flaky_proxy(&sshd, 9, "true").await;
+    assert_says(
+        &result.unwrap_err(),
+        &["MaxStartups", "PerSourcePenalties", "ProxyJump"],
+    );
+    assert_eq!(attempts, 5);
+}
+
+#[tokio::test]
+async fn a_rejected_login_or_host_key_is_not_retried() {
+    let sshd = Sshd::start(&["ed25519"], "");
+    let denied = "echo 'root@bastion: Permission denied (publickey).' >&2";
+    let (result, attempts) = connect_through_flaky_proxy(&sshd, 1, denied).await;
+    assert_says(&result.unwrap_err(), &["Permission denied"]);
+    assert_eq!(attempts, 1);
+
+    let (result, attempts) = connect_through_flaky_proxy(&sshd, 0, "true").await;
+    assert_eq!(
+        (result.unwrap_err().kind, attempts),
+        (ErrorKind::Refused, 1)
+    );
+
+    sshd.know("ed25519");
+    sshd.write("authorized_keys", "");
+    let (result, attempts) = connect_through_flaky_proxy(&sshd, 0, "true").await;
+    assert_eq!((result.unwrap_err().kind, attempts), (ErrorKind::Failed, 1));
+}
+
+#[tokio::test]
 async fn every_kind_of_key_logs_in() {
     let sshd = Sshd::start(&["ed25519"], "");
     sshd.know("ed25519");

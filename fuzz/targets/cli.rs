@@ -19,6 +19,7 @@ use std::sync::LazyLock;
 
 use admin::{AdminAccess, EntryName};
 use clock::ClockOffset;
+use cluster::ApiHost;
 use fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
 use merge::{MergeChange, merge_kubeconfig};
@@ -34,7 +35,7 @@ users: [{name: default, user: {client-certificate-data: LS0tCERT, client-key-dat
 ";
 
 static OURS: LazyLock<AdminAccess> = LazyLock::new(|| {
-    let name = EntryName::of_vip([10, 0, 0, 10].into());
+    let name = EntryName::of_host(&ApiHost::Ip([10, 0, 0, 10].into()));
     let ours = AdminAccess::parse(K3S, URL.into(), name);
     ours.unwrap_or_else(|e| panic!("{}", e.chain()))
 });
@@ -48,7 +49,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'a', text)) => merge(text, false),
         Some((b'b', text)) => merge(text, true),
         Some((b'c', text)) => {
-            let name = EntryName::of_vip([10, 0, 0, 10].into());
+            let name = EntryName::of_host(&ApiHost::Ip([10, 0, 0, 10].into()));
             if let Ok(access) = AdminAccess::parse(text, URL.into(), name) {
                 merge(&access.expose(), true);
             }

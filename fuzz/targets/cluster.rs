@@ -4,10 +4,10 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster::{
-    AuthPass, ClusterSpec, ContainerRuntime, HostKeyFingerprint, NodeName, ImageArchive,
-    InterfaceName, JoinTicket, JoinToken, JumpHost, K3sArg, K3sMirror, K3sVersion, LabelKey,
-    LabelValue, PreflightCheck, RegistriesConfig, Role, SshHost, SshUser, Taint, TcpPort, Timeout,
-    Vip,
+    ApiHost, AuthPass, ClusterSpec, ContainerRuntime, DnsName, Endpoint, FirewallMode,
+    HostKeyFingerprint, ImageArchive, InterfaceName, JoinTicket, JoinToken, JumpHost, K3sArg,
+    K3sMirror, K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck,
+    RegistriesConfig, Role, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
 };
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
@@ -71,7 +71,7 @@ fn ticket(line: &str) {
         let printed = ticket.expose().expect("it can be written");
         let again = JoinTicket::parse(&printed).expect("it can be read");
         assert_eq!(again.expose().as_ref(), Ok(&printed));
-        assert_eq!(again.role(), ticket.role());
+        assert_eq!(again.role, ticket.role);
     }
 }
 
@@ -89,6 +89,11 @@ fn secrets(text: &str) {
 
 fn words(text: &str) {
     round_trip::<Vip>(text);
+    round_trip::<Endpoint>(text);
+    round_trip::<ApiHost>(text);
+    round_trip::<DnsName>(text);
+    round_trip::<FirewallMode>(text);
+    round_trip::<PortSpec>(text);
     round_trip::<TcpPort>(text);
     round_trip::<InterfaceName>(text);
     round_trip::<NodeName>(text);

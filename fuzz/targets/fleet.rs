@@ -1,5 +1,5 @@
-//! What is read about other hosts, and what they say: ssh_config, known_hosts, and the lines
-//! of `smartup node`.
+//! Fuzzes the parsers for the output of `ssh -G`, for known_hosts, and for the messages of
+//! `smartup node`.
 #![no_main]
 
 use std::fmt::Debug;

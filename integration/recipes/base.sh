@@ -12,6 +12,7 @@ packages=(
 )
 later=(keepalived firewalld)
 provisioners=(ansible-core cloud-init git)
+network_tools=(ufw haproxy)
 managers=(
   dnf rpm createrepo-c zypper
   pacman-package-manager makepkg libarchive-tools zstd
@@ -30,6 +31,7 @@ chroot "\$1" apt-get clean
 # cloud-init conflicts with firewalld, so apt cannot download both at once.
 chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${later[*]}
 chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${provisioners[*]}
+chroot "\$1" apt-get -qq -y --download-only --no-install-recommends install ${network_tools[*]}
 mv "\$1"/var/cache/apt/archives/*.deb "\$1$repository/"
 cd "\$1$repository"
 apt-ftparchive packages . > Packages

@@ -40,12 +40,19 @@ pub fn save_credentials(server: &Host, folder: &Path) -> Result<()> {
 #[derive(Clone)]
 pub struct Api {
     address: SocketAddr,
+    /// The name or IP address that the certificate must contain.
+    server_name: ServerName<'static>,
     connector: TlsConnector,
 }
 
 impl Api {
     /// With what [`save_credentials`] saved in `folder`.
     pub fn new(address: SocketAddr, folder: &Path) -> Result<Self> {
+        Self::with_server_name(address, &address.ip().to_string(), folder)
+    }
+
+    /// Like [`Api::new`], but verifies the certificate for `server_name` instead of the IP address.
+    pub fn with_server_name(address: SocketAddr, server_name: &str, folder: &Path) -> Result<Self> {
         let [ca, cert, key] = FILES.map(|file| folder.join(file));
         let mut roots = rustls::RootCertStore::empty();
         for cert in CertificateDer::pem_file_iter(&ca)? {
@@ -60,6 +67,7 @@ impl Api {
         .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&key)?)?;
         Ok(Self {
             address,
+            server_name: ServerName::try_from(server_name.to_owned())?,
             connector: TlsConnector::from(Arc::new(config)),
         })
     }
@@ -73,7 +81,7 @@ impl Api {
         let answer = async {
             let mut stream = self
                 .connector
-                .connect(ServerName::from(self.address.ip()), stream)
+                .connect(self.server_name.clone(), stream)
                 .await?;
             let (address, length) = (self.address, body.len());
             let question = format!(

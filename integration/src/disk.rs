@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use crate::layout::{Address, HostPlan, LabLayout, MOST_HOSTS};
+use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Segment};
 use crate::run::run;
 use crate::{cgroup, random};
 
@@ -179,7 +179,11 @@ fn make(layout: &LabLayout, host: &HostPlan) -> Result<()> {
 
 /// Fills the layer that the lab's hosts share: the programs under test, and what makes a tree a
 /// lab's host.
-pub(crate) fn make_layer(layout: &LabLayout, programs: &[(String, PathBuf)]) -> Result<()> {
+pub(crate) fn make_layer(
+    layout: &LabLayout,
+    hosts: &[HostPlan],
+    programs: &[(String, PathBuf)],
+) -> Result<()> {
     let layer = layout.layer();
     fs::create_dir_all(&layer)?;
     ssh_key(&layout.key(), "lab")?;
@@ -212,7 +216,7 @@ pub(crate) fn make_layer(layout: &LabLayout, programs: &[(String, PathBuf)]) -> 
         0o644,
         &real_time(),
     )?;
-    put(&layer, "etc/hosts", 0o644, &hosts_file())?;
+    put(&layer, "etc/hosts", 0o644, &hosts_file(hosts))?;
     put(&layer, "usr/lib/lab/init", 0o755, include_str!("init.sh"))?;
     fs::create_dir_all(layer.join("usr/local/bin"))?;
     for (name, program) in programs {
@@ -240,10 +244,11 @@ fn real_time() -> String {
     format!("[Service]\nExecStartPre=+-/bin/sh -c '{groups}; do {give}; done 2>/dev/null'\n")
 }
 
-fn hosts_file() -> String {
+fn hosts_file(hosts: &[HostPlan]) -> String {
     let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n");
     for number in 1..=MOST_HOSTS {
-        let address = Address::host(number);
+        let host = hosts.iter().find(|host| host.number == number);
+        let address = host.map_or(Segment::Main.host(number), HostPlan::address);
         text.extend([
             format!("{} h{number}\n", address.v4),
             format!("{} h{number}\n", address.v6),

@@ -352,6 +352,13 @@ impl Host {
 
     // The wire.
 
+    /// Adds the interface `eth1` to the network of `eth0`, until the next boot. `address` includes
+    /// the prefix, for example `10.79.0.61/24`. Network faults affect only `eth0`.
+    pub fn add_nic(&self, address: &str) -> Result<()> {
+        ensure!(self.is_up(), "{} is down", self.name);
+        net::add_nic(&self.layout, &self.plan, address)
+    }
+
     /// Pulls the cable: the host's interface loses its carrier.
     pub fn cable_pull(&self) -> Result<()> {
         net::plug(&self.layout, &self.name, false)
@@ -372,8 +379,15 @@ impl Host {
         net::silence(&self.layout, &self.name, false)
     }
 
-    /// Drops all between this host and another.
+    /// Drops all packets between this host and another host. Fails if the router separates the
+    /// hosts, because only a bridge can filter by both ports.
     pub fn cut(&self, other: &Host) -> Result<()> {
+        ensure!(
+            self.plan.segment == other.plan.segment,
+            "cannot cut {} from {}: the router separates the hosts",
+            self.name,
+            other.name
+        );
         net::cut(&self.layout, &self.name, &other.name, true)
     }
 

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::cgroup::{Hierarchies, runs_in_lab};
 use crate::host::{Host, Probe};
-use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Plan};
+use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Plan, Segment};
 use crate::lock::Lock;
 use crate::recipe::{self, Variant};
 use crate::run::until;
@@ -36,6 +36,8 @@ enum K3s {
 #[derive(Debug, Clone)]
 pub struct LabSpec {
     hosts: Vec<Variant>,
+    /// The numbers of the hosts behind the router.
+    routed: Vec<u8>,
     k3s: K3s,
     smartup: bool,
     k3s_disk: Option<u32>,
@@ -49,6 +51,7 @@ impl LabSpec {
     pub fn hosts(count: u8) -> Self {
         Self {
             hosts: vec![Variant::Debian13; count.into()],
+            routed: Vec::new(),
             k3s: K3s::Current,
             smartup: true,
             k3s_disk: None,
@@ -63,6 +66,14 @@ impl LabSpec {
     pub fn and(mut self, count: u8, variant: Variant) -> Self {
         self.hosts
             .extend(std::iter::repeat_n(variant, count.into()));
+        self
+    }
+
+    /// Places the hosts with these numbers (2 for h2) behind a router, in 10.80.0.0/24 and
+    /// `fd80::/64`. [`Lab::up`] fails if a number belongs to no host.
+    #[must_use]
+    pub fn routed(mut self, hosts: &[u8]) -> Self {
+        self.routed = hosts.to_vec();
         self
     }
 
@@ -150,6 +161,13 @@ impl Lab {
             spec.hosts.len() <= MOST_HOSTS.into(),
             "a lab has at most {MOST_HOSTS} hosts"
         );
+        for number in &spec.routed {
+            ensure!(
+                (1..=spec.hosts.len()).contains(&usize::from(*number)),
+                "cannot route h{number}: the lab has {} hosts",
+                spec.hosts.len()
+            );
+        }
         let groups = Hierarchies::of_machine()?;
         let mut programs = if spec.k3s == K3s::None {
             Vec::new()
@@ -230,7 +248,7 @@ impl Lab {
         self.start_reaper()?;
         Hierarchies::of_machine()?.make_lab(&self.layout.id)?;
         net::lay(&self.layout, &plan.hosts)?;
-        disk::make_layer(&self.layout, programs)?;
+        disk::make_layer(&self.layout, &plan.hosts, programs)?;
         if let Some(template) = template {
             self.hosts
                 .iter()
@@ -358,11 +376,16 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
     recipes.extend(spec.hosts.iter().map(|variant| variant.recipe()));
     let mut shared = recipe::trees(&recipes)?;
     let bases = shared.split_off(count);
-    let host = |(number, base)| HostPlan {
+    let host = |(number, base): (u8, PathBuf)| HostPlan {
         number,
         layers: [shared.clone(), vec![base]].concat(),
         k3s_disk: spec.k3s_disk,
         real_k3s,
+        segment: if spec.routed.contains(&number) {
+            Segment::Routed
+        } else {
+            Segment::Main
+        },
     };
     Ok(Plan {
         kept: false,

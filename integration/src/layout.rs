@@ -15,6 +15,10 @@ pub const PREFIX: u8 = 24;
 pub const NETWORK6: Ipv6Addr = Ipv6Addr::new(0xfd79, 0, 0, 0, 0, 0, 0, 0);
 /// Prefix length of [`NETWORK6`].
 pub const PREFIX6: u8 = 64;
+/// The network of routed hosts. The prefix length is [`PREFIX`].
+const ROUTED_NETWORK: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 0);
+/// The IPv6 network of routed hosts. The prefix length is [`PREFIX6`].
+const ROUTED_NETWORK6: Ipv6Addr = Ipv6Addr::new(0xfd80, 0, 0, 0, 0, 0, 0, 0);
 /// Addresses end in this plus the host's number.
 const FIRST: u8 = 10;
 /// The last host's number; in a lab of fewer than 90, addresses from .100 on are for the probe and
@@ -30,31 +34,61 @@ pub(crate) struct Address {
     pub(crate) v6: Ipv6Addr,
 }
 
-impl Address {
-    /// The same digits stand at the end of both: `10.79.0.11` and `fd79::11`.
-    fn ending_in(number: u8) -> Self {
-        let [a, b, c, _] = NETWORK.octets();
-        let mut groups = NETWORK6.segments();
+/// A layer 2 network of the lab.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Segment {
+    /// The network of the probe, and by default of all hosts.
+    #[default]
+    Main,
+    /// The network behind the router.
+    Routed,
+}
+
+impl Segment {
+    /// Returns the IPv4 and IPv6 addresses that end in the same digits, for example `10.79.0.11`
+    /// and `fd79::11`.
+    fn ending_in(self, number: u8) -> Address {
+        let (network, network6) = match self {
+            Self::Main => (NETWORK, NETWORK6),
+            Self::Routed => (ROUTED_NETWORK, ROUTED_NETWORK6),
+        };
+        let [a, b, c, _] = network.octets();
+        let mut groups = network6.segments();
         groups[7] = u16::from(number / 100) << 8
             | u16::from(number / 10 % 10) << 4
             | u16::from(number % 10);
-        Self {
+        Address {
             v4: Ipv4Addr::new(a, b, c, number),
             v6: Ipv6Addr::from(groups),
         }
     }
 
-    pub(crate) fn gateway() -> Self {
-        Self::ending_in(GATEWAY)
+    /// Returns the network addresses.
+    pub(crate) fn network(self) -> Address {
+        self.ending_in(0)
     }
 
-    pub(crate) fn probe() -> Self {
-        Self::ending_in(PROBE)
+    pub(crate) fn gateway(self) -> Address {
+        self.ending_in(GATEWAY)
     }
 
-    pub(crate) fn host(number: u8) -> Self {
+    pub(crate) fn host(self, number: u8) -> Address {
         let ending = FIRST + number;
-        Self::ending_in(if ending < PROBE { ending } else { ending + 1 })
+        self.ending_in(if ending < PROBE { ending } else { ending + 1 })
+    }
+
+    /// Returns the name of the bridge in the namespace of the switch.
+    pub(crate) fn bridge(self) -> &'static str {
+        match self {
+            Self::Main => "br0",
+            Self::Routed => "br1",
+        }
+    }
+}
+
+impl Address {
+    pub(crate) fn probe() -> Self {
+        Segment::Main.ending_in(PROBE)
     }
 }
 
@@ -69,6 +103,9 @@ pub(crate) struct HostPlan {
     pub(crate) k3s_disk: Option<u32>,
     /// True if its k3s is not the lab's own, and brings its containerd along.
     pub(crate) real_k3s: bool,
+    /// The network of the host's interface.
+    #[serde(default)]
+    pub(crate) segment: Segment,
 }
 
 impl HostPlan {
@@ -77,7 +114,7 @@ impl HostPlan {
     }
 
     pub(crate) fn address(&self) -> Address {
-        Address::host(self.number)
+        self.segment.host(self.number)
     }
 }
 
@@ -184,10 +221,19 @@ mod tests {
 
     #[test]
     fn both_addresses_end_alike_and_no_host_has_the_probes() {
-        assert_eq!(Address::host(1).v4.to_string(), "10.79.0.11");
-        assert_eq!(Address::host(1).v6.to_string(), "fd79::11");
-        assert_eq!(Address::host(100).v6.to_string(), "fd79::111");
+        assert_eq!(Segment::Main.host(1).v4.to_string(), "10.79.0.11");
+        assert_eq!(Segment::Main.host(1).v6.to_string(), "fd79::11");
+        assert_eq!(Segment::Main.host(100).v6.to_string(), "fd79::111");
         assert_eq!(Address::probe().v6.to_string(), "fd79::100");
+    }
+
+    #[test]
+    fn routed_hosts_have_their_own_network_and_gateway() {
+        let (host, gateway) = (Segment::Routed.host(2), Segment::Routed.gateway());
+        assert_eq!(host.v4.to_string(), "10.80.0.12");
+        assert_eq!(host.v6.to_string(), "fd80::12");
+        assert_eq!(gateway.v4.to_string(), "10.80.0.1");
+        assert_eq!(Segment::Routed.network().v6.to_string(), "fd80::");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The wire: a bridge in a namespace of its own, one port per host, and the faults that can be put
-//! on it.
+//! on it. If the lab has routed hosts, the namespace has a second bridge and acts as the router.
 //!
 //! Partitions, cuts and losses are kept by the bridge under the port's name, so they outlast a
 //! host's reboot as a broken network does.
@@ -12,7 +12,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::layout::{Address, HostPlan, LabLayout, PREFIX, PREFIX6};
+use crate::layout::{Address, HostPlan, LabLayout, PREFIX, PREFIX6, Segment};
 use crate::run::{run, run_with};
 
 const SWITCH: &str = "switch";
@@ -45,20 +45,13 @@ pub(crate) fn enter_probe(layout: &LabLayout) -> Result<()> {
     enter(&layout.namespace_file(PROBE))
 }
 
-/// Lays the bridge and the probe's cable.
+/// Creates the bridge and the probe's interface, and the router if a host needs one.
 pub(crate) fn lay(layout: &LabLayout, hosts: &[HostPlan]) -> Result<()> {
-    let (gateway, probe) = (Address::gateway(), Address::probe());
+    let probe = Address::probe();
     run(Command::new("ip").args(["netns", "add", &layout.namespace(SWITCH)]))?;
     batch(
         &layout.namespace(SWITCH),
-        &format!(
-            "link set lo up
-             link add br0 type bridge mcast_snooping 0 forward_delay 0
-             addr add {}/{PREFIX} dev br0
-             addr add {}/{PREFIX6} dev br0 nodad
-             link set br0 up",
-            gateway.v4, gateway.v6
-        ),
+        &format!("link set lo up\n{}", bridge_commands(Segment::Main)),
     )?;
     run_with(
         inside(layout, SWITCH).args(["nft", "-f", "-"]),
@@ -78,14 +71,61 @@ pub(crate) fn lay(layout: &LabLayout, hosts: &[HostPlan]) -> Result<()> {
             probe.v6
         ),
     )?;
-    batch(&layout.namespace(SWITCH), "link set probe master br0 up")
+    batch(&layout.namespace(SWITCH), "link set probe master br0 up")?;
+    if hosts.iter().any(|host| host.segment == Segment::Routed) {
+        add_router(layout)?;
+    }
+    Ok(())
+}
+
+/// Returns the `ip` commands that create the bridge of a segment, with the gateway's addresses.
+fn bridge_commands(segment: Segment) -> String {
+    let (bridge, Address { v4, v6 }) = (segment.bridge(), segment.gateway());
+    // Without a fixed MAC address, a bridge uses the address of a port. A reboot of that port's
+    // host would then invalidate the gateway's entry in every ARP cache.
+    let network = v4.octets()[1];
+    format!(
+        "link add {bridge} address 02:79:00:00:ff:{network:02x} type bridge mcast_snooping 0 forward_delay 0
+         addr add {v4}/{PREFIX} dev {bridge}
+         addr add {v6}/{PREFIX6} dev {bridge} nodad
+         link set {bridge} up"
+    )
+}
+
+/// Creates the routed segment, and forwards packets between both segments.
+fn add_router(layout: &LabLayout) -> Result<()> {
+    // Packets to other networks time out, as they do in a lab without a router.
+    batch(
+        &layout.namespace(SWITCH),
+        &format!(
+            "{}
+             route add blackhole 0.0.0.0/0
+             route add blackhole ::/0",
+            bridge_commands(Segment::Routed)
+        ),
+    )?;
+    run(inside(layout, SWITCH).args([
+        "sysctl",
+        "-qw",
+        "net.ipv4.ip_forward=1",
+        "net.ipv6.conf.all.forwarding=1",
+    ]))?;
+    let (network, gateway) = (Segment::Routed.network(), Segment::Main.gateway());
+    batch(
+        &layout.namespace(PROBE),
+        &format!(
+            "route add {}/{PREFIX} via {}
+             route add {}/{PREFIX6} via {} dev eth0",
+            network.v4, gateway.v4, network.v6, gateway.v6
+        ),
+    )
 }
 
 /// Gives the host a fresh namespace and a port: nothing of an earlier boot's addresses can be left.
 pub(crate) fn attach(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     let name = host.name();
     detach(layout, &name)?;
-    let (own, gateway) = (host.address(), Address::gateway());
+    let (own, gateway) = (host.address(), host.segment.gateway());
     run(Command::new("ip").args(["netns", "add", &layout.namespace(&name)]))?;
     // The unreachable route is for a cloud's metadata service, which kubelet asks for at its start.
     batch(
@@ -114,8 +154,33 @@ pub(crate) fn attach(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     };
     batch(
         &layout.namespace(SWITCH),
-        &format!("link set {name} master br0 {state}"),
+        &format!("link set {name} master {} {state}", host.segment.bridge()),
     )
+}
+
+/// Adds `eth1` with this address and prefix to a running host, on the bridge of `eth0`.
+pub(crate) fn add_nic(layout: &LabLayout, host: &HostPlan, address: &str) -> Result<()> {
+    let name = host.name();
+    let port = second_port(&name);
+    batch(
+        &layout.namespace(&name),
+        &format!(
+            "link add eth1 address 02:79:00:00:01:{:02x} type veth peer name {port} netns {}
+             addr add {address} dev eth1
+             link set eth1 up",
+            host.number,
+            layout.namespace(SWITCH)
+        ),
+    )?;
+    batch(
+        &layout.namespace(SWITCH),
+        &format!("link set {port} master {} up", host.segment.bridge()),
+    )
+}
+
+/// Returns the name of the bridge port of a host's `eth1`.
+fn second_port(host: &str) -> String {
+    format!("{host}-eth1")
 }
 
 /// Takes the host off the wire, at once, with all its addresses.
@@ -129,9 +194,13 @@ pub(crate) fn detach(layout: &LabLayout, host: &str) -> Result<()> {
     run(Command::new("ip").args(["netns", "del", &layout.namespace(host)])).map(drop)
 }
 
-/// Takes the host's port away, and with it the host's interface.
+/// Deletes the host's bridge ports, which also deletes the host's interfaces.
 pub(crate) fn unlink(layout: &LabLayout, host: &str) -> Result<()> {
-    batch(&layout.namespace(SWITCH), &format!("link del {host}"))
+    let delete = |port: &str| batch(&layout.namespace(SWITCH), &format!("link del {port}"));
+    let deleted = delete(host);
+    // Most hosts have no second port.
+    let _ = delete(&second_port(host));
+    deleted
 }
 
 /// Removes all of the lab's namespaces.

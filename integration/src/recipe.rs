@@ -27,7 +27,7 @@ pub enum Variant {
     /// Debian 13 with keepalived and firewalld. This variant is the default.
     Debian13,
     /// Debian 13 without keepalived and firewalld. A local apt repository offers both, and also
-    /// Ansible, cloud-init and git.
+    /// ufw, haproxy, Ansible, cloud-init and git.
     Plain,
     /// Debian 12 with keepalived and firewalld. dnf, zypper and pacman are installed next to apt,
     /// with the tools that build packages for each.

@@ -176,9 +176,19 @@ impl Host {
         Ok(Snapshot(units(&files, &shown)))
     }
 
-    /// firewalld's default zone, zones, policies and direct rules, at run time and permanently;
-    /// only its `state` when it is not active.
+    /// Returns the configuration of firewalld, and the rules of ufw if ufw is installed.
     pub fn firewall_snapshot(&self) -> Result<Snapshot> {
+        let mut snapshot = self.firewalld_snapshot()?;
+        let rules = self.sh("if command -v ufw > /dev/null; then ufw show added; fi")?;
+        if !rules.is_empty() {
+            snapshot.0.insert("ufw".to_owned(), rules);
+        }
+        Ok(snapshot)
+    }
+
+    /// Returns firewalld's default zone, and the runtime and permanent zones, policies and direct
+    /// rules. Returns only the unit's `state` if firewalld is not active.
+    fn firewalld_snapshot(&self) -> Result<Snapshot> {
         let state = self
             .exec(["systemctl", "is-active", "firewalld"])?
             .stdout

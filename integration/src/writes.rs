@@ -1,5 +1,4 @@
-//! A client that asks and writes through the VIP all the time, and remembers what was answered and
-//! acknowledged.
+//! A client that continuously reads and writes through the API address, and records the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -50,6 +49,17 @@ impl Writes {
         Self::start_every(GAP, probe, server, api)
     }
 
+    /// Like [`Writes::start`], but verifies the certificate for `server_name` instead of the IP
+    /// address of `api`.
+    pub fn start_with_server_name(
+        probe: &Probe,
+        server: &Host,
+        api: SocketAddr,
+        server_name: &str,
+    ) -> Result<Self> {
+        Self::spawn(GAP, probe, server, api, server_name)
+    }
+
     /// The same with another time between two writes: each costs both sides a TLS handshake.
     pub fn start_every(
         gap: Duration,
@@ -57,12 +67,22 @@ impl Writes {
         server: &Host,
         api: SocketAddr,
     ) -> Result<Self> {
+        Self::spawn(gap, probe, server, api, &api.ip().to_string())
+    }
+
+    fn spawn(
+        gap: Duration,
+        probe: &Probe,
+        server: &Host,
+        api: SocketAddr,
+        server_name: &str,
+    ) -> Result<Self> {
         // one for each address that is written through
         let namespace = format!("writes-{}", api.ip()).replace(['.', ':'], "-");
         server.run(["k3s", "kubectl", "create", "namespace", &namespace])?;
         let folder = tempfile::tempdir()?;
         save_credentials(server, folder.path())?;
-        let api = Api::new(api, folder.path())?;
+        let api = Api::with_server_name(api, server_name, folder.path())?;
         let (over, all, questions) = (Arc::<AtomicBool>::default(), Arc::default(), Arc::default());
         let client = Client {
             namespace: namespace.clone(),

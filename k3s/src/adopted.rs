@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use cluster::{EtcdTiming, K3sConfig, K3sValue, PreflightCheck, Role};
 use engine::{Error, FileStep, Host, PreflightFinding, Result, Step, StepPlan, StepState};
 
+use crate::api_certificate::ApiCertificateStep;
 use crate::config_plan::drop_in_text;
 use crate::installation::record_path;
 use crate::steps::StartStep;
-use crate::vip_certificate::VipCertificateStep;
 use crate::{
     DropIn, Installation, K3sFlags, K3sSettings, api_client, paths, read_drop_in, reported_settings,
 };
@@ -117,7 +117,7 @@ pub(crate) fn node_drop_in_plan(settings: &K3sSettings, timing: Option<EtcdTimin
     let installation = Installation::of_role(Role::Server);
     let mut edits = Vec::new();
     if !settings.witness {
-        edits.push(NodeEdit::Vip(settings.vip.addr().to_string()));
+        edits.push(NodeEdit::San(settings.api.host().to_string()));
     }
     if !settings.adopts {
         edits.push(NodeEdit::Timing(timing));
@@ -136,11 +136,12 @@ pub(crate) fn node_drop_in_plan(settings: &K3sSettings, timing: Option<EtcdTimin
     plan
 }
 
-/// Returns the steps that restart k3s once if necessary, and wait for a certificate for the VIP.
+/// Returns the steps that restart k3s once if necessary, and wait until the certificate includes
+/// the API address.
 pub(crate) fn start_plan(settings: &K3sSettings) -> StepPlan {
     let start = || StartStep::new(settings.role, settings.node_ip, false);
-    let certificate = |restart| VipCertificateStep {
-        vip: settings.vip.addr(),
+    let certificate = |restart| ApiCertificateStep {
+        api: settings.api.clone(),
         port: settings.port,
         restart,
     };
@@ -159,8 +160,8 @@ pub(crate) fn start_plan(settings: &K3sSettings) -> StepPlan {
 
 /// A change to one key of [`DropIn::Node`].
 enum NodeEdit {
-    /// Adds the VIP to `tls-san`.
-    Vip(String),
+    /// Adds the VIP or the host of the endpoint to `tls-san`.
+    San(String),
     /// Sets or removes the etcd timing.
     Timing(Option<EtcdTiming>),
     /// Sets `cluster-init`, with which k3s moves its data from SQLite to etcd.
@@ -170,7 +171,7 @@ enum NodeEdit {
 impl NodeEdit {
     fn apply_to(&self, mut config: K3sConfig) -> K3sConfig {
         match self {
-            Self::Vip(vip) => config.append("tls-san", std::slice::from_ref(vip)),
+            Self::San(host) => config.append("tls-san", std::slice::from_ref(host)),
             Self::Timing(timing) => {
                 let mut flags = K3sFlags::default();
                 if let Some(timing) = timing {
@@ -205,22 +206,22 @@ impl NodeDropInStep {
 impl Step for NodeDropInStep {
     fn name(&self) -> String {
         match self.edit {
-            NodeEdit::Vip(_) => format!("file {}", self.path.display()),
+            NodeEdit::San(_) => format!("file {}", self.path.display()),
             NodeEdit::Timing(_) => "etcd timing".into(),
             NodeEdit::Migration => "datastore".into(),
         }
     }
 
     fn affected_unit(&self) -> Option<&str> {
-        // `VipCertificateStep` decides whether the VIP requires a restart.
-        (!matches!(self.edit, NodeEdit::Vip(_))).then_some(self.unit.as_str())
+        // `ApiCertificateStep` decides whether the new name requires a restart.
+        (!matches!(self.edit, NodeEdit::San(_))).then_some(self.unit.as_str())
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         let present = read_drop_in(&self.path)?;
         let edited = self.edit.apply_to(present.clone());
         Ok(match &self.edit {
-            NodeEdit::Vip(_) => self.file_step(&edited).check(host).await?,
+            NodeEdit::San(_) => self.file_step(&edited).check(host).await?,
             _ if edited == present => StepState::InSync,
             NodeEdit::Timing(Some(timing)) => {
                 StepState::drifted(format!("set the etcd timing to {timing}"))
@@ -257,7 +258,7 @@ mod tests {
     #[test]
     fn the_edits_keep_each_others_keys_and_are_idempotent() {
         let edits = [
-            NodeEdit::Vip("10.0.0.10".into()),
+            NodeEdit::San("10.0.0.10".into()),
             NodeEdit::Timing(Some(EtcdTiming::K3S)),
             NodeEdit::Migration,
         ];

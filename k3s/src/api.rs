@@ -1,20 +1,22 @@
-//! Asking a cluster, through its VIP, before joining it.
+//! Requests to a cluster before this host joins the cluster.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use cluster::{JoinToken, Role, TcpPort, Vip};
+use cluster::{ApiAddress, JoinToken, Role, TcpPort};
 use engine::{Error, Result};
 use reqwest::{Certificate, Client, StatusCode};
 use serde::Deserialize;
 
 use crate::ClusterNetwork;
+use crate::resolver::NameResolver;
 use crate::shared_files::{SharedFiles, parse_secrets};
 
-/// The cluster that a host is about to join, through its VIP.
+/// The cluster that a host is about to join.
 #[derive(Debug)]
 pub struct JoinTarget {
-    /// The floating address.
-    pub vip: Vip,
+    /// The VIP or the endpoint.
+    pub api: ApiAddress,
     /// The API's port.
     pub port: TcpPort,
     /// The token.
@@ -54,18 +56,19 @@ struct TrustedClient {
 
 impl JoinTarget {
     fn no_answer(&self, e: reqwest::Error) -> Error {
-        let base = self.vip.api_url(self.port);
+        let base = self.api.url(self.port);
         Error::failed(format!("cannot reach a server at {base}"))
             .because(e)
-            .hint(
-                "check that (1) `smartup status` shows the first server as running, (2) the VIP \
+            .hint(format!(
+                "check that (1) `smartup status` shows the first server as running, (2) the {} \
                  is correct, (3) the firewall allows this host to reach the API port",
-            )
+                self.api.kind()
+            ))
     }
 
     /// Fetches the cluster's CA, compares it with what the token pins, and trusts it.
     async fn trusted_client(&self) -> Result<TrustedClient> {
-        let base = self.vip.api_url(self.port);
+        let base = self.api.url(self.port);
         // as k3s does: the CA is not known yet, its hash in the token is what is trusted
         let blind = build_client(Client::builder().tls_danger_accept_invalid_certs(true))?;
         let answer = blind
@@ -75,7 +78,7 @@ impl JoinTarget {
             .map_err(|e| self.no_answer(e))?;
         if answer.status() != StatusCode::OK {
             return Err(Error::failed(format!(
-                "{base}/cacerts returned {}: the endpoint is not a ready k3s server",
+                "{base}/cacerts returned {}: the address does not belong to a ready k3s server",
                 answer.status()
             ))
             .hint("check that the API port is correct and that the first server is ready"));
@@ -126,6 +129,16 @@ impl JoinTarget {
     /// # Errors
     /// As [`ask_cluster`](Self::ask_cluster) when nobody answers, or with another CA.
     pub async fn find_learner(&self) -> Result<Option<String>> {
+        Ok(first_learner(self.etcd_members().await?))
+    }
+
+    /// Returns the client addresses of the voting etcd members. The list is empty if the cluster
+    /// does not report its members.
+    pub(crate) async fn etcd_addresses(&self) -> Result<Vec<SocketAddr>> {
+        Ok(client_addresses(&self.etcd_members().await?))
+    }
+
+    async fn etcd_members(&self) -> Result<Vec<ListedMember>> {
         let TrustedClient { client, base, .. } = self.trusted_client().await?;
         let answer = client
             .get(format!("{base}/db/info"))
@@ -134,10 +147,10 @@ impl JoinTarget {
             .await
             .map_err(|e| self.no_answer(e))?;
         if answer.status() != StatusCode::OK {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let told = answer.bytes().await.map_err(|e| self.no_answer(e))?;
-        Ok(parse_learner(&told))
+        Ok(parse_members(&told))
     }
 
     /// Asks the cluster for its CA, compares it with what the token pins, and has the token
@@ -170,10 +183,11 @@ impl JoinTarget {
                 "cannot verify the TLS certificate of {base} with the cluster CA"
             ))
             .because(e)
-            .hint(
-                "if the VIP is missing from the certificate, add the VIP to the k3s setting \
+            .hint(format!(
+                "if {host} is missing from the certificate, add {host} to the k3s setting \
                  `tls-san` on one existing server, and restart k3s on that server",
-            )
+                host = self.api.host()
+            ))
         })?;
         match answer.status() {
             StatusCode::OK => {
@@ -241,10 +255,28 @@ impl JoinTarget {
     }
 }
 
+/// Returns true if a k3s server responds at the URL `base`. The request contains no credentials.
+/// A successful connection is not sufficient, because a load balancer accepts connections without
+/// any backend.
+pub(crate) async fn has_k3s_server(base: &str) -> bool {
+    let Ok(client) = build_client(Client::builder().tls_danger_accept_invalid_certs(true)) else {
+        return false;
+    };
+    let request = client.get(format!("{base}/cacerts"));
+    let body = async { request.send().await?.error_for_status()?.bytes().await };
+    body.await.is_ok_and(|body| {
+        body.trim_ascii_start()
+            .starts_with(b"-----BEGIN CERTIFICATE-----")
+    })
+}
+
 /// Builds a client that goes through no proxy, and has a time limit.
 pub(crate) fn build_client(builder: reqwest::ClientBuilder) -> Result<Client> {
     builder
         .no_proxy()
+        .dns_resolver(NameResolver::default())
+        // The addresses of a DNS name share this timeout, so that each address is tried.
+        .connect_timeout(LIMIT)
         .timeout(LIMIT)
         .build()
         .map_err(|e| Error::failed("cannot create an HTTPS client").because(e))
@@ -263,14 +295,31 @@ struct ListedMember {
     name: String,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs", default)]
+    client_urls: Vec<String>,
     #[serde(rename = "isLearner", default)]
     learner: bool,
 }
 
-/// The first learner in an answer of `/db/info`; one that has not started yet has no name.
-fn parse_learner(told: &[u8]) -> Option<String> {
-    let told: EtcdMembers = serde_json::from_slice(told).ok()?;
-    let learner = told.members.into_iter().find(|m| m.learner)?;
+/// Parses a response of `/db/info`. A malformed response has no members.
+fn parse_members(response: &[u8]) -> Vec<ListedMember> {
+    serde_json::from_slice::<EtcdMembers>(response)
+        .map(|list| list.members)
+        .unwrap_or_default()
+}
+
+fn client_addresses(members: &[ListedMember]) -> Vec<SocketAddr> {
+    members
+        .iter()
+        .filter(|member| !member.learner)
+        .flat_map(|member| &member.client_urls)
+        .filter_map(|url| url.strip_prefix("https://")?.parse().ok())
+        .collect()
+}
+
+/// Returns the name of the first learner, or its peer URLs if the learner has not started yet.
+fn first_learner(members: Vec<ListedMember>) -> Option<String> {
+    let learner = members.into_iter().find(|m| m.learner)?;
     if learner.name.is_empty() {
         Some(learner.peer_urls.join(", "))
     } else {
@@ -318,7 +367,32 @@ fn about_certificate(error: &reqwest::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_ca_certificate_indicates_a_k3s_server() {
+        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        for (response, expected) in [
+            ("HTTP/1.1 200 OK\r\n\r\n-----BEGIN CERTIFICATE-----\n", true),
+            ("HTTP/1.1 200 OK\r\n\r\n<html>", false),
+            // A load balancer without a backend closes the connection.
+            ("", false),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let base = format!("http://{}", listener.local_addr().unwrap());
+            tokio::spawn(async move {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let (reader, mut writer) = stream.split();
+                let mut lines = BufReader::new(reader).lines();
+                while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+                writer.write_all(response.as_bytes()).await.unwrap();
+            });
+            assert_eq!(has_k3s_server(&base).await, expected, "{response}");
+        }
+    }
 
     #[test]
     fn a_learner_is_found_also_before_it_has_a_name() {
@@ -326,7 +400,7 @@ mod tests {
             let list = format!(
                 r#"{{"members":[{{"ID":1,"name":"h1-a","peerURLs":["https://10.0.0.11:2380"]}}{more}]}}"#
             );
-            parse_learner(list.as_bytes())
+            first_learner(parse_members(list.as_bytes()))
         };
         assert_eq!(told(""), None);
         assert_eq!(
@@ -337,6 +411,20 @@ mod tests {
             told(r#",{"ID":2,"name":"h2-b","isLearner":true}"#).as_deref(),
             Some("h2-b")
         );
-        assert_eq!(parse_learner(b"404 page not found"), None);
+        assert_eq!(first_learner(parse_members(b"404 page not found")), None);
+    }
+
+    #[test]
+    fn only_voting_members_have_client_addresses() {
+        let members = parse_members(
+            br#"{"members":[
+                {"clientURLs":["https://10.0.0.11:2379"]},
+                {"clientURLs":["https://[fd00::12]:2379"]},
+                {"clientURLs":["https://10.0.0.13:2379"],"isLearner":true},
+                {"name":""}]}"#,
+        );
+        let expected: [SocketAddr; 2] =
+            ["10.0.0.11:2379", "[fd00::12]:2379"].map(|text| text.parse().unwrap());
+        assert_eq!(client_addresses(&members), expected);
     }
 }

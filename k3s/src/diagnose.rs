@@ -98,9 +98,9 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
         (
             CA_VALIDATION,
             "certificate is valid for",
-            "the VIP is missing from the certificate of the server",
-            "add the VIP to the k3s setting `tls-san` on one existing server, and restart k3s on \
-             that server"
+            "the API address is missing from the certificate of the server",
+            "add the VIP or the host of the endpoint to the k3s setting `tls-san` on one existing \
+             server, and restart k3s on that server"
                 .into(),
         ),
         (
@@ -114,10 +114,10 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
         (
             CA_VALIDATION,
             "certificate signed by unknown authority",
-            "this host and the server at the VIP use different CAs",
-            "check that the VIP belongs to the intended cluster. If the VIP is correct, this host \
-             may have data from an old cluster. Run `smartup reset --local` only if you no longer \
-             need that data"
+            "this host and the server at the API address use different CAs",
+            "check that the VIP or the endpoint belongs to the intended cluster. If the address is \
+             correct, this host may have data from an old cluster. Run `smartup reset --local` \
+             only if you no longer need that data"
                 .into(),
         ),
         (
@@ -197,7 +197,7 @@ const TRANSIENT_CAUSES: &[(&str, &str)] = &[
     ("etcdserver: request timed out", "etcd is not responding"),
     (
         "failed to get CA certs",
-        "the server at the VIP is not ready yet",
+        "the server at the API address is not ready yet",
     ),
     ("connection refused", NO_RESPONSE),
     ("connection reset by peer", NO_RESPONSE),
@@ -322,7 +322,7 @@ mod tests {
             (
                 FATAL,
                 "x509: certificate is valid for 10.0.0.11",
-                "VIP is missing",
+                "API address is missing",
             ),
             (
                 FATAL,

@@ -9,7 +9,7 @@ use crate::{
     ClusterNetwork, ComparableVersion, EnvFile, K3sFlags, Member, MemberHealth, MemberState,
     diagnose_log,
 };
-use crate::{binary, crash_loop, packet_filter, preflight, remove, role_flags, shared_files, unit};
+use crate::{binary, crash_loop, packet_filter, remove, role_flags, shared_files, unit};
 
 /// Reads flags as they are printed, and merges them with others. An environment has no zero bytes.
 pub fn read_flags(text: &str) {
@@ -76,7 +76,6 @@ pub fn read_output(text: &str) {
     let _ = StartedBeside::parse(text);
     shared_files::parse_secrets(&shared_files::SharedFiles::parse(text.as_bytes()));
     ClusterNetwork::from_config(text.as_bytes());
-    preflight::parse_listeners(text);
     unit::exec_flags(text);
     role_flags::flag_complaint(text);
     binary::checksum_of(text, "k3s");

@@ -151,7 +151,7 @@ impl HandBack {
     async fn health(&self, host: &Host) -> Result<ProbeResult<()>> {
         let state = host.systemd.active_state(&self.k3s.unit).await?;
         let own_api = ApiStep {
-            vip_url: None,
+            through: None,
             after_outage: false,
         };
         Ok(if state != "active" {

@@ -32,7 +32,7 @@ pub enum Origin {
 pub enum DropIn {
     /// The settings from `k3s.config` in cluster.yaml.
     Config,
-    /// The settings that smartup adds to an adopted server, such as the VIP in `tls-san`.
+    /// The settings that smartup adds to an adopted server, such as the API address in `tls-san`.
     Node,
     /// The tokens and the encryption setting of an adopted host. The data of the cluster depends on
     /// this file, so `reset` keeps the file.

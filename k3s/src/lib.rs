@@ -4,6 +4,7 @@
 mod addons;
 mod adopted;
 mod api;
+mod api_certificate;
 mod api_error;
 mod binary;
 mod bootstrap_token;
@@ -13,6 +14,7 @@ mod cluster_settings;
 mod cni;
 mod config;
 mod config_plan;
+mod connector;
 mod control_groups;
 mod crash_loop;
 mod credentials;
@@ -30,8 +32,10 @@ mod flags;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod hand_back;
+mod host_ports;
 mod images;
 mod installation;
+mod joining_servers;
 mod kept_settings;
 mod lease;
 mod node_addresses;
@@ -41,6 +45,7 @@ mod node_patch;
 mod own_flags;
 mod packet_filter;
 pub mod paths;
+mod pod_routes;
 mod preflight;
 mod probe;
 mod quorum;
@@ -48,6 +53,7 @@ mod ready;
 mod release_channels;
 mod remove;
 mod removed_arguments;
+mod resolver;
 mod restart;
 pub mod restore;
 mod role_flags;
@@ -64,12 +70,12 @@ mod token_rotation;
 mod unit;
 mod upgrade;
 mod upgrade_path;
-mod vip_certificate;
 mod volumes;
 
 pub use addons::{Addon, AddonWarning, clear_addon_checksum, delete_addon, list_addons};
 pub use adopted::adoption_required;
 pub use api::{JoinAnswer, JoinTarget};
+pub use api_certificate::serves_address;
 pub use api_error::{api_failure, describe_api_error, is_transient};
 pub use binary::{
     checksum_of, download_source, fetched_source, forget_download, host_binary, source_program,
@@ -82,11 +88,12 @@ pub use certificates::{
 };
 pub use cluster_network::ClusterNetwork;
 pub use cluster_settings::{ClusterSettings, SettingDifference};
-pub use cni::reports_missing_cni;
+pub use cni::{installed_cni, reports_missing_cni};
 pub use config::{
     EffectiveSettings, SettingSource, SettingSources, read_drop_in, reported_settings,
 };
 pub use config_plan::{configured_node_ips, planned_installation};
+pub use connector::{ApiService, client_builder, client_with_connector};
 pub use control_groups::control_groups;
 pub use credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use delete_node::{NodeDeletion, delete_node, delete_node_with_password};
@@ -105,20 +112,24 @@ pub use etcd::{
 pub use etcd_timing_probe::measure_etcd_timing;
 pub use flags::K3sFlags;
 pub use hand_back::HandBack;
+pub use host_ports::{HostPortsStep, LostHostPorts, lost_host_ports};
 pub use images::{ImageArchive, ImageSources, ImagesStep};
 pub use installation::{DropIn, ENV_FILE, Installation, Origin, effective_settings, node_name};
+pub use joining_servers::{admit_servers, watch_joining_servers};
 pub use kept_settings::KeptSetting;
 pub use lease::{ClusterLease, LeaseHolder, OperationWatch};
-pub use node_addresses::watch_node_addresses;
+pub use node_addresses::{list_node_addresses, watch_node_addresses};
 pub use node_attributes::{changes_of_a_new_node, set_attributes};
 pub use node_health::MIN_UPTIME;
 pub use node_patch::patch_node;
+pub use pod_routes::PodRoutes;
 pub use preflight::{
-    ClusterPreflight, check_fsync, cluster_preflight, other_role_error, preflight,
+    ClusterPreflight, check_etcd_access, check_fsync, cluster_preflight, other_role_error,
+    preflight,
 };
 pub use probe::ApiProbe;
 pub use quorum::{Quorum, no_space_error};
-pub use ready::{NodeInfo, api_client, check_api, list_nodes};
+pub use ready::{ClusterApi, NodeInfo, api_client, check_api, list_nodes};
 pub use release_channels::ReleaseChannels;
 pub use remove::undo_k3s;
 pub use restart::{outage_restart_plan, restart_plan};
@@ -138,5 +149,4 @@ pub use upgrade::{
     K3sUpgrade, another_version, ask_patiently, check_joiner_version, version_to_upgrade,
 };
 pub use upgrade_path::{UpgradeLeg, plan_upgrade_path};
-pub use vip_certificate::serves_address;
 pub use volumes::volumes_on;

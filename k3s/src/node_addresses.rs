@@ -7,14 +7,16 @@ use std::path::Path;
 use engine::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
+use kube::api::ListParams;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt as _, reflector};
 use kube::{Api, Client};
 
+use crate::connector::client_builder;
 use crate::ready::client_config;
 
 /// Seconds after which a watch is begun anew: one whose server died says nothing.
-const WATCH: u32 = 60;
+pub(crate) const WATCH: u32 = 60;
 /// Annotations in which flannel says where a node's packets of the pods' network come from.
 const FLANNEL: [&str; 2] = [
     "flannel.alpha.coreos.com/public-ip",
@@ -29,10 +31,7 @@ const FLANNEL: [&str; 2] = [
 pub async fn watch_node_addresses(
     kubeconfig: &Path,
 ) -> Result<impl Stream<Item = BTreeSet<IpAddr>>> {
-    let mut config = client_config(kubeconfig).await?;
-    config.proxy_url = None;
-    let client =
-        Client::try_from(config).context(format!("cannot use {}", kubeconfig.display()))?;
+    let client = watch_client(kubeconfig).await?;
     let (nodes, writer) = reflector::store::<Node>();
     let config = watcher::Config::default().timeout(WATCH);
     let watch = watcher::watcher(Api::<Node>::all(client), config)
@@ -51,6 +50,26 @@ pub async fn watch_node_addresses(
     }))
 }
 
+/// Returns the addresses of each node, as in [`watch_node_addresses`].
+///
+/// # Errors
+/// Fails if the kubeconfig cannot be used, or if the API is unavailable.
+pub async fn list_node_addresses(kubeconfig: &Path) -> Result<Vec<Vec<IpAddr>>> {
+    let api = Api::<Node>::all(crate::api_client(kubeconfig, None).await?);
+    let nodes = api.list(&ListParams::default()).await;
+    let nodes = nodes.context("cannot list the nodes")?;
+    Ok(nodes.items.iter().map(node_addresses).collect())
+}
+
+/// Returns a client without the short read timeout of [`crate::api_client`], which would end a
+/// watch.
+pub(crate) async fn watch_client(kubeconfig: &Path) -> Result<Client> {
+    let mut config = client_config(kubeconfig).await?;
+    config.proxy_url = None;
+    let builder = client_builder(config).context(format!("cannot use {}", kubeconfig.display()))?;
+    Ok(builder.build())
+}
+
 /// Leaves out what is not needed, so that thousands of nodes fit.
 fn keep_addresses(node: &mut Node) {
     node.metadata.managed_fields = None;
@@ -62,7 +81,7 @@ fn keep_addresses(node: &mut Node) {
 }
 
 /// Addresses of one node, as the kubelet and flannel say them.
-fn node_addresses(node: &Node) -> Vec<IpAddr> {
+pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
     let status = node
         .status
         .iter()

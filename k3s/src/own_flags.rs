@@ -52,7 +52,7 @@ impl OwnFlags<'_> {
             if settings.first {
                 flags.add("--cluster-init");
             }
-            flags.add(&format!("--tls-san={}", settings.vip.addr()));
+            flags.add(&format!("--tls-san={}", settings.api.host()));
             flags.add(&format!("--https-listen-port={}", settings.port));
             if let Some(timing) = settings.etcd {
                 flags.set_etcd_timing(timing);

@@ -2,12 +2,18 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::{ContainerRuntime, JoinToken, PreflightCheck, Role, k3s_keys};
+use cluster::{
+    ContainerRuntime, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys,
+};
 use engine::{Context as _, Error, Host, HostOption, PreflightFinding, Result};
+use futures::future::select_ok;
+use tokio::net::TcpStream;
 
+use crate::api::has_k3s_server;
 use crate::config_plan::{ConfigPlan, HostConfig};
 use crate::settings::K3sSettings;
 use crate::unit::{self, find_vendor_unit};
@@ -20,6 +26,10 @@ use crate::{
 const PORTS_AGENT: [u16; 1] = [10250];
 /// TCP ports that a server listens on beside the API's.
 const PORTS_SERVER: [u16; 3] = [2379, 2380, 10250];
+
+/// The time that a joining server has to connect to etcd. Linux repeats a dropped SYN after 1 s
+/// and 3 s, so a node filter has time to load a new admission.
+const ETCD_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The slowest that 99 of 100 fsyncs should be (etcd's hardware page: 10 ms at the 99th
 /// percentile).
@@ -85,15 +95,40 @@ pub struct ClusterPreflight {
     pub secrets_encryption: Option<bool>,
 }
 
-/// A joiner's checks of the cluster, with its token; none on a host that takes part already.
+/// Checks the cluster that this host joins, or that the endpoint of a new cluster is unused. Checks
+/// nothing on a running member.
 ///
 /// # Errors
 /// As [`preflight`].
 pub async fn cluster_preflight(host: &Host, settings: &K3sSettings) -> Result<ClusterPreflight> {
+    // The check `vip` covers a cluster with a VIP.
+    if settings.first && !settings.registered && settings.api.vip().is_none() {
+        return Ok(ClusterPreflight {
+            findings: vec![check_endpoint_is_unused(&settings.join_url()).await],
+            ..ClusterPreflight::default()
+        });
+    }
     if settings.first || Installation::is_adopted() || takes_part(host, settings).await? {
         return Ok(ClusterPreflight::default());
     }
     Ok(check_join(host, settings).await)
+}
+
+/// Refuses to create a cluster behind the endpoint of another cluster. The load balancer would
+/// distribute the clients and the joining nodes between both clusters.
+async fn check_endpoint_is_unused(url: &str) -> PreflightFinding {
+    if !has_k3s_server(url).await {
+        let what = format!("no other cluster responds at {url}");
+        return PreflightFinding::ok(PreflightCheck::Cluster, what);
+    }
+    let error = Error::refused(format!(
+        "cannot create a new cluster: another cluster already responds at {url}"
+    ))
+    .hint(
+        "to add this host to the existing cluster, run `smartup join`, or list a server of that \
+         cluster in cluster.yaml. To create a separate cluster, use another endpoint",
+    );
+    PreflightFinding::fail(PreflightCheck::Cluster, &error)
 }
 
 /// True if k3s runs here as part of a cluster. It may be on its way down: the ports are its own
@@ -143,7 +178,9 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
             secrets_encryption,
         }) => {
             let mut findings = vec![check_leftovers(host, Some(&ca)), clock_offset(clock_ahead)];
-            findings.push(if pinned {
+            findings.push(if let Err(e) = check_etcd_access(settings).await {
+                PreflightFinding::fail(PreflightCheck::Cluster, &e)
+            } else if pinned {
                 PreflightFinding::ok(
                     PreflightCheck::Cluster,
                     format!("the cluster at {} accepts the token", settings.join_url()),
@@ -151,8 +188,11 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
             } else {
                 PreflightFinding::warn(
                     PreflightCheck::Cluster,
-                    "the token contains no CA hash, so this host cannot verify the identity of \
-                     the server at the VIP",
+                    format!(
+                        "the token contains no CA hash, so this host cannot verify the identity \
+                         of the server at the {}",
+                        settings.api.kind()
+                    ),
                     "use a join token from `smartup token create`, or a k3s token in the secure \
                      format (K10...)",
                 )
@@ -165,6 +205,42 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
             }
         }
     }
+}
+
+/// Checks that a joining server can connect to an etcd member. Otherwise, k3s would keep trying
+/// until the setup times out.
+///
+/// # Errors
+/// Refuses if the cluster lists etcd members, and no member accepts a connection within 4 s.
+pub async fn check_etcd_access(settings: &K3sSettings) -> Result<()> {
+    if settings.role == Role::Agent {
+        return Ok(());
+    }
+    let members = settings.join_target().etcd_addresses().await;
+    let members = members.unwrap_or_default();
+    if members.is_empty() || any_accepts(&members).await {
+        return Ok(());
+    }
+    let members: Vec<String> = members.iter().map(ToString::to_string).collect();
+    Err(Error::refused(format!(
+        "cannot connect to any etcd member ({})",
+        members.join(", ")
+    ))
+    .hint(format!(
+        "if this host is in another subnet than the servers, run `smartup token create --role \
+         server --node-ip {}` on a server. Also check that the routes and firewalls between the \
+         servers allow 2379-2380/tcp",
+        settings.node_ip
+    )))
+}
+
+/// True if any address accepts a TCP connection. `addresses` must not be empty.
+async fn any_accepts(addresses: &[SocketAddr]) -> bool {
+    let attempts = addresses
+        .iter()
+        .map(|address| Box::pin(TcpStream::connect(*address)));
+    let connected = tokio::time::timeout(ETCD_CONNECT_TIMEOUT, select_ok(attempts)).await;
+    connected.is_ok_and(|result| result.is_ok())
 }
 
 /// More than this apart, certificates and leases go wrong.
@@ -419,19 +495,31 @@ fn check_leftovers(host: &Host, ca: Option<&[u8]>) -> PreflightFinding {
     )
 }
 
+/// Returns the TCP ports that this host needs, each with the name prefix of the process that may
+/// already listen on the port.
+fn required_ports(settings: &K3sSettings) -> Vec<(u16, &'static str)> {
+    if settings.role == Role::Agent {
+        return PORTS_AGENT.map(|port| (port, "k3s")).into();
+    }
+    let mut ports = vec![(settings.port.get(), "k3s")];
+    ports.extend(PORTS_SERVER.map(|port| (port, "k3s")));
+    if !settings.witness && settings.api.vip().is_none() {
+        ports.push((HEALTH_PORT, "smartup-health"));
+    }
+    ports
+}
+
 fn check_ports(settings: &K3sSettings) -> PreflightFinding {
-    let mut wanted: Vec<u16> = match settings.role {
-        Role::Server => [settings.port.get()]
-            .into_iter()
-            .chain(PORTS_SERVER)
-            .collect(),
-        Role::Agent => PORTS_AGENT.to_vec(),
-    };
-    wanted.dedup();
-    let busy: Vec<String> = listening_sockets()
+    let listeners = engine::listeners();
+    let busy: Vec<String> = required_ports(settings)
         .into_iter()
-        .filter(|l| wanted.contains(&l.port) && !l.program.starts_with("k3s"))
-        .map(|l| format!("port {} is in use by {}", l.port, l.program))
+        .filter_map(|(port, owner)| {
+            let program = listeners
+                .iter()
+                .find(|l| l.protocol == PortProtocol::Tcp && l.port == port)?
+                .program();
+            (!program.starts_with(owner)).then(|| format!("port {port} is in use by {program}"))
+        })
         .collect();
     if busy.is_empty() {
         PreflightFinding::ok(PreflightCheck::Ports, "the ports that k3s needs are free")
@@ -444,61 +532,6 @@ fn check_ports(settings: &K3sSettings) -> PreflightFinding {
             )),
         )
     }
-}
-
-/// A listening TCP socket and whose it is.
-#[derive(Debug, PartialEq, Eq)]
-struct ListeningSocket {
-    port: u16,
-    program: String,
-}
-
-fn listening_sockets() -> Vec<ListeningSocket> {
-    let tables =
-        ["/proc/net/tcp", "/proc/net/tcp6"].map(|p| fs::read_to_string(p).unwrap_or_default());
-    let mut found: Vec<(u16, String)> = tables.iter().flat_map(|t| parse_listeners(t)).collect();
-    found.sort();
-    found.dedup_by_key(|(port, _)| *port);
-    found
-        .into_iter()
-        .map(|(port, inode)| ListeningSocket {
-            port,
-            program: socket_owner(&inode).unwrap_or_else(|| "an unknown process".into()),
-        })
-        .collect()
-}
-
-/// Port and inode of the listening sockets (state 0A) in `/proc/net/tcp` (proc(5)).
-pub(crate) fn parse_listeners(table: &str) -> Vec<(u16, String)> {
-    table
-        .lines()
-        .skip(1)
-        .filter_map(|l| {
-            let f: Vec<&str> = l.split_whitespace().collect();
-            let port = u16::from_str_radix(f.get(1)?.rsplit_once(':')?.1, 16).ok()?;
-            (*f.get(3)? == "0A").then(|| Some((port, (*f.get(9)?).to_owned())))?
-        })
-        .collect()
-}
-
-fn socket_owner(inode: &str) -> Option<String> {
-    let socket = format!("socket:[{inode}]");
-    fs::read_dir("/proc").ok()?.flatten().find_map(|p| {
-        let path = p.path();
-        let pid = path.file_name()?.to_str()?.parse::<u32>().ok()?;
-        let holds = fs::read_dir(path.join("fd"))
-            .ok()?
-            .flatten()
-            .any(|fd| fs::read_link(fd.path()).is_ok_and(|l| l.to_str() == Some(&socket)));
-        holds.then(|| {
-            format!(
-                "{} (pid {pid})",
-                fs::read_to_string(path.join("comm"))
-                    .unwrap_or_default()
-                    .trim()
-            )
-        })
-    })
 }
 
 /// The check `fsync`: writes as etcd does, small appends, each synced (etcd's hardware page
@@ -593,25 +626,27 @@ mod tests {
     }
 
     #[test]
-    fn reads_listening_sockets() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   0: 00000000:24E3 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 12345 1 0 100 0 0 10 0\n   1: 0100007F:0016 0100007F:8000 01 00000000:00000000 00:00000000 00000000     0        0 99 1 0 20 4 30 10 -1\n";
-        assert_eq!(parse_listeners(table), [(9443, "12345".into())]);
+    fn only_an_api_server_with_an_endpoint_needs_the_health_port() {
+        let needs = |settings: &K3sSettings| {
+            let mut ports = required_ports(settings).into_iter();
+            ports.any(|(port, _)| port == HEALTH_PORT)
+        };
+        let mut settings = crate::settings::tests::settings(Role::Server, true);
+        assert!(!needs(&settings));
+        settings.api = cluster::ApiAddress::Endpoint("lb".parse().unwrap());
+        assert!(needs(&settings));
+        settings.witness = true;
+        assert!(!needs(&settings));
     }
 
-    #[test]
-    fn tells_who_listens() {
-        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = socket.local_addr().unwrap().port();
-        let found = listening_sockets()
-            .into_iter()
-            .find(|l| l.port == port)
-            .unwrap();
-        assert!(
-            found
-                .program
-                .contains(&format!("pid {}", std::process::id())),
-            "{found:?}"
-        );
+    #[tokio::test]
+    async fn one_reachable_member_is_sufficient() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap();
+        // No socket can listen on port 0.
+        let closed = SocketAddr::new(open.ip(), 0);
+        assert!(any_accepts(&[closed, open]).await);
+        assert!(!any_accepts(&[closed]).await);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use reqwest::{Client, StatusCode};
 use serde_json::json;
 
 use crate::ready::client_config;
+use crate::resolver::NameResolver;
 
 /// Asks the API as somebody does who comes anew: each question has a connection of its own, with
 /// TLS verified by the cluster's CA and the credentials of this host.
@@ -38,6 +39,9 @@ impl ApiProbe {
             .http1_only()
             .pool_max_idle_per_host(0)
             .no_proxy()
+            .dns_resolver(NameResolver::default())
+            // The addresses of a DNS name share this timeout, so that each address is tried.
+            .connect_timeout(limit)
             .timeout(limit);
         Ok(Self {
             client: client.build().context(&what)?,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cluster::Role;
+use cluster::{ApiAddress, HEALTH_PORT, Role, TcpPort};
 use engine::{Context as _, Error, Host, ProbeResult, Result, Step, StepState};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, ListParams};
@@ -15,18 +15,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::api_error::{api_failure, describe_api_error};
 use crate::cni::{has_run_flannel, reports_missing_cni};
+use crate::connector::node_client_builder;
 use crate::node_attributes::FROM_FILE;
 use crate::node_health::missing_evidence;
 use crate::paths;
 use crate::skew::ComparableVersion;
 use crate::startup_watch::StartupWatch;
 
-/// The API is on this host or in its network, where an answer takes a millisecond. A question that
-/// was asked just before the VIP came must not hang: the next one is answered.
-const CONNECT: Duration = Duration::from_millis(500);
+/// The address at which all nodes reach the Kubernetes API.
+#[derive(Debug, Clone)]
+pub struct ClusterApi {
+    /// The VIP or the endpoint.
+    pub address: ApiAddress,
+    /// The port on which the servers listen.
+    pub server_port: TcpPort,
+}
 
-/// A client for the API from a kubeconfig on this host; through another address (the VIP) if one is
-/// given.
+impl ClusterApi {
+    /// Returns the URL in the form `https://HOST:PORT`.
+    pub fn url(&self) -> String {
+        self.address.url(self.server_port)
+    }
+}
+
+/// Returns a client with the credentials of a kubeconfig on this host. `url` overrides the server
+/// in the kubeconfig.
 ///
 /// # Errors
 /// When the kubeconfig is not there or cannot be used.
@@ -36,11 +49,10 @@ pub async fn api_client(kubeconfig: &Path, url: Option<&str>) -> Result<Client> 
     if let Some(url) = url {
         config.cluster_url = url.parse().context(&what)?;
     }
-    config.connect_timeout = Some(CONNECT);
     config.read_timeout = Some(Duration::from_secs(5));
     config.default_retry = false;
     config.proxy_url = None;
-    Client::try_from(config).context(&what)
+    Ok(node_client_builder(config).context(&what)?.build())
 }
 
 /// Configuration of a client from a kubeconfig on this host.
@@ -148,8 +160,7 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeInfo>> {
     Ok(nodes)
 }
 
-/// Version of k3s that the API server at `url` (the VIP) runs, asked with what this host has in its
-/// role.
+/// Returns the k3s version of the API server at `url`. The request uses the credentials of `role`.
 ///
 /// # Errors
 /// When it does not answer, or not with a version.
@@ -164,7 +175,7 @@ pub async fn server_version(role: Role, url: &str) -> Result<ComparableVersion> 
     info.git_version.parse()
 }
 
-/// Checks that the API answers at `url` (the VIP), with the certificate that names it.
+/// Checks that the API at `url` is ready, and has a certificate for the host in `url`.
 ///
 /// # Errors
 /// Why it does not.
@@ -218,10 +229,10 @@ fn broke_off(error: &kube::Error) -> bool {
     false
 }
 
-/// The API is ready: this server's own, or the one behind the VIP.
+/// Waits until the API is ready, either on this server or through the VIP or the endpoint.
 pub(crate) struct ApiStep {
-    /// URL of the API through the VIP; None = this server's own is asked.
-    pub(crate) vip_url: Option<String>,
+    /// The address to check. `None` selects the API on this server.
+    pub(crate) through: Option<ClusterApi>,
     /// True if all servers of the cluster start.
     pub(crate) after_outage: bool,
 }
@@ -273,11 +284,24 @@ fn role_kubeconfig(role: Role) -> Result<PathBuf, String> {
 }
 
 impl ApiStep {
-    /// The two steps of a server: its own API, then the one at `vip_url`.
-    pub(crate) fn own_then_vip(vip_url: &str, after_outage: bool) -> [Self; 2] {
-        [None, Some(vip_url.to_owned())].map(|vip_url| Self {
-            vip_url,
+    /// Returns the two steps of a server: its own API, then `api`.
+    pub(crate) fn own_then_cluster(api: &ClusterApi, after_outage: bool) -> [Self; 2] {
+        [None, Some(api.clone())].map(|through| Self {
+            through,
             after_outage,
+        })
+    }
+
+    /// Returns the hint for a timeout, if an external load balancer can be the cause.
+    fn load_balancer_hint(&self) -> Option<String> {
+        let api = self.through.as_ref()?;
+        api.address.vip().is_none().then(|| {
+            format!(
+                "check that this host can reach {}, and that the load balancer forwards TCP to \
+                 port {} of the servers. Its health check must request `/readyz` over HTTP on \
+                 port {HEALTH_PORT}. Then run the same command again",
+                api.address, api.server_port
+            )
         })
     }
 
@@ -287,15 +311,19 @@ impl ApiStep {
             Ok(path) => path,
             Err(missing) => return Some(missing),
         };
-        let Ok(client) = cached_client(kept, &path, self.vip_url.as_deref()).await else {
+        let url = self.through.as_ref().map(ClusterApi::url);
+        let Ok(client) = cached_client(kept, &path, url.as_deref()).await else {
             return Some(format!("the kubeconfig {} is incomplete", path.display()));
         };
         let error = get_ok(client, "/readyz").await.err()?;
         // k3s may have been started anew, with other certificates
         *kept = None;
-        Some(match self.vip_url {
+        Some(match &self.through {
             None => format!("the API on this host is not ready: {error}"),
-            Some(_) => format!("the API is unavailable through the VIP: {error}"),
+            Some(api) => format!(
+                "the API is unavailable through the {}: {error}",
+                api.address.kind()
+            ),
         })
     }
 }
@@ -354,9 +382,9 @@ impl NodeStep {
 #[async_trait(?Send)]
 impl Step for ApiStep {
     fn name(&self) -> String {
-        match self.vip_url {
+        match &self.through {
             None => "API readiness".into(),
-            Some(_) => "API through the VIP".into(),
+            Some(api) => format!("API through the {}", api.address.kind()),
         }
     }
 
@@ -380,6 +408,10 @@ impl Step for ApiStep {
                     .map_or(ProbeResult::Done(()), ProbeResult::Missing))
             })
             .await
+            .map_err(|error| match self.load_balancer_hint() {
+                Some(hint) if Instant::now() >= host.deadline => error.hint(hint),
+                _ => error,
+            })
     }
 
     fn max_attempts(&self) -> usize {
@@ -423,6 +455,24 @@ impl Step for NodeStep {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_endpoint_has_a_hint_about_the_load_balancer() {
+        let steps = |address| {
+            let api = ClusterApi {
+                address,
+                server_port: TcpPort::API,
+            };
+            ApiStep::own_then_cluster(&api, false)
+        };
+        let [_, vip] = steps(ApiAddress::Vip("10.0.0.10".parse().unwrap()));
+        assert_eq!(vip.name(), "API through the VIP");
+        assert_eq!(vip.load_balancer_hint(), None);
+        let [own, endpoint] = steps(ApiAddress::Endpoint("lb:6443".parse().unwrap()));
+        assert_eq!(own.load_balancer_hint(), None);
+        assert_eq!(endpoint.name(), "API through the endpoint");
+        assert!(endpoint.load_balancer_hint().unwrap().contains("9440"));
+    }
 
     #[test]
     fn a_missing_cni_is_accepted_only_without_flannel() {

@@ -23,11 +23,12 @@ const NAMESPACES: &str = "/run/netns/cni-";
 const FOLDERS: [&str; 4] = ["agent", "data", "server", "storage"];
 
 /// Interfaces that k3s makes.
-const LINKS: [&str; 5] = [
+const LINKS: [&str; 6] = [
     "cni0",
     "flannel.1",
     "flannel-v6.1",
     "flannel-wg",
+    "flannel-wg-v6",
     "kube-ipvs0",
 ];
 

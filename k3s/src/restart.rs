@@ -10,24 +10,23 @@ use engine::{Host, OnChange, ProbeResult, Result, Step, StepPlan, StepState, Uni
 use crate::cni::may_use_external_cni;
 use crate::etcd;
 use crate::paths;
-use crate::ready::{ApiStep, NodeStep};
+use crate::ready::{ApiStep, ClusterApi, NodeStep};
 use crate::skew::ComparableVersion;
 use crate::startup_watch::StartupWatch;
 use crate::steps::StartStep;
 
 /// The steps that restart k3s where a file that it reads has changed, if etcd bears it, and wait
-/// until it works. `url`: the API through the VIP.
-pub fn restart_plan(role: Role, node_ip: IpAddr, url: &str) -> StepPlan {
+/// until it works.
+pub fn restart_plan(role: Role, node_ip: IpAddr, api: &ClusterApi) -> StepPlan {
     let mut plan = StepPlan::default();
     plan.push(StartStep::new(role, node_ip, true));
-    plan.append(ready_plan(role, url, None));
+    plan.append(ready_plan(role, api, None));
     plan
 }
 
 /// The steps that restart k3s on a host whose cluster's API is away, and wait until it works. etcd
-/// is not asked: its quorum comes only when other servers have restarted as well. `url`: the API
-/// through the VIP.
-pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
+/// is not asked: its quorum comes only when other servers have restarted as well.
+pub fn outage_restart_plan(role: Role, api: &ClusterApi) -> StepPlan {
     let mut plan = StepPlan::default();
     plan.push(UnitStep {
         unit: paths::unit(role),
@@ -35,7 +34,7 @@ pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
         wait: false,
     });
     if role == Role::Server {
-        for step in ApiStep::own_then_vip(url, true) {
+        for step in ApiStep::own_then_cluster(api, true) {
             plan.push(step);
         }
     }
@@ -51,13 +50,17 @@ pub fn outage_restart_plan(role: Role, url: &str) -> StepPlan {
 
 /// The steps that wait until k3s works: on a server etcd's members and the API, then the node, in
 /// that version if one is given.
-pub(crate) fn ready_plan(role: Role, url: &str, version: Option<ComparableVersion>) -> StepPlan {
+pub(crate) fn ready_plan(
+    role: Role,
+    api: &ClusterApi,
+    version: Option<ComparableVersion>,
+) -> StepPlan {
     let mut plan = StepPlan::default();
     if role == Role::Server {
         if !crate::Installation::of_role(role).uses_sqlite() {
             plan.push(EtcdHealthyStep);
         }
-        for step in ApiStep::own_then_vip(url, false) {
+        for step in ApiStep::own_then_cluster(api, false) {
             plan.push(step);
         }
     }

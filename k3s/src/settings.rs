@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use cluster::{
-    ContainerRuntime, EtcdTiming, InterfaceName, JoinToken, K3sConfig, NodeService, Role, TcpPort,
-    Vip, k3s_keys,
+    ApiAddress, ContainerRuntime, EtcdTiming, InterfaceName, JoinToken, K3sConfig, NodeService,
+    Role, TcpPort, k3s_keys,
 };
 use engine::{Host, Result};
 use ipnet::IpNet;
@@ -14,7 +14,8 @@ use ipnet::IpNet;
 use crate::config::parse_bool;
 use crate::config_plan::{ENCRYPTION, HostConfig, NETWORK_POLICY, items_of};
 use crate::{
-    ClusterNetwork, EffectiveSettings, ImageSources, JoinTarget, K3sFlags, effective_settings,
+    ClusterApi, ClusterNetwork, EffectiveSettings, ImageSources, JoinTarget, K3sFlags,
+    effective_settings,
 };
 
 /// The keys of the pod networks and of the service networks, in the order of [`default_cidrs`].
@@ -30,8 +31,8 @@ pub struct K3sSettings {
     pub witness: bool,
     /// True if this host starts the cluster rather than joining one.
     pub first: bool,
-    /// The floating address.
-    pub vip: Vip,
+    /// The VIP or the endpoint of the cluster.
+    pub api: ApiAddress,
     /// The API's port.
     pub port: TcpPort,
     /// This node's own address.
@@ -66,7 +67,7 @@ pub struct K3sSettings {
     pub network: Option<ClusterNetwork>,
     /// True during `smartup adopt`.
     pub adopts: bool,
-    /// True if this adopted server restarts to add the VIP to the certificate of the cluster.
+    /// True if this adopted server restarts to add the API address to the certificate.
     pub adds_vip_san: bool,
     /// True if k3s on this host has joined the cluster.
     pub registered: bool,
@@ -129,15 +130,22 @@ impl K3sSettings {
         Ok(())
     }
 
-    /// URL with which joiners reach the API: through the VIP.
+    /// Returns the URL through which a node joins the cluster.
     pub fn join_url(&self) -> String {
-        self.vip.api_url(self.port)
+        self.api.url(self.port)
+    }
+
+    pub(crate) fn cluster_api(&self) -> ClusterApi {
+        ClusterApi {
+            address: self.api.clone(),
+            server_port: self.port,
+        }
     }
 
     /// The cluster that this host joins.
     pub fn join_target(&self) -> JoinTarget {
         JoinTarget {
-            vip: self.vip,
+            api: self.api.clone(),
             port: self.port,
             token: self.token.clone(),
         }
@@ -229,7 +237,7 @@ pub(crate) mod tests {
             witness: false,
             adopts: false,
             first,
-            vip: "10.0.0.10/24".parse().unwrap(),
+            api: ApiAddress::Vip("10.0.0.10/24".parse().unwrap()),
             port: TcpPort::API,
             node_ip: "10.0.0.11".parse().unwrap(),
             interface: "eth0".parse().unwrap(),

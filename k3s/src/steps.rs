@@ -38,8 +38,8 @@ pub struct K3sSteps {
     pub vote: StepPlan,
     /// A server's API answers on this host.
     pub own_api: StepPlan,
-    /// The API answers a server through the VIP.
-    pub vip_api: StepPlan,
+    /// A server waits until the API responds through the VIP or the endpoint.
+    pub cluster_api: StepPlan,
     /// The node is Ready.
     pub node: StepPlan,
 }
@@ -94,9 +94,9 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
         });
     }
     if settings.role == Role::Server {
-        let [own, through_vip] = ApiStep::own_then_vip(&settings.join_url(), false);
+        let [own, shared] = ApiStep::own_then_cluster(&settings.cluster_api(), false);
         steps.own_api.push(own);
-        steps.vip_api.push(through_vip);
+        steps.cluster_api.push(shared);
     }
     let network = settings.cluster_network(&config.effective);
     // An adoption restarts k3s with settings that have already worked, so a fresh Lease suffices.

@@ -23,7 +23,7 @@ use crate::etcd;
 use crate::etcd_downgrade::{
     EndDowngradeStep, forget_etcd_version, keep_etcd_version, lower_cluster_version,
 };
-use crate::ready::{api_client, list_nodes, server_version};
+use crate::ready::{ClusterApi, api_client, list_nodes, server_version};
 use crate::removed_arguments::removed_arguments;
 use crate::restart::ready_plan;
 use crate::role_flags::unknown_flags;
@@ -40,8 +40,8 @@ pub struct K3sUpgrade {
     pub role: Role,
     /// The node's own address.
     pub node_ip: IpAddr,
-    /// The API through the VIP.
-    pub url: String,
+    /// The VIP or the endpoint of the cluster.
+    pub api: ClusterApi,
     /// Source of the new k3s.
     pub source: K3sSource,
     /// Version.
@@ -148,7 +148,8 @@ impl K3sUpgrade {
         let name = crate::node_name(&host.facts)?.to_string();
         match self.role {
             Role::Server => {
-                let client = api_client(&paths::kubeconfig(self.role), Some(&self.url)).await?;
+                let client =
+                    api_client(&paths::kubeconfig(self.role), Some(&self.api.url())).await?;
                 let all = ask_patiently(async || list_nodes(&client).await).await?;
                 let running: Vec<RunningNode> = all
                     .iter()
@@ -178,7 +179,10 @@ impl K3sUpgrade {
                 let server = if ordered {
                     None
                 } else {
-                    Some(ask_patiently(async || server_version(self.role, &self.url).await).await?)
+                    Some(
+                        ask_patiently(async || server_version(self.role, &self.api.url()).await)
+                            .await?,
+                    )
                 };
                 may_change_agent(&name, &now, &self.version, server.as_ref())
             }
@@ -349,7 +353,7 @@ impl K3sUpgrade {
     }
 
     fn wait_for(&self, version: Option<ComparableVersion>) -> StepPlan {
-        ready_plan(self.role, &self.url, version)
+        ready_plan(self.role, &self.api, version)
     }
 
     /// Ends when k3s has ended again and again, and says so: systemd would start it for ever.

@@ -34,6 +34,7 @@ pub async fn find_vip_holders(
         wire::who_has(interface, vip, ProbePace::Careful),
         wire::listen_for_adverts(interface, vip.is_ipv6(), listen_limit(vrrp), |_| false)
     )?;
+    let claims = wire::without_sibling_nics(interface, vip, claims, &heard).await?;
     Ok(VipHolders {
         announced_by: heard
             .iter()

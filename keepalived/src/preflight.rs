@@ -151,6 +151,7 @@ async fn observe_wire(
         ),
         wire::listen_for_adverts(&settings.interface, vip.is_ipv6(), long_enough, enough)
     )?;
+    let claims = wire::without_sibling_nics(&settings.interface, vip, claims, &heard).await?;
     Ok(WireObservation {
         here,
         claims,

@@ -1,5 +1,5 @@
-//! A server that is about to stop for a while: nobody disturbs another one meanwhile, etcd bears
-//! it, and the VIP is elsewhere.
+//! Prepares a server for a temporary stop: blocks other operations, checks the etcd quorum, and
+//! moves the VIP. With an endpoint, the k3s unit withdraws the server from the load balancer.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use engine::{Error, ErrorReason, Host, HostFacts, Result, StepState};
 use k3s::{ClusterLease, LeaseHolder};
 use kube::Client;
 
+use crate::health;
 use crate::membership::Membership;
 use crate::setup::SetupParts;
 
@@ -49,14 +50,24 @@ pub async fn acquire_cluster_lease(
     Ok(lease)
 }
 
-/// Stops keepalived, and waits until the API responds through the VIP on another server.
+/// Stops keepalived or the health endpoint, and waits until the API responds through the VIP or the
+/// endpoint. A load balancer gets [`health::WITHDRAWAL`] to notice the change.
 ///
 /// # Errors
-/// Fails if no other server takes over the VIP.
-pub async fn hand_over_vip(host: &Host, membership: &Membership) -> Result<()> {
-    host.systemd.stop_unit(keepalived::paths::UNIT).await?;
+/// Fails if no other server serves the API before the deadline of `host`.
+pub async fn withdraw_from_api(host: &Host, membership: &Membership) -> Result<()> {
+    if let Some(unit) = membership.api_unit() {
+        host.systemd.stop_unit(unit).await?;
+    }
+    if membership.serves_health() {
+        tokio::time::sleep(health::WITHDRAWAL).await;
+    }
+    let awaited = match membership.vip() {
+        Some(_) => "another server to take over the VIP",
+        None => "another server to respond through the endpoint",
+    };
     let (kubeconfig, url) = (k3s::paths::kubeconfig(Role::Server), membership.api_url());
-    host.wait_for("VIP", "another server to take over the VIP", async || {
+    host.wait_for(membership.api.kind(), awaited, async || {
         Ok(match k3s::check_api(&kubeconfig, &url).await {
             Ok(()) => engine::ProbeResult::Done(()),
             Err(e) => engine::ProbeResult::still_missing(e.chain()),
@@ -159,11 +170,14 @@ impl<'a> Disruption<'a> {
         updating: &str,
     ) -> Result<Self> {
         let lease = if membership.role == Role::Server {
-            // Before an adoption has started keepalived, the VIP may not exist.
-            let lacks_vip = k3s::Installation::is_adopted()
-                && membership.runs_api()
-                && !host.systemd.is_running(keepalived::paths::UNIT).await?;
-            let url = (!lacks_vip).then(|| membership.api_url());
+            // Until an adoption has started this unit, the API address may lead to no server.
+            let is_unpublished = match membership.api_unit() {
+                Some(unit) if k3s::Installation::is_adopted() => {
+                    !host.systemd.is_running(unit).await?
+                }
+                _ => false,
+            };
+            let url = (!is_unpublished).then(|| membership.api_url());
             let client = admin_client(url.as_deref()).await?;
             Some(acquire_server_lease(host, &client, doing, updating).await?)
         } else {
@@ -251,15 +265,17 @@ impl<'a> Disruption<'a> {
         if let Some(lease) = &self.lease {
             lease.still_ours().await?;
         }
+        if self.membership.vip().is_none() {
+            return Ok(());
+        }
         let others = k3s::etcd_members()
             .await
             .is_ok_and(|m| m.iter().filter(|m| !m.learner && m.is_healthy()).count() > 1);
-        let vip = self.membership.vip.addr();
-        if !others || !HostFacts::gather().await?.has_address(vip) {
+        if !others || !self.membership.holds_vip(&HostFacts::gather().await?) {
             return Ok(());
         }
         self.handed_over = true;
-        let given = tokio::time::timeout(HAND_OVER, hand_over_vip(host, self.membership)).await;
+        let given = tokio::time::timeout(HAND_OVER, withdraw_from_api(host, self.membership)).await;
         given.unwrap_or_else(|_| {
             Err(Error::failed(
                 "no other server took over the VIP within 15s, so this server keeps the VIP",

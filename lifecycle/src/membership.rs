@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use cluster::{
-    AgeRecipient, ContainerRuntime, InterfaceName, K3sConfig, NodeName, NodeService, Role, TcpPort,
-    Vip,
+    AgeRecipient, ApiAddress, ApiHost, Cni, ContainerRuntime, DnsName, FirewallSettings,
+    InterfaceName, K3sConfig, NodeName, NodeService, Role, TcpPort, Vip,
 };
 use engine::{Error, FileStep, Host, HostFacts, Result, read_optional};
 use firewall::FirewallRules;
 use fleet::protocol::VrrpWire;
 use ipnet::IpNet;
-use k3s::{ClusterNetwork, ClusterSettings};
+use k3s::{ClusterApi, ClusterNetwork, ClusterSettings};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -32,11 +32,15 @@ pub struct Membership {
     pub witness: bool,
     /// True if this host started the cluster.
     pub first: bool,
-    /// The floating address with its prefix.
-    pub vip: Vip,
-    /// The API's port.
+    /// The VIP or the endpoint. A VIP has a prefix length only on a host that runs keepalived. An
+    /// endpoint always has a port.
+    pub api: ApiAddress,
+    /// The DNS name of the VIP, for the API certificate and for kubeconfigs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_name: Option<DnsName>,
+    /// The port on which the servers listen.
     pub port: TcpPort,
-    /// The interface of the VIP and the pod network.
+    /// The interface of the node's address and of the pod network.
     pub interface: InterfaceName,
     /// The name under which the node joined. `None` if the hostname was not a valid node name.
     pub node_name: Option<NodeName>,
@@ -46,14 +50,17 @@ pub struct Membership {
     pub node_ip: IpAddr,
     /// Container runtime.
     pub runtime: ContainerRuntime,
-    /// True if the firewall is smartup's to set.
-    pub firewall: bool,
+    /// The firewall mode and the additional ports.
+    pub firewall: FirewallSettings,
+    /// The CNI plugin that replaces flannel, if smartup knows its ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cni: Option<Cni>,
     /// Pod and service networks.
     pub networks: Vec<IpNet>,
     /// Services between nodes that not every cluster has.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<NodeService>,
-    /// VRRP settings of the servers that run the API; none elsewhere.
+    /// The VRRP settings. `None` on a host that does not run keepalived.
     pub vrrp: Option<VrrpWire>,
     /// Recipients for whom a server encrypts the tokens that it keeps with snapshots; nobody = it
     /// does not.
@@ -142,14 +149,55 @@ impl Membership {
         )))
     }
 
-    /// True for a server that runs the API, and may hold the VIP.
+    /// Returns true for a server that is not a witness.
     pub fn runs_api(&self) -> bool {
         self.role == Role::Server && !self.witness
     }
 
-    /// URL of the API through the VIP.
+    /// Returns the VIP, or `None` if the cluster has an endpoint.
+    pub fn vip(&self) -> Option<Vip> {
+        self.api.vip()
+    }
+
+    /// Returns true if the cluster has a VIP, and this host has that address.
+    pub fn holds_vip(&self, facts: &HostFacts) -> bool {
+        self.vip().is_some_and(|vip| facts.has_address(vip.addr()))
+    }
+
+    /// Returns true if this host serves the health checks of a load balancer.
+    pub fn serves_health(&self) -> bool {
+        self.runs_api() && self.vip().is_none()
+    }
+
+    /// Returns the unit that directs API clients to this server: keepalived, or the health endpoint
+    /// for the load balancer. Returns `None` on an agent node and on a witness.
+    pub fn api_unit(&self) -> Option<&'static str> {
+        if self.vrrp.is_some() {
+            Some(keepalived::paths::UNIT)
+        } else {
+            self.serves_health().then_some(crate::health::UNIT)
+        }
+    }
+
+    /// Returns the URL of the API through the VIP or the endpoint. The URL never contains
+    /// [`Self::dns_name`], so that a cluster with a VIP does not depend on DNS.
     pub fn api_url(&self) -> String {
-        self.vip.api_url(self.port)
+        self.api.url(self.port)
+    }
+
+    /// Returns the URL for the kubeconfig of a user, which prefers [`Self::dns_name`].
+    pub fn kubeconfig_url(&self) -> String {
+        match &self.dns_name {
+            Some(name) => ApiHost::Name(name.clone()).url(self.port),
+            None => self.api_url(),
+        }
+    }
+
+    pub(crate) fn cluster_api(&self) -> ClusterApi {
+        ClusterApi {
+            address: self.api.clone(),
+            server_port: self.port,
+        }
     }
 
     /// The step that writes it down.
@@ -171,6 +219,11 @@ impl Membership {
         self.services = network.services;
     }
 
+    /// Returns true if another CNI plugin replaces flannel.
+    pub(crate) fn has_external_cni(&self) -> bool {
+        self.services.contains(&NodeService::ExternalCni)
+    }
+
     /// The cluster's network.
     pub fn network(&self) -> ClusterNetwork {
         ClusterNetwork {
@@ -179,29 +232,47 @@ impl Membership {
         }
     }
 
-    /// The firewall's rules that follow from it.
+    /// Returns the inputs for the firewall rules of this host. A CNI plugin that is installed on
+    /// the host takes precedence over the recorded plugin.
     pub fn firewall_rules(&self) -> FirewallRules {
+        let cni = if self.has_external_cni() {
+            k3s::installed_cni().or(self.cni)
+        } else {
+            None
+        };
         FirewallRules {
             role: self.role,
             port: self.port,
             interface: self.interface.clone(),
             trusted: self.networks.clone(),
             services: self.services.clone(),
+            vrrp: self.vrrp.is_some(),
+            health: self.serves_health(),
+            ipv6: self.node_ip.is_ipv6(),
+            cni,
+            settings: self.firewall.clone(),
+            omits_node_ports: false,
         }
     }
 
     /// k3s's settings that follow from it. The token is not kept here, but in k3s's environment.
+    /// On a server, [`Self::dns_name`] is added to `tls-san` in `config`.
     pub fn k3s_settings(
         &self,
         token: cluster::JoinToken,
-        config: K3sConfig,
+        mut config: K3sConfig,
         declarative: bool,
     ) -> k3s::K3sSettings {
+        if self.role == Role::Server
+            && let Some(name) = &self.dns_name
+        {
+            config.append("tls-san", &[name.to_string()]);
+        }
         k3s::K3sSettings {
             role: self.role,
             witness: self.witness,
             first: self.first,
-            vip: self.vip,
+            api: self.api.clone(),
             port: self.port,
             node_ip: self.node_ip,
             interface: self.interface.clone(),
@@ -223,14 +294,15 @@ impl Membership {
     }
 }
 
-/// Returns the global addresses of the node's interface, without the VIP.
+/// Returns the global addresses of the node's interface, without a floating API address.
 pub(crate) fn node_addresses(facts: &HostFacts, settings: &k3s::K3sSettings) -> Vec<IpAddr> {
+    let api = settings.api.host().ip();
     facts
         .links
         .iter()
         .filter(|link| link.name == settings.interface)
         .flat_map(|link| link.addrs.iter().map(IpNet::addr))
-        .filter(|address| *address != settings.vip.addr())
+        .filter(|address| *address == settings.node_ip || Some(*address) != api)
         .collect()
 }
 
@@ -275,9 +347,10 @@ fn mask_password(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{AuthPass, VrrpSettings};
+    use cluster::{AuthPass, HostOptions, JoinToken, VrrpSettings};
 
     use super::*;
+    use crate::planned_membership::tests::{endpoint, planned, vip};
 
     #[test]
     fn comes_back_as_it_was_and_hides_its_secret() {
@@ -291,19 +364,22 @@ mod tests {
             role: Role::Server,
             witness: false,
             first: true,
-            vip: "10.0.0.10/24".parse().unwrap(),
+            api: vip("10.0.0.10/24"),
+            dns_name: None,
             port: TcpPort::API,
             interface: "eth0".parse().unwrap(),
             node_name: "h1".parse().ok(),
             cluster_settings: None,
             node_ip: "10.0.0.11".parse().unwrap(),
             runtime: ContainerRuntime::Docker,
-            firewall: true,
+            firewall: FirewallSettings::default(),
+            cni: None,
             networks: vec!["10.42.0.0/16".parse().unwrap()],
             services: BTreeSet::new(),
             vrrp: Some(VrrpWire::from_settings(&vrrp)),
             snapshot_recipients: vec![AgeRecipient::from_public_key([9; 32])],
         };
+        assert_eq!(m.api_unit(), Some(keepalived::paths::UNIT));
         m.check_address(Some(m.node_ip)).unwrap();
         assert!(m.check_address("10.0.0.12".parse().ok()).is_err());
         let text = serde_json::to_string_pretty(&m).unwrap();
@@ -319,6 +395,35 @@ mod tests {
                 .map(mask_password)
                 .any(|l| l.contains("mypasswd"))
         );
+    }
+
+    #[test]
+    fn an_endpoint_replaces_keepalived_with_the_health_unit() {
+        let mut options = HostOptions::new(Role::Server, endpoint("lb:6443"));
+        let server = planned(&options).decide().unwrap();
+        assert_eq!(server.api_unit(), Some(crate::health::UNIT));
+        assert_eq!(server.kubeconfig_url(), "https://lb:6443");
+        let rules = server.firewall_rules();
+        assert!(rules.health && !rules.vrrp);
+        options.witness = true;
+        assert_eq!(planned(&options).decide().unwrap().api_unit(), None);
+    }
+
+    #[test]
+    fn the_dns_name_is_only_for_the_certificate_and_the_kubeconfig() {
+        let mut options = HostOptions::new(Role::Server, vip("10.0.1.10"));
+        options.dns_name = "k8s.example.org".parse().ok();
+        let mut member = planned(&options).decide().unwrap();
+        assert_eq!(member.api_url(), "https://10.0.1.10:9443");
+        assert_eq!(member.kubeconfig_url(), "https://k8s.example.org:9443");
+        let names = |member: &Membership| {
+            let token = JoinToken::parse("s3cret").unwrap();
+            let settings = member.k3s_settings(token, K3sConfig::default(), true);
+            settings.config.values("tls-san")
+        };
+        assert_eq!(names(&member), ["k8s.example.org"]);
+        member.role = Role::Agent;
+        assert!(names(&member).is_empty());
     }
 
     #[test]

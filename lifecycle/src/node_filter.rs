@@ -1,86 +1,280 @@
-//! The unit that keeps others than nodes away from what only nodes need, and what it runs.
+//! The steps that install the node filter, and the daemon that its unit runs.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
-use cluster::NodeService;
-use engine::{Host, HostFacts, OnChange, Result, StepPlan, UnitStep};
-use firewall::NodeFilter;
+use cluster::Role;
+use engine::{Error, HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
+use firewall::{NodeFilter, NodeFilterLoader};
 use futures::StreamExt as _;
 use ipnet::IpNet;
+use jiff::Timestamp;
+use k3s::restore::{RestoreMarker, RestoreStage};
+use tokio::sync::watch;
 
 use crate::membership::Membership;
 use crate::program_copy::ProgramCopyStep;
 
-/// Path of the program that the unit runs.
+/// The path of the binary that the unit runs.
 const PROGRAM: &str = "/usr/local/sbin/smartup-node-filter";
+/// The delay before a failed watch is started again.
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// The time between two comparisons of the filter with the kernel.
+const FILTER_INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two checks for lost hostPort rules.
+const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The steps that install and start the filter; none where the firewall is not smartup's, or the
-/// host cannot have it.
+/// Returns the plan that installs nftables, and the plan that starts the filter. The second plan
+/// requires a running API. The plans are the same in every firewall mode.
 ///
 /// # Errors
-/// When systemd does not answer.
-pub async fn node_filter_plan(host: &Host, membership: &Membership) -> Result<StepPlan> {
-    let mut plan = StepPlan::default();
-    if !membership.firewall || firewall::is_left_alone(host).await? {
-        return Ok(plan);
-    }
-    if !NodeFilter::is_possible() {
-        host.reporter.warn(
-            "nftables is not installed, so any machine that can reach this host can send packets \
-             into the pod network",
-            Some("install the nftables package, and run the same command again".into()),
-        );
-        return Ok(plan);
-    }
-    plan.push(ProgramCopyStep::new(PROGRAM, NodeFilter::UNIT)?);
-    plan.push(NodeFilter::unit_step(PROGRAM)?);
-    plan.push(UnitStep {
+/// Fails if the path of the running binary is unknown.
+pub fn node_filter_plan(membership: &Membership) -> Result<(StepPlan, StepPlan)> {
+    let (mut package, mut filter) = (StepPlan::default(), StepPlan::default());
+    package.push(NodeFilter::package_step());
+    filter.push(NodeFilter::record_step());
+    filter.push(ProgramCopyStep::new(PROGRAM, NodeFilter::UNIT)?);
+    let k3s_unit = k3s::paths::unit(membership.role);
+    filter.push(NodeFilter::unit_step(PROGRAM, &k3s_unit)?);
+    filter.push(UnitStep {
         unit: NodeFilter::UNIT.into(),
         on_change: OnChange::Restart,
         wait: true,
     });
-    Ok(plan)
+    filter.push(NodeFilter::rules_step());
+    Ok((package, filter))
 }
 
-/// Time until the API is asked again that has not answered.
-const RETRY: Duration = Duration::from_secs(5);
+/// The last known addresses of the cluster. The values are kept while the API is unavailable.
+#[derive(Debug, Default)]
+struct ClusterAddresses {
+    /// The addresses of all nodes. `None` until the API has responded.
+    nodes: Option<BTreeSet<IpAddr>>,
+    /// The admitted servers, with their expiry. `None` until the API has responded.
+    admitted: Option<BTreeMap<IpAddr, Timestamp>>,
+    /// The interfaces of this host.
+    links: Vec<NetworkLink>,
+}
 
-/// Keeps the filter as the cluster's nodes are, for ever. While nobody can tell, it stays as it is.
+impl ClusterAddresses {
+    /// Returns the filter, or `None` while a part of the addresses is unknown.
+    fn filter(&self, membership: &Membership, now: Timestamp) -> Option<NodeFilter> {
+        let mut nodes = self.nodes.clone()?;
+        // The server that holds the VIP can use the VIP as its source address.
+        if let Some(vip) = membership.vip() {
+            nodes.insert(vip.addr());
+        }
+        Some(NodeFilter {
+            nodes,
+            pods: membership.networks.clone(),
+            servers: self.etcd_sources(membership.interface.as_str(), now)?,
+            ports: membership.firewall_rules().node_only_ports(),
+        })
+    }
+
+    /// Returns the subnets of `interface`, and the servers whose admission has not expired.
+    fn etcd_sources(&self, interface: &str, now: Timestamp) -> Option<Vec<IpNet>> {
+        let admitted = self
+            .admitted
+            .as_ref()?
+            .iter()
+            .filter(|(_, expiry)| **expiry > now)
+            .map(|(address, _)| IpNet::from(*address));
+        let subnets = self
+            .links
+            .iter()
+            .filter(|link| link.name.as_str() == interface)
+            .flat_map(|link| link.addrs.iter().map(IpNet::trunc));
+        let sources: BTreeSet<IpNet> = subnets.chain(admitted).collect();
+        Some(sources.into_iter().collect())
+    }
+}
+
+/// Maintains the node filter and the hostPort rules of this host. Logs errors, and runs until the
+/// process is stopped.
 ///
 /// # Errors
-/// When this host is in no cluster, or nftables refuses.
+/// Refuses to start if smartup has not set up this host.
 pub async fn follow_nodes() -> Result<()> {
-    let membership = Membership::require()?;
-    let facts = HostFacts::gather().await?;
-    let link = facts.links.iter().find(|l| l.name == membership.interface);
-    let servers: Vec<IpNet> = link.into_iter().flat_map(|l| l.addrs.clone()).collect();
-    let mut loaded = None;
+    let role = Membership::require()?.role;
+    let (sender, receiver) = watch::channel(ClusterAddresses::default());
+    tokio::join!(
+        Box::pin(watch_nodes(&sender)),
+        Box::pin(watch_admissions(role, &sender)),
+        Box::pin(enforce_filter(receiver)),
+        Box::pin(restore_host_ports()),
+    );
+    Ok(())
+}
+
+async fn watch_nodes(addresses: &watch::Sender<ClusterAddresses>) {
+    let mut errors = ErrorLog::default();
     loop {
-        let kubeconfig = &k3s::paths::agent_kubeconfig();
-        match k3s::watch_node_addresses(kubeconfig).await {
-            Ok(changes) => {
-                let mut changes = std::pin::pin!(changes);
-                while let Some(mut nodes) = changes.next().await {
-                    // its holder may speak from it
-                    nodes.insert(membership.vip.addr());
-                    let filter = NodeFilter {
-                        nodes,
-                        pods: membership.networks.clone(),
-                        servers: servers.clone(),
-                        flannel: !membership.services.contains(&NodeService::ExternalCni),
-                    };
-                    if loaded.as_ref() != Some(&filter) {
-                        filter.load().await?;
-                        tracing::info!(
-                            nodes = filter.nodes.len(),
-                            "loaded the nftables rules that allow only cluster nodes"
-                        );
-                        loaded = Some(filter);
-                    }
-                }
-            }
-            Err(e) => tracing::warn!("{}", e.chain()),
+        errors.record(watch_nodes_once(addresses).await.err());
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+async fn watch_nodes_once(addresses: &watch::Sender<ClusterAddresses>) -> Result<()> {
+    let kubeconfig = k3s::paths::agent_kubeconfig();
+    let mut changes = pin!(k3s::watch_node_addresses(&kubeconfig).await?);
+    let mut last = None;
+    while let Some(nodes) = changes.next().await {
+        if last.as_ref() == Some(&nodes) {
+            continue;
         }
-        tokio::time::sleep(RETRY).await;
+        last = Some(nodes.clone());
+        // At boot, the unit can start before the interfaces have their addresses.
+        let links = HostFacts::gather().await?.links;
+        addresses.send_modify(|addresses| {
+            addresses.nodes = Some(nodes);
+            addresses.links = links;
+        });
+    }
+    Ok(())
+}
+
+async fn watch_admissions(role: Role, addresses: &watch::Sender<ClusterAddresses>) {
+    if role == Role::Agent {
+        addresses.send_modify(|addresses| addresses.admitted = Some(BTreeMap::new()));
+        return;
+    }
+    let mut errors = ErrorLog::default();
+    loop {
+        let api_has_responded = addresses.borrow().nodes.is_some();
+        errors.record(watch_admissions_once(addresses).await.err());
+        // If only this watch fails, the filter must still follow the nodes.
+        if api_has_responded {
+            addresses.send_modify(|addresses| _ = addresses.admitted.get_or_insert_default());
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+async fn watch_admissions_once(addresses: &watch::Sender<ClusterAddresses>) -> Result<()> {
+    let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
+    let mut changes = pin!(k3s::watch_joining_servers(kubeconfig).await?);
+    while let Some(admitted) = changes.next().await {
+        addresses.send_modify(|addresses| addresses.admitted = Some(admitted));
+    }
+    Ok(())
+}
+
+async fn enforce_filter(mut addresses: watch::Receiver<ClusterAddresses>) {
+    let mut loader = NodeFilterLoader::default();
+    let (mut membership_errors, mut load_errors) = (ErrorLog::default(), ErrorLog::default());
+    loop {
+        // `apply` changes the ports and the networks without restarting this unit.
+        let membership = Membership::require();
+        let filter = {
+            let addresses = addresses.borrow_and_update();
+            let membership = membership.as_ref().ok();
+            membership.and_then(|membership| addresses.filter(membership, Timestamp::now()))
+        };
+        membership_errors.record(membership.err());
+        let nodes = filter.as_ref().map(|filter| filter.nodes.len());
+        let marker = RestoreMarker::load().ok().flatten();
+        let open_etcd = marker.is_some_and(|marker| is_rejoining(&marker.stage));
+        let outcome = loader.enforce(filter, open_etcd).await;
+        if matches!(outcome, Ok(true)) {
+            tracing::info!(nodes, "loaded the node filter");
+        }
+        let error = outcome.err();
+        load_errors.record(error.map(|error| error.within("cannot load the node filter")));
+        _ = tokio::time::timeout(FILTER_INTERVAL, addresses.changed()).await;
+    }
+}
+
+/// True while this server rejoins a restored cluster. The filter cannot learn the addresses of new
+/// servers before the local API runs, and that API requires the data that those servers send.
+fn is_rejoining(stage: &RestoreStage) -> bool {
+    *stage == RestoreStage::Archived
+}
+
+/// Restores the hostPort rules after a flush. The CNI plugin only creates the rules of a new pod.
+async fn restore_host_ports() {
+    let mut errors = ErrorLog::default();
+    loop {
+        tokio::time::sleep(HOST_PORT_INTERVAL).await;
+        errors.record(restore_host_ports_once().await.err());
+    }
+}
+
+/// Tries every pod, and returns the last error.
+async fn restore_host_ports_once() -> Result<()> {
+    let mut outcome = Ok(());
+    for lost in k3s::lost_host_ports().await? {
+        match lost.restore().await {
+            Ok(()) => tracing::info!("restored the hostPort rules of {lost}"),
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome
+}
+
+/// Logs the errors of a loop. A repeated error is logged once.
+#[derive(Default)]
+struct ErrorLog {
+    last: Option<String>,
+}
+
+impl ErrorLog {
+    /// Records the error of an iteration, or `None` after a success.
+    fn record(&mut self, error: Option<Error>) {
+        let message = error.map(|error| error.chain());
+        if let Some(message) = &message
+            && self.last.as_ref() != Some(message)
+        {
+            tracing::warn!("{message}");
+        }
+        self.last = message;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(name: &str, addresses: &[&str]) -> NetworkLink {
+        NetworkLink {
+            name: name.parse().unwrap(),
+            kind: None,
+            mac: None,
+            up: true,
+            addrs: addresses.iter().map(|a| a.parse().unwrap()).collect(),
+        }
+    }
+
+    #[test]
+    fn etcd_is_open_to_everyone_only_during_a_rejoin() {
+        assert!(is_rejoining(&RestoreStage::Archived));
+        assert!(!is_rejoining(&RestoreStage::Stopped));
+        assert!(!is_rejoining(&RestoreStage::Rejoined));
+    }
+
+    #[test]
+    fn etcd_is_open_to_the_local_subnet_and_to_admitted_servers() {
+        let time = |second| Timestamp::from_second(second).unwrap();
+        let mut addresses = ClusterAddresses {
+            links: vec![
+                link("eth0", &["10.0.0.11/24", "10.0.0.10/24"]),
+                link("eth1", &["192.0.2.11/24"]),
+            ],
+            ..ClusterAddresses::default()
+        };
+        assert_eq!(addresses.etcd_sources("eth0", time(100)), None);
+
+        addresses.admitted = Some(BTreeMap::from([
+            ("10.0.1.12".parse().unwrap(), time(101)),
+            ("10.0.2.13".parse().unwrap(), time(100)),
+        ]));
+        let expected = ["10.0.0.0/24", "10.0.1.12/32"].map(|net| net.parse::<IpNet>().unwrap());
+        assert_eq!(
+            addresses.etcd_sources("eth0", time(100)),
+            Some(expected.to_vec())
+        );
     }
 }

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::disruption::{
-    acquire_cluster_lease, acquire_server_lease, admin_client, hand_over_vip, refuse_beside_updates,
+    acquire_cluster_lease, acquire_server_lease, admin_client, refuse_beside_updates,
+    withdraw_from_api,
 };
 use crate::membership::Membership;
 use crate::reset::{ResetMode, preview_reset, record_removal, undo_changes};
@@ -322,7 +323,8 @@ pub async fn leave_cluster(host: &mut Host, options: RemovalOptions) -> Result<D
             done.push(drain_node(host, &client, &name, options).await?);
         }
         lease.still_ours().await?;
-        hand_over_vip(host, &membership).await?;
+        // The etcd member is removed before k3s stops, so the unit would withdraw too late.
+        withdraw_from_api(host, &membership).await?;
         if let Some(member) = &member {
             EtcdClient::connect_here()?.remove_member(member.id).await?;
             done.push(format!("removed etcd member {}", member.name));
@@ -332,8 +334,10 @@ pub async fn leave_cluster(host: &mut Host, options: RemovalOptions) -> Result<D
     let mut done = match departed.await {
         Ok(done) => done,
         Err(e) => {
-            // where this server stays, it may hold the VIP again
-            host.systemd.start_unit(keepalived::paths::UNIT).await?;
+            // This server stays in the cluster, so it must serve API clients again.
+            if let Some(unit) = membership.api_unit() {
+                host.systemd.start_unit(unit).await?;
+            }
             lease.release().await;
             return Err(e);
         }
@@ -348,7 +352,8 @@ pub async fn leave_cluster(host: &mut Host, options: RemovalOptions) -> Result<D
     let forgotten = k3s::delete_node_with_password(host, &client, &name).await;
     lease.release().await;
     // whatever became of the node: k3s must not start here again
-    let undone = undo_changes(host, options.packages, &lock).await?;
+    let routes = k3s::PodRoutes::of(Some(membership.network()));
+    let undone = undo_changes(host, options.packages, &routes, &lock).await?;
     let forgotten = forgotten.map_err(|e| {
         e.hint(format!(
             "run `smartup remove --local {name}` on a remaining server"
@@ -385,7 +390,8 @@ fn leaving_server(host: &Host) -> Result<(Membership, String)> {
     Ok((membership, name))
 }
 
-/// Returns a client that connects through the VIP, and this server's Node and etcd member.
+/// Returns a client that connects through the VIP or the endpoint, and this server's Node and etcd
+/// member.
 ///
 /// # Errors
 /// Fails if etcd does not respond, or if etcd runs on this host but the member cannot be

@@ -1,9 +1,10 @@
 //! The maintenance operator's image, made of the program that runs, and how this host gets it.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
-use engine::{ErrorKind, Host, Result, RunMode, StepPlan, StepRun};
+use engine::{Error, ErrorKind, Host, Result, RunMode, StepPlan, StepRun};
 use operator::image::{ImageStep, OperatorImage, StaticProgram};
 
 use crate::lock::lock_host;
@@ -13,6 +14,38 @@ use crate::membership::Membership;
 /// import it.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
 
+static BUILD_ID: OnceLock<&str> = OnceLock::new();
+
+/// Sets the hash of the sources of this binary. Only the first call has an effect.
+pub fn set_build_id(id: &'static str) {
+    BUILD_ID.get_or_init(|| id);
+}
+
+/// Returns the ID of [`set_build_id`], or `unknown` in unit tests, which set no ID.
+pub fn build_id() -> &'static str {
+    BUILD_ID.get().copied().unwrap_or("unknown")
+}
+
+/// Checks that this binary has the build ID of the binary that sent a job. Otherwise, the image
+/// would get a tag that the operator's manifest does not use.
+///
+/// # Errors
+/// Refuses if the IDs differ.
+pub(crate) fn check_build(sender: &str) -> Result<()> {
+    let own = build_id();
+    if sender == own {
+        return Ok(());
+    }
+    let arch = std::env::consts::ARCH;
+    Err(Error::refused(format!(
+        "the {arch} smartup binary (build {own}) has other sources than the binary that you ran \
+         (build {sender})"
+    ))
+    .hint(format!(
+        "pass `--binary {arch}=PATH` with a binary from the same release or commit"
+    )))
+}
+
 /// The image of the program that runs.
 ///
 /// # Errors
@@ -21,6 +54,7 @@ pub fn operator_image() -> Result<OperatorImage> {
     Ok(OperatorImage::of_program(
         StaticProgram::running_program()?,
         env!("CARGO_PKG_VERSION"),
+        build_id(),
     ))
 }
 

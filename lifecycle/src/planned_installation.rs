@@ -121,20 +121,22 @@ pub(crate) fn api_port(options: &HostOptions, saved: Option<&Membership>) -> Res
     }
 }
 
-/// Returns the address of this node in the family of the VIP. `None` leaves the choice to the
-/// caller.
+/// Returns the address of this node that the settings or the previous run specify. `None` leaves
+/// the choice to the caller.
 pub(crate) fn node_address(
     facts: &HostFacts,
     options: &HostOptions,
     saved: Option<&Membership>,
     declarative: bool,
 ) -> Result<Option<IpAddr>> {
-    let vip = options.vip.addr();
+    let vip = options.api.vip().map(|vip| vip.addr());
     let configured = k3s::configured_node_ips(options.role, &options.k3s_config, declarative)?;
     if !configured.is_empty() {
         return choose_address(&configured, vip, options.node_ip).map(Some);
     }
-    if vip.is_ipv6() && Installation::is_adopted() {
+    if let Some(vip) = vip.filter(IpAddr::is_ipv6)
+        && Installation::is_adopted()
+    {
         return Err(Error::refused(format!(
             "cannot use the IPv6 VIP {vip}: the k3s setting `node-ip` is not set on this host"
         ))
@@ -146,10 +148,17 @@ pub(crate) fn node_address(
         .or(earlier.filter(|address| facts.has_address(*address))))
 }
 
-/// Returns the address of the VIP's family from the k3s setting `node-ip`.
-fn choose_address(configured: &[IpAddr], vip: IpAddr, wanted: Option<IpAddr>) -> Result<IpAddr> {
+/// Returns the address of the VIP's family from the k3s setting `node-ip`. Without a VIP, returns
+/// the first address. `configured` must not be empty.
+fn choose_address(
+    configured: &[IpAddr],
+    vip: Option<IpAddr>,
+    wanted: Option<IpAddr>,
+) -> Result<IpAddr> {
     let mut addresses = configured.iter().copied();
-    let Some(address) = addresses.find(|address| address.is_ipv6() == vip.is_ipv6()) else {
+    let fits = |address: &IpAddr| vip.is_none_or(|vip| address.is_ipv6() == vip.is_ipv6());
+    let Some(address) = addresses.find(fits) else {
+        let vip = vip.map(|vip| vip.to_string()).unwrap_or_default();
         return Err(Error::invalid(format!(
             "the k3s setting `node-ip` has no address in the IP family of the VIP {vip}"
         ))
@@ -186,6 +195,8 @@ mod tests {
     fn the_node_address_has_the_family_of_the_vip() {
         let [v4, v6, vip, other] = ["10.0.0.11", "fd00::11", "10.0.0.10", "10.0.0.12"]
             .map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(choose_address(&[v6, v4], None, None).unwrap(), v6);
+        let vip = Some(vip);
         assert_eq!(choose_address(&[v6, v4], vip, None).unwrap(), v4);
         assert_eq!(choose_address(&[v6, v4], vip, Some(v4)).unwrap(), v4);
         assert!(choose_address(&[v6, v4], vip, Some(other)).is_err());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::Role;
 use engine::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
-use k3s::{HandBack, Installation};
+use k3s::{HandBack, Installation, PodRoutes};
 use serde::{Deserialize, Serialize};
 
 use crate::disruption::Disruption;
@@ -36,6 +36,9 @@ pub enum ResetMode {
 /// change cannot be reverted.
 pub async fn reset_host(host: &Host, mode: ResetMode, packages: bool) -> Result<Vec<UndoneChange>> {
     let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+    // A damaged membership must not prevent a forced reset.
+    let saved = Membership::load().ok().flatten();
+    let routes = PodRoutes::of(saved.as_ref().map(Membership::network));
     if mode == ResetMode::Removed {
         record_removal(host)?;
     }
@@ -44,13 +47,13 @@ pub async fn reset_host(host: &Host, mode: ResetMode, packages: bool) -> Result<
         ResetMode::Force | ResetMode::Removed => None,
     };
     let Some(membership) = membership else {
-        return undo_changes(host, packages, &lock).await;
+        return undo_changes(host, packages, &routes, &lock).await;
     };
     let doing = format!("resetting server {}", membership.node_ip);
     let disruption = Disruption::begin_where_running(host, &membership, &doing).await?;
     let undone = async {
         check_departure(host).await?;
-        undo_changes(host, packages, &lock).await
+        undo_changes(host, packages, &routes, &lock).await
     }
     .await;
     disruption.end(host, undone).await
@@ -160,6 +163,7 @@ pub async fn check_departure(host: &Host) -> Result<()> {
 pub(crate) async fn undo_changes(
     host: &Host,
     packages: bool,
+    routes: &PodRoutes,
     _held: &HostLock,
 ) -> Result<Vec<UndoneChange>> {
     require_root(host)?;
@@ -171,13 +175,19 @@ pub(crate) async fn undo_changes(
     }
     token_rotation::finish_rotation()?;
     let Some(marker) = engine::read_optional(&removal_marker())? else {
-        return undo_and_hand_back(host, packages).await;
+        let deletes_k3s = journal_covers_data(host);
+        let mut undone = undo_and_hand_back(host, packages).await?;
+        if deletes_k3s {
+            undone.extend(routes.remove().await);
+        }
+        return Ok(undone);
     };
     let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
         .context(format!("cannot parse {}", removal_marker().display()))?;
     k3s::stop_all_units(host).await?;
     let mut undone = undo_journal(host, undo_options(packages, None)).await?;
     undone.push(k3s::erase_credentials(host, &tokens).await?);
+    undone.extend(routes.remove().await);
     engine::remove_file(&removal_marker())?;
     // This call deletes the state directory, which is now empty.
     host.journal.clear()?;

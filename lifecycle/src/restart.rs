@@ -12,7 +12,7 @@ use crate::membership::Membership;
 /// Restarts k3s and waits until the node is healthy.
 ///
 /// Except in an outage, a running server first takes the cluster Lease, checks etcd's quorum and
-/// hands over the VIP.
+/// hands over the VIP, if the cluster has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartK3s {
     /// Restarts k3s only if k3s is stopped or its configuration has changed.
@@ -53,14 +53,14 @@ impl RestartK3s {
     /// Runs the restart for a caller that holds the host's lock.
     pub(crate) async fn restart(self, host: &Host) -> Result<()> {
         let membership = Membership::require()?;
-        let (role, url) = (membership.role, membership.api_url());
+        let (role, api) = (membership.role, membership.cluster_api());
         let unit = k3s::paths::unit(role);
         membership.node_name(&host.facts)?;
         let doing = "restarting k3s";
         let disruption = match self {
             Self::Outage => {
                 engine::mark_changed(&unit)?;
-                return run_plans(host, &[&k3s::outage_restart_plan(role, &url)]).await;
+                return run_plans(host, &[&k3s::outage_restart_plan(role, &api)]).await;
             }
             Self::WithinUpdate => Disruption::begin_within_update(host, &membership, doing).await,
             // The cluster can need a stopped server to regain its quorum.
@@ -76,7 +76,7 @@ impl RestartK3s {
             if self != Self::IfChanged {
                 engine::mark_changed(&unit)?;
             }
-            run_plans(host, &[&k3s::restart_plan(role, membership.node_ip, &url)]).await
+            run_plans(host, &[&k3s::restart_plan(role, membership.node_ip, &api)]).await
         }
         .await;
         disruption.end(host, result).await

@@ -5,19 +5,22 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::{
-    AuthPass, EtcdTiming, HostOptions, HostPayload, JoinTicket, JoinToken, K3sConfig, K3sSource,
-    K3sVersion, PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
+    ApiAddress, AuthPass, Cni, ContainerRuntime, EtcdTiming, HostOptions, HostPayload, JoinTicket,
+    JoinToken, K3sConfig, K3sSource, K3sVersion, PreflightCheck, Role, TcpPort, Vip, VrrpSettings,
 };
 use engine::{
-    CheckVerdict, Error, ErrorReason, FileStep, Host, ModulesStep, PackageStep, PreflightFinding,
-    PreflightReport, Result, StepPlan, SysctlStep, host_checks,
+    CheckVerdict, Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightReport, Result,
+    StepPlan, check_network_overlap, host_checks,
 };
-use fleet::protocol::VrrpWire;
 use fleet::snapshot::ScheduleWire;
-use k3s::{AGENT_TOKEN, ClusterPreflight, EnvFile, ImageSources, Installation, K3sFlags};
+use k3s::{
+    AGENT_TOKEN, ClusterNetwork, ClusterPreflight, EnvFile, ImageSources, Installation, K3sFlags,
+};
 use operator::image::ImageStep;
 
+use crate::health;
 use crate::immutable::{check_cluster_settings, settings_differences};
+use crate::kernel_settings::KernelSettings;
 use crate::membership::{Membership, node_addresses};
 use crate::node_filter::node_filter_plan;
 use crate::operator_image::operator_image_if_possible;
@@ -26,7 +29,9 @@ pub use crate::planned_installation::plan_installation;
 use crate::planned_installation::{
     api_port, is_adopting, make_planned_current, node_address, present_token,
 };
+use crate::planned_membership::PlannedMembership;
 use crate::snapshot::{SnapshotTokensStep, schedule_plan};
+use crate::source_address::check_source_address;
 
 /// Request for what a host shall become.
 pub struct SetupRequest {
@@ -39,7 +44,7 @@ pub struct SetupRequest {
     pub token: Option<JoinToken>,
     /// The agents' secret, for a server that joins; None = as the cluster says it.
     pub agent_token: Option<JoinToken>,
-    /// VRRP settings of a server; ignored on an agent.
+    /// The VRRP settings. Ignored on a host that does not run keepalived.
     pub vrrp: VrrpChoice,
     /// The timing of the servers' etcd; None = as it is, or, on the server that starts a cluster,
     /// what that host bears.
@@ -52,10 +57,10 @@ pub struct SetupRequest {
     pub images: ImageSources,
     /// The variables, files and manifests from cluster.yaml. Ignored unless `declarative`.
     pub payload: HostPayload,
-    /// True if this adopted server restarts to add the VIP to the certificate of the cluster.
+    /// True if this adopted server restarts to add the API address to the certificate.
     pub adds_vip_san: bool,
-    /// True if this is all that is wanted, as it is in a cluster's file. Otherwise the flags, the
-    /// recipients, and `firewall: false`, of earlier runs go on to count.
+    /// True if the request is complete, as in cluster.yaml. Otherwise, the k3s settings, the
+    /// recipients, the firewall settings and the DNS name of earlier runs persist.
     pub declarative: bool,
 }
 
@@ -73,15 +78,19 @@ pub enum VrrpChoice {
     },
 }
 
-/// VRRP settings that this host has already: as smartup wrote it down, or as it was set up by hand.
+/// Returns the VRRP settings that smartup recorded, or else those of a manual keepalived setup.
+/// Returns `None` for an endpoint.
 ///
 /// # Errors
 /// When that cannot be read.
 pub fn existing_vrrp_settings(
     host: &Host,
     saved: Option<&Membership>,
-    vip: Vip,
+    api: &ApiAddress,
 ) -> Result<Option<VrrpSettings>> {
+    let Some(vip) = api.vip() else {
+        return Ok(None);
+    };
     match saved.and_then(|m| m.vrrp.as_ref()) {
         Some(saved) => Ok(Some(saved.to_settings()?)),
         None => keepalived::by_hand(host, vip.addr()),
@@ -134,9 +143,10 @@ pub struct HostSetup {
     keepalived: Option<keepalived::KeepalivedSettings>,
     snapshot_schedule: Option<ScheduleWire>,
     payload: HostPayload,
-    /// True if the firewall is not smartup's, but smartup still allows VRRP in firewalld.
-    allows_vrrp: bool,
-    /// True if the cluster reported another network after the host was prepared.
+    /// The CNI plugin that the host, the options or the join token name. The membership records the
+    /// plugin only if the cluster does not use flannel.
+    cni: Option<Cni>,
+    /// True if the cluster reported another network or CNI after the host was prepared.
     network_changed: bool,
 }
 
@@ -145,11 +155,13 @@ pub struct SetupParts {
     /// Packages, kernel, files, firewall, images: nothing of it needs the token, and nothing starts
     /// k3s.
     pub prepare: StepPlan,
-    /// k3s is started, and keepalived unless this host founds the cluster.
+    /// Starts k3s and the health endpoint. Also starts keepalived, unless this host creates the
+    /// cluster.
     pub start: StepPlan,
     /// A joining server gets its vote in etcd.
     pub vote: StepPlan,
-    /// A server's API answers, here and through the VIP; a founder's keepalived starts in between.
+    /// Waits for the API on this server, and then through the VIP or the endpoint. On the first
+    /// server, keepalived starts in between.
     pub api: StepPlan,
     /// The node is Ready.
     pub node: StepPlan,
@@ -191,37 +203,34 @@ impl HostSetup {
         }
         let saved = Membership::load()?;
         let port = api_port(&options, saved.as_ref())?;
-        let here = existing_vrrp_settings(host, saved.as_ref(), options.vip)?;
+        let here = existing_vrrp_settings(host, saved.as_ref(), &options.api)?;
         let learns_vrrp = matches!(wanted.vrrp, VrrpChoice::Own { .. })
             && here.is_none()
             && !wanted.first
             && !wanted.declarative;
-        let mut vrrp = match options.role {
-            Role::Server if !options.witness => Some(wanted.vrrp.settle(
-                here.clone(),
-                saved.is_none() || !wanted.declarative,
-                options.vip,
-            )?),
-            Role::Server | Role::Agent => None,
+        let vip = options.api.vip().filter(|_| options.runs_keepalived());
+        let keeps_peers = saved.is_none() || !wanted.declarative;
+        let mut vrrp = match vip {
+            Some(vip) => Some(wanted.vrrp.settle(here.clone(), keeps_peers, vip)?),
+            None => None,
         };
         if let Some(saved) = &saved {
-            check_unchanged(saved, options.vip, port)?;
+            check_unchanged(saved, &options.api, port)?;
             check_witness_unchanged(saved, options.role, options.witness)?;
         }
         if let (Some(old), Some(new)) = (&here, &vrrp) {
             check_vrrp_agrees(old, new)?;
         }
         let node_ip = node_address(&host.facts, &options, saved.as_ref(), declarative)?;
-        let (interface, own) =
-            host.facts
-                .place_vip(options.vip, options.interface.as_ref(), node_ip)?;
+        let (interface, own) = host.facts.place_node(&options, node_ip)?;
         if let Some(saved) = saved.as_ref().filter(|saved| has_joined(saved.role)) {
             saved.node_name(&host.facts)?;
             saved.check_address(Some(own.addr()))?;
         }
-        let placed = options.vip.place_in_subnet(&own)?;
-        if let Some(vrrp) = vrrp.as_mut().filter(|_| learns_vrrp)
-            && let Some(heard) = keepalived::learn_vrrp(&interface, options.vip.addr()).await
+        let placed = vip.map(|vip| vip.place_in_subnet(&own)).transpose()?;
+        if let Some((vrrp, vip)) = vrrp.as_mut().zip(vip)
+            && learns_vrrp
+            && let Some(heard) = keepalived::learn_vrrp(&interface, vip.addr()).await
         {
             (vrrp.router_id, vrrp.advert) = heard;
         }
@@ -252,35 +261,25 @@ impl HostSetup {
             ));
         }
         let token = known.map_or_else(generate_token, Ok)?;
-        let earlier = saved.as_ref().filter(|_| !wanted.declarative);
-        let earlier_firewall = earlier.map(|saved| saved.firewall);
         let uses_docker = adopted && k3s::effective_settings(options.role)?.is_true("docker");
-        let mut membership = Membership {
-            role: options.role,
-            witness: options.witness,
+        let mut membership = PlannedMembership {
+            options: &options,
+            saved: saved.as_ref(),
+            declarative: wanted.declarative,
+            adopting,
             first: wanted.first,
-            vip: placed.to_string().parse()?,
             port,
             interface: interface.clone(),
+            address: own,
             node_name: k3s::node_name(&host.facts).ok(),
-            cluster_settings: None,
-            node_ip: own.addr(),
-            runtime: options
-                .runtime
-                .or(saved.as_ref().map(|s| s.runtime))
-                .or(uses_docker.then_some(cluster::ContainerRuntime::Docker))
-                .unwrap_or_default(),
-            firewall: options.firewall.or(earlier_firewall).unwrap_or(!adopted)
-                && earlier_firewall != Some(false),
-            networks: saved.iter().flat_map(|s| s.networks.clone()).collect(),
-            services: saved.iter().flat_map(|s| s.services.clone()).collect(),
-            vrrp: vrrp.as_ref().map(VrrpWire::from_settings),
-            snapshot_recipients: match &saved {
-                _ if options.role == Role::Agent => Vec::new(),
-                Some(saved) if !wanted.declarative => saved.snapshot_recipients.clone(),
-                _ => options.snapshot_recipients,
+            default_runtime: if uses_docker {
+                ContainerRuntime::Docker
+            } else {
+                ContainerRuntime::default()
             },
-        };
+            vrrp: vrrp.as_ref(),
+        }
+        .decide()?;
         let mut k3s = membership.k3s_settings(token, config, declarative);
         k3s.take_network_keys();
         if adopting {
@@ -311,18 +310,19 @@ impl HostSetup {
         }
         let (cluster_settings, changed_settings) = settings_differences(saved.as_ref(), &k3s)?;
         membership.cluster_settings = cluster_settings;
-        membership.set_network(k3s.cluster_network(&k3s.predict()?));
-        let allows_vrrp = options.firewall.is_none() && adopted && membership.runs_api();
-        let keepalived = vrrp.map(|vrrp| keepalived::KeepalivedSettings {
-            vip: placed,
-            interface,
-            node: own.addr(),
-            port,
-            vrrp,
-            k3s_unit: k3s::paths::unit(Role::Server),
-            k3s_tls_dir: k3s::paths::server_certificates(),
-        });
-        Ok(Self {
+        let network = k3s.cluster_network(&k3s.predict()?);
+        let keepalived = vrrp
+            .zip(placed)
+            .map(|(vrrp, vip)| keepalived::KeepalivedSettings {
+                vip,
+                interface,
+                node: own.addr(),
+                port,
+                vrrp,
+                k3s_unit: k3s::paths::unit(Role::Server),
+                k3s_tls_dir: k3s::paths::server_certificates(),
+            });
+        let mut setup = Self {
             membership,
             k3s,
             awaits_ticket,
@@ -332,9 +332,19 @@ impl HostSetup {
             keepalived,
             snapshot_schedule: wanted.snapshot_schedule,
             payload: wanted.payload,
-            allows_vrrp,
+            cni: k3s::installed_cni()
+                .or(options.cni)
+                .or(saved.and_then(|saved| saved.cni)),
             network_changed: false,
-        })
+        };
+        setup.set_network(network);
+        Ok(setup)
+    }
+
+    /// Records the network of the cluster, and the CNI plugin if the network has no flannel.
+    fn set_network(&mut self, network: ClusterNetwork) {
+        self.membership.set_network(network);
+        self.membership.cni = self.cni.filter(|_| self.membership.has_external_cni());
     }
 
     /// Validates the user's settings with the k3s that will run, and drops the settings of the
@@ -407,7 +417,7 @@ impl HostSetup {
             k3s::preflight(host, &self.k3s),
             k3s::another_version(self.membership.role, &self.source),
             k3s::control_groups(&self.k3s, &self.source),
-            firewall::preflight(host, &rules, !self.membership.firewall),
+            firewall::preflight(host, &rules),
             async {
                 match &self.keepalived {
                     Some(settings) => keepalived::preflight(host, settings).await,
@@ -423,6 +433,14 @@ impl HostSetup {
             }
         );
         let of_cluster = self.take_over(of_cluster?);
+        // An agent node has only now learned the network of the cluster.
+        checks.0.push(self.check_overlap(host));
+        let source = Box::pin(check_source_address(&self.membership, &self.k3s)).await;
+        checks.0.push(source);
+        if !Installation::is_adopted() {
+            let kernel = KernelSettings::of(&host.facts, &self.membership);
+            checks.0.extend(kernel.boot_findings().await);
+        }
         checks.0.extend(
             of_k3s?
                 .into_iter()
@@ -435,11 +453,15 @@ impl HostSetup {
         Ok(checks)
     }
 
+    fn check_overlap(&self, host: &Host) -> PreflightFinding {
+        check_network_overlap(&host.facts, &self.membership.networks, self.k3s.registered)
+    }
+
     /// A server that speaks to its peers alone does not hear one that speaks to all, nor is it
     /// heard: both would have the VIP.
     async fn check_vrrp_mode(&self, host: &Host) -> Result<Option<PreflightFinding>> {
         let (Some(old), Some(new)) = (
-            existing_vrrp_settings(host, Membership::load()?.as_ref(), self.membership.vip)?,
+            existing_vrrp_settings(host, Membership::load()?.as_ref(), &self.membership.api)?,
             &self.keepalived,
         ) else {
             return Ok(None);
@@ -470,9 +492,13 @@ impl HostSetup {
     /// As [`HostSetup::preflight`].
     pub async fn cluster_preflight(&mut self, host: &Host) -> Result<PreflightReport> {
         let found = self.examine_cluster(host).await?;
-        let prepared = self.membership.network();
-        let findings = self.take_over(found);
-        self.network_changed = self.membership.network() != prepared;
+        let (network, cni) = (self.membership.network(), self.membership.cni);
+        let mut findings = self.take_over(found);
+        let has_new_network = self.membership.network() != network;
+        if has_new_network {
+            findings.push(self.check_overlap(host));
+        }
+        self.network_changed |= has_new_network || self.membership.cni != cni;
         Ok(PreflightReport(findings))
     }
 
@@ -482,7 +508,7 @@ impl HostSetup {
         self.k3s.secrets_encryption = self.k3s.secrets_encryption.or(found.secrets_encryption);
         if let Some(network) = found.network {
             self.k3s.network = Some(network.clone());
-            self.membership.set_network(network);
+            self.set_network(network);
         }
         found.findings
     }
@@ -516,18 +542,18 @@ impl HostSetup {
     /// # Errors
     /// When the ticket is another cluster's than the one that this host was prepared for.
     pub fn accept_ticket(&mut self, ticket: JoinTicket) -> Result<()> {
-        let ours =
-            (ticket.vip.addr(), ticket.port) == (self.membership.vip.addr(), self.membership.port);
-        let speaks_alike = match (&self.keepalived, &ticket.vrrp) {
-            (Some(own), Some(cluster)) => own.vrrp.agrees_with(cluster),
-            (None, None) => true,
-            (None, Some(_)) => self.membership.witness,
-            _ => false,
-        };
+        let own = &self.membership;
+        let ours = ticket.role == own.role
+            && ticket.port == own.port
+            && ticket.api.is_same(&own.api, own.port);
+        let speaks_alike = self.keepalived.as_ref().is_none_or(|keepalived| {
+            let cluster = ticket.vrrp.as_ref();
+            cluster.is_some_and(|cluster| keepalived.vrrp.agrees_with(cluster))
+        });
         if !ours || !speaks_alike {
             return Err(Error::refused(
-                "the VIP, port or VRRP settings in the join token do not match the settings of \
-                 this host",
+                "the role, API address, port or VRRP settings in the join token do not match the \
+                 settings of this host",
             )
             .hint(
                 "use a join token from the cluster that this host belongs to. If the cluster's \
@@ -539,6 +565,10 @@ impl HostSetup {
         self.k3s.etcd = self.k3s.etcd.or(ticket.etcd);
         self.cluster_k3s = ticket.k3s;
         self.awaits_ticket = false;
+        let prepared = self.membership.cni;
+        self.cni = self.cni.or(ticket.cni);
+        self.set_network(self.membership.network());
+        self.network_changed |= self.membership.cni != prepared;
         Ok(())
     }
 
@@ -561,21 +591,43 @@ impl HostSetup {
                 unit: None,
             });
         }
+        // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
+        let mut node_filter = StepPlan::default();
+        if !self.k3s.adopts {
+            let (package, unit) = node_filter_plan(&self.membership)?;
+            prepare.append(package);
+            node_filter.append(unit);
+            node_filter.push(k3s::HostPortsStep);
+        }
         let installation = Installation::of_role(self.membership.role);
         let adopted = Installation::is_adopted();
+        let kernel = KernelSettings::of(&host.facts, &self.membership);
+        let mut rules = self.membership.firewall_rules();
+        if self.k3s.adopts {
+            rules = rules.for_adopted_host();
+        }
         if !adopted {
-            prepare.append(kernel_plan(self.uses_ipv6())?);
+            prepare.append(kernel.plan()?);
         }
         prepare.push(self.membership.write_step()?);
         prepare.append(k3s.files);
-        prepare.append(self.firewall_plan(host).await?);
+        prepare.append(firewall::plan(host, &rules).await?);
         let (vip_files, vip_start) = self
             .keepalived
             .as_ref()
             .map(keepalived::plan)
             .transpose()?
             .unwrap_or_default();
+        if let Some(settings) = &self.keepalived {
+            prepare.append(keepalived::networkd_plan(host, &settings.interface).await?);
+        }
         prepare.append(vip_files);
+        let (health_files, health_start) = if self.membership.serves_health() {
+            health::plan(&installation.unit)?
+        } else {
+            (StepPlan::default(), StepPlan::default())
+        };
+        prepare.append(health_files);
         let mut image = StepPlan::default();
         if !adopted && let Some(operator) = operator_image_if_possible()? {
             image.push(ImageStep {
@@ -593,11 +645,15 @@ impl HostSetup {
         let (mut start, mut api) = (StepPlan::default(), k3s.own_api);
         if self.network_changed {
             // The preparation has already run, so repeat the steps that depend on the network.
-            start.append(kernel_plan(self.uses_ipv6())?);
+            if !adopted {
+                start.append(kernel.plan()?);
+            }
             start.push(self.membership.write_step()?);
-            start.append(self.firewall_plan(host).await?);
+            start.append(firewall::plan(host, &rules).await?);
             start.append(self.payload_plan(host).await?);
         }
+        // The load balancer can use this server as soon as its API is ready.
+        start.append(health_start);
         if self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await? {
             // it has to know its new checks before k3s restarts, or it keeps the VIP of an API that
             // is away
@@ -611,7 +667,7 @@ impl HostSetup {
             start.append(k3s.start);
             start.append(vip_start);
         }
-        api.append(k3s.vip_api);
+        api.append(k3s.cluster_api);
         let mut node = k3s.node;
         // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
         let stays_on_sqlite = self.k3s.adopts && installation.uses_sqlite();
@@ -624,7 +680,7 @@ impl HostSetup {
             }
         }
         // last: the next host's turn does not wait for these
-        node.append(node_filter_plan(host, &self.membership).await?);
+        node.append(node_filter);
         node.append(image);
         Ok(SetupParts {
             prepare,
@@ -633,23 +689,6 @@ impl HostSetup {
             api,
             node,
         })
-    }
-
-    /// True if the node or a network of the cluster uses IPv6.
-    fn uses_ipv6(&self) -> bool {
-        let mut networks = self.membership.networks.iter();
-        self.membership.node_ip.is_ipv6() || networks.any(|network| network.addr().is_ipv6())
-    }
-
-    async fn firewall_plan(&self, host: &Host) -> Result<StepPlan> {
-        let rules = self.membership.firewall_rules();
-        if self.membership.firewall {
-            Ok(firewall::plan(&rules))
-        } else if self.allows_vrrp {
-            firewall::vrrp_plan(host, &rules).await
-        } else {
-            Ok(StepPlan::default())
-        }
     }
 
     async fn payload_plan(&self, host: &Host) -> Result<StepPlan> {
@@ -671,13 +710,21 @@ fn describe_vrrp_mode(unicast: &[IpAddr]) -> &'static str {
 }
 
 /// Refuses what cannot be changed by running again with other options.
-fn check_unchanged(saved: &Membership, vip: Vip, port: TcpPort) -> Result<()> {
-    if saved.vip.addr() != vip.addr() {
-        return difference_error(format!(
-            "cannot change the VIP from {} to {}",
-            saved.vip.addr(),
-            vip.addr()
-        ));
+fn check_unchanged(saved: &Membership, api: &ApiAddress, port: TcpPort) -> Result<()> {
+    if !saved.api.is_same(api, saved.port) {
+        let describe = |api: &ApiAddress| match api.vip() {
+            Some(vip) => vip.addr().to_string(),
+            None => api.to_string(),
+        };
+        let (kind, old, new) = (saved.api.kind(), describe(&saved.api), describe(api));
+        return difference_error(if kind == api.kind() {
+            format!("cannot change the {kind} from {old} to {new}")
+        } else {
+            format!(
+                "cannot replace the {kind} {old} with the {} {new}",
+                api.kind()
+            )
+        });
     }
     if saved.port != port {
         return difference_error(format!(
@@ -793,38 +840,6 @@ fn check_no_pending_restore() -> Result<PreflightFinding> {
     })
 }
 
-/// Steps for what k3s and its network need of the kernel, now and after a boot.
-fn kernel_plan(ipv6: bool) -> Result<StepPlan> {
-    let modules: Vec<String> = ["overlay", "br_netfilter"].map(str::to_owned).into();
-    let mut settings = vec![
-        ("net.ipv4.ip_forward", "1"),
-        ("net.bridge.bridge-nf-call-iptables", "1"),
-    ];
-    if ipv6 {
-        settings.extend([
-            ("net.ipv6.conf.all.forwarding", "1"),
-            ("net.bridge.bridge-nf-call-ip6tables", "1"),
-        ]);
-    }
-    let mut plan = StepPlan::default();
-    let text = templates::kernel::KernelModules { modules: &modules }.render()?;
-    plan.push(FileStep::new("/etc/modules-load.d/smartup.conf", text));
-    plan.push(ModulesStep { modules });
-    let lines = settings
-        .iter()
-        .map(|(key, value)| templates::kernel::SysctlSetting { key, value })
-        .collect();
-    let text = templates::kernel::SysctlFile { settings: lines }.render()?;
-    plan.push(FileStep::new("/etc/sysctl.d/90-smartup.conf", text));
-    plan.push(SysctlStep {
-        settings: settings
-            .into_iter()
-            .map(|(k, v)| (k.to_owned(), v.to_owned()))
-            .collect(),
-    });
-    Ok(plan)
-}
-
 /// Takes the checks' verdict. Warnings are said; what is ignored is said too.
 ///
 /// # Errors
@@ -856,4 +871,28 @@ pub fn enforce_preflight(
         error.reason = changes_settings.then_some(ErrorReason::ImmutableSetting);
         error
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::planned_membership::tests::{endpoint, planned, vip};
+
+    #[test]
+    fn the_api_address_of_a_member_cannot_change() {
+        let check = |saved: ApiAddress, wanted: ApiAddress| {
+            let saved = planned(&HostOptions::new(Role::Server, saved)).decide();
+            check_unchanged(&saved.unwrap(), &wanted, TcpPort::API)
+        };
+        check(vip("10.0.1.10/24"), vip("10.0.1.10")).unwrap();
+        check(endpoint("lb:9443"), endpoint("lb")).unwrap();
+        for (saved, wanted) in [
+            (vip("10.0.1.10"), vip("10.0.1.9")),
+            (vip("10.0.1.10"), endpoint("10.0.1.10")),
+            (endpoint("lb:6443"), endpoint("lb")),
+        ] {
+            let error = check(saved, wanted).unwrap_err();
+            assert!(error.is(ErrorReason::ImmutableSetting));
+        }
+    }
 }

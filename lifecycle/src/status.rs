@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::apply_status::read_apply_status;
+use crate::doctor::on_link_vip;
 use crate::membership::Membership;
 use crate::table::format_table;
 
@@ -33,7 +34,9 @@ pub struct HostStatus {
 #[derive(Debug, Serialize)]
 pub struct StatusReport {
     host: ThisHost,
-    vip: VipState,
+    /// `None` if the cluster has an endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    vip: Option<VipState>,
     api: ApiState,
     nodes: MaybeKnown<Vec<NodeInfo>>,
     /// `None` on a server whose datastore is SQLite.
@@ -45,7 +48,7 @@ pub struct StatusReport {
 }
 
 impl StatusReport {
-    /// True if the API answers through the VIP.
+    /// True if the API is reachable through the VIP or the endpoint.
     pub fn api_answers(&self) -> bool {
         self.api.reachable
     }
@@ -119,7 +122,7 @@ struct VipState {
 #[derive(Debug, Serialize)]
 struct ApiState {
     url: String,
-    /// True if it answers through the VIP.
+    /// True if the API responds at `url`.
     reachable: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -148,7 +151,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     let membership = Membership::load()?.ok_or_else(|| {
         Error::failed("smartup has not set up this host").hint(
             "pass `-f cluster.yaml` to show the status of a cluster. To make this host a node, \
-             run `smartup init --vip VIP` or `smartup join`",
+             run `smartup init` or `smartup join`",
         )
     })?;
     let host = Host::open(EventReporter::default(), stop, Duration::from_secs(30)).await?;
@@ -178,13 +181,16 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
             }
         },
         rule_reports(&host, &membership),
-        keepalived::find_vip_holder(
-            &membership.interface,
-            membership.vip.addr(),
-            settings.as_ref()
-        ),
+        async {
+            match on_link_vip(&membership, &host.facts) {
+                Some(vip) => {
+                    keepalived::find_vip_holder(&membership.interface, vip, settings.as_ref()).await
+                }
+                None => Err(Error::failed("this host is not in the subnet of the VIP")),
+            }
+        },
     );
-    let here = host.facts.has_address(membership.vip.addr());
+    let here = membership.holds_vip(&host.facts);
     let holder = if here {
         Ok(Some(membership.node_ip))
     } else {
@@ -200,10 +206,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     let mut units = Vec::new();
     for unit in [
         Some(k3s::paths::unit(membership.role)),
-        membership
-            .vrrp
-            .as_ref()
-            .map(|_| keepalived::paths::UNIT.into()),
+        membership.api_unit().map(str::to_owned),
     ]
     .into_iter()
     .flatten()
@@ -228,12 +231,12 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
             files: written_files(&host.journal)?,
             firewall: MaybeKnown::of(firewall),
         },
-        vip: VipState {
-            address: membership.vip.to_string(),
+        vip: membership.vip().map(|vip| VipState {
+            address: vip.to_string(),
             local: here,
             node_ip: MaybeKnown::of(holder),
             node,
-        },
+        }),
         api: match api {
             Ok(()) => ApiState {
                 url,
@@ -253,13 +256,9 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
 }
 
 async fn rule_reports(host: &Host, membership: &Membership) -> Result<Vec<RuleReport>> {
-    if !membership.firewall {
-        return Err(Error::failed(
-            "smartup does not manage the firewall of this host",
-        ));
-    }
     Ok(firewall::firewall_state(host, &membership.firewall_rules())
         .await?
+        .rules
         .into_iter()
         .map(RuleReport::from)
         .collect())
@@ -287,7 +286,7 @@ fn cluster_in_words(report: &StatusReport) -> String {
         None => format!("API     {} is reachable", api.url),
         Some(why) => format!("API     {} is UNREACHABLE: {why}", api.url),
     }];
-    text.push(match (&vip.node_ip, &vip.node) {
+    text.extend(vip.as_ref().map(|vip| match (&vip.node_ip, &vip.node) {
         (MaybeKnown::Yes(Some(_)), Some(node)) => {
             format!("VIP     {} is held by {node}", vip.address)
         }
@@ -299,7 +298,7 @@ fn cluster_in_words(report: &StatusReport) -> String {
                 vip.address
             )
         }
-    });
+    }));
     if let Some(MaybeKnown::Yes(status)) = apply {
         text.push(format!("CONFIG  {status}"));
     }
@@ -415,6 +414,9 @@ fn firewall_in_words(firewall: &MaybeKnown<Vec<RuleReport>>) -> Vec<String> {
     let rules = match firewall {
         MaybeKnown::No { unknown } => {
             return vec![format!("  firewall             unknown: {unknown}")];
+        }
+        MaybeKnown::Yes(rules) if rules.is_empty() => {
+            return vec!["  firewall             not managed by smartup".to_owned()];
         }
         MaybeKnown::Yes(rules) => rules,
     };

@@ -1,11 +1,13 @@
 //! Tickets: the lines with which new hosts join the cluster of this server.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::{JoinToken, K3sSource, Role};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::JoinTickets;
 
+use crate::disruption::admin_client;
 use crate::membership::Membership;
 
 /// Advice for a host that is no server of a cluster.
@@ -28,7 +30,8 @@ fn read_token(path: &Path) -> Result<JoinToken> {
 /// bootstrap token each time; a server's has the cluster's own secret.
 ///
 /// # Errors
-/// When k3s is not ready here, or this server's VRRP settings are not known.
+/// Fails if k3s is not ready on this server, or if the cluster has a VIP and the VRRP settings are
+/// unknown. Refuses to create a ticket for a server on a witness.
 pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster::JoinTicket> {
     let token = match role {
         Role::Server => read_token(&k3s::paths::node_token())?,
@@ -59,6 +62,7 @@ pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster
             )
             .hint("run the command on a server that also runs the Kubernetes API"));
         }
+        (Role::Server, None) if membership.vip().is_none() => None,
         (Role::Server, None) => {
             return Err(Error::failed(
                 "cannot create a join token: the VRRP settings of this server are unknown",
@@ -72,7 +76,10 @@ pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster
         None
     };
     Ok(cluster::JoinTicket {
-        vip: membership.vip,
+        role,
+        api: membership.api.clone(),
+        dns_name: membership.dns_name.clone(),
+        cni: membership.firewall_rules().cni,
         port: membership.port,
         token,
         agent_token,
@@ -84,11 +91,24 @@ pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster
     })
 }
 
-/// The tickets for both roles, as text.
+/// Allows the new servers at `addresses` to reach etcd for 24 hours. Without an admission, the node
+/// filter blocks a server in another subnet. An address of an existing Node needs no admission.
 ///
 /// # Errors
-/// When k3s is not ready here.
-pub async fn issue_tickets(membership: &Membership) -> Result<JoinTickets> {
+/// Refuses if this host is not a server. Fails if the API is unavailable or rejects the request.
+pub async fn admit(addresses: &[IpAddr]) -> Result<()> {
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    k3s::admit_servers(&admin_client(None).await?, addresses).await
+}
+
+/// Admits `servers` with [`admit`], and returns the tickets for both roles as text.
+///
+/// # Errors
+/// Returns the errors of [`admit`] and [`issue_ticket`].
+pub async fn issue_tickets(membership: &Membership, servers: &[IpAddr]) -> Result<JoinTickets> {
+    admit(servers).await?;
     Ok(JoinTickets::from_tickets(
         &issue_ticket(membership, Role::Server).await?,
         &issue_ticket(membership, Role::Agent).await?,

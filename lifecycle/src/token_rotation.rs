@@ -213,11 +213,10 @@ pub async fn adopt_ticket(
 pub(crate) fn check_join_token(host: &Host, ticket: &JoinTicket) -> Result<Membership> {
     let membership = Membership::require()?;
     let name = k3s::node_name(&host.facts)?;
-    if ticket.role() != membership.role {
+    if ticket.role != membership.role {
         return Err(Error::invalid(format!(
             "{name} has the role {}, but the join token is for the role {}",
-            membership.role,
-            ticket.role()
+            membership.role, ticket.role
         ))
         .hint(format!(
             "run `smartup token create --role {}` on a server that already has the new tokens",
@@ -231,7 +230,7 @@ pub(crate) fn check_join_token(host: &Host, ticket: &JoinTicket) -> Result<Membe
     let same_ca = [ca, as_served]
         .iter()
         .any(|ca| ticket.token.matches_ca(ca) == Some(true));
-    if ticket.vip.addr() != membership.vip.addr() || !same_ca {
+    if !ticket.api.is_same(&membership.api, membership.port) || !same_ca {
         return Err(Error::invalid(format!(
             "the join token does not belong to the cluster of {name}"
         ))
@@ -245,7 +244,7 @@ pub(crate) fn check_join_token(host: &Host, ticket: &JoinTicket) -> Result<Membe
 
 async fn write_tokens(host: &Host, ticket: &JoinTicket) -> Result<()> {
     let plan = k3s::token_step(
-        ticket.role(),
+        ticket.role,
         ticket.token.clone(),
         ticket.agent_token.clone(),
     );

@@ -64,11 +64,10 @@ impl HostUpgrade {
         }
         let membership = Membership::require()?;
         membership.node_name(&host.facts)?;
-        let url = membership.api_url();
         let k3s = k3s::K3sUpgrade {
             role: membership.role,
             node_ip: membership.node_ip,
-            url,
+            api: membership.cluster_api(),
             source: request.source,
             version: request.version,
         };
@@ -298,7 +297,7 @@ impl HostUpgrade {
     /// keepalived runs again, also where a run was killed after it had given the VIP away.
     fn vip_plan(&self) -> StepPlan {
         let mut plan = StepPlan::default();
-        if self.membership.runs_api() && !self.within_update {
+        if self.membership.vrrp.is_some() && !self.within_update {
             plan.push(UnitStep {
                 unit: keepalived::paths::UNIT.into(),
                 on_change: OnChange::Reload,

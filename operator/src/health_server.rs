@@ -1,33 +1,22 @@
 //! A pod's HTTP server: `/healthz` and `/readyz` to the kubelet, `/metrics` to Prometheus.
 
-use std::collections::VecDeque;
-use std::convert::Infallible;
-use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use engine::{Context as _, Result};
-use http::{Request, Response, StatusCode};
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
+use engine::Result;
+use http::StatusCode;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::AbortHandle;
 
 use crate::PORT;
+use crate::probe_server::{self, ProbeResponse};
 
 /// A main loop that has not come round for this long hangs: the kubelet starts the pod anew.
 const HANGS: Duration = Duration::from_secs(300);
 /// Longest pause between two heartbeats of a main loop that waits.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Time that a client may take for its request and for the answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Number of connections that are kept open.
-const MOST: usize = 64;
 
 /// Heartbeat and readiness of a process.
 pub(crate) struct Heartbeat {
@@ -110,61 +99,18 @@ impl Heartbeat {
     /// # Errors
     /// When the port is taken.
     pub(crate) async fn serve(self: &Arc<Self>) -> Result<()> {
-        let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
-        let listener = match TcpListener::bind(any).await {
-            Ok(listener) => listener,
-            // a host without IPv6
-            Err(_) => TcpListener::bind(("0.0.0.0", PORT))
-                .await
-                .context(format!("cannot listen on port {PORT}"))?,
-        };
-        tokio::spawn(Arc::clone(self).accept_connections(listener));
-        Ok(())
-    }
-
-    /// Serves each connection. Anybody in the cluster may open them: of too many, the oldest ends,
-    /// so that the kubelet and Prometheus, who are quick, are always answered.
-    async fn accept_connections(self: Arc<Self>, listener: TcpListener) {
-        let mut last: VecDeque<AbortHandle> = VecDeque::with_capacity(MOST);
-        loop {
-            let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                continue;
-            };
-            if last.len() == MOST
-                && let Some(oldest) = last.pop_front()
-            {
-                oldest.abort();
+        let listener = probe_server::listen(PORT).await?;
+        let heartbeat = Arc::clone(self);
+        tokio::spawn(probe_server::serve(listener, move |path: &str| {
+            let (status, body) = heartbeat.answer_path(path, Instant::now());
+            let mut response = ProbeResponse::text(status, body);
+            if path == "/metrics" {
+                response.content_type =
+                    "application/openmetrics-text; version=1.0.0; charset=utf-8";
             }
-            let served = tokio::spawn(Arc::clone(&self).serve_connection(stream));
-            last.push_back(served.abort_handle());
-        }
-    }
-
-    /// Answers one request.
-    async fn serve_connection(self: Arc<Self>, stream: TcpStream) {
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            let (status, text) = self.answer_path(request.uri().path(), Instant::now());
-            let kind = if request.uri().path() == "/metrics" {
-                "application/openmetrics-text; version=1.0.0; charset=utf-8"
-            } else {
-                "text/plain; charset=utf-8"
-            };
-            let mut response = Response::new(Full::new(bytes::Bytes::from(text)));
-            *response.status_mut() = status;
-            response.headers_mut().insert(
-                http::header::CONTENT_TYPE,
-                http::HeaderValue::from_static(kind),
-            );
-            std::future::ready(Ok::<_, Infallible>(response))
-        });
-        let connection = hyper::server::conn::http1::Builder::new()
-            .keep_alive(false)
-            // all of it has a limit
-            .header_read_timeout(None)
-            .serve_connection(TokioIo::new(stream), service);
-        // who hangs up, or is too slow, is nobody's trouble
-        let _ = tokio::time::timeout(PATIENCE, connection).await;
+            response
+        }));
+        Ok(())
     }
 }
 
@@ -182,39 +128,7 @@ pub(crate) fn time_metric(registry: &mut Registry, name: &str, help: &str) -> Ga
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
     use super::*;
-
-    #[tokio::test]
-    async fn who_only_holds_connections_keeps_nobody_from_an_answer() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let pulse = Heartbeat::new(metrics_registry(), "1");
-        tokio::spawn(pulse.accept_connections(listener));
-        let mut held = Vec::new();
-        for _ in 0..=MOST {
-            held.push(TcpStream::connect(address).await.unwrap());
-        }
-        let mut probe = TcpStream::connect(address).await.unwrap();
-        let request = b"GET /healthz HTTP/1.1\r\nhost: pod\r\n\r\n";
-        probe.write_all(request).await.unwrap();
-        let mut answer = String::new();
-        // to its end: a connection is for one request
-        probe.read_to_string(&mut answer).await.unwrap();
-        assert!(
-            answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok\n"),
-            "{answer}"
-        );
-        assert_eq!(
-            held[0].read(&mut [0]).await.unwrap_or_default(),
-            0,
-            "the oldest has ended"
-        );
-        let newest = held[MOST].read_u8();
-        let waits = tokio::time::timeout(Duration::from_millis(50), newest).await;
-        assert!(waits.is_err(), "the newest is waited for");
-    }
 
     #[test]
     fn a_loop_that_hangs_is_seen_and_one_that_waits_is_not() {

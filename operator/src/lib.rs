@@ -10,6 +10,7 @@ mod health_server;
 pub mod image;
 mod manifest;
 mod pending_taint;
+pub mod probe_server;
 
 pub use agent::{K3sTask, TaskUnit, run_agent, run_task};
 pub use controller::{drain_rules, run_controller, updating_nodes};

@@ -65,11 +65,13 @@ pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Res
 /// # Errors
 /// Only by a mistake of smartup's own.
 pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)>> {
+    let (repository, tag) = image.repository_and_tag();
     let chart = templates::operator::ChartTemplate {
         version: crate::VERSION,
         namespace: names::NAMESPACE,
         group: names::GROUP,
-        image: &image.to_string(),
+        repository,
+        tag,
     };
     let mut files = chart
         .render()
@@ -80,7 +82,7 @@ pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)
         .to_vec();
     let manifest = render_documents(&VariableParts {
         version: image.version(),
-        image: "{{ .Values.image }}",
+        image: IMAGE_BY_VALUE,
         pull_policy: PULL_POLICY_BY_VALUE,
         is_chart: true,
         admission_policy: Some(OptionalPart::of_chart(IF_ADMISSION_POLICIES)),
@@ -89,12 +91,18 @@ pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)
         plans: None,
     })?;
     files.push(("templates/operator.yaml", manifest));
+    // Helm installs this directory before it validates the UpdateManager, and never uninstalls it.
+    files.push(("crds/crds.yaml", render_crds()?.join("\n---\n") + "\n"));
     Ok(files)
 }
 
-/// [`ImageReference::pull_policy`] of an image that the chart's values name.
-const PULL_POLICY_BY_VALUE: &str =
-    "{{ if hasPrefix \"smartup.local/\" .Values.image }}Never{{ else }}IfNotPresent{{ end }}";
+/// The image reference that the chart's values specify.
+const IMAGE_BY_VALUE: &str =
+    "{{ .Values.image.repository }}{{ with .Values.image.tag }}:{{ . }}{{ end }}";
+
+/// The pull policy in the chart's values. The default follows [`ImageReference::pull_policy`].
+const PULL_POLICY_BY_VALUE: &str = "{{ .Values.image.pullPolicy | default \
+    (hasPrefix \"smartup.local/\" .Values.image.repository | ternary \"Never\" \"IfNotPresent\") }}";
 
 /// Begins what only clusters take that have admission policies.
 const IF_ADMISSION_POLICIES: &str = "{{- if .Capabilities.APIVersions.Has \
@@ -112,26 +120,31 @@ struct VariableParts<'a> {
     plans: Option<&'a str>,
 }
 
+/// Returns each CRD as YAML without a final line break.
+fn render_crds() -> Result<Vec<String>> {
+    let internal = "internal error: cannot render the CRDs (please report this bug)";
+    let mut texts = Vec::new();
+    for crd in api::crds() {
+        let text = serde_saphyr::to_string(&crd).context(internal)?;
+        texts.push(text.trim_end().to_owned());
+    }
+    Ok(texts)
+}
+
 /// The documents, in their order.
 fn render_documents(parts: &VariableParts<'_>) -> Result<String> {
     let internal = "internal error: cannot render the operator manifest (please report this bug)";
-    let crds = api::crds();
-    let text = crds.iter().map(|crd| {
-        let text = serde_saphyr::to_string(crd).context(internal)?;
-        let text = text.trim_end();
-        Ok(if parts.is_chart {
-            // what the fields' descriptions have of it is not for Helm
-            text.replace("{{", "{{ \"{{\" }}")
-        } else {
-            text.to_owned()
-        })
-    });
+    let crds = if parts.is_chart {
+        Vec::new()
+    } else {
+        render_crds()?
+    };
     let manifest = templates::operator::ManifestTemplate {
         version: parts.version,
         namespace: names::NAMESPACE,
         group: names::GROUP,
-        crds: &text.collect::<Result<Vec<_>>>()?,
-        crd_names: &crds
+        crds: &crds,
+        crd_names: &api::crds()
             .iter()
             .map(kube::ResourceExt::name_any)
             .collect::<Vec<_>>(),
@@ -193,6 +206,42 @@ mod tests {
         documents
             .iter()
             .filter(|d| ["Role", "ClusterRole"].iter().any(|k| d["kind"] == *k))
+    }
+
+    fn chart_file(path: &str) -> String {
+        let image = "registry.example.com:5000/operator:1.20".parse().unwrap();
+        let mut files = render_chart(&image).unwrap().into_iter();
+        files.find(|(name, _)| *name == path).unwrap().1
+    }
+
+    #[test]
+    fn the_default_values_of_the_chart_match_the_manifest() {
+        let values: Value = serde_saphyr::from_str(&chart_file("values.yaml")).unwrap();
+        assert_eq!(
+            values["image"],
+            json!({ "repository": "registry.example.com:5000/operator", "tag": "1.20", "pullPolicy": "" })
+        );
+        let documents = documents(false);
+        for (kind, key) in [
+            ("Deployment", "controller"),
+            ("Job", "controller"),
+            ("DaemonSet", "agent"),
+        ] {
+            let workload = documents.iter().find(|d| d["kind"] == kind).unwrap();
+            let pod = &workload["spec"]["template"]["spec"];
+            assert_eq!(pod["tolerations"], values[key]["tolerations"], "{kind}");
+            let resources = &pod["containers"][0]["resources"];
+            assert_eq!(*resources, values[key]["resources"], "{kind}");
+        }
+    }
+
+    #[test]
+    fn the_crds_of_the_chart_are_not_templates() {
+        let mut expected = documents(false);
+        expected.retain(|d| d["kind"] == "CustomResourceDefinition");
+        let crds: Vec<Value> = serde_saphyr::from_multiple(&chart_file("crds/crds.yaml")).unwrap();
+        assert_eq!(crds, expected);
+        assert!(!chart_file("templates/operator.yaml").contains("kind: CustomResourceDefinition"));
     }
 
     #[test]

@@ -21,8 +21,18 @@ pub struct NodeFilterRules<'a> {
     /// Networks in which a server may be that is about to join: it speaks to etcd before it is a
     /// node.
     pub servers: Vec<SourceNetwork>,
-    /// True if the ruleset also restricts flannel's VXLAN port.
-    pub flannel: bool,
+    /// The ports that other sources cannot reach. Without ports, the chain ends with `return`,
+    /// which distinguishes the chain from a flushed chain.
+    pub restricted: Vec<RestrictedPorts>,
+}
+
+/// A port or a port range of one protocol.
+#[derive(Debug, Serialize)]
+pub struct RestrictedPorts {
+    /// `tcp` or `udp`.
+    pub protocol: &'static str,
+    /// For example `10250` or `2379-2380`.
+    pub ports: String,
 }
 
 /// Network that packets may come from, as nftables wants it.
@@ -52,8 +62,10 @@ pub struct NodeFilterUnit<'a> {
     pub program: &'a str,
     /// Path of nftables' program.
     pub nft: &'a str,
-    /// Name of the table.
-    pub table: &'a str,
+    /// The path of the ruleset that the unit loads at its start.
+    pub saved_rules: &'a str,
+    /// The k3s unit, which starts after the ruleset is loaded.
+    pub k3s_unit: &'a str,
 }
 
 impl NodeFilterUnit<'_> {
@@ -77,21 +89,29 @@ mod tests {
             family,
             network: network.into(),
         };
+        let restricted = |protocol, ports: &str| RestrictedPorts {
+            protocol,
+            ports: ports.into(),
+        };
         let rules = NodeFilterRules {
             table: "smartup_nodes",
             nodes4: vec!["10.0.0.11".parse().unwrap(), "10.0.0.12".parse().unwrap()],
             nodes6: vec![],
             pods: vec![network("ip", "10.42.0.0/16")],
             servers: vec![network("ip", "10.0.0.0/24"), network("ip6", "fd00::/64")],
-            flannel: true,
+            restricted: vec![
+                restricted("tcp", "2379-2380"),
+                restricted("tcp", "10250"),
+                restricted("udp", "8472"),
+            ],
         };
         insta::assert_snapshot!("node_filter_rules", rules.render().unwrap());
-        let external_cni = NodeFilterRules {
-            flannel: false,
+        let without_ports = NodeFilterRules {
+            restricted: vec![],
             ..rules
         };
-        let text = external_cni.render().unwrap();
-        assert!(text.contains("10250") && !text.contains("8472"), "{text}");
+        let text = without_ports.render().unwrap();
+        assert!(text.contains("return") && !text.contains("drop"), "{text}");
     }
 
     #[test]
@@ -99,7 +119,8 @@ mod tests {
         let unit = NodeFilterUnit {
             program: "/usr/local/sbin/smartup-node-filter",
             nft: "/usr/sbin/nft",
-            table: "smartup_nodes",
+            saved_rules: "/var/lib/smartup/nodes.nft",
+            k3s_unit: "k3s-server.service",
         };
         insta::assert_snapshot!("node_filter_unit", unit.render().unwrap());
     }

@@ -109,6 +109,21 @@ impl K3sDropIn<'_> {
     }
 }
 
+/// The drop-in that keeps systemd-networkd from removing the VIP. The file has no variables.
+#[derive(Debug, Clone, Serialize)]
+pub struct NetworkdDropIn {}
+
+impl NetworkdDropIn {
+    /// Renders the drop-in.
+    pub fn render(&self) -> Result<String, RenderError> {
+        render_template(
+            "keepalived/networkd.conf",
+            include_str!("../keepalived/networkd.conf.tera"),
+            self,
+        )
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,6 +7,7 @@
 use serde::Serialize;
 
 pub mod firewall;
+pub mod health;
 pub mod k3s;
 pub mod keepalived;
 pub mod kernel;

@@ -78,13 +78,15 @@ pub struct ChartTemplate<'a> {
     pub namespace: &'a str,
     /// The API group of the custom resources.
     pub group: &'a str,
-    /// The image, unless the values name another one.
-    pub image: &'a str,
+    /// The default of the value `image.repository`.
+    pub repository: &'a str,
+    /// The default of the value `image.tag`. Empty if the image has no tag, or has a digest.
+    pub tag: &'a str,
 }
 
 impl ChartTemplate<'_> {
     /// Each file's path in the chart, and what is in it.
-    pub fn render(&self) -> Result<[(&'static str, String); 4], RenderError> {
+    pub fn render(&self) -> Result<[(&'static str, String); 6], RenderError> {
         Ok([
             self.render_file(
                 "Chart.yaml",
@@ -101,6 +103,14 @@ impl ChartTemplate<'_> {
             self.render_file(
                 "templates/NOTES.txt",
                 include_str!("../operator/chart/NOTES.txt.tera"),
+            )?,
+            self.render_file(
+                "templates/pod-monitor.yaml",
+                include_str!("../operator/chart/pod-monitor.yaml.tera"),
+            )?,
+            self.render_file(
+                "templates/update-manager.yaml",
+                include_str!("../operator/chart/update-manager.yaml.tera"),
             )?,
         ])
     }

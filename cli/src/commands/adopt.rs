@@ -7,12 +7,12 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Args;
-use cluster::{SecretText, SshHost, Vip};
+use clap::{ArgGroup, Args};
+use cluster::{ApiAddress, Endpoint, SecretText, SshHost, Vip};
 use engine::{Context as _, Error, Result};
 
 use super::apply::adopt_hosts;
-use super::args::ConfirmArgs;
+use super::args::{ConfirmArgs, api_address};
 use super::target::ConfigFileArgs;
 use crate::generated_config::{SECRETS_DIRECTORY, generate_config};
 use crate::output::{self, OutputArgs};
@@ -22,15 +22,16 @@ use crate::upstream_cluster::describe_cluster;
 /// Take over a cluster created by the k3s install script, k3sup or k3s-ansible
 ///
 /// Adoption puts the hosts of an existing k3s cluster under the management of smartup. If you have
-/// no cluster config, pass SERVER and --vip. smartup then connects to SERVER, discovers the other
-/// nodes, and writes the config with their k3s settings. Secrets go into the directory `secrets`
-/// next to the config.
+/// no cluster config, pass SERVER with --vip or --endpoint. smartup then connects to SERVER,
+/// discovers the other nodes, and writes the config with their k3s settings. Secrets go into the
+/// directory `secrets` next to the config.
 ///
 /// smartup checks every host before changing any host, and prompts for confirmation. The k3s units
-/// and config files stay unchanged. smartup adds keepalived and drop-ins, and restarts k3s on at
-/// most one server. If the adoption of a host fails, smartup rolls that host back. To undo the
-/// adoption, run `smartup reset`.
+/// and config files stay unchanged. smartup adds drop-ins, keepalived for a VIP, and rules for an
+/// active firewall. k3s restarts on at most one server. If the adoption of a host fails, smartup
+/// rolls that host back. To undo the adoption, run `smartup reset`.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("api").args(["vip", "endpoint"]))]
 #[command(after_help = "\
 Examples:
   # Write cluster.yaml for the cluster of node1, and preview the changes
@@ -40,11 +41,15 @@ Examples:
   smartup adopt -f cluster.yaml")]
 pub struct AdoptCommand {
     /// SSH host of any server in the cluster. Required if the cluster config does not exist yet
-    #[arg(value_name = "SERVER", requires = "vip")]
+    #[arg(value_name = "SERVER", requires = "api")]
     server: Option<SshHost>,
-    /// Virtual IP (VIP) for the Kubernetes API: an unused address in the subnet of all nodes
+    /// Virtual IP (VIP) for the Kubernetes API: an unused address in the subnet of the servers
     #[arg(long, value_name = "ADDR", requires = "server")]
     vip: Option<Vip>,
+    /// Load balancer or DNS name in front of the servers, instead of a VIP. The port defaults to
+    /// the API port of the servers
+    #[arg(long, value_name = "HOST[:PORT]", requires = "server")]
+    endpoint: Option<Endpoint>,
     #[command(flatten)]
     config: ConfigFileArgs,
     /// Print the planned changes without changing any host. With SERVER, the cluster config is
@@ -64,8 +69,9 @@ impl AdoptCommand {
         if !self.confirm.yes && !self.dry_run {
             output::require_terminal()?;
         }
-        if let (Some(server), Some(vip)) = (&self.server, self.vip) {
-            self.write_file(server, vip).await?;
+        let api = api_address(self.vip, self.endpoint.as_ref());
+        if let (Some(server), Some(api)) = (&self.server, &api) {
+            self.write_file(server, api).await?;
         }
         let mut remote =
             RemoteHosts::load(&self.config.path(), &self.connect, !self.dry_run)?.with_files()?;
@@ -75,17 +81,17 @@ impl AdoptCommand {
     }
 
     /// Queries a server for the nodes of its cluster, and writes the config and its secret files.
-    async fn write_file(&self, server: &SshHost, vip: Vip) -> Result<()> {
+    async fn write_file(&self, server: &SshHost, api: &ApiAddress) -> Result<()> {
         let path = self.config.path();
         let file = path.display();
         if path.exists() {
             return Err(Error::invalid(format!("{file} already exists")).hint(
-                "to adopt the hosts in the existing file, omit SERVER and --vip. To create a \
-                 different file, pass `-f FILE`",
+                "to adopt the hosts in the existing file, omit SERVER, --vip and --endpoint. To \
+                 create a different file, pass `-f FILE`",
             ));
         }
-        let cluster = describe_cluster(server, Some(vip), &self.connect).await?;
-        let config = generate_config(server, vip, &cluster);
+        let cluster = describe_cluster(server, Some(api.clone()), &self.connect).await?;
+        let config = generate_config(server, api, &cluster);
         let secrets = path.with_file_name(SECRETS_DIRECTORY);
         // The config comes last, because an existing config prevents another attempt.
         write_secrets(&secrets, &config.secrets)?;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cluster::{
-    HostOptions, InterfaceName, InvalidInput, JoinToken, K3sArg, K3sConfig, K3sMirror, K3sSource,
-    K3sVersion, PreflightCheck, Role, TcpPort, Timeout, Vip,
+    ApiAddress, Endpoint, FirewallMode, HostOptions, InterfaceName, InvalidInput, JoinToken,
+    K3sArg, K3sConfig, K3sMirror, K3sSource, K3sVersion, PreflightCheck, Role, TcpPort, Timeout,
+    Vip,
 };
 use engine::{Error, Result};
 use k3s::ImageSources;
@@ -23,10 +24,10 @@ use crate::remote::RemoteHosts;
 #[derive(Debug, Args)]
 pub struct HostArgs {
     /// Network interface for the VIP and the pod network [default: the interface in the subnet of
-    /// the VIP]
+    /// the VIP, otherwise the interface of the route to the API address or of the default route]
     #[arg(long, value_name = "NAME")]
     pub interface: Option<InterfaceName>,
-    /// IP address of this node [default: the address of the interface in the subnet of the VIP]
+    /// IP address of this node [default: the address of the interface]
     #[arg(long, value_name = "ADDR")]
     pub node_ip: Option<IpAddr>,
     /// Container runtime: containerd or docker [default: containerd]
@@ -47,9 +48,11 @@ pub struct HostArgs {
         value_parser = parse_checked::<K3sMirror>
     )]
     pub k3s_mirror: Option<String>,
-    /// Do not install or configure a firewall
-    #[arg(long)]
-    pub no_firewall: bool,
+    /// Host firewall mode. 'auto' adds rules to firewalld or ufw if one of them is active.
+    /// 'firewalld' installs firewalld. 'none' leaves the firewall unchanged [default: the previous
+    /// mode, or auto]
+    #[arg(long, value_name = "MODE")]
+    pub firewall: Option<FirewallMode>,
     /// k3s setting in the form of a flag, e.g. --k3s-arg=--disable=traefik (repeatable)
     #[arg(
         long,
@@ -124,7 +127,7 @@ impl HostArgs {
         &self,
         role: Role,
         first: bool,
-        vip: Vip,
+        api: ApiAddress,
         port: Option<TcpPort>,
         token: Option<JoinToken>,
         vrrp: VrrpChoice,
@@ -136,9 +139,9 @@ impl HostArgs {
                 node_ip: self.node_ip,
                 runtime: self.runtime,
                 k3s: self.k3s_source()?,
-                firewall: self.no_firewall.then_some(false),
+                firewall: self.firewall,
                 k3s_config: K3sConfig::from_args(&self.k3s_arg),
-                ..HostOptions::new(role, vip)
+                ..HostOptions::new(role, api)
             },
             first,
             token,
@@ -171,6 +174,12 @@ impl HostArgs {
     }
 }
 
+/// Returns the value of `--vip` or `--endpoint`, which exclude each other.
+pub fn api_address(vip: Option<Vip>, endpoint: Option<&Endpoint>) -> Option<ApiAddress> {
+    vip.map(ApiAddress::Vip)
+        .or_else(|| endpoint.cloned().map(ApiAddress::Endpoint))
+}
+
 /// A text that is right for a type of `cluster`; clap says the name and the value itself.
 pub fn parse_checked<T: FromStr<Err = InvalidInput> + Into<String>>(
     text: &str,
@@ -196,7 +205,52 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+    use crate::commands::Cli;
+
+    #[test]
+    fn the_api_address_is_a_vip_or_an_endpoint() {
+        let join = "join --role server --token-file t";
+        for (command, flags, is_valid) in [
+            ("init", "", false),
+            (
+                "init",
+                "--vip 10.0.0.10 --dns-name k8s --firewall none",
+                true,
+            ),
+            ("init", "--endpoint lb:6443 --port 8443", true),
+            ("init", "--endpoint lb --vip 10.0.0.10", false),
+            ("init", "--endpoint lb --dns-name k8s", false),
+            ("init", "--endpoint lb --auth-pass-file p", false),
+            ("init", "--endpoint lb --unicast-peer 10.0.0.12", false),
+            (join, "", false),
+            (join, "--vip 10.0.0.10 --auth-pass-file p", true),
+            (join, "--endpoint lb:6443 --port 8443", true),
+            (join, "--endpoint lb --vip 10.0.0.10", false),
+            (join, "--endpoint lb --auth-pass-file p", false),
+            (join, "--endpoint lb --unicast-peer 10.0.0.12", false),
+            ("join --role agent", "--endpoint lb", false),
+            ("join --role agent --join-token-file t", "", true),
+            (
+                "join --role agent --join-token-file t",
+                "--endpoint lb",
+                false,
+            ),
+            ("adopt", "--endpoint lb", false),
+            ("adopt node1", "", false),
+            ("adopt node1", "--endpoint lb", true),
+            ("adopt node1", "--endpoint lb --vip 10.0.0.10", false),
+            ("config example node1", "", false),
+            ("config example node1", "--endpoint lb", true),
+            ("config example", "--endpoint lb --vip 10.0.0.10", false),
+        ] {
+            let line = format!("smartup {command} {flags}");
+            let parsed = Cli::try_parse_from(line.split_whitespace());
+            assert_eq!(parsed.is_ok(), is_valid, "{line}");
+        }
+    }
 
     #[test]
     fn arguments_that_cannot_be() {

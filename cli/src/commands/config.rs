@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
-use cluster::{ClusterSpec, Role, SshHost, TcpPort, Vip, file};
+use clap::{ArgGroup, Args, Subcommand};
+use cluster::{ApiAddress, ClusterSpec, Endpoint, Role, SshHost, TcpPort, Vip, file};
 use engine::{Context as _, Result};
 
+use super::args::api_address;
 use super::target::ConfigFileArgs;
 use crate::input::{display_name, invalid_file, load_cluster};
 use crate::named_files::check_named_files;
@@ -24,23 +25,31 @@ pub struct ConfigCommand {
 enum ConfigAction {
     /// Print a commented cluster config
     ///
-    /// If you pass host names and --vip, the config is ready for `smartup apply`. The first three
-    /// hosts become servers, and the remaining hosts become agent nodes. With fewer than three
-    /// hosts, only the first host becomes a server.
+    /// If you pass host names with --vip or --endpoint, the config is ready for `smartup apply`.
+    /// The first three hosts become servers, and the remaining hosts become agent nodes. With fewer
+    /// than three hosts, only the first host becomes a server.
+    #[command(group = ArgGroup::new("api").args(["vip", "endpoint"]))]
     #[command(after_help = "\
 Examples:
   # Write a config for three servers and one agent node
   smartup config example --vip 10.0.0.10 node1 node2 node3 node4 > cluster.yaml
 
+  # Write a config for three servers behind a load balancer
+  smartup config example --endpoint lb.example.org:6443 node1 node2 node3 > cluster.yaml
+
   # Write a template to edit by hand
   smartup config example > cluster.yaml")]
     Example {
         /// Hostnames, IP addresses, or aliases from ~/.ssh/config
-        #[arg(value_name = "HOST", requires = "vip")]
+        #[arg(value_name = "HOST", requires = "api")]
         hosts: Vec<SshHost>,
-        /// Virtual IP (VIP) for the Kubernetes API: an unused address in the subnet of the hosts
+        /// Virtual IP (VIP) for the Kubernetes API: an unused address in the subnet of the servers
         #[arg(long, value_name = "ADDR")]
         vip: Option<Vip>,
+        /// Load balancer or DNS name in front of the servers, instead of a VIP. The port defaults to
+        /// the API port of the servers
+        #[arg(long, value_name = "HOST[:PORT]")]
+        endpoint: Option<Endpoint>,
     },
     /// Validate a cluster config without connecting to any host
     ///
@@ -71,7 +80,14 @@ Examples:
 impl ConfigCommand {
     pub fn run(self) -> Result<ExitCode> {
         match self.what {
-            ConfigAction::Example { hosts, vip } => anstream::print!("{}", example(vip, &hosts)?),
+            ConfigAction::Example {
+                hosts,
+                vip,
+                endpoint,
+            } => {
+                let api = api_address(vip, endpoint.as_ref());
+                anstream::print!("{}", example(api.as_ref(), &hosts)?);
+            }
             ConfigAction::Schema => {
                 anstream::println!(
                     "{}",
@@ -101,9 +117,13 @@ fn summary_data(name: &str, cluster: &ClusterSpec) -> serde_json::Value {
         let hosts = cluster.hosts.iter().filter(|host| host.role == role);
         hosts.map(|host| host.host.as_str()).collect::<Vec<_>>()
     };
+    let api_key = match cluster.api {
+        ApiAddress::Vip(_) => "vip",
+        ApiAddress::Endpoint(_) => "endpoint",
+    };
     serde_json::json!({
         "file": name,
-        "vip": cluster.vip,
+        api_key: cluster.api.to_string(),
         "port": cluster.port.unwrap_or(TcpPort::API),
         "servers": names(Role::Server),
         "agents": names(Role::Agent),
@@ -111,21 +131,24 @@ fn summary_data(name: &str, cluster: &ClusterSpec) -> serde_json::Value {
 }
 
 /// Returns the example config. Duplicate hosts, or a host with the VIP as its address, are errors.
-fn example(vip: Option<Vip>, hosts: &[SshHost]) -> Result<String> {
-    let Some(vip) = vip else {
+fn example(api: Option<&ApiAddress>, hosts: &[SshHost]) -> Result<String> {
+    let Some(api) = api else {
         return Ok(file::EXAMPLE.to_owned());
     };
-    let text = file::example_for(vip, hosts);
+    let text = file::example_for(api, hosts);
     ClusterSpec::parse(&text, |_| None)
         .map_err(|problems| invalid_file("the generated config", &problems))?;
     Ok(text)
 }
 
 fn cluster_summary(name: &str, cluster: &ClusterSpec) -> String {
+    let port = cluster.port.unwrap_or(TcpPort::API);
+    let api = match &cluster.api {
+        ApiAddress::Vip(vip) => format!("VIP      {vip}, port {port}"),
+        ApiAddress::Endpoint(endpoint) => format!("endpoint {endpoint}, server port {port}"),
+    };
     format!(
-        "{name} is valid\n  VIP      {}, port {}\n  servers  {}\n  agents   {}",
-        cluster.vip,
-        cluster.port.unwrap_or(TcpPort::API),
+        "{name} is valid\n  {api}\n  servers  {}\n  agents   {}",
         describe_hosts(cluster, Role::Server),
         describe_hosts(cluster, Role::Agent)
     )
@@ -176,6 +199,15 @@ mod tests {
           servers  1 (a)
           agents   20 (agent0, agent1, agent2, agent3, agent4, agent5, agent6, agent7 and 12 more)
         ");
+    }
+
+    #[test]
+    fn the_summary_has_an_endpoint_instead_of_a_vip() {
+        let cluster = parse("endpoint: lb:6443\nhosts: [{host: a, role: server}]").unwrap();
+        let data = summary_data("cluster.yaml", &cluster);
+        assert_eq!(data["endpoint"], "lb:6443");
+        assert_eq!(data["port"], 9443);
+        assert_eq!(data.get("vip"), None);
     }
 
     #[test]

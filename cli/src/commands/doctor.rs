@@ -30,9 +30,10 @@ use crate::signals::stop_on_signal;
 
 /// Diagnose problems with the hosts and the cluster
 ///
-/// Checks the host configuration, the virtual IP (VIP), the certificates, the Kubernetes API, the
-/// nodes and etcd. With a cluster config, smartup also checks that the hosts have matching settings
-/// and can reach each other on the required ports.
+/// Checks the host configuration, the kernel and firewall state, the virtual IP (VIP) or the
+/// endpoint, the certificates, the Kubernetes API, the nodes and etcd. With a cluster config,
+/// smartup also checks that the hosts have matching settings and can reach each other on the
+/// required ports.
 ///
 /// The command changes nothing. The exit code is 1 if a check fails.
 #[derive(Debug, Args)]
@@ -167,6 +168,7 @@ impl DoctorCommand {
                     hosts.push(HostFindings {
                         name,
                         role: host.role,
+                        runs_keepalived: host.runs_api() && remote.cluster.api.vip().is_some(),
                         said,
                         clock: None,
                     });
@@ -178,18 +180,18 @@ impl DoctorCommand {
         for (host_findings, clock) in hosts.iter_mut().zip(clocks) {
             host_findings.clock = clock;
         }
-        let (vip, port) = (
-            remote.cluster.vip,
+        let (api, port) = (
+            &remote.cluster.api,
             remote.cluster.port.unwrap_or(TcpPort::API),
         );
-        let judged = cross_host::compare_hosts(&hosts, vip, port);
+        let judged = cross_host::compare_hosts(&hosts, api, port);
         found.extend(
             judged
                 .into_iter()
                 .filter(|f| self.wants_check(&f.finding.check)),
         );
         if self.wants_check(REACH) && hosts.len() > 1 {
-            let port_checks = cross_host::port_checks(&hosts, vip, port);
+            let port_checks = cross_host::port_checks(&hosts, api, port);
             let knocked = join_all(
                 there
                     .iter_mut()
@@ -222,12 +224,7 @@ impl DoctorCommand {
     ) -> protocol::DoctorJob {
         protocol::DoctorJob {
             only: self.checks.clone(),
-            role: host.role,
-            vip: remote.cluster.vip,
-            port: remote.cluster.port,
-            interface: host.interface.clone(),
-            node_ip: host.node_ip,
-            k3s_config: host.k3s_config.clone(),
+            options: remote.host_options(host),
             password,
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
-use engine::Result;
+use engine::{Error, Result};
 use fleet::drill::DrillFault;
 
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
@@ -19,13 +19,14 @@ use crate::signals::stop_on_signal;
 
 /// Test failover on a live cluster and measure the API downtime
 ///
-/// smartup injects one fault at a time on the server that currently holds the virtual IP (VIP).
-/// Meanwhile, another host probes the Kubernetes API through the VIP. Expect a short API outage for
-/// each fault.
+/// smartup injects one fault at a time on the server that currently holds the virtual IP (VIP). If
+/// the cluster has an endpoint, the target is the first server in cluster.yaml that is not a
+/// witness. Meanwhile, another host probes the Kubernetes API through the VIP or the endpoint.
+/// Expect a short API outage for each fault.
 ///
 /// Before each fault, the cluster must be healthy, and etcd must be able to keep quorum without the
-/// VIP holder. Otherwise, smartup stops with exit code 4. The server reverts each fault within 30
-/// seconds, even if smartup loses the connection. The `reboot` fault lasts until the server has
+/// target server. Otherwise, smartup stops with exit code 4. The server reverts each fault within
+/// 30 seconds, even if smartup loses the connection. The `reboot` fault lasts until the server has
 /// booted.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -41,14 +42,9 @@ Examples:
 pub struct DrillCommand {
     #[command(flatten)]
     config: ConfigFileArgs,
-    /// Faults to inject, in order (comma-separated)
-    #[arg(
-        long,
-        value_name = "FAULT",
-        value_delimiter = ',',
-        value_parser = fault_parser(),
-        default_values_t = USUAL
-    )]
+    /// Faults to inject, in order (comma-separated) [default: stop-keepalived if the cluster has a
+    /// VIP, then kill-k3s and freeze-k3s]
+    #[arg(long, value_name = "FAULT", value_delimiter = ',', value_parser = fault_parser())]
     faults: Vec<DrillFault>,
     #[command(flatten)]
     dry_run: DryRunArgs,
@@ -69,6 +65,22 @@ const USUAL: [DrillFault; 3] = [
     DrillFault::KillK3s,
     DrillFault::FreezeK3s,
 ];
+
+/// Returns the `requested` faults, or the default faults if the list is empty.
+fn select_faults(requested: &[DrillFault], has_vip: bool) -> Result<Vec<DrillFault>> {
+    let applies = |fault: &DrillFault| has_vip || *fault != DrillFault::StopKeepalived;
+    if requested.is_empty() {
+        return Ok(USUAL.into_iter().filter(applies).collect());
+    }
+    if requested.iter().all(applies) {
+        return Ok(requested.to_vec());
+    }
+    Err(Error::invalid(
+        "cannot inject the fault `stop-keepalived`: a cluster with an endpoint does not run \
+         keepalived",
+    )
+    .hint("remove `stop-keepalived` from --faults"))
+}
 
 fn fault_parser() -> impl clap::builder::TypedValueParser<Value = DrillFault> {
     let values = DrillFault::ALL.map(|f| PossibleValue::new(f.name()).help(describe_fault(f)));
@@ -92,18 +104,20 @@ impl DrillCommand {
             output::require_terminal()?;
         }
         let remote = RemoteHosts::load(&self.config.path(), &self.connect, !dry_run)?;
+        let has_vip = remote.cluster.api.vip().is_some();
+        let faults = select_faults(&self.faults, has_vip)?;
         remote.survey(&remote.cluster.hosts).await?;
         let progress = ProgressDisplay::start(None, verbose > 0, false);
         let agree = |holder: &str| {
             if !self.confirm.yes && !dry_run {
-                let question = self.confirm_question(&remote, holder);
+                let question = confirm_question(&remote, &faults, holder);
                 output::require_consent(&prompt_target::config(&remote.file), &question)?;
             }
             Ok(!dry_run)
         };
         let (done, end) = conductor::run_drill(
             &remote,
-            &self.faults,
+            &faults,
             self.timeout,
             agree,
             progress.reporter(),
@@ -116,24 +130,50 @@ impl DrillCommand {
         }
         end?;
         if dry_run {
-            let inject =
-                |fault| format!("inject the fault {fault} on the server that holds the VIP");
-            return output::print_dry_run(
-                self.faults.iter().map(inject).collect(),
-                self.format.output,
-            );
+            let target = if has_vip {
+                "the server that holds the VIP"
+            } else {
+                "the first API server in cluster.yaml"
+            };
+            let inject = |fault| format!("inject the fault {fault} on {target}");
+            return output::print_dry_run(faults.iter().map(inject).collect(), self.format.output);
         }
         Ok(report_code(done.iter().all(report::FaultReport::is_good)))
     }
+}
 
-    fn confirm_question(&self, remote: &RemoteHosts, holder: &str) -> String {
-        let faults: Vec<&str> = self.faults.iter().map(|f| describe_fault(*f)).collect();
-        format!(
-            "This injects the following faults into the live cluster at {}, one at a time:\n  {}\n\
-             Each fault affects the server that holds the VIP at that time (currently {holder}).\n\
-             Each fault causes brief API downtime and is reverted automatically.\n",
-            remote.cluster.vip.addr(),
-            faults.join("\n  ")
-        )
+fn confirm_question(remote: &RemoteHosts, faults: &[DrillFault], server: &str) -> String {
+    let api = &remote.cluster.api;
+    let faults: Vec<&str> = faults.iter().map(|f| describe_fault(*f)).collect();
+    let target = if api.vip().is_some() {
+        format!("the server that holds the VIP at that time (currently {server})")
+    } else {
+        format!("the server {server}")
+    };
+    format!(
+        "This injects the following faults into the live cluster at {}, one at a time:\n  {}\n\
+         Each fault affects {target}.\n\
+         Each fault causes brief API downtime and is reverted automatically.\n",
+        api.host(),
+        faults.join("\n  ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use DrillFault::{FreezeK3s, KillK3s, Reboot, StopKeepalived};
+    use engine::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn keepalived_is_stopped_only_in_a_cluster_with_a_vip() {
+        assert_eq!(select_faults(&[], true).unwrap(), USUAL);
+        assert_eq!(select_faults(&[], false).unwrap(), [KillK3s, FreezeK3s]);
+        assert_eq!(select_faults(&[Reboot], false).unwrap(), [Reboot]);
+        let requested = [Reboot, StopKeepalived];
+        assert_eq!(select_faults(&requested, true).unwrap(), requested);
+        let error = select_faults(&requested, false).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Invalid);
     }
 }

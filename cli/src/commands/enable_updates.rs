@@ -227,8 +227,7 @@ async fn planned_changes(
     let mut changes = Vec::new();
     if let Some(remote) = remote.filter(|_| request.manifest.is_none()) {
         let images = hosts.iter().map(async |host| {
-            let runtime = host.spec.runtime;
-            let job = DryRun(InstallImage { runtime });
+            let job = DryRun(InstallImage::new(host.spec.runtime));
             remote.preview([host.spec], &job).await
         });
         changes = futures::future::try_join_all(images).await?.concat();

@@ -4,27 +4,34 @@ use crate::input::read_secret;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Args;
-use cluster::{AuthPass, JoinToken, Role, TcpPort, Vip};
-use engine::Result;
+use clap::{ArgGroup, Args};
+use cluster::{AuthPass, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
+use engine::{Error, Result};
 
-use super::args::HostArgs;
+use super::args::{HostArgs, api_address};
 use super::local_run;
 use lifecycle::setup::VrrpChoice;
 
 /// Set up this host as the first server of a new cluster
 ///
-/// smartup installs missing packages, configures and starts k3s and keepalived, and waits until the
-/// Kubernetes API responds on the virtual IP (VIP). If the host has no firewall, smartup installs
-/// firewalld, which blocks incoming traffic except SSH and the traffic of the cluster.
+/// smartup installs missing packages, configures and starts k3s, and waits until the Kubernetes API
+/// responds on the API address. With --vip, smartup runs keepalived, which moves that virtual IP
+/// (VIP) between the servers. With --endpoint, configure your load balancer or DNS name first.
+///
+/// If firewalld or ufw is active, smartup opens the ports of the cluster. By default, smartup
+/// installs no firewall.
 ///
 /// The command is idempotent. To add nodes, use `smartup token create` and `smartup join`. To undo
 /// the installation, run `smartup reset --local`.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("api").args(["vip", "endpoint"]).required(true))]
 #[command(after_help = "\
 Examples:
   # Download k3s and create a cluster
   smartup init --vip 10.0.0.10 --k3s-version v1.36.3+k3s1
+
+  # Create a cluster behind a load balancer
+  smartup init --endpoint lb.example.org:6443 --k3s-version v1.36.3+k3s1
 
   # Preview an air-gapped installation from a local k3s binary
   smartup init --vip 10.0.0.10 --k3s-binary ./k3s --dry-run
@@ -34,8 +41,19 @@ Examples:
 pub struct InitCommand {
     /// Virtual IP (VIP) for the Kubernetes API: an unused address in a subnet of this host
     #[arg(long, value_name = "ADDR[/PREFIX]")]
-    vip: Vip,
-    /// Port of the Kubernetes API [default: 9443]
+    vip: Option<Vip>,
+    /// Load balancer or DNS name in front of the servers, instead of a VIP. The port defaults to
+    /// --port
+    #[arg(
+        long,
+        value_name = "HOST[:PORT]",
+        conflicts_with_all = ["dns_name", "auth_pass_file", "unicast_peer"]
+    )]
+    endpoint: Option<Endpoint>,
+    /// DNS name of the VIP, for the API certificate and for `smartup kubeconfig`
+    #[arg(long, value_name = "NAME")]
+    dns_name: Option<DnsName>,
+    /// Port on which the servers serve the Kubernetes API [default: 9443]
     #[arg(long)]
     port: Option<TcpPort>,
     /// File that contains the k3s server token, or '-' for stdin [default: a generated token]
@@ -57,6 +75,8 @@ pub struct InitCommand {
 
 impl InitCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+        let api = api_address(self.vip, self.endpoint.as_ref())
+            .ok_or_else(|| Error::invalid("--vip or --endpoint is required"))?;
         let token = match &self.token_file {
             Some(file) => Some(JoinToken::parse(&read_secret(file, "token")?)?),
             None => None,
@@ -71,7 +91,8 @@ impl InitCommand {
         };
         let mut wanted =
             self.host
-                .setup_request(Role::Server, true, self.vip, self.port, token, vrrp)?;
+                .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
+        wanted.options.dns_name = self.dns_name;
         wanted.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
         Box::pin(local_run::run_setup(wanted, &self.host, verbose)).await
     }

@@ -4,11 +4,11 @@ use crate::input::read_secret;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, ValueEnum};
-use cluster::{AuthPass, JoinTicket, JoinToken, Role, TcpPort, Vip};
+use clap::{ArgGroup, Args, ValueEnum};
+use cluster::{ApiAddress, AuthPass, Endpoint, JoinTicket, JoinToken, Role, TcpPort, Vip};
 use engine::{Error, Result};
 
-use super::args::HostArgs;
+use super::args::{HostArgs, api_address};
 use super::local_run;
 use lifecycle::setup::{SetupRequest, VrrpChoice, has_joined};
 
@@ -16,13 +16,14 @@ use lifecycle::setup::{SetupRequest, VrrpChoice, has_joined};
 ///
 /// A witness is a voting etcd member that runs no API server.
 ///
-/// Pass a join token from `smartup token create`. A join token contains the cluster's virtual IP
-/// (VIP) and a k3s token. Without a join token, pass --vip and --token-file. smartup verifies the
-/// cluster and the token before changing this host.
+/// Pass a join token from `smartup token create`. A join token contains the cluster's API address
+/// and a k3s token. Without a join token, pass --token-file with --vip or --endpoint. smartup
+/// verifies the cluster and the token before changing this host.
 ///
 /// With --vip, a server reads the VRRP router ID and interval from the advertisements of the
 /// existing servers. You can therefore also join a cluster that was set up manually.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("api").args(["vip", "endpoint"]))]
 #[command(after_help = "\
 Examples:
   # Join as a server, and download k3s
@@ -44,21 +45,33 @@ pub struct JoinCommand {
     #[arg(
         long,
         value_name = "FILE",
-        conflicts_with_all = ["vip", "port", "token_file", "auth_pass_file", "unicast_peer"],
-        required_unless_present = "vip"
+        conflicts_with_all = [
+            "vip", "endpoint", "port", "token_file", "auth_pass_file", "unicast_peer"
+        ],
+        required_unless_present_any = ["vip", "endpoint"]
     )]
     join_token_file: Option<PathBuf>,
     /// Virtual IP (VIP) of the cluster. Use with --token-file instead of a join token
     #[arg(long, value_name = "ADDR[/PREFIX]", requires = "token_file")]
     vip: Option<Vip>,
-    /// Port of the Kubernetes API [default: 9443]
-    #[arg(long, requires = "vip")]
+    /// Load balancer or DNS name of the cluster. Use with --token-file instead of a join token. The
+    /// port defaults to --port
+    #[arg(
+        long,
+        value_name = "HOST[:PORT]",
+        requires = "token_file",
+        conflicts_with_all = ["auth_pass_file", "unicast_peer"]
+    )]
+    endpoint: Option<Endpoint>,
+    /// Port on which the servers serve the Kubernetes API [default: 9443]
+    #[arg(long, requires = "api")]
     port: Option<TcpPort>,
     /// File that contains the k3s server token or agent token, or '-' for stdin
-    #[arg(long, value_name = "FILE", requires = "vip")]
+    #[arg(long, value_name = "FILE", requires = "api")]
     token_file: Option<PathBuf>,
     /// Accept a k3s token that lacks the hash of the cluster CA. Insecure: smartup cannot verify
-    /// the cluster without the hash, and sends the token to any host that responds on the VIP
+    /// the cluster without the hash, and sends the token to any host that responds on the API
+    /// address
     #[arg(long, requires = "token_file", conflicts_with = "join_token_file")]
     unsafe_skip_ca_verification: bool,
     /// File that contains the servers' password for VRRP, the protocol that moves the VIP between
@@ -75,7 +88,7 @@ pub struct JoinCommand {
 /// A host's role.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum RoleArg {
-    /// Runs the control plane and etcd, and can hold the VIP
+    /// Runs the control plane and etcd
     Server,
     /// Runs only workloads
     Agent,
@@ -97,10 +110,10 @@ impl JoinCommand {
         let join_token = self.join_token()?;
         let role = Role::from(self.role);
         let witness = matches!(self.role, RoleArg::Witness);
-        if self.join_token_file.is_some() && join_token.role() != role {
+        if join_token.role != role {
             return Err(Error::invalid(format!(
                 "the join token is for the role {}, not {role}",
-                join_token.role()
+                join_token.role
             ))
             .hint(format!(
                 "run `smartup token create --role {role}` on a server"
@@ -116,12 +129,14 @@ impl JoinCommand {
         let mut wanted = self.host.setup_request(
             role,
             false,
-            join_token.vip,
+            join_token.api,
             Some(join_token.port),
             Some(join_token.token),
             vrrp,
         )?;
         wanted.options.witness = witness;
+        wanted.options.dns_name = join_token.dns_name;
+        wanted.options.cni = join_token.cni;
         let wanted = SetupRequest {
             etcd: join_token.etcd,
             cluster_k3s: join_token.k3s,
@@ -133,7 +148,7 @@ impl JoinCommand {
 
     /// Checks that the secret is sent to nobody but the cluster, whose CA the long form of a token
     /// names. A host that has joined knows that CA.
-    fn check_pinned(&self, token: &JoinToken, vip: Vip) -> Result<()> {
+    fn check_pinned(&self, token: &JoinToken, api: &ApiAddress) -> Result<()> {
         if token.ca_hash().is_some()
             || self.unsafe_skip_ca_verification
             || has_joined(self.role.into())
@@ -143,13 +158,13 @@ impl JoinCommand {
         let what = format!(
             "cannot verify the identity of the server at {}: the token does not contain the hash \
              of the cluster CA",
-            vip.addr()
+            api.host()
         );
         Err(Error::refused(what).hint(
             "use a join token from `smartup token create`, or the full token from \
              /var/lib/rancher/k3s/server/token on a server. To skip the verification, pass \
              --unsafe-skip-ca-verification, but only on a trusted network: any host that takes \
-             the VIP could impersonate the server",
+             over the API address could impersonate the server",
         ))
     }
 
@@ -166,15 +181,20 @@ impl JoinCommand {
         if let Some(file) = &self.join_token_file {
             return Ok(JoinTicket::parse(&read_secret(file, "join token")?)?);
         }
-        let (Some(vip), Some(token_file)) = (self.vip, &self.token_file) else {
+        let api = api_address(self.vip, self.endpoint.as_ref());
+        let (Some(api), Some(token_file)) = (api, &self.token_file) else {
             return Err(Error::invalid(
-                "a token is required: pass --join-token-file, or pass both --vip and --token-file",
+                "a token is required: pass --join-token-file, or pass --token-file with --vip or \
+                 --endpoint",
             ));
         };
         let token = JoinToken::parse(&read_secret(token_file, "token")?)?;
-        self.check_pinned(&token, vip)?;
+        self.check_pinned(&token, &api)?;
         Ok(JoinTicket {
-            vip,
+            role: self.role.into(),
+            api,
+            dns_name: None,
+            cni: None,
             port: self.port.unwrap_or(TcpPort::API),
             token,
             agent_token: None,

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::{HostSpec, Role};
+use cluster::{ApiHost, HostSpec, Role};
 use engine::{Error, ErrorReason, Result, read_optional};
-use fleet::protocol;
+use fleet::protocol::KubeconfigAnswer;
 use lifecycle::job::cluster::GetKubeconfig;
 
 use super::target::TargetArgs;
@@ -20,7 +20,8 @@ use lifecycle::Membership;
 
 /// Print the admin kubeconfig, or merge it into your kubeconfig
 ///
-/// The kubeconfig points to the virtual IP (VIP) and grants full access to the cluster, so keep the
+/// The kubeconfig points to the cluster's endpoint or virtual IP (VIP). If the VIP has a DNS name,
+/// the kubeconfig uses that name. The kubeconfig grants full access to the cluster, so keep the
 /// output secret. Without a cluster config, run this command as root on a server.
 ///
 /// With --merge, smartup adds or updates one cluster, one user and one context in your kubeconfig.
@@ -48,7 +49,7 @@ pub struct KubeconfigCommand {
     #[arg(long = "use", requires = "merge")]
     use_context: bool,
     /// Name of the cluster, user and context entries [default: `name` in the cluster config, or
-    /// smartup-VIP]
+    /// smartup-HOST, where HOST is the VIP or the host of the endpoint]
     #[arg(long, value_name = "NAME")]
     name: Option<EntryName>,
     /// With --merge, print the planned changes without changing your kubeconfig
@@ -61,7 +62,7 @@ pub struct KubeconfigCommand {
 impl KubeconfigCommand {
     pub async fn run(self) -> Result<ExitCode> {
         let ours = match self.target.load_remote(false)? {
-            Some(remote) => admin_of_a_server(&remote, self.name).await?.0,
+            Some(remote) => admin_of_the_cluster(&remote, self.name).await?,
             None => admin_of_this_host(self.name)?,
         };
         if !self.merge {
@@ -119,33 +120,48 @@ fn admin_of_this_host(name: Option<EntryName>) -> Result<AdminAccess> {
         Error::failed(format!("{} does not exist", k3s::paths::KUBECONFIG))
             .hint("run `smartup status --local` to check whether k3s has started")
     })?;
-    let url = membership.api_url();
+    let url = membership.kubeconfig_url();
     AdminAccess::parse(
         &String::from_utf8_lossy(&file.content),
         url,
-        name.unwrap_or_else(|| EntryName::of_vip(membership.vip.addr())),
+        name.unwrap_or_else(|| EntryName::of_host(&membership.api.host())),
     )
 }
 
-/// The access that a server hands out, and that server: they are asked in the file's order, and the
-/// first answer counts.
-///
-/// # Errors
-/// When no server hands one out.
-pub async fn admin_of_a_server(
+/// Returns the kubeconfig for the user, with the DNS name of the VIP if the cluster has one.
+async fn admin_of_the_cluster(
     remote: &RemoteHosts,
     name: Option<EntryName>,
-) -> Result<(AdminAccess, &HostSpec)> {
+) -> Result<AdminAccess> {
+    let (answer, _) = fetch_kubeconfig(remote).await?;
+    let name = name
+        .or_else(|| remote.cluster.name.as_ref().map(EntryName::from))
+        .unwrap_or_else(|| EntryName::of_host(&answer.api.host()));
+    let url = match answer.dns_name {
+        Some(dns_name) => ApiHost::Name(dns_name).url(answer.port),
+        None => answer.api.url(answer.port),
+    };
+    AdminAccess::parse(&answer.text.0, url, name)
+}
+
+/// Returns the kubeconfig for smartup's own API clients, and the server that provided it. The URL
+/// never contains the DNS name of a VIP, because that name may not resolve.
+///
+/// # Errors
+/// Fails if no server provides a valid kubeconfig.
+pub async fn admin_of_a_server(remote: &RemoteHosts) -> Result<(AdminAccess, &HostSpec)> {
+    let (answer, server) = fetch_kubeconfig(remote).await?;
+    let name = EntryName::of_host(&answer.api.host());
+    let access = AdminAccess::parse(&answer.text.0, answer.api.url(answer.port), name)?;
+    Ok((access, server))
+}
+
+/// Queries the servers in the order of cluster.yaml, and returns the first response.
+async fn fetch_kubeconfig(remote: &RemoteHosts) -> Result<(KubeconfigAnswer, &HostSpec)> {
     let mut failures = Vec::new();
     for server in remote.cluster.servers() {
         match remote.call(server, &GetKubeconfig).await {
-            Ok(protocol::KubeconfigAnswer { text, vip, port }) => {
-                let name = name
-                    .or_else(|| remote.cluster.name.as_ref().map(EntryName::from))
-                    .unwrap_or_else(|| EntryName::of_vip(vip.addr()));
-                let access = AdminAccess::parse(&text.0, vip.api_url(port), name)?;
-                return Ok((access, server));
-            }
+            Ok(answer) => return Ok((answer, server)),
             Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
             Err(e) => failures.push(format!("{}: {}", server.host, e.chain())),
         }

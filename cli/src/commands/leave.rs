@@ -17,9 +17,9 @@ use crate::prompt_target;
 
 /// Remove this server from its cluster
 ///
-/// smartup drains the node, moves the virtual IP (VIP) to another server, and removes the etcd
-/// member and the Node object. smartup then uninstalls k3s from this host like `smartup reset`.
-/// smartup refuses to remove the server if etcd would lose quorum.
+/// smartup drains the node, moves the API traffic to the other servers, and removes the etcd member
+/// and the Node object. smartup then uninstalls k3s from this host like `smartup reset`. smartup
+/// refuses to remove the server if etcd would lose quorum.
 ///
 /// To remove an agent node or an unreachable server, use `smartup remove`.
 #[derive(Debug, Args)]

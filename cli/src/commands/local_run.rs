@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use cluster::{Role, Vip};
+use cluster::{ApiAddress, Role};
 use engine::{Error, Host, Result, RunMode, RunSummary, StepRun};
 use serde::Serialize;
 use serde_json::json;
@@ -19,7 +19,9 @@ use lifecycle::setup::{self, HostSetup, SetupRequest};
 struct SetupReport<'a> {
     role: Role,
     node: String,
-    vip: Vip,
+    /// Appears as the key `vip` or `endpoint`.
+    #[serde(flatten)]
+    api: &'a ApiAddress,
     url: &'a str,
     dry_run: bool,
     changed: usize,
@@ -42,7 +44,7 @@ pub async fn run_setup(wanted: SetupRequest, args: &HostArgs, verbose: u8) -> Re
     let report = SetupReport {
         role: setup.membership.role,
         node,
-        vip: setup.membership.vip,
+        api: &setup.membership.api,
         url: &url,
         dry_run: args.dry_run,
         changed: summary.changed,

@@ -14,6 +14,7 @@ mod doctor;
 mod drain;
 mod drill;
 mod enable_updates;
+mod health;
 mod help;
 mod image;
 mod init;
@@ -138,6 +139,8 @@ Examples:
     #[command(hide = true)]
     NodeFilter(node_filter::NodeFilterCommand),
     #[command(hide = true)]
+    Health(health::HealthCommand),
+    #[command(hide = true)]
     Man(man::ManCommand),
 }
 
@@ -181,6 +184,7 @@ pub async fn run_command(cli: Cli) -> Result<ExitCode> {
         }
         Command::Node(c) => Ok(c.run().await),
         Command::NodeFilter(c) => c.run().await,
+        Command::Health(c) => Box::pin(c.run()).await,
         Command::Man(c) => c.run(),
     }
 }

@@ -135,7 +135,9 @@ fn write_chart(folder: &Path, image: &ImageReference) -> Result<()> {
     let files = operator::render_chart(image)?;
     let what = format!("cannot write the chart to {}", folder.display());
     std::fs::create_dir(folder).context(&what)?;
-    std::fs::create_dir(folder.join("templates")).context(&what)?;
+    for directory in ["crds", "templates"] {
+        std::fs::create_dir(folder.join(directory)).context(&what)?;
+    }
     for (path, text) in files {
         std::fs::write(folder.join(path), text).context(&what)?;
     }

@@ -15,7 +15,7 @@ use crate::output;
 ///
 /// The smartup operator, which `smartup updates enable` installs, reboots one node at a time. To
 /// reboot several nodes at once, raise `maxUnavailable` in the UpdateManager resource. For each
-/// node, the operator checks the etcd quorum, moves the virtual IP (VIP) to another server, drains
+/// node, the operator checks the etcd quorum, moves the API traffic to the other servers, drains
 /// the node, and reboots the host. The node is uncordoned after the health checks pass.
 ///
 /// The reboots do not wait for a maintenance window. If a node fails, the operator skips the

@@ -137,7 +137,7 @@ async fn run_on_all(
                 let lost = "the connection was lost before the command finished";
                 (None, output, Some(lost.into()))
             }
-            Err(e) => (None, String::new(), Some(e.chain())),
+            Err(e) => (None, String::new(), Some(e.chain_with_hint())),
         };
         let result = HostOutput {
             host: host.host.to_string(),

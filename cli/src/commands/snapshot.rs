@@ -93,8 +93,9 @@ struct SaveCommand {
     /// the backup targets (the storage locations in `snapshots.targets` of the cluster config)
     #[arg(long, conflicts_with_all = ["name", "recipient", "recipients_file"])]
     upload: bool,
-    /// With --upload, run only if this server holds the virtual IP (VIP) and the next scheduled
-    /// upload is due. Implies --local
+    /// With --upload, run only if the next scheduled upload is due and this server is responsible
+    /// for uploads: the server that holds the virtual IP (VIP) or, with an endpoint, the Ready API
+    /// server with the lowest node name. Implies --local
     #[arg(long, requires = "upload", conflicts_with = "file")]
     if_due: bool,
     #[command(flatten)]
@@ -639,6 +640,7 @@ impl RestoreCommand {
             &loss.to_string(),
         )?;
         let job = RestoreSnapshot {
+            servers: Vec::new(),
             snapshot: self.snapshot.clone(),
             token: token.as_ref().map(wire_token),
             finish: true,

@@ -16,9 +16,10 @@ use crate::signals::stop_on_signal;
 
 /// Show the status of the cluster and its hosts
 ///
-/// Shows the nodes, the etcd members, and the server that holds the virtual IP (VIP). For each
-/// host, shows the state of the systemd units, firewall rules and files that smartup manages. The
-/// exit code is 1 if the Kubernetes API is unreachable through the VIP.
+/// Shows the nodes and the etcd members. If the cluster has a virtual IP (VIP), also shows the
+/// server that holds the VIP. For each host, shows the state of the systemd units, firewall rules
+/// and files that smartup manages. The exit code is 1 if the Kubernetes API is unreachable through
+/// the VIP or the endpoint.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -98,18 +99,18 @@ impl StatusCommand {
     }
 }
 
-/// The cluster as the first host sees it that is a server of it, then each host.
+/// Formats the cluster, followed by each host. The view of the cluster comes from an API server if
+/// possible, because a witness or an agent node can be outside the subnet of the VIP.
 fn all_in_words(all: &[(&str, Result<HostStatus, String>)]) -> String {
     let told: Vec<&HostStatus> = all
         .iter()
         .filter_map(|(_, told)| told.as_ref().ok())
         .collect();
-    let server = told.iter().find(|t| t.report["host"]["role"] == "server");
-    let mut text: Vec<String> = server
-        .or(told.first())
-        .iter()
-        .map(|t| t.cluster.clone())
-        .collect();
+    let best = told.iter().min_by_key(|status| {
+        let host = &status.report["host"];
+        (host["role"] != "server", host["witness"] == true)
+    });
+    let mut text: Vec<String> = best.iter().map(|t| t.cluster.clone()).collect();
     for (host, told) in all {
         text.push(String::new());
         text.push(match told {

@@ -1,5 +1,6 @@
 //! `smartup token create`: creates a join token.
 
+use std::net::IpAddr;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -7,7 +8,7 @@ use cluster::{JoinTicket, Role};
 use engine::{Error, Result};
 use lifecycle::Membership;
 use lifecycle::job::cluster::ListNodes;
-use lifecycle::ticket::{HINT, issue_ticket};
+use lifecycle::ticket::{HINT, admit, issue_ticket};
 
 use super::args::DryRunArgs;
 use super::join::RoleArg;
@@ -15,9 +16,9 @@ use crate::output::{OutputFormat, print_dry_run};
 
 /// Create a join token for a new node
 ///
-/// A join token contains what `smartup join` needs: the virtual IP (VIP), the API port, a
-/// credential and the hash of the cluster CA. A join token for a server also contains the settings
-/// for VIP failover (VRRP). Keep join tokens secret. Run this command as root on a server.
+/// A join token contains what `smartup join` needs: the virtual IP (VIP) or the endpoint, the API
+/// port, a credential and the hash of the cluster CA. With a VIP, a join token for a server also
+/// contains the VRRP settings. Keep join tokens secret. Run this command as root on a server.
 ///
 /// A join token for an agent node expires after 24 hours. A join token for a server contains the
 /// k3s server token, which does not expire. Delete your copy of the join token after the server has
@@ -28,18 +29,32 @@ Examples:
   # Write a join token for a server to a file that only you can read
   (umask 077; smartup token create --role server > server.token)
 
+  # Create a join token for a server in another subnet
+  (umask 077; smartup token create --role server --node-ip 10.0.1.12 > server.token)
+
   # Join node4 as an agent node
   smartup token create --role agent | ssh node4 smartup join --role agent --join-token-file -")]
 pub struct CreateTokenCommand {
     /// Role of the new node. A witness is a voting etcd member that runs no API server
     #[arg(long, value_enum)]
     role: RoleArg,
+    /// IP address of the new server or witness, which can then reach etcd for 24 hours. Required
+    /// unless all servers share one subnet (repeatable)
+    #[arg(long, value_name = "ADDR")]
+    node_ip: Vec<IpAddr>,
     #[command(flatten)]
     dry_run: DryRunArgs,
 }
 
 impl CreateTokenCommand {
     pub async fn run(self) -> Result<ExitCode> {
+        let role = Role::from(self.role);
+        if role == Role::Agent && !self.node_ip.is_empty() {
+            return Err(
+                Error::invalid("--node-ip requires --role server or --role witness")
+                    .hint("omit --node-ip, because agent nodes do not connect to etcd"),
+            );
+        }
         let membership = Membership::load()?
             .filter(|m| m.role == Role::Server)
             .ok_or_else(|| {
@@ -47,10 +62,16 @@ impl CreateTokenCommand {
                     .hint(HINT)
             })?;
         if self.dry_run.enabled {
-            let changes = preview(&membership, self.role.into()).await?;
+            let mut changes = preview(&membership, role).await?;
+            let addresses = self.node_ip.iter();
+            changes
+                .extend(addresses.map(|address| format!("allow {address} to reach etcd for 24h")));
             return print_dry_run(changes, OutputFormat::Table);
         }
-        let join_token = issue_ticket(&membership, self.role.into()).await?;
+        let join_token = issue_ticket(&membership, role).await?;
+        if !self.node_ip.is_empty() {
+            admit(&self.node_ip).await?;
+        }
         println!("{}", join_token.expose()?);
         anstream::eprintln!("{}", describe_join_token(&join_token));
         Ok(ExitCode::SUCCESS)
@@ -71,7 +92,7 @@ async fn preview(membership: &Membership, role: Role) -> Result<Vec<String>> {
 
 /// Describes the access that the join token grants, and how to revoke the token.
 fn describe_join_token(join_token: &JoinTicket) -> String {
-    match (join_token.role(), join_token.token.bootstrap_id()) {
+    match (join_token.role, join_token.token.bootstrap_id()) {
         (Role::Agent, Some(id)) => {
             format!("This join token expires in 24h. To revoke it, run `k3s token delete {id}`.")
         }

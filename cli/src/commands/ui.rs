@@ -94,7 +94,7 @@ fn open_browser(url: &str) {
         .any(|name| std::env::var_os(name).is_some());
     if has_desktop && std::io::stdout().is_terminal() {
         // the address has been printed, so a failure costs nothing; Ctrl-C is not for the browser
-        let _ = tokio::process::Command::new("xdg-open")
+        let _ = engine::child_command("xdg-open")
             .arg(url)
             .process_group(0)
             .stdin(Stdio::null())

@@ -29,10 +29,10 @@ use crate::{exit, local};
 /// apply` runs the same upgrade if that version is newer than the running version.
 ///
 /// smartup first checks that the new version is compatible with the versions on all hosts. Servers
-/// are upgraded one at a time, ending with the server that holds the virtual IP (VIP). Agent nodes
-/// follow. Each node must be Ready, and etcd must be healthy, before the upgrade continues. If the
-/// new version fails on a host, smartup rolls back that host and stops. Run the command again to
-/// resume an interrupted upgrade.
+/// are upgraded one at a time. With a virtual IP (VIP), the server that holds the VIP goes last.
+/// Agent nodes follow. Each node must be Ready, and etcd must be healthy, before the upgrade
+/// continues. If the new version fails on a host, smartup rolls back that host and stops. Run the
+/// command again to resume an interrupted upgrade.
 ///
 /// If the minor version changes, each node is drained first. By default, smartup drains one node at
 /// a time. To drain several agent nodes at once, pass --parallel.

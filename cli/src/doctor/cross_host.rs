@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use cluster::{Role, TcpPort, Vip};
+use cluster::{ApiAddress, Role, TcpPort};
 use fleet::protocol::{
     ClusterMember, HostExamination, HostPort, PortProbe, ProbeAnswer, Transport,
 };
@@ -36,6 +36,8 @@ pub struct HostFindings {
     pub name: String,
     /// Role of the host in the file.
     pub role: Role,
+    /// True if the host is an API server of a cluster with a VIP. All such hosts share a subnet.
+    pub runs_keepalived: bool,
     /// Examination that the host made of itself.
     pub said: HostExamination,
     /// Offset of its clock in milliseconds, if it was read.
@@ -50,8 +52,8 @@ fn host_finding(host_findings: &HostFindings, finding: DoctorFinding) -> HostFin
 }
 
 /// The checks `same-cluster` and `clock-skew`, and whether several have the VIP.
-pub fn compare_hosts(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<HostFinding> {
-    let mut found = check_same_cluster(hosts, vip, port);
+pub fn compare_hosts(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -> Vec<HostFinding> {
+    let mut found = check_same_cluster(hosts, api, port);
     found.extend(check_clocks(hosts));
     let holders: Vec<&HostFindings> = hosts.iter().filter(|s| s.said.holds_vip).collect();
     if holders.len() > 1 {
@@ -61,7 +63,7 @@ pub fn compare_hosts(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Hos
         let what = format!(
             "split brain: {} servers hold the VIP {} ({})",
             names.len(),
-            vip.addr(),
+            api.host(),
             names.join(", ")
         );
         found.extend(
@@ -75,7 +77,7 @@ pub fn compare_hosts(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Hos
 
 /// All are members of one cluster, and it is the file's. What most servers have counts as the
 /// cluster's.
-fn check_same_cluster(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<HostFinding> {
+fn check_same_cluster(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -> Vec<HostFinding> {
     let ca = most_frequent(cluster_members(hosts).filter_map(|m| m.ca.as_ref()));
     let spoken: Vec<_> = cluster_members(hosts)
         .filter_map(|m| m.vrrp.as_ref())
@@ -102,7 +104,7 @@ fn check_same_cluster(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Ho
                     )
                 });
             };
-            let wrong = membership_problem(host_findings, member, (vip.addr(), port));
+            let wrong = membership_problem(host_findings, member, api, port);
             let finding = if let Some(wrong) = wrong {
                 DoctorFinding::fail(SAME, wrong, again)
             } else if member.ca.is_some() && member.ca.as_ref() != ca {
@@ -125,8 +127,9 @@ fn check_same_cluster(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Ho
                 DoctorFinding::ok(
                     SAME,
                     format!(
-                        "the host is a member of the cluster with the VIP {}",
-                        vip.addr()
+                        "the host is a member of the cluster with the {} {}",
+                        api.kind(),
+                        api.host()
                     ),
                 )
             };
@@ -151,7 +154,8 @@ fn role_with_article(role: Role) -> &'static str {
 fn membership_problem(
     host_findings: &HostFindings,
     member: &ClusterMember,
-    file: (IpAddr, TcpPort),
+    api: &ApiAddress,
+    port: TcpPort,
 ) -> Option<String> {
     if member.role != host_findings.role {
         return Some(format!(
@@ -160,18 +164,18 @@ fn membership_problem(
             role_with_article(host_findings.role)
         ));
     }
-    match host_findings.said.cluster {
-        Some(own) if own != file => Some(format!(
-            "the host uses the API endpoint {}, but cluster.yaml specifies {}",
-            socket_text(own),
-            socket_text(file)
-        )),
-        _ => None,
-    }
+    let (own_api, own_port) = host_findings.said.cluster.as_ref()?;
+    (*own_port != port || !own_api.is_same(api, port)).then(|| {
+        format!(
+            "the host uses {}, but cluster.yaml specifies {}",
+            describe_api(own_api, *own_port),
+            describe_api(api, port)
+        )
+    })
 }
 
-fn socket_text((vip, port): (IpAddr, TcpPort)) -> String {
-    std::net::SocketAddr::new(vip, port.get()).to_string()
+fn describe_api(api: &ApiAddress, port: TcpPort) -> String {
+    format!("the {} {api} with the server port {port}", api.kind())
 }
 
 /// The text that occurs most often.
@@ -262,17 +266,30 @@ impl PortCheck {
             ProbeMethod::Not(_) => None,
         }
     }
+
+    /// Returns the name of the tested path in a finding.
+    fn subject(&self) -> String {
+        match self.how {
+            ProbeMethod::ThroughPods(_) => "pod network".to_owned(),
+            ProbeMethod::Straight(_) | ProbeMethod::Not(_) => self.door.to_string(),
+        }
+    }
 }
 
 /// Ports that each host must reach (docs/reference/networking.md): no more than is needed.
-pub fn port_checks(hosts: &[HostFindings], vip: Vip, port: TcpPort) -> Vec<Vec<PortCheck>> {
+pub fn port_checks(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -> Vec<Vec<PortCheck>> {
     (0..hosts.len())
-        .map(|n| port_checks_from(hosts, n, vip, port))
+        .map(|n| port_checks_from(hosts, n, api, port))
         .collect()
 }
 
 /// Ports that the host at place `n` tries: those of the others, and the API at the VIP.
-fn port_checks_from(hosts: &[HostFindings], n: usize, vip: Vip, port: TcpPort) -> Vec<PortCheck> {
+fn port_checks_from(
+    hosts: &[HostFindings],
+    n: usize,
+    api: &ApiAddress,
+    port: TcpPort,
+) -> Vec<PortCheck> {
     let from = &hosts[n];
     let others = hosts.iter().enumerate().filter(|(m, _)| *m != n);
     let mut all: Vec<PortCheck> = others
@@ -286,7 +303,11 @@ fn port_checks_from(hosts: &[HostFindings], n: usize, vip: Vip, port: TcpPort) -
                 })
         })
         .collect();
-    if hosts.iter().any(|s| s.said.holds_vip) {
+    // A load balancer accepts connections without a healthy server, so only the check `api` can
+    // test an endpoint.
+    if let Some(vip) = api.vip()
+        && hosts.iter().any(|s| s.said.holds_vip)
+    {
         let knock = probe_at(vip.addr(), port.get(), Transport::Tcp, false);
         all.push(PortCheck {
             to: None,
@@ -307,9 +328,7 @@ fn required_ports(from: &HostFindings, to: &HostFindings, port: TcpPort) -> Vec<
 
 fn probe_method(from: &HostFindings, to: &HostFindings, door: HostPort) -> ProbeMethod {
     let Some(address) = to.said.address else {
-        return ProbeMethod::Not(
-            "not tested: the destination host has no known address in the subnet of the VIP",
-        );
+        return ProbeMethod::Not("not tested: the destination host has no usable node IP address");
     };
     if to.said.listening_ports.contains(&door) {
         return ProbeMethod::Straight(probe_at(address, door.port, door.transport, true));
@@ -398,12 +417,12 @@ pub fn check_reach(
     let mut good = 0;
     for port_check in port_checks {
         let answer = port_check.port_probe().and_then(|_| answers.next());
-        match probe_outcome(hosts, port_check, answer) {
+        match probe_outcome(hosts, host_findings, port_check, answer) {
             Ok(()) => good += 1,
             Err((fails, why)) => wrong
                 .entry((port_check.to, fails, why))
                 .or_default()
-                .push(port_check.door.to_string()),
+                .push(port_check.subject()),
         }
     }
     if wrong.is_empty() {
@@ -447,6 +466,7 @@ pub fn check_reach(
 /// Outcome of a probe: let in; or whether that is a failure, and why.
 fn probe_outcome(
     hosts: &[HostFindings],
+    from: &HostFindings,
     port_check: &PortCheck,
     answer: Option<&ProbeAnswer>,
 ) -> Result<(), (bool, String)> {
@@ -471,6 +491,16 @@ fn probe_outcome(
                     .to_owned(),
             ));
         }
+        Some(ProbeAnswer::TimedOut)
+            if to.is_some_and(|to| may_await_admission(from, to, port_check.door)) =>
+        {
+            return Err((
+                false,
+                "timed out, which is expected between subnets until `smartup apply` admits the new \
+                 server to etcd"
+                    .to_owned(),
+            ));
+        }
         Some(ProbeAnswer::Refused) => {
             "connection refused (no process is listening, or a firewall rejects the connection)"
         }
@@ -484,17 +514,33 @@ fn probe_outcome(
             "a different host or process responded at this address"
         }
     };
-    let tried = if matches!(port_check.how, ProbeMethod::ThroughPods(_)) {
-        ", tested through the pod network"
-    } else {
-        ""
+    let ProbeMethod::ThroughPods(probe) = &port_check.how else {
+        return Err((true, why.to_owned()));
     };
-    Err((true, format!("{why}{tried}")))
+    // The probe does not show whether the tunnel or the traffic inside the tunnel is blocked.
+    let mut networks = from.said.networks.iter();
+    let network = networks
+        .find(|network| network.contains(&probe.at.ip()))
+        .map_or_else(|| "the pod network".to_owned(), ToString::to_string);
+    Err((
+        true,
+        format!("{why}. Both hosts must allow {VXLAN} and all traffic from {network}"),
+    ))
+}
+
+/// True if the node filter of `to` can block the port until `from` joins. Without an admission, a
+/// new server can reach etcd only from the same subnet.
+fn may_await_admission(from: &HostFindings, to: &HostFindings, port: HostPort) -> bool {
+    let share_a_subnet = from.runs_keepalived && to.runs_keepalived;
+    port_probe::ETCD.contains(&port)
+        && to.said.runs
+        && from.said.member.is_none()
+        && !share_a_subnet
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster::VrrpSettings;
+    use cluster::{Vip, VrrpSettings};
     use fleet::protocol::VrrpWire;
 
     use super::*;
@@ -502,6 +548,10 @@ mod tests {
 
     fn vip() -> Vip {
         "10.0.0.10".parse().unwrap()
+    }
+
+    fn api() -> ApiAddress {
+        ApiAddress::Vip(vip())
     }
 
     fn member(role: Role) -> ClusterMember {
@@ -522,7 +572,10 @@ mod tests {
         let said = HostExamination {
             findings: fleet::job::Payload::default(),
             member: runs.then(|| member(role)),
-            cluster: runs.then(|| (vip().addr(), TcpPort::API)),
+            cluster: runs.then(|| (api(), TcpPort::API)),
+            networks: ["10.43.0.0/16", "10.42.0.0/16"]
+                .map(|network| network.parse().unwrap())
+                .into(),
             holds_vip: runs && n == 1,
             address: Some(IpAddr::from([10, 0, 0, n])),
             pod_network: runs.then(|| IpAddr::from([10, 42, n, 0])),
@@ -538,6 +591,7 @@ mod tests {
         HostFindings {
             name: format!("h{n}"),
             role,
+            runs_keepalived: role == Role::Server,
             said,
             clock: Some(ClockOffset { ahead: 0, error: 1 }),
         }
@@ -568,7 +622,7 @@ mod tests {
     #[test]
     fn no_more_is_tried_than_is_needed() {
         let hosts = cluster(true);
-        let all = port_checks(&hosts, vip(), TcpPort::API);
+        let all = port_checks(&hosts, &api(), TcpPort::API);
         let words = |n: usize| -> Vec<String> {
             let to = |e: &PortCheck| e.to.map_or("vip".to_owned(), |n| hosts[n].name.clone());
             all[n]
@@ -604,7 +658,7 @@ mod tests {
         // VXLAN is tried through the pods' network where k3s has the port, and straight where
         // smartup has
         let vxlan = |hosts: &[HostFindings]| {
-            port_checks(hosts, vip(), TcpPort::API)[2][2]
+            port_checks(hosts, &api(), TcpPort::API)[2][2]
                 .port_probe()
                 .cloned()
                 .unwrap()
@@ -623,7 +677,7 @@ mod tests {
             ("10.0.0.1:8472".to_owned(), Transport::Udp, true)
         );
         assert!(
-            port_checks(&before, vip(), TcpPort::API)[0]
+            port_checks(&before, &api(), TcpPort::API)[0]
                 .iter()
                 .all(|e| e.to.is_some()),
             "no server holds the VIP yet"
@@ -634,7 +688,7 @@ mod tests {
         hosts: &[HostFindings],
         answer: impl Fn(&PortProbe) -> ProbeAnswer,
     ) -> Vec<HostFinding> {
-        let all = port_checks(hosts, vip(), TcpPort::API);
+        let all = port_checks(hosts, &api(), TcpPort::API);
         let answers = all
             .iter()
             .map(|e| port_probes(e).iter().map(&answer).collect::<Vec<_>>());
@@ -665,8 +719,57 @@ mod tests {
                 ProbeAnswer::Open
             }
         };
-        insta::assert_snapshot!(said(&reach(&cluster(true), blocked))[0], @"h1 Fail connectivity: to h2 (10.0.0.2), 8472/udp: timed out (a firewall drops the traffic, or the host is down), tested through the pod network");
+        insta::assert_snapshot!(said(&reach(&cluster(true), blocked))[0], @"h1 Fail connectivity: to h2 (10.0.0.2), pod network: timed out (a firewall drops the traffic, or the host is down). Both hosts must allow 8472/udp and all traffic from 10.42.0.0/16");
         assert!(said(&reach(&cluster(false), |_| ProbeAnswer::Open)).is_empty());
+    }
+
+    #[test]
+    fn a_broken_pod_network_names_the_port_and_the_network() {
+        let found = said(&reach(&cluster(true), |probe| {
+            if probe.at.ip() == IpAddr::from([10, 42, 2, 0]) {
+                ProbeAnswer::TimedOut
+            } else {
+                ProbeAnswer::Open
+            }
+        }));
+        assert_eq!(found.len(), 2);
+        for finding in found {
+            assert!(finding.contains("8472/udp") && finding.contains("10.42.0.0/16"));
+        }
+    }
+
+    #[test]
+    fn a_new_server_from_another_subnet_cannot_test_etcd() {
+        for (runs_keepalived, verdict) in
+            [(true, DoctorVerdict::Fail), (false, DoctorVerdict::Unknown)]
+        {
+            let mut hosts = cluster(true);
+            hosts[1] = HostFindings {
+                runs_keepalived,
+                ..host_findings(2, Role::Server, false)
+            };
+            let found = reach(&hosts, |probe| match probe.at.to_string().as_str() {
+                "10.0.0.1:2379" => ProbeAnswer::TimedOut,
+                _ => ProbeAnswer::Open,
+            });
+            let etcd = found.iter().find(|f| f.finding.message.contains("2379"));
+            assert_eq!(etcd.unwrap().finding.verdict, verdict);
+        }
+    }
+
+    #[test]
+    fn an_endpoint_is_compared_but_not_probed() {
+        let endpoint = |text: &str| ApiAddress::Endpoint(text.parse().unwrap());
+        let mut hosts = cluster(true);
+        for host in &mut hosts {
+            host.said.cluster = Some((endpoint("lb:9443"), TcpPort::API));
+            host.said.holds_vip = false;
+        }
+        let problems = |api: ApiAddress| said(&compare_hosts(&hosts, &api, TcpPort::API)).len();
+        let apis = [endpoint("lb"), endpoint("lb:6443"), api()];
+        assert_eq!(apis.map(problems), [0, 3, 3]);
+        let checks = port_checks(&hosts, &endpoint("lb"), TcpPort::API);
+        assert!(checks.iter().flatten().all(|check| check.to.is_some()));
     }
 
     #[test]
@@ -676,7 +779,7 @@ mod tests {
             host.said.external_cni = true;
             host.said.pod_network = None;
         }
-        let checks = port_checks(&hosts, vip(), TcpPort::API);
+        let checks = port_checks(&hosts, &api(), TcpPort::API);
         assert!(checks.iter().flatten().all(|check| check.door != VXLAN));
         assert!(said(&reach(&hosts, |_| ProbeAnswer::Open)).is_empty());
     }
@@ -717,9 +820,9 @@ mod tests {
 
     #[test]
     fn hosts_of_one_cluster_and_strangers() {
-        assert!(said(&compare_hosts(&cluster(true), vip(), TcpPort::API)).is_empty());
+        assert!(said(&compare_hosts(&cluster(true), &api(), TcpPort::API)).is_empty());
         assert!(
-            said(&compare_hosts(&cluster(false), vip(), TcpPort::API)).is_empty(),
+            said(&compare_hosts(&cluster(false), &api(), TcpPort::API)).is_empty(),
             "none of them is a member yet"
         );
         let mut hosts = cluster(true);
@@ -727,16 +830,16 @@ mod tests {
         hosts.push(host_findings(5, Role::Agent, false));
         hosts.push(host_findings(6, Role::Server, true));
         hosts[1].said.member.as_mut().unwrap().ca = Some("other".into());
-        hosts[2].said.cluster = Some(("10.0.0.99".parse().unwrap(), TcpPort::API));
+        hosts[2].said.cluster = Some((ApiAddress::Vip("10.0.0.99".parse().unwrap()), TcpPort::API));
         let slow = VrrpSettings {
             advert: cluster::AdvertInterval::SECOND,
             ..VrrpSettings::for_vip(vip().addr(), None, Vec::new()).unwrap()
         };
         hosts[3].said.member.as_mut().unwrap().vrrp = Some(VrrpWire::from_settings(&slow));
         hosts[5].role = Role::Agent;
-        insta::assert_snapshot!(said(&compare_hosts(&hosts, vip(), TcpPort::API)).join("\n"), @"
+        insta::assert_snapshot!(said(&compare_hosts(&hosts, &api(), TcpPort::API)).join("\n"), @"
         h2 Fail same-cluster: the host belongs to a different cluster: its CA differs from the CA of the other hosts
-        h3 Fail same-cluster: the host uses the API endpoint 10.0.0.99:9443, but cluster.yaml specifies 10.0.0.10:9443
+        h3 Fail same-cluster: the host uses the VIP 10.0.0.99 with the server port 9443, but cluster.yaml specifies the VIP 10.0.0.10 with the server port 9443
         h4 Fail same-cluster: the VRRP settings (version, router ID, interval or password) differ from those of the other servers, which can cause a split brain
         h5 Warn same-cluster: the host has not joined the cluster as an agent node yet
         h6 Fail same-cluster: the host is a server, but cluster.yaml lists the host as an agent node
@@ -747,7 +850,7 @@ mod tests {
     fn several_holders_are_named() {
         let mut hosts = cluster(true);
         hosts[1].said.holds_vip = true;
-        let found = said(&compare_hosts(&hosts, vip(), TcpPort::API));
+        let found = said(&compare_hosts(&hosts, &api(), TcpPort::API));
         insta::assert_snapshot!(found.join("\n"), @"
         h1 Fail vip: split brain: 2 servers hold the VIP 10.0.0.10 (h1, h2)
         h2 Fail vip: split brain: 2 servers hold the VIP 10.0.0.10 (h1, h2)

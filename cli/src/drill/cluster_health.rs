@@ -24,13 +24,15 @@ impl ServerHealth<'_> {
     }
 }
 
-/// The one server that has the VIP, if all is as it must be.
+/// Returns the index of the server that receives the next fault. That server is `target` in a
+/// cluster without a VIP, and otherwise the server that holds the VIP.
 ///
 /// # Errors
-/// All that is not.
+/// Returns all problems if the cluster is unhealthy or cannot tolerate the failure of that server.
 pub fn find_holder(
     servers: &[ServerHealth<'_>],
     survey: &Result<ClusterSurvey, String>,
+    target: Option<usize>,
 ) -> Result<usize, Vec<String>> {
     let mut troubles: Vec<String> = Vec::new();
     for server in servers {
@@ -45,7 +47,7 @@ pub fn find_holder(
         }
     }
     let holders: Vec<usize> = (0..servers.len())
-        .filter(|n| servers[*n].holds_vip())
+        .filter(|n| target.map_or_else(|| servers[*n].holds_vip(), |target| target == *n))
         .collect();
     match holders.as_slice() {
         [_] => {}
@@ -147,7 +149,16 @@ mod tests {
 
     #[test]
     fn a_whole_cluster_has_one_holder() {
-        assert_eq!(find_holder(&servers(&looked(1)), &Ok(good())), Ok(1));
+        assert_eq!(find_holder(&servers(&looked(1)), &Ok(good()), None), Ok(1));
+    }
+
+    #[test]
+    fn a_fixed_target_needs_no_vip_but_a_healthy_cluster() {
+        let mut health = vec![HostHealth::default(); 3];
+        assert!(find_holder(&servers(&health), &Ok(good()), None).is_err());
+        assert_eq!(find_holder(&servers(&health), &Ok(good()), Some(1)), Ok(1));
+        health[2].problems.push("k3s is inactive".into());
+        assert!(find_holder(&servers(&health), &Ok(good()), Some(1)).is_err());
     }
 
     #[test]
@@ -161,7 +172,7 @@ mod tests {
             servers: vec!["10.0.0.1".into(), "10.0.0.9".into()],
             ..good()
         };
-        let said = find_holder(&servers(&l), &Ok(survey)).unwrap_err();
+        let said = find_holder(&servers(&l), &Ok(survey), None).unwrap_err();
         insta::assert_snapshot!(refuse_drill(&said).what, @"
         cannot inject a fault because the cluster is unhealthy:
           h3: keepalived.service is inactive
@@ -178,11 +189,11 @@ mod tests {
         let mut servers = servers(&l);
         servers[2].looked = Err("cannot be reached".into());
         assert_eq!(
-            find_holder(&servers, &Ok(good())),
+            find_holder(&servers, &Ok(good()), None),
             Err(vec!["h3: cannot be reached".to_owned()])
         );
         servers.truncate(2);
-        assert!(find_holder(&servers, &Err("no server is reachable".into())).is_err());
+        assert!(find_holder(&servers, &Err("no server is reachable".into()), None).is_err());
     }
 
     #[test]
@@ -194,7 +205,7 @@ mod tests {
             servers: vec!["10.0.0.1".into(), "10.0.0.2".into()],
             ..good()
         };
-        let said = find_holder(&servers(&l), &Ok(survey)).unwrap_err();
+        let said = find_holder(&servers(&l), &Ok(survey), None).unwrap_err();
         assert_eq!(
             said,
             ["etcd would lose quorum without h1 (2 members, 2 healthy, 2 required)"]

@@ -44,7 +44,7 @@ const READINGS: usize = 5;
 const CALM: Duration = Duration::from_secs(2);
 /// Longest time to wait for that.
 const CALM_LIMIT: Duration = Duration::from_secs(30);
-const NOT_CALM: &str = "the Kubernetes API is not continuously reachable through the VIP";
+const NOT_CALM: &str = "the Kubernetes API is not continuously reachable";
 /// Questions follow each other in 20 ms; this long without an answer is more than a delay.
 const PAUSE: Duration = Duration::from_millis(500);
 /// A fault lasts so long at least: systemd starts a k3s that was killed again after 5 s.
@@ -60,8 +60,8 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// until it counts as not answered.
 const OPEN_QUESTIONS: i64 = 1_000_000;
 
-/// Rehearses the faults one after the other. After the checks, `agree` receives the server that
-/// holds the VIP, and returns false to skip the faults.
+/// Rehearses the faults one after the other. After the checks, `agree` receives the target of
+/// the first fault, and returns false to skip the faults.
 /// Answers what was seen, also when it ends early, and why it did. When this returns, or is
 /// dropped, the hosts undo what is left.
 pub async fn run_drill(
@@ -147,6 +147,8 @@ enum PeerNews {
 struct DrillSession<'a> {
     remote: &'a RemoteHosts,
     lines: Vec<PeerLink<'a>>,
+    /// The target of every fault in a cluster without a VIP: the first API server.
+    fixed_target: Option<usize>,
     inputs: UnboundedReceiver<(usize, u64, SessionInput)>,
     input: UnboundedSender<(usize, u64, SessionInput)>,
     talks: JoinSet<()>,
@@ -162,6 +164,7 @@ impl<'a> DrillSession<'a> {
     fn new(remote: &'a RemoteHosts, reporter: EventReporter, stop: CancellationToken) -> Self {
         let agent = remote.cluster.hosts.iter().find(|h| h.role == Role::Agent);
         let (input, inputs) = unbounded_channel();
+        let first_api_server = remote.cluster.servers().position(HostSpec::runs_api);
         Self {
             remote,
             lines: remote
@@ -170,6 +173,7 @@ impl<'a> DrillSession<'a> {
                 .chain(agent)
                 .map(PeerLink::not_connected)
                 .collect(),
+            fixed_target: first_api_server.filter(|_| remote.cluster.api.vip().is_none()),
             inputs,
             input,
             talks: JoinSet::new(),
@@ -215,7 +219,7 @@ impl<'a> DrillSession<'a> {
             return Err(refuse_drill(&troubles));
         }
         self.not_under_us(faults)?;
-        self.report_waiting("cluster health", "checking the hosts, the VIP and etcd");
+        self.report_waiting("cluster health", "checking the hosts, the API and etcd");
         let holder = self
             .observe_cluster()
             .await?
@@ -276,7 +280,7 @@ impl<'a> DrillSession<'a> {
         self.ask_api(askers.clone());
         self.report_waiting(
             fault.name(),
-            &format!("probing the API while {name} holds the VIP"),
+            &format!("probing the API before the fault on {name}"),
         );
         if !self
             .wait_calm(&askers, self.elapsed_us(), CALM, CALM_LIMIT)
@@ -327,14 +331,23 @@ impl<'a> DrillSession<'a> {
         Ok(self.summarize_fault(fault, holder, began, until, whole_at, troubles))
     }
 
-    /// Takes the lease on a server that does not have the VIP, and looks again: who has it now, and
-    /// who has the lease.
+    /// True if the next fault would affect this host.
+    fn is_target(&self, host: usize) -> bool {
+        self.fixed_target
+            .map_or(self.lines[host].holds, |target| target == host)
+    }
+
+    /// Acquires the Lease on a server other than the target, and checks the cluster again. Returns
+    /// the target and the server that holds the Lease.
     async fn hold_the_cluster(&mut self, fault: DrillFault) -> Result<(usize, usize)> {
         for _ in 0..3 {
             let Some(keeper) = (0..self.lines.len())
-                .find(|n| self.lines[*n].host.runs_api() && !self.lines[*n].holds)
+                .find(|n| self.lines[*n].host.runs_api() && !self.is_target(*n))
             else {
-                break;
+                return Err(Error::refused(
+                    "cannot inject a fault because no other API server can take over",
+                )
+                .hint("add a server that is not a witness"));
             };
             self.tell_host(
                 keeper,
@@ -472,7 +485,7 @@ impl<'a> DrillSession<'a> {
         }
     }
 
-    /// Observes whether the cluster is whole, and who has the VIP.
+    /// Checks the health of the cluster. Returns the target of the next fault, or the problems.
     async fn observe_cluster(&mut self) -> Result<Result<usize, Vec<String>>> {
         let everybody: Vec<usize> = (0..self.lines.len()).collect();
         let looked = self
@@ -491,19 +504,18 @@ impl<'a> DrillSession<'a> {
                 self.lines[*host].holds = looked.holds;
             }
         }
-        // one that has the VIP may be about to lose it, and one that is not well cannot tell how
-        // the others are
+        // Neither the target of a fault nor an unhealthy server can check the cluster reliably.
         let asked = looked
             .iter()
             .filter(|(n, _)| self.lines[**n].is_server())
             .filter_map(|(n, l)| Some((*n, l.as_ref().ok()?)))
-            .filter(|(_, l)| !l.holds)
+            .filter(|(n, _)| !self.is_target(*n))
             .min_by_key(|(_, l)| !l.problems.is_empty())
             .map(|(n, _)| n);
         let survey = match asked {
             None => Err(
-                "cannot check the cluster: the check requires a reachable server that does not \
-                 hold the VIP"
+                "cannot check the cluster: the check requires a reachable server other than the \
+                 target of the fault"
                     .to_owned(),
             ),
             Some(server) => self
@@ -527,7 +539,7 @@ impl<'a> DrillSession<'a> {
                 },
             })
             .collect();
-        Ok(find_holder(&servers, &survey))
+        Ok(find_holder(&servers, &survey, self.fixed_target))
     }
 
     /// Report on a fault, from all that was seen.
@@ -564,13 +576,16 @@ impl<'a> DrillSession<'a> {
         let tick = to_us(TICK);
         let mut changes = changes.clone();
         changes.sort_by_key(|c| c.at);
+        let has_vip = self.fixed_target.is_none();
         FaultReport {
             fault,
+            has_vip,
             server: self.lines[holder].name(),
             probed_from: gone.map(|(host, _)| self.lines[host].name()),
             api_downtime: gone.map(|(_, a)| a),
             write_downtime: unwritten.map(|(_, a)| a),
-            split_brain_ms: (!unseen).then(|| to_ms(shared_time(holder, &changes, until))),
+            split_brain_ms: (has_vip && !unseen)
+                .then(|| to_ms(shared_time(holder, &changes, until))),
             split_brain_error_ms: to_ms(tick + errors.iter().rev().take(2).sum::<i64>()),
             transitions: changes
                 .iter()

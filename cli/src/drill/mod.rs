@@ -1,5 +1,6 @@
-//! A failover rehearsal on a live cluster: one fault after the other on the present holder of the
-//! VIP, with what that does to the API measured from elsewhere.
+//! A failover test on a live cluster. The drill injects one fault at a time on a server, and
+//! measures the API downtime from another host. The target is the server that holds the VIP, or
+//! the first API server if the cluster has an endpoint.
 //!
 //! [`conductor`] talks to the hosts, each of which runs `lifecycle::drill`. [`cluster_health`] says
 //! whether the cluster bears a fault, and [`outage`] makes figures of what was seen; both are pure.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-/// A question to the API through the VIP.
+/// A request to the API through the VIP or the endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimedQuestion {
     /// Time at which it was asked.

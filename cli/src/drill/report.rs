@@ -13,16 +13,19 @@ use super::outage::OutageTime;
 pub struct FaultReport {
     /// Fault that was made to happen.
     pub fault: DrillFault,
-    /// The server that had the VIP, to which it was done.
+    /// False if the cluster has an endpoint.
+    #[serde(skip)]
+    pub has_vip: bool,
+    /// The server on which the fault was injected.
     pub server: String,
     /// The host from which the API was asked; None = none could ask.
     pub probed_from: Option<String>,
-    /// Outage of the API: no API server answered through the VIP.
+    /// The time during which no API server responded through the VIP or the endpoint.
     pub api_downtime: Option<OutageTime>,
-    /// Outage of writes through the VIP: away, or etcd without a leader.
+    /// The time during which writes failed, because the API was unavailable or etcd had no leader.
     pub write_downtime: Option<OutageTime>,
-    /// Time for which two servers had the VIP at once; None = a server that had it could not be
-    /// watched to the end.
+    /// The time during which several servers held the VIP. `None` without a VIP, or if a server
+    /// that held the VIP could not be observed until the end.
     pub split_brain_ms: Option<i64>,
     /// By how much that may be wrong.
     pub split_brain_error_ms: i64,
@@ -76,43 +79,36 @@ impl FaultReport {
         }
     }
 
-    fn table_row(&self) -> Vec<String> {
-        vec![
-            self.fault.to_string(),
-            self.server.clone(),
-            self.last_holders(),
-            describe_outage(self.api_downtime),
-            describe_outage(self.write_downtime),
-            match self.split_brain_ms {
+    /// Returns the cells of the table row, each with the title of its column.
+    fn cells(&self) -> Vec<(&'static str, String)> {
+        let mut cells = vec![("fault", self.fault.to_string())];
+        if self.has_vip {
+            cells.push(("VIP before", self.server.clone()));
+            cells.push(("VIP after", self.last_holders()));
+        } else {
+            cells.push(("server", self.server.clone()));
+        }
+        cells.push(("API downtime", describe_outage(self.api_downtime)));
+        cells.push(("write downtime", describe_outage(self.write_downtime)));
+        if self.has_vip {
+            let split_brain = match self.split_brain_ms {
                 None => "unknown".to_owned(),
                 Some(0) => "none".to_owned(),
                 Some(ms) => format_figure(ms, self.split_brain_error_ms),
-            },
-            match self.recovery_ms {
-                Some(ms) => format!("{} s", (ms + 500) / 1000),
-                None => "NOT RECOVERED".to_owned(),
-            },
-        ]
+            };
+            cells.push(("split brain", split_brain));
+        }
+        let recovery = match self.recovery_ms {
+            Some(ms) => format!("{} s", (ms + 500) / 1000),
+            None => "NOT RECOVERED".to_owned(),
+        };
+        cells.push(("recovery", recovery));
+        cells
     }
-}
 
-/// A table, and below it what it has no room for.
-pub fn in_words(all: &[FaultReport]) -> String {
-    let head = [
-        "fault",
-        "VIP before",
-        "VIP after",
-        "API downtime",
-        "write downtime",
-        "split brain",
-        "recovery",
-    ];
-    let mut text = vec![
-        format_table(&head, all.iter().map(FaultReport::table_row).collect()),
-        String::new(),
-    ];
-    for r in all {
-        let moves: Vec<String> = r
+    /// Describes how the VIP moved during the fault.
+    fn describe_failover(&self) -> String {
+        let moves: Vec<String> = self
             .transitions
             .iter()
             .map(|t| {
@@ -129,17 +125,35 @@ pub fn in_words(all: &[FaultReport]) -> String {
         } else {
             moves.join(", ")
         };
+        if self.split_brain_ms.is_none() {
+            let server = &self.server;
+            format!("{moves}. {server} was unreachable for part of the test")
+        } else {
+            moves
+        }
+    }
+}
+
+/// A table, and below it what it has no room for.
+pub fn in_words(all: &[FaultReport]) -> String {
+    let first = all.iter().take(1).flat_map(FaultReport::cells);
+    let head: Vec<&str> = first.map(|(title, _)| title).collect();
+    let rows = all
+        .iter()
+        .map(|r| r.cells().into_iter().map(|(_, cell)| cell).collect());
+    let mut text = vec![format_table(&head, rows.collect()), String::new()];
+    for r in all {
+        let summary = if r.has_vip {
+            r.describe_failover()
+        } else {
+            format!("the fault was injected on {}", r.server)
+        };
         let from = r
             .probed_from
             .as_deref()
             .map(|h| format!(" The API was probed from {h}."))
             .unwrap_or_default();
-        let unseen = if r.split_brain_ms.is_none() {
-            format!(" {} was unreachable for part of the test.", r.server)
-        } else {
-            String::new()
-        };
-        text.push(format!("{}: {moves}.{unseen}{from}", r.fault));
+        text.push(format!("{}: {summary}.{from}", r.fault));
         text.extend(r.problems.iter().map(|t| format!("  unhealthy: {t}")));
     }
     text.join("\n")
@@ -193,6 +207,7 @@ mod tests {
         };
         FaultReport {
             fault,
+            has_vip: true,
             server: "h1".into(),
             probed_from: Some("h4".into()),
             api_downtime: away(104, 1, true),
@@ -242,6 +257,24 @@ mod tests {
         freeze-k3s: no VIP failover was observed.
           unhealthy: h1: k3s-server.service is failed (failed)
         reboot: no VIP failover was observed. h1 was unreachable for part of the test. The API was probed from h4.
+        ");
+    }
+
+    #[test]
+    fn a_report_for_an_endpoint_omits_the_vip() {
+        let report = FaultReport {
+            has_vip: false,
+            split_brain_ms: None,
+            transitions: Vec::new(),
+            ..rehearsal(DrillFault::KillK3s)
+        };
+        let data = serde_json::to_value(&report).unwrap();
+        assert_eq!(data.get("split_brain_ms"), Some(&serde_json::Value::Null));
+        insta::assert_snapshot!(in_words(&[report]), @"
+        FAULT      SERVER   API DOWNTIME   WRITE DOWNTIME   RECOVERY
+        kill-k3s   h1       0.10 ±0.02 s   none             9 s
+
+        kill-k3s: the fault was injected on h1. The API was probed from h4.
         ");
     }
 

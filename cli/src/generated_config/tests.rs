@@ -46,7 +46,7 @@ fn description(nodes: Vec<DescribedNode>) -> ClusterDescription {
 /// Generates and parses the config, and checks that each host gets the settings of its node.
 fn generate(cluster: &ClusterDescription) -> (GeneratedConfig, ClusterSpec) {
     let (server, vip) = ("h1".parse().unwrap(), "10.79.0.200".parse().unwrap());
-    let generated = generate_config(&server, vip, cluster);
+    let generated = generate_config(&server, &ApiAddress::Vip(vip), cluster);
     let spec = ClusterSpec::parse(&generated.text, |_| None).unwrap();
     assert_eq!(spec.hosts.len(), cluster.nodes.len());
     let sorted_flags = |config: &K3sConfig| {
@@ -67,6 +67,15 @@ fn generate(cluster: &ClusterDescription) -> (GeneratedConfig, ClusterSpec) {
         assert_eq!(host.runtime == Some(ContainerRuntime::Docker), node.docker);
     }
     (generated, spec)
+}
+
+#[test]
+fn an_endpoint_is_written_instead_of_a_vip() {
+    let api = ApiAddress::Endpoint("[fd00::5]:443".parse().unwrap());
+    let cluster = description(vec![node(1, Role::Server, "")]);
+    let generated = generate_config(&"h1".parse().unwrap(), &api, &cluster);
+    let spec = ClusterSpec::parse(&generated.text, |_| None).unwrap();
+    assert_eq!((spec.api, spec.port), (api, Some(cluster.port)));
 }
 
 /// Returns the flags that a server gets if the user adds it to the config.

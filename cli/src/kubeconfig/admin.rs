@@ -1,12 +1,11 @@
 //! An administrator's access: one cluster, one user and one context.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::ClusterName;
+use cluster::{ApiHost, ClusterName};
 use engine::{Error, Result};
 
 use super::edit::EditValue;
@@ -18,9 +17,9 @@ use super::yaml::{ConfigNode, NodeKind, UnreadableText};
 pub struct EntryName(String);
 
 impl EntryName {
-    /// The default: `smartup-` and the VIP, which two clusters on one network cannot share.
-    pub fn of_vip(vip: IpAddr) -> Self {
-        Self(format!("smartup-{vip}"))
+    /// Returns the default name: `smartup-` and the host of the API address.
+    pub fn of_host(host: &ApiHost) -> Self {
+        Self(format!("smartup-{host}"))
     }
 
     /// The name.

@@ -286,7 +286,7 @@ mod tests {
     }
 
     fn admin_of(which: &str) -> AdminAccess {
-        let name = EntryName::of_vip([10, 0, 0, 10].into());
+        let name = EntryName::of_host(&"10.0.0.10".parse().unwrap());
         AdminAccess::parse(&k3s_yaml(which), "https://10.0.0.10:9443".into(), name)
             .map_err(|e| e.chain())
             .unwrap()
@@ -583,7 +583,7 @@ mod tests {
             AdminAccess::parse(
                 text,
                 String::new(),
-                EntryName::of_vip([10, 0, 0, 10].into()),
+                EntryName::of_host(&"10.0.0.10".parse().unwrap()),
             )
             .err()
             .unwrap()

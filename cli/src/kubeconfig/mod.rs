@@ -1,4 +1,4 @@
-//! Kubeconfigs: the one that points at the VIP, and how it gets into a file that holds others.
+//! Creates the admin kubeconfig, and merges it into the kubeconfig of the user.
 
 mod admin;
 mod edit;

@@ -245,7 +245,7 @@ mod tests {
         AdminAccess::parse(
             &text,
             "https://10.0.0.10:9443".into(),
-            EntryName::of_vip([10, 0, 0, 10].into()),
+            EntryName::of_host(&"10.0.0.10".parse().unwrap()),
         )
         .map_err(|e| e.chain())
         .unwrap()

@@ -1,6 +1,6 @@
 //! Generates a cluster config from the commented example.
 
-use crate::{ClusterName, Role, SshHost, Vip};
+use crate::{ApiAddress, ClusterName, Role, SshHost};
 
 /// A commented config with every key.
 pub const EXAMPLE: &str = include_str!("example.yaml");
@@ -8,6 +8,7 @@ pub const EXAMPLE: &str = include_str!("example.yaml");
 /// The parts of [`EXAMPLE`] that [`example_for`] replaces.
 const NAME_LINE: &str = "\nname: cluster-10-0-0-10\n";
 const VIP_LINE: &str = "\nvip: 10.0.0.10\n";
+const ENDPOINT_LINE: &str = "\n# endpoint: lb.example.org:6443\n";
 const HOST_LINES: &str = "  - {host: node1, role: server}
   - {host: node2, role: server}
   - {host: node3, role: server}
@@ -18,13 +19,19 @@ const HOST_LINES: &str = "  - {host: node1, role: server}
 /// The smallest number of servers that tolerates a failure.
 const HA_SERVERS: usize = 3;
 
-/// Returns [`EXAMPLE`] with the given VIP and hosts. The first three hosts are servers. With fewer
-/// than three hosts, only the first host is a server. Without hosts, the placeholders remain.
-pub fn example_for(vip: Vip, hosts: &[SshHost]) -> String {
-    let name = ClusterName::for_vip(vip);
-    let text = EXAMPLE
-        .replace(NAME_LINE, &format!("\nname: {name}\n"))
-        .replace(VIP_LINE, &format!("\nvip: {}\n", scalar(&vip.to_string())));
+/// Returns [`EXAMPLE`] with the given API address and hosts. The first three hosts are servers.
+/// With fewer than three hosts, only the first host is a server. Without hosts, the placeholders
+/// remain.
+pub fn example_for(api: &ApiAddress, hosts: &[SshHost]) -> String {
+    let name = ClusterName::for_api(api);
+    let address = scalar(&api.to_string());
+    let text = EXAMPLE.replace(NAME_LINE, &format!("\nname: {name}\n"));
+    let text = match api {
+        ApiAddress::Vip(_) => text.replace(VIP_LINE, &format!("\nvip: {address}\n")),
+        ApiAddress::Endpoint(_) => text
+            .replace(VIP_LINE, &format!("\n# {}", VIP_LINE.trim_start()))
+            .replace(ENDPOINT_LINE, &format!("\nendpoint: {address}\n")),
+    };
     if hosts.is_empty() {
         return text;
     }
@@ -68,7 +75,8 @@ mod tests {
 
     fn generate(vip: &str, hosts: &[&str]) -> ClusterSpec {
         let hosts: Vec<SshHost> = hosts.iter().map(|host| host.parse().unwrap()).collect();
-        ClusterSpec::parse(&example_for(vip.parse().unwrap(), &hosts), |_| None).unwrap()
+        let api = ApiAddress::Vip(vip.parse().unwrap());
+        ClusterSpec::parse(&example_for(&api, &hosts), |_| None).unwrap()
     }
 
     #[test]
@@ -86,6 +94,20 @@ mod tests {
     }
 
     #[test]
+    fn an_endpoint_replaces_the_vip() {
+        for (endpoint, name) in [
+            ("lb.example.org:6443", "cluster-lb-example-org"),
+            ("[fd00::5]:6443", "cluster-fd00--5"),
+            ("10.1.0.5", "cluster-10-1-0-5"),
+        ] {
+            let api = ApiAddress::Endpoint(endpoint.parse().unwrap());
+            let cluster = ClusterSpec::parse(&example_for(&api, &[]), |_| None).unwrap();
+            assert_eq!(cluster.api, api);
+            assert_eq!(cluster.name.unwrap().as_str(), name);
+        }
+    }
+
+    #[test]
     fn the_name_is_derived_from_the_vip() {
         for (vip, name) in [
             ("10.1.0.10/24", "cluster-10-1-0-10"),
@@ -93,7 +115,7 @@ mod tests {
             ("fd00:1::", "cluster-fd00-1"),
         ] {
             let cluster = generate(vip, &[]);
-            assert_eq!(cluster.vip.to_string(), vip);
+            assert_eq!(cluster.api.to_string(), vip);
             assert_eq!(cluster.name.unwrap().as_str(), name);
         }
     }

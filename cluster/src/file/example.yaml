@@ -7,8 +7,11 @@ apiVersion: smartup/v1alpha1
 name: cluster-10-0-0-10
 
 # Virtual IP (VIP) of the Kubernetes API, with an optional prefix length.
-# Use an unused address in the subnet of all servers and agent nodes.
+# Use an unused address in the subnet of the servers. Set exactly one of `vip` and `endpoint`.
 vip: 10.0.0.10
+
+# Load balancer or DNS name in front of the servers, with an optional port. The servers can then be in different subnets.
+# endpoint: lb.example.org:6443
 
 # The k3s release that each host downloads. To upgrade, change the version and run `smartup apply`.
 # To upload a local binary instead, replace `version` with `path: ./k3s`.
@@ -28,13 +31,16 @@ k3s:
 #   maintenanceWindows:
 #     - {schedule: "0 2 * * 6", duration: 4h, timeZone: Europe/Berlin}
 
-# Port of the Kubernetes API.
+# DNS name of the VIP, for the API certificate and for `smartup kubeconfig`. Requires `vip`.
+# dnsName: k8s.example.org
+
+# Port on which the servers serve the Kubernetes API.
 # port: 9443
 
 # File that contains the k3s server token. By default, the first server generates the token.
 # tokenFile: token
 
-# VRRP elects the server that holds the VIP.
+# VRRP elects the server that holds the VIP. Requires `vip`.
 # vrrp:
 #   authPassFile: pass      # File with a password of up to 8 characters. Selects VRRP version 2.
 #   unicast: true           # For networks without multicast. Requires the IP address of every server.
@@ -53,10 +59,17 @@ k3s:
 
 # The following keys apply to all hosts. Each host can override them.
 
-# interface: eth0           # Interface for the VIP and the pod network. Defaults to the interface in the VIP's subnet.
+# interface: eth0           # Interface for the VIP and the pod network. Defaults to the interface that leads to the API address.
 # runtime: docker           # Container runtime. Defaults to containerd.
-# firewall: false           # Disables firewall management. By default, smartup installs and configures firewalld.
 # timeout: 10m              # Time to wait for a host to become ready.
+
+# The mode `auto` adds rules to firewalld or ufw if one of them is active, and installs no firewall.
+# The mode `firewalld` installs firewalld. The mode `none` leaves the host firewall unchanged.
+# firewall:
+#   mode: auto
+#   allow:                  # Additional ports. `from` is `nodes` (the default, which includes pods) or `anywhere`.
+#     - {port: 9100/tcp}
+#     - {port: 30000-30010/udp, from: anywhere}
 
 # For air-gapped hosts, smartup can upload image archives and the k3s registry config.
 # images: [./k3s-airgap-images-amd64.tar.zst]
@@ -80,7 +93,8 @@ k3s:
 
 # SSH settings. Unset values come from ~/.ssh/config.
 # ssh:
-#   user: ${USER}           # Any user other than root needs passwordless sudo.
+#   user: ${USER}           # Any user other than root needs sudo.
+#   sudoPasswordFile: sudo.txt   # Defaults to $SMARTUP_SUDO_PASSWORD, or to a prompt if sudo requires a password.
 #   port: 22
 #   identityFiles: [~/.ssh/id_ed25519]
 #   jump: admin@bastion.example.org
@@ -94,7 +108,7 @@ hosts:
   - {host: node3, role: server}
   - host: node4
     role: agent
-    # nodeIp: 10.0.0.14     # IP address of the node. Defaults to the host's address in the VIP's subnet.
+    # nodeIp: 10.0.0.14     # IP address of the node. Defaults to the address of the interface.
     # hostKey: SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU
     # interface: eth1
     # k3s: {config: {node-name: worker1, kubelet-arg+: [v=2]}}     # A key that ends in + appends to the inherited list.

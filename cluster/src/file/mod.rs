@@ -3,8 +3,10 @@
 //! Text and environment in, [`ClusterSpec`] or all [`FileProblems`] out. Files that it names are
 //! not read here.
 
+mod api;
 mod example;
 mod files;
+mod firewall;
 mod k3s_settings;
 mod node_ip;
 mod problem;
@@ -29,9 +31,10 @@ pub use schema::json_schema;
 pub use updates::UpdatesRules;
 
 use crate::{
-    AgeRecipient, ClusterName, ContainerRuntime, EnvValue, FileSpec, HostKeyFingerprint,
-    ImageArchive, InterfaceName, JumpHost, K3sConfig, K3sSource, ManifestSpec, NodeAttributes,
-    PreflightCheck, Role, SnapshotSchedule, SshHost, SshUser, TcpPort, Timeout, Vip,
+    AgeRecipient, ApiAddress, ClusterName, ContainerRuntime, DnsName, EnvValue, FileSpec,
+    FirewallSettings, HostKeyFingerprint, ImageArchive, InterfaceName, JumpHost, K3sConfig,
+    K3sSource, ManifestSpec, NodeAttributes, PreflightCheck, Role, SnapshotSchedule, SshHost,
+    SshUser, TcpPort, Timeout,
 };
 
 /// The only supported value of `apiVersion`.
@@ -45,8 +48,10 @@ pub const API_VERSION: &str = "smartup/v1alpha1";
 pub struct ClusterSpec {
     /// The name of the entries in a kubeconfig.
     pub name: Option<ClusterName>,
-    /// The floating address.
-    pub vip: Vip,
+    /// The VIP or the endpoint.
+    pub api: ApiAddress,
+    /// A DNS name of the VIP, for the API certificate and for kubeconfigs. `None` with an endpoint.
+    pub dns_name: Option<DnsName>,
     /// The API's port; [`TcpPort::API`] by default.
     pub port: Option<TcpPort>,
     /// File with the cluster's secret; without one, the first server makes it.
@@ -82,7 +87,8 @@ pub struct HostSpec {
     pub role: Role,
     /// True for a server that runs etcd alone.
     pub witness: bool,
-    /// The address of the node. For a dual-stack node, the address in the IP family of the VIP.
+    /// The address of the node. For a dual-stack node, the address in the IP family of the VIP, or
+    /// the first address if the cluster has an endpoint.
     pub node_ip: Option<IpAddr>,
     /// The only key that this host may show.
     pub host_key: Option<HostKeyFingerprint>,
@@ -92,8 +98,8 @@ pub struct HostSpec {
     pub interface: Option<InterfaceName>,
     /// Container runtime; None = as before, or containerd.
     pub runtime: Option<ContainerRuntime>,
-    /// True if smartup opens the firewall.
-    pub firewall: Option<bool>,
+    /// The firewall mode and the additional ports.
+    pub firewall: FirewallSettings,
     /// Source of the k3s binary.
     pub k3s: K3sSource,
     /// Archives of images for its containerd: those for all hosts, then the host's own.
@@ -126,6 +132,8 @@ pub struct SshSpec {
     pub identity_files: Option<Vec<PathBuf>>,
     /// The hosts on the way, the nearest first; empty = straight there.
     pub jump: Option<Vec<JumpHost>>,
+    /// A file that contains the user's sudo password.
+    pub sudo_password_file: Option<PathBuf>,
 }
 
 impl ClusterSpec {
@@ -156,7 +164,7 @@ impl ClusterSpec {
         self.hosts.iter().filter(|h| h.role == Role::Server)
     }
 
-    /// The servers that run the API, and may hold the VIP.
+    /// Returns the servers that run the API.
     pub fn api_servers(&self) -> impl Iterator<Item = &HostSpec> {
         self.hosts.iter().filter(|h| h.runs_api())
     }
@@ -172,7 +180,7 @@ impl ClusterSpec {
             ssh: self.ssh.clone(),
             interface: None,
             runtime: None,
-            firewall: None,
+            firewall: FirewallSettings::default(),
             k3s: K3sSource::Host,
             images: Vec::new(),
             registries: None,
@@ -210,7 +218,7 @@ impl ClusterSpec {
 }
 
 impl HostSpec {
-    /// True for a server that runs the API, and may hold the VIP; a witness does not.
+    /// Returns true for a server that is not a witness.
     pub fn runs_api(&self) -> bool {
         self.role == Role::Server && !self.witness
     }

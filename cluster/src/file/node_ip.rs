@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::{InvalidInput, K3sConfig, K3sValue, Vip};
+use crate::{ApiAddress, InvalidInput, K3sConfig, K3sValue};
 
 const KEY: &str = "node-ip";
 
@@ -28,15 +28,16 @@ pub(super) fn parse_addresses(what: &'static str, text: &str) -> Result<Vec<IpAd
     Ok(addresses)
 }
 
-/// Returns the address of the node in the IP family of the VIP. `listed` is the value of `nodeIp`.
-/// Two listed addresses become the setting `node-ip` in `config`.
+/// Returns the address of the node in the IP family of the VIP, or the first address if `api` is an
+/// endpoint. `listed` is the value of `nodeIp`. Two listed addresses become the setting `node-ip`
+/// in `config`.
 ///
 /// # Errors
 /// Fails if `node-ip` is invalid or contradicts `nodeIp`.
 pub(super) fn resolve(
     listed: &[IpAddr],
     config: &mut K3sConfig,
-    vip: Option<Vip>,
+    api: Option<&ApiAddress>,
 ) -> Result<Option<IpAddr>, InvalidInput> {
     let setting = config.values(KEY).join(",");
     let addresses = if setting.is_empty() {
@@ -57,10 +58,12 @@ pub(super) fn resolve(
     if setting.is_empty() && listed.len() > 1 {
         config.set(KEY, K3sValue::One(text.join(",")));
     }
-    let of_family = addresses
-        .into_iter()
-        .find(|address| vip.is_some_and(|vip| vip.addr().is_ipv4() == address.is_ipv4()));
-    Ok(of_family.or(listed.first().copied()))
+    let selected = addresses.into_iter().find(|address| match api {
+        Some(ApiAddress::Vip(vip)) => vip.addr().is_ipv4() == address.is_ipv4(),
+        Some(ApiAddress::Endpoint(_)) => true,
+        None => false,
+    });
+    Ok(selected.or(listed.first().copied()))
 }
 
 #[cfg(test)]
@@ -89,6 +92,18 @@ mod tests {
         }
         let single = resolved("10.0.0.10", "nodeIp: 10.0.0.11");
         assert_eq!(single.as_deref(), Some("10.0.0.11 []"));
+    }
+
+    #[test]
+    fn with_an_endpoint_the_node_address_is_the_first_address() {
+        for keys in [
+            "nodeIp: 'fd00::11,10.0.0.11'",
+            "k3s: {config: {node-ip: ['fd00::11', 10.0.0.11]}}",
+        ] {
+            let text = format!("endpoint: 10.0.0.5\nhosts: [{{host: a, role: server, {keys}}}]");
+            let cluster = ClusterSpec::parse(&text, |_| None).unwrap();
+            assert_eq!(cluster.hosts[0].node_ip.unwrap().to_string(), "fd00::11");
+        }
     }
 
     #[test]

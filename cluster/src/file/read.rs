@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 
+use super::api::ApiKeys;
 use super::files::read_manifests;
+use super::firewall::FirewallKeys;
 use super::k3s_settings::{CONFIG_EXAMPLE, Level, Roles, Scope};
 use super::node_ip;
 use super::problem::{FileProblems, TextSpan};
@@ -13,9 +15,9 @@ use super::tree::{self, YamlNode};
 use super::updates::{self, UpdatesRules, read_updates};
 use super::{API_VERSION, ClusterSpec, HostSpec, SshSpec};
 use crate::{
-    AgeRecipient, ContainerRuntime, HostKeyFingerprint, ImageArchive, InterfaceName, JumpHost,
-    K3sMirror, K3sSource, LabelKey, NodeAttributes, PreflightCheck, RequestedRole,
-    SnapshotSchedule, SnapshotStore, SshHost, StoreUrl, TcpPort, Timeout, Vip,
+    AgeRecipient, ApiAddress, ContainerRuntime, HostKeyFingerprint, ImageArchive, InterfaceName,
+    JumpHost, K3sMirror, K3sSource, LabelKey, NodeAttributes, PreflightCheck, RequestedRole,
+    SnapshotSchedule, SnapshotStore, SshHost, StoreUrl, Timeout, Vip,
 };
 
 const EXAMPLE_HINT: &str = "run `smartup config example` to print an example config";
@@ -62,12 +64,7 @@ fn read_root(
     let mut table = YamlTable::new(reader, root, "the config", "`vip: 10.0.0.10`")?;
     table.take_parsed(reader, "apiVersion", check_api_version);
     let name = table.take_value(reader, "name").map(|name| name.value);
-    let vip: Option<Located<Vip>> = table.take_required(
-        reader,
-        "vip",
-        "set `vip` to an unused IP address in the subnet of the hosts",
-    );
-    let port: Option<Located<TcpPort>> = table.take_value(reader, "port");
+    let api = ApiKeys::read(reader, &mut table);
     let token_file = table.take_path(reader, "tokenFile");
     let (auth_pass_file, unicast) = read_vrrp(reader, &mut table);
     let secrets_encryption = table.take_flag(reader, "secretsEncryption");
@@ -78,7 +75,7 @@ fn read_root(
         .map(|(table, rules)| read_updates(reader, table, rules));
     let manifests = read_manifests(reader, &mut table);
     let shared = SharedSettings {
-        vip: vip.as_ref().map(|vip| vip.value),
+        api: api.address,
         all: HostSettings::read(reader, &mut table, Scope::Shared),
         roles: Roles::read(reader, &mut table),
     };
@@ -88,25 +85,28 @@ fn read_root(
     let hosts = nodes.map_or_else(Vec::new, |nodes| read_hosts(reader, nodes, &shared));
     no_host_twice(reader, &hosts);
 
-    let vip = vip?;
-    vip_is_free(reader, vip.value, &hosts);
-    let unicast = match unicast {
-        Some(Located { value: true, at }) => vrrp_peers(reader, at, vip.value, &hosts),
-        _ => Vec::new(),
-    };
-    if let Some(file) = &auth_pass_file
-        && vip.value.addr().is_ipv6()
-    {
-        reader.wrong_with_hint(
-            file.at,
-            "vrrp.authPassFile requires VRRP version 2, which does not support an IPv6 VIP",
-            "remove `authPassFile` to use VRRP version 3",
-        );
+    let address = shared.api?;
+    let mut peers = Vec::new();
+    if let Some(vip) = address.vip() {
+        vip_is_free(reader, vip, &hosts);
+        if let Some(Located { value: true, at }) = unicast {
+            peers = vrrp_peers(reader, at, vip, &hosts);
+        }
+        if let Some(file) = &auth_pass_file
+            && vip.addr().is_ipv6()
+        {
+            reader.wrong_with_hint(
+                file.at,
+                "vrrp.authPassFile requires VRRP version 2, which does not support an IPv6 VIP",
+                "remove `authPassFile` to use VRRP version 3",
+            );
+        }
     }
     Some(ClusterSpec {
         name,
-        vip: vip.value,
-        port: port.map(|p| p.value),
+        api: address,
+        dns_name: api.dns_name,
+        port: api.port,
         token_file: token_file.map(|f| f.value),
         auth_pass_file: auth_pass_file.map(|f| f.value),
         secrets_encryption: secrets_encryption.map(|f| f.value),
@@ -114,7 +114,7 @@ fn read_root(
         snapshot_schedule,
         updates,
         manifests,
-        unicast,
+        unicast: peers,
         ssh: shared.all.ssh,
         hosts: hosts.into_iter().map(|h| h.spec).collect(),
     })
@@ -237,8 +237,8 @@ fn read_target(reader: &mut ValueReader<'_>, node: YamlNode) -> Option<SnapshotS
 
 /// The settings outside of `hosts` on which a host entry depends.
 struct SharedSettings {
-    /// `None` if the VIP is missing or invalid.
-    vip: Option<Vip>,
+    /// `None` if the API address is missing or invalid.
+    api: Option<ApiAddress>,
     all: HostSettings,
     roles: Roles,
 }
@@ -248,7 +248,7 @@ struct SharedSettings {
 struct HostSettings {
     interface: Option<InterfaceName>,
     runtime: Option<ContainerRuntime>,
-    firewall: Option<bool>,
+    firewall: FirewallKeys,
     k3s: Option<K3sSource>,
     images: Vec<ImageArchive>,
     registries: Option<PathBuf>,
@@ -265,7 +265,7 @@ impl HostSettings {
         Self {
             interface: table.take_value(reader, "interface").map(|v| v.value),
             runtime: table.take_value(reader, "runtime").map(|v| v.value),
-            firewall: table.take_flag(reader, "firewall").map(|v| v.value),
+            firewall: FirewallKeys::read(reader, table),
             k3s,
             images: table
                 .take_list(reader, "images", str::parse)
@@ -358,6 +358,7 @@ fn read_ssh(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> SshSpec {
         jump: table
             .take_parsed(reader, "jump", parse_jumps)
             .map(|v| v.value),
+        sudo_password_file: table.take_path(reader, "sudoPasswordFile").map(|v| v.value),
     };
     table.report_unknown_keys(reader);
     ssh
@@ -444,7 +445,8 @@ fn read_host(
     let k3s_role = role.value.k3s_role();
     let mut merged = shared.roles.merge(&common.level, k3s_role, &own.level);
     let (listed, node_ip_at) = listed.map_or((Vec::new(), host.at), |l| (l.value, l.at));
-    let node_ip = node_ip::resolve(&listed, &mut merged.config, shared.vip).unwrap_or_else(|e| {
+    let api = shared.api.as_ref();
+    let node_ip = node_ip::resolve(&listed, &mut merged.config, api).unwrap_or_else(|e| {
         reader.report_problem(node_ip_at, e.to_string());
         None
     });
@@ -469,10 +471,14 @@ fn read_host(
                 .identity_files
                 .or_else(|| common.ssh.identity_files.clone()),
             jump: own.ssh.jump.or_else(|| common.ssh.jump.clone()),
+            sudo_password_file: own
+                .ssh
+                .sudo_password_file
+                .or_else(|| common.ssh.sudo_password_file.clone()),
         },
         interface: own.interface.or_else(|| common.interface.clone()),
         runtime,
-        firewall: own.firewall.or(common.firewall),
+        firewall: common.firewall.merge(&own.firewall),
         k3s: own.k3s.or_else(|| common.k3s.clone()).unwrap_or_default(),
         images: [for_containerd.images.clone(), own.images].concat(),
         registries: own.registries.or_else(|| for_containerd.registries.clone()),

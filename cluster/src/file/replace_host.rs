@@ -46,7 +46,9 @@ impl ClusterSpec {
         let after = rest.strip_prefix(&written).unwrap_or(rest);
         let text = format!("{before}{new}{after}");
         let found = Self::parse(&text, &env)?;
-        if (&found.hosts, found.vip) != (&wanted.hosts, wanted.vip) {
+        if (&found.hosts, &found.api, &found.dns_name)
+            != (&wanted.hosts, &wanted.api, &wanted.dns_name)
+        {
             return Err(elsewhere(
                 "smartup cannot write the new host to the cluster config: another key reuses this \
                  value through a YAML alias",

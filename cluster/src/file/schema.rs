@@ -33,32 +33,48 @@ pub fn json_schema(updates: &UpdatesRules) -> Value {
     schema
 }
 
-/// Cluster config for smartup: a highly available k3s cluster behind a virtual IP.
+/// Cluster config for smartup: a highly available k3s cluster.
 #[derive(JsonSchema)]
 #[schemars(title = "cluster.yaml", rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(extend(
+    "anyOf" = [{"required": ["vip"]}, {"required": ["endpoint"]}],
+    "not" = {"required": ["vip", "endpoint"]},
+    "dependentRequired" = {"dnsName": ["vip"], "vrrp": ["vip"]}
+))]
 struct FileShape {
     /// Version of the config format.
     #[schemars(default, schema_with = "api_version_schema")]
     api_version: (),
     /// Name of the cluster, as a DNS label. `smartup kubeconfig` uses this name for the context,
-    /// cluster and user. Defaults to smartup-VIP.
+    /// cluster and user. Defaults to smartup-HOST, where HOST is the VIP or the host of the
+    /// endpoint.
     #[schemars(default, schema_with = "text_schema")]
     name: (),
     /// Virtual IP (VIP) of the Kubernetes API, with an optional prefix length. Use an unused
-    /// address in the subnet of all servers and agent nodes.
-    #[schemars(schema_with = "text_schema")]
+    /// address in the subnet of the servers. Exactly one of `vip` and `endpoint` is required.
+    #[schemars(default, schema_with = "text_schema")]
     vip: (),
+    /// Load balancer or DNS name in front of the servers, in the form `HOST[:PORT]` or
+    /// `[IPv6]:PORT`. The port defaults to `port`. With an endpoint, smartup installs no keepalived,
+    /// and the servers can be in different subnets. Exactly one of `vip` and `endpoint` is required.
+    #[schemars(default, schema_with = "text_schema")]
+    endpoint: (),
+    /// DNS name of the VIP. smartup adds the name to the API certificate, and `smartup kubeconfig`
+    /// uses the name. Requires `vip`.
+    #[schemars(default, schema_with = "text_schema")]
+    dns_name: (),
     /// Hosts of the cluster. At least one host must be a server.
     #[schemars(length(min = 1))]
     hosts: Vec<HostShape>,
-    /// Port of the Kubernetes API. Defaults to 9443.
+    /// Port on which the servers serve the Kubernetes API. Defaults to 9443. With `endpoint`, port
+    /// 9440 is reserved for health checks.
     #[schemars(default, schema_with = "positive_schema")]
     port: (),
     /// Path to a file that contains the k3s server token, relative to the config. By default, the
     /// first server generates the token.
     #[schemars(default, schema_with = "text_schema")]
     token_file: (),
-    /// Settings for VRRP, which elects the server that holds the VIP.
+    /// Settings for VRRP, which elects the server that holds the VIP. Requires `vip`.
     #[schemars(default)]
     vrrp: VrrpShape,
     /// Encrypts Secrets at rest in etcd and in etcd snapshots. Enabled by default in new clusters.
@@ -197,7 +213,7 @@ struct HostShape {
     #[schemars(schema_with = "role_schema")]
     role: (),
     /// IP address of the node. For a dual-stack node, one address per IP family, separated by a
-    /// comma. Defaults to the host's address in the VIP's subnet.
+    /// comma. Defaults to the address of the network interface.
     #[schemars(default, schema_with = "text_schema")]
     node_ip: (),
     /// SHA256 fingerprint of the SSH host key. If set, smartup rejects any other host key.
@@ -211,16 +227,16 @@ struct HostShape {
 #[schemars(rename_all = "camelCase")]
 struct SettingsShape {
     /// Network interface for the VIP and the pod network. Defaults to the interface in the VIP's
-    /// subnet.
+    /// subnet. Without such an interface, defaults to the interface of the route to the API address,
+    /// or of the default route.
     #[schemars(default, schema_with = "text_schema")]
     interface: (),
     /// Container runtime. Defaults to containerd.
     #[schemars(default, schema_with = "runtime_schema")]
     runtime: (),
-    /// If true, smartup installs firewalld if necessary and opens the ports for the host's role.
-    /// Defaults to true, except on adopted hosts.
-    #[schemars(default, schema_with = "flag_schema")]
-    firewall: (),
+    /// Host firewall: a mode, or an object with the keys `mode` and `allow`. Defaults to `auto`.
+    #[schemars(default)]
+    firewall: FirewallShape,
     /// Settings and source of k3s. The source is a release to download, or a local binary to
     /// upload. If the version is newer than the running version, `smartup apply` upgrades the
     /// cluster. Defaults to the binary that is installed on the host.
@@ -293,10 +309,41 @@ struct K3sShape {
 
 #[derive(Default, JsonSchema)]
 #[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(transform = accept_firewall_mode)]
+struct FirewallShape {
+    /// `auto` adds rules to firewalld or ufw if one of them is active, and installs no firewall.
+    /// `firewalld` installs and starts firewalld. `none` leaves the host firewall unchanged. In
+    /// every mode, only nodes and pods can reach etcd and the kubelet. Defaults to `auto`.
+    #[schemars(default, schema_with = "firewall_mode_schema")]
+    mode: (),
+    /// Additional ports to open. Entries of a host are added to the top-level list.
+    #[schemars(default)]
+    allow: Vec<AllowedPortShape>,
+}
+
+/// A port to open.
+#[derive(JsonSchema)]
+#[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
+struct AllowedPortShape {
+    /// Port or port range with its protocol, for example 9100/tcp or 30000-30010/udp.
+    #[schemars(schema_with = "text_schema")]
+    port: (),
+    /// Clients that can connect. `nodes` restricts the port to the nodes and pods of the cluster,
+    /// even without a host firewall. Defaults to `nodes`.
+    #[schemars(default, schema_with = "source_schema")]
+    from: (),
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(inline, rename_all = "camelCase", deny_unknown_fields)]
 struct SshShape {
-    /// SSH user. Any user other than root needs passwordless sudo.
+    /// SSH user. Any user other than root needs sudo.
     #[schemars(default, schema_with = "text_schema")]
     user: (),
+    /// Path to a file that contains the user's sudo password, relative to the config. By default,
+    /// smartup reads `$SMARTUP_SUDO_PASSWORD`, or prompts if sudo requires a password.
+    #[schemars(default, schema_with = "text_schema")]
+    sudo_password_file: (),
     /// SSH port.
     #[schemars(default, schema_with = "positive_schema")]
     port: (),
@@ -366,6 +413,33 @@ fn flag_schema(_: &mut SchemaGenerator) -> Schema {
 fn role_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "anyOf": [
         { "enum": ["server", "agent", "witness"] },
+        { "type": "string", "pattern": VARIABLE }
+    ] })
+}
+
+const FIREWALL_MODES: [&str; 3] = ["auto", "firewalld", "none"];
+
+fn firewall_mode_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "anyOf": [
+        { "enum": FIREWALL_MODES },
+        { "type": "string", "pattern": VARIABLE }
+    ] })
+}
+
+/// Makes the schema of an object also accept a firewall mode.
+fn accept_firewall_mode(schema: &mut Schema) {
+    let forms = json!([
+        { "enum": FIREWALL_MODES },
+        { "type": "string", "pattern": VARIABLE },
+        { "type": "object" }
+    ]);
+    schema.remove("type");
+    schema.insert("anyOf".to_owned(), forms);
+}
+
+fn source_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "anyOf": [
+        { "enum": ["nodes", "anywhere"] },
         { "type": "string", "pattern": VARIABLE }
     ] })
 }

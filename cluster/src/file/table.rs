@@ -48,8 +48,8 @@ impl ValueReader<'_> {
     /// Reports that the mapping `parent` has a key that is not one of `known`.
     pub fn report_unknown_key(&mut self, key: &YamlKey, parent: &str, known: &[&str]) {
         let hint = if names_a_secret(&key.name) {
-            "store secrets in separate files, and refer to them with `tokenFile` or \
-             `vrrp.authPassFile`"
+            "store secrets in separate files, and refer to them with `tokenFile`, \
+             `vrrp.authPassFile` or `ssh.sudoPasswordFile`"
                 .to_owned()
         } else if let Some(near) = nearest_word(&key.name, known.iter().copied()) {
             format!("did you mean '{near}'?")
@@ -194,6 +194,18 @@ impl YamlTable {
         self.entries.is_empty()
     }
 
+    /// Returns the position of a key that has not been taken yet.
+    pub fn key_span(&self, key: &str) -> Option<TextSpan> {
+        let entry = self.entries.iter().find(|(k, _)| k.name == key);
+        entry.map(|(k, _)| k.at)
+    }
+
+    /// Returns true if the value of `key` is a mapping.
+    pub fn has_table(&self, key: &str) -> bool {
+        let mut entries = self.entries.iter();
+        entries.any(|(k, node)| k.name == key && matches!(node.value, YamlValue::Table(_)))
+    }
+
     /// Returns the remaining entries.
     pub fn into_entries(self) -> Vec<(YamlKey, YamlNode)> {
         self.entries
@@ -234,7 +246,7 @@ impl YamlTable {
 
     /// Reports a problem if the key is missing.
     pub fn must_have(&self, reader: &mut ValueReader<'_>, key: &str, hint: &str) {
-        if !self.entries.iter().any(|(k, _)| k.name == key) {
+        if self.key_span(key).is_none() {
             let message = format!("missing required key '{key}' in {}", self.what);
             reader.wrong_with_hint(self.at, message, hint);
         }

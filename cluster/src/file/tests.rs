@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{K3sArg, SnapshotStore, StoreUrl};
+use crate::{AllowedFrom, AllowedPort, FirewallMode, K3sArg, SnapshotStore, StoreUrl};
 
 fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
     let env = |name: &str| match name {
@@ -49,12 +49,13 @@ fn wrong(text: &str) -> String {
     parse(text).unwrap_err().to_text("f")
 }
 
-/// Every key there is.
+/// Every key except `endpoint`, which excludes `vip`.
 const ALL: &str = r#"
 apiVersion: smartup/v1alpha1
 name: office
 updates: {anyTime: true}
 vip: 10.0.0.10/24
+dnsName: k8s.example.org
 port: 6443
 tokenFile: secrets/token
 vrrp: {authPassFile: pass, unicast: true}
@@ -68,7 +69,7 @@ snapshots:
   - {url: "ssh://backup@nas/srv", keyFile: backup, hostKey: "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU"}
 interface: eth0
 runtime: containerd
-firewall: false
+firewall: {mode: none, allow: [{port: 9100/tcp, from: anywhere}]}
 k3s: {version: v1.31.2+k3s1, mirror: "https://mirror.example.org/k3s/"}
 images: [k3s-airgap-images-amd64.tar.zst]
 registries: registries.yaml
@@ -83,7 +84,7 @@ labels: {disk: hdd, site: 7}
 taints: ["dedicated=db:NoSchedule"]
 ignore: [clock]
 timeout: 5m
-ssh: {user: admin, port: 2222, identityFiles: [~/.ssh/a, b], jump: "me@bastion:22, 10.0.0.1"}
+ssh: {user: admin, port: 2222, identityFiles: [~/.ssh/a, b], jump: "me@bastion:22, 10.0.0.1", sudoPasswordFile: sudo}
 hosts:
   - host: node1
     role: server
@@ -91,7 +92,7 @@ hosts:
     hostKey: SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU
     interface: eth1
     runtime: containerd
-    firewall: true
+    firewall: firewalld
     k3s: {path: ./k3s}
     images: [~/more.tar]
     registries: ~/registries.yaml
@@ -102,7 +103,7 @@ hosts:
     taints: ["dedicated:NoSchedule"]
     ignore: [memory]
     timeout: 1h
-    ssh: {user: root, port: 22, identityFiles: [], jump: none}
+    ssh: {user: root, port: 22, identityFiles: [], jump: none, sudoPasswordFile: own}
   - {host: 10.0.0.12, role: agent}
   - {host: 10.0.0.13, role: agent, runtime: docker}
 "#;
@@ -111,7 +112,7 @@ hosts:
 fn a_host_may_say_otherwise() {
     let cluster = parse(ALL).unwrap();
     assert_eq!(
-        (cluster.vip.to_string(), cluster.port.map(TcpPort::get)),
+        (cluster.api.to_string(), cluster.port.map(TcpPort::get)),
         ("10.0.0.10/24".into(), Some(6443))
     );
     assert_eq!(
@@ -145,7 +146,10 @@ fn a_host_may_say_otherwise() {
         (own.registries.clone(), docker.registries.clone()),
         (Some("~/registries.yaml".into()), None)
     );
-    assert_eq!((own.firewall, common.firewall), (Some(true), Some(false)));
+    assert_eq!(
+        (own.firewall.mode, common.firewall.mode),
+        (FirewallMode::Firewalld, FirewallMode::None)
+    );
     assert_eq!(
         (own.timeout.get(), common.timeout.get()),
         (Duration::from_secs(3600), Duration::from_secs(300))
@@ -165,9 +169,11 @@ fn a_host_may_say_otherwise() {
             user: Some("root".parse().unwrap()),
             port: Some("22".parse().unwrap()),
             identity_files: Some(vec![]),
-            jump: Some(vec![])
+            jump: Some(vec![]),
+            sudo_password_file: Some("own".into())
         }
     );
+    assert_eq!(common.ssh.sudo_password_file, Some("sudo".into()));
     assert_eq!(
         common.ssh.jump,
         Some(vec![
@@ -265,6 +271,12 @@ fn the_example_is_valid_and_so_is_what_is_commented_out() {
         }
         // unicast needs what the example's short hosts do not say
         let text = text.replace("unicast: true ", "unicast: false");
+        // An endpoint excludes the VIP.
+        let text = if text.contains("\nendpoint:") {
+            text.replace("\nvip:", "\n# vip:")
+        } else {
+            text
+        };
         if let Err(e) = parse(&text) {
             panic!("{e}");
         }
@@ -283,6 +295,8 @@ fn the_example_is_valid_and_so_is_what_is_commented_out() {
     assert_eq!(
         of_all,
         [
+            "dnsName",
+            "endpoint",
             "env",
             "files",
             "firewall",
@@ -332,7 +346,7 @@ fn variables_stand_in_values_only() {
     f:3:1: unknown key '${USER}' in the config
        3 | ${USER}: x
          | ^^^^^^^
-           hint: valid keys: apiVersion, name, vip, port, tokenFile, vrrp, secretsEncryption, snapshots, updates, manifests, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh, roles, hosts
+           hint: valid keys: apiVersion, name, vip, endpoint, dnsName, port, tokenFile, vrrp, secretsEncryption, snapshots, updates, manifests, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh, roles, hosts
     f:4:12: invalid variable reference '${A:-b}': expected ${NAME}
        4 | tokenFile: ${A:-b}
          |            ^^^^^^^
@@ -503,7 +517,7 @@ fn wrong_values_all_at_once() {
     f:2:7: invalid port '99999': must be a number between 1 and 65535
        2 | port: 99999
          |       ^^^^^
-    f:3:11: invalid value 'yes': must be true or false
+    f:3:11: invalid firewall mode 'yes': must be auto, firewalld or none
        3 | firewall: yes
          |           ^^^
     f:4:10: invalid runtime 'podman': must be containerd or docker
@@ -528,10 +542,10 @@ fn wrong_values_all_at_once() {
     assert_snapshot!(
         wrong("hosts:\n- node1\n- {host: root@a, role: server, hostKey: abc}\n- {role: agent, nodeIp: 127.0.0.1, ssh: {port: 0, jump: 'a,,b'}}\n- {host: a:22, ignore: [[a], prots]}"),
         @"
-    f:1:1: missing required key 'vip' in the config
+    f:1:1: missing required key 'vip' or 'endpoint' in the config
        1 | hosts:
          | ^
-           hint: set `vip` to an unused IP address in the subnet of the hosts
+           hint: set `vip` to an unused IP address in the subnet of the servers, or set `endpoint` to the address of a load balancer
     f:2:3: the host entry must be a mapping
        2 | - node1
          |   ^^^^^
@@ -754,18 +768,18 @@ fn secrets_are_refused_and_not_printed() {
     f:2:1: unknown key 'token' in the config
        2 | token: …
          | ^^^^^
-           hint: store secrets in separate files, and refer to them with `tokenFile` or `vrrp.authPassFile`
+           hint: store secrets in separate files, and refer to them with `tokenFile`, `vrrp.authPassFile` or `ssh.sudoPasswordFile`
     f:3:39: unknown key 'password' in ssh
        3 | hosts: [{host: a, role: server, ssh: {password: …
          |                                       ^^^^^^^^
-           hint: store secrets in separate files, and refer to them with `tokenFile` or `vrrp.authPassFile`
+           hint: store secrets in separate files, and refer to them with `tokenFile`, `vrrp.authPassFile` or `ssh.sudoPasswordFile`
     f:3:68: invalid k3s setting 'token': smartup manages the tokens; to choose the server token, use a token file (`tokenFile` in cluster.yaml, or --token-file with `smartup init`)
        3 | hosts: [{host: a, role: server, ssh: {password: …
          |                                                  ^
     f:4:8: unknown key 'authPass' in vrrp
        4 | vrrp: {authPass: …
          |        ^^^^^^^^
-           hint: store secrets in separate files, and refer to them with `tokenFile` or `vrrp.authPassFile`
+           hint: store secrets in separate files, and refer to them with `tokenFile`, `vrrp.authPassFile` or `ssh.sudoPasswordFile`
     ");
     assert!(!wrong("token: \"s3cret").contains("s3cret"));
 }
@@ -773,7 +787,8 @@ fn secrets_are_refused_and_not_printed() {
 #[test]
 fn the_schema_and_the_reader_know_the_same_keys() {
     let schema = json_schema(&rules());
-    let all: Value = serde_saphyr::from_str(ALL).unwrap();
+    let mut all: Value = serde_saphyr::from_str(ALL).unwrap();
+    all["endpoint"] = json!("lb");
     let known = |text: &str| {
         let hint = parse(text)
             .unwrap_err()
@@ -816,6 +831,16 @@ fn the_schema_and_the_reader_know_the_same_keys() {
             &all["files"][0],
             "files: [{zzzzzz: 1}]",
         ),
+        (
+            "/properties/firewall",
+            &all["firewall"],
+            "firewall: {zzzzzz: 1}",
+        ),
+        (
+            "/properties/firewall/properties/allow/items",
+            &all["firewall"]["allow"][0],
+            "firewall: {allow: [{zzzzzz: 1}]}",
+        ),
         ("/properties/ssh", &all["ssh"], "ssh: {zzzzzz: 1}"),
         (
             "/properties/hosts/items",
@@ -846,6 +871,7 @@ fn the_schema_takes_what_the_reader_takes() {
         EXAMPLE,
         ALL,
         "{vip: 10.0.0.10, k3s: {config: {debug: true}}, hosts: [{host: a, role: server}]}",
+        "{endpoint: 'lb:6443', firewall: none, hosts: [{host: a, role: server}]}",
         "vip: '${VIP}'\nport: ${PORT}\nfirewall: ${F}\nhosts: [{host: a, role: '${ROLE}'}]",
     ] {
         assert_eq!(fits(good), Ok(()));
@@ -853,6 +879,11 @@ fn the_schema_takes_what_the_reader_takes() {
     for bad in [
         "hosts: [{host: a, role: server}]",
         "{vip: 10.0.0.10, hosts: []}",
+        "{vip: 10.0.0.10, endpoint: lb, hosts: [{host: a, role: server}]}",
+        "{endpoint: lb, dnsName: k8s, hosts: [{host: a, role: server}]}",
+        "{endpoint: lb, vrrp: {}, hosts: [{host: a, role: server}]}",
+        "{vip: 10.0.0.10, firewall: false, hosts: [{host: a, role: server}]}",
+        "{vip: 10.0.0.10, firewall: {allow: [{from: nodes}]}, hosts: [{host: a, role: server}]}",
         "{apiVersion: smartup/v1, vip: 10.0.0.10, hosts: [{host: a, role: server}]}",
         "{vip: 10.0.0.10, updates: {anyTime: true, x: 1}, hosts: [{host: a, role: server}]}",
         "{vip: 10.0.0.10, hosts: [{host: a}]}",
@@ -952,7 +983,8 @@ fn render(cluster: &ClusterSpec) -> String {
     };
     let all = json!({
         "name": cluster.name.as_ref().map(ClusterName::as_str),
-        "vip": cluster.vip,
+        "vip": cluster.api.vip(),
+        "dnsName": cluster.dns_name,
         "port": cluster.port,
         "tokenFile": cluster.token_file,
         "vrrp": { "authPassFile": cluster.auth_pass_file, "unicast": !cluster.unicast.is_empty() },
@@ -980,7 +1012,7 @@ fn render_host(h: &HostSpec) -> Value {
     json!({
         "host": h.host, "role": h.role, "nodeIp": h.node_ip, "hostKey": h.host_key, "interface": h.interface, "runtime": h.runtime,
         "firewall": h.firewall, "k3s": k3s, "k3sArgs": h.k3s_config.to_flags(), "ignore": h.ignore, "timeout": h.timeout.to_string(),
-        "ssh": { "user": h.ssh.user, "port": h.ssh.port, "identityFiles": h.ssh.identity_files, "jump": jump },
+        "ssh": { "user": h.ssh.user, "port": h.ssh.port, "identityFiles": h.ssh.identity_files, "jump": jump, "sudoPasswordFile": h.ssh.sudo_password_file },
     })
 }
 
@@ -1025,8 +1057,27 @@ prop_compose! {
         port in prop::option::of(parsed((1u16..).prop_map(|p| p.to_string()))),
         identity_files in prop::option::of(prop::collection::vec(file_name(), 0..3)),
         jump in prop::option::of(prop::collection::vec(parsed(prop_oneof!["[a-z]{1,5}@[a-z]{1,5}:[1-9][0-9]{0,3}", "b[a-z]{1,5}", Just("[fd00::1]:22".into())]), 0..3)),
+        sudo_password_file in prop::option::of(file_name()),
     ) -> SshSpec {
-        SshSpec { user, port, identity_files, jump }
+        SshSpec { user, port, identity_files, jump, sudo_password_file }
+    }
+}
+
+prop_compose! {
+    fn allowed_port()(
+        port in parsed("[1-9][0-9]{0,2}(-[1-9][0-9]{3})?/(tcp|udp)"),
+        from in prop_oneof![Just(AllowedFrom::Nodes), Just(AllowedFrom::Anywhere)],
+    ) -> AllowedPort {
+        AllowedPort { port, from }
+    }
+}
+
+prop_compose! {
+    fn firewall_settings()(
+        mode in parsed("auto|firewalld|none"),
+        allow in prop::collection::vec(allowed_port(), 0..3),
+    ) -> FirewallSettings {
+        FirewallSettings { mode, allow }
     }
 }
 
@@ -1038,7 +1089,7 @@ prop_compose! {
         pinned in any::<bool>(),
         ssh in ssh(),
         interface in prop::option::of(parsed("[a-z]{1,5}[0-9]?")),
-        (runtime, firewall) in (prop::option::of(prop_oneof![Just(ContainerRuntime::Docker), Just(ContainerRuntime::Containerd)]), any::<Option<bool>>()),
+        (runtime, firewall) in (prop::option::of(prop_oneof![Just(ContainerRuntime::Docker), Just(ContainerRuntime::Containerd)]), firewall_settings()),
         k3s in prop_oneof![
             Just(K3sSource::Host),
             file_name().prop_map(K3sSource::File),
@@ -1082,6 +1133,7 @@ prop_compose! {
     fn a_cluster()(
         name in prop::option::of(parsed("[a-z][a-z0-9-]{0,9}[0-9]")),
         vip in parsed(prop_oneof!["10\\.0\\.0\\.[1-9]/24", Just("10.0.0.10".into())]),
+        dns_name in prop::option::of(parsed("[a-z]{1,5}\\.org")),
         port in prop::option::of(parsed((1u16..).prop_map(|p| p.to_string()))),
         token_file in prop::option::of(file_name()),
         auth_pass_file in prop::option::of(file_name()),
@@ -1101,7 +1153,7 @@ prop_compose! {
         let snapshot_schedule = (!targets.is_empty() && !snapshot_recipients.is_empty()).then(|| SnapshotSchedule {
             every: format!("{hours}h").parse().unwrap(), keep, recipients: snapshot_recipients.clone(), targets,
         });
-        ClusterSpec { name, updates: None, manifests: vec![], vip, port, token_file, auth_pass_file, secrets_encryption, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
+        ClusterSpec { name, updates: None, manifests: vec![], api: ApiAddress::Vip(vip), dns_name, port, token_file, auth_pass_file, secrets_encryption, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
     }
 }
 

@@ -1,28 +1,27 @@
 //! From a target to a connection on which we are logged in.
 
-use crate::ssh::session::open_session;
 use std::env;
 use std::fmt;
 use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::{Context as _, Error, Result};
 use russh::{ChannelMsg, Disconnect};
+use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
 
-use super::config::{self, ConfigRequest, ConfigSource, SshSettings};
+use super::config::ConfigRequest;
 use super::host_key::warn_once;
-use super::jump;
-use super::local_command::{self};
 use super::process::RemoteProcess;
 use super::route::{RouteContext, RouteHop, find_route};
-use super::session::{OpenJump, SshSession, forwarding_error};
-use super::tokens::{LocalUser, expand_home};
+use super::session::{OpenJump, SshSession, forwarding_error, open_session};
+use super::sudo::RootAccess;
+use super::sudo_password::SudoPasswords;
 use super::tunnel::ForwardedStream;
 use super::tunnel_stream::TunnelStream;
-use super::{SshOptions, SshTarget, pattern};
+use super::{SshOptions, SshTarget, jump, openssh};
 
 /// Time that a host may take to hear that we leave.
 const FAREWELL: Duration = Duration::from_secs(1);
@@ -34,6 +33,10 @@ pub struct SshConnection {
     session: SshSession,
     #[expect(dead_code, reason = "kept alive")]
     through: Option<Arc<OpenJump>>,
+    sudo_password_file: Option<PathBuf>,
+    sudo_passwords: SudoPasswords,
+    /// Resolved when the first command runs as root.
+    root_access: OnceCell<RootAccess>,
 }
 
 /// Connects to `target`, through its jump hosts, and logs in.
@@ -54,6 +57,9 @@ pub async fn connect(target: &SshTarget, options: &SshOptions) -> Result<SshConn
         user: last.user.clone(),
         session,
         through,
+        sudo_password_file: target.sudo_password_file.clone(),
+        sudo_passwords: options.sudo_passwords.clone(),
+        root_access: OnceCell::new(),
     })
 }
 
@@ -112,6 +118,24 @@ impl SshConnection {
         }
     }
 
+    /// Starts a script in `sh` as root. `quoted_script` must be quoted as one shell word.
+    ///
+    /// For a user other than root, the first call tests sudo, and obtains a password if sudo
+    /// requires one. The sources, in order, are [`SshTarget::sudo_password_file`],
+    /// `$SMARTUP_SUDO_PASSWORD` and [`SshOptions::sudo_passwords`].
+    ///
+    /// # Errors
+    /// Failed if sudo does not grant root access, or if the command cannot be started. Invalid if
+    /// the configured password cannot be read, is empty, or has more than one line.
+    pub async fn exec_as_root(&self, quoted_script: &str) -> Result<RemoteProcess> {
+        let file = self.sudo_password_file.as_deref();
+        let access = self
+            .root_access
+            .get_or_try_init(|| Box::pin(RootAccess::resolve(self, file, &self.sudo_passwords)))
+            .await?;
+        access.exec(self, quoted_script).await
+    }
+
     /// Opens a stream to an address as this host reaches it.
     pub(super) async fn open_stream(&self, host: &str, port: u16) -> Result<ForwardedStream> {
         let handle = &self.session.handle;
@@ -147,15 +171,14 @@ impl fmt::Debug for SshConnection {
     }
 }
 
-/// The hosts on the way. Blocks while a command of the configuration runs.
+/// Returns the hosts on the route to `target`. Blocks while `ssh -G` runs.
 fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>> {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let (name, home) = find_account(&passwd, rustix::process::getuid().as_raw()).unzip();
-    let home = env_variable("HOME")
-        .filter(|h| !h.is_empty())
-        .map(PathBuf::from)
-        .or(home);
-    let home = home.ok_or_else(|| {
+    // ssh takes the home directory from the account, not from $HOME. An account from a directory
+    // service is missing in /etc/passwd.
+    let home_variable = env_variable("HOME").filter(|home| !home.is_empty());
+    let home = home.or(home_variable.map(PathBuf::from)).ok_or_else(|| {
         Error::failed("cannot find ~/.ssh: the home directory is unknown")
             .hint("set the HOME environment variable")
     })?;
@@ -163,48 +186,26 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
         Error::failed("cannot determine the local user name")
             .hint("set the USER environment variable")
     })?;
-
-    let of_user = |pattern: &str| included_files(&home.join(".ssh"), &home, pattern);
-    let of_system = |pattern: &str| included_files(Path::new("/etc/ssh"), &home, pattern);
-    let files: Vec<(ConfigSource, config::Include<'_>)> = if let Some(path) = &options.config {
-        vec![(
-            read_source(path)?.unwrap_or_else(|| ConfigSource {
-                path: path.clone(),
-                text: String::new(),
-            }),
-            &of_user,
-        )]
-    } else {
-        let own =
-            read_source(&home.join(".ssh/config"))?.map(|s| (s, &of_user as config::Include<'_>));
-        let system = read_source(Path::new("/etc/ssh/ssh_config"))?
-            .map(|s| (s, &of_system as config::Include<'_>));
-        own.into_iter().chain(system).collect()
-    };
-    let settings = |request: &ConfigRequest<'_>| -> Result<SshSettings> {
-        let settings = config::read_settings(&files, request)?;
-        settings.warnings.iter().for_each(|w| warn_once(w));
-        Ok(settings)
-    };
-    let uid = rustix::process::getuid().as_raw();
-    let machine = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    let local = LocalUser {
-        home: &home,
-        name: &user,
-        uid,
-        host_name: &machine,
-        env: &env_variable,
+    let default_config = home.join(".ssh/config");
+    let config_file = options.config.as_ref().unwrap_or(&default_config);
+    let query = |request: &ConfigRequest<'_>, option: Option<&str>| -> Result<String> {
+        let output = Handle::current().block_on(openssh::query_config(options, request, option))?;
+        if output.is_none() && config_file.exists() {
+            warn_once(&format!(
+                "ignoring {}, because the OpenSSH client (ssh) is not installed",
+                config_file.display()
+            ));
+        }
+        Ok(output.unwrap_or_default())
     };
     find_route(
         target,
         &RouteContext {
             known_hosts: &options.known_hosts,
-            local: &local,
-            succeeds: &local_command::command_succeeds,
-            settings: &settings,
+            home: &home,
+            local_user: &user,
+            env: &env_variable,
+            query: &query,
         },
     )
 }
@@ -222,55 +223,4 @@ fn find_account(passwd: &str, uid: u32) -> Option<(String, PathBuf)> {
         (fields.len() >= 6 && fields[2].parse() == Ok(uid))
             .then(|| (fields[0].to_owned(), PathBuf::from(fields[5])))
     })
-}
-
-fn read_source(path: &Path) -> Result<Option<ConfigSource>> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(ConfigSource {
-            path: path.to_owned(),
-            text,
-        })),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e).context(format!("cannot read {}", path.display())),
-    }
-}
-
-/// The files that an `Include` names: `~` and wildcards are replaced, and what is relative is in
-/// `folder`. As in OpenSSH, what is not there, or cannot be read, is passed over.
-fn included_files(folder: &Path, home: &Path, pattern: &str) -> Vec<ConfigSource> {
-    let wanted = folder.join(expand_home(pattern, home));
-    let mut found = vec![PathBuf::new()];
-    for part in wanted.components() {
-        let part = part.as_os_str().to_string_lossy();
-        found = found
-            .iter()
-            .flat_map(|path| {
-                if part.contains(['*', '?']) {
-                    matching_entries(path, &part)
-                } else {
-                    vec![path.join(part.as_ref())]
-                }
-            })
-            .collect();
-    }
-    found
-        .into_iter()
-        .filter_map(|path| read_source(&path).ok().flatten())
-        .collect()
-}
-
-/// Paths that match in a folder, in order; a leading dot must be named (glob(7)).
-fn matching_entries(folder: &Path, part: &str) -> Vec<PathBuf> {
-    let names = fs::read_dir(folder)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|e| e.file_name().to_string_lossy().into_owned());
-    let mut names: Vec<String> = names
-        .filter(|n| {
-            pattern::pattern_matches(part, n) && (part.starts_with('.') || !n.starts_with('.'))
-        })
-        .collect();
-    names.sort();
-    names.into_iter().map(|name| folder.join(name)).collect()
 }

@@ -8,24 +8,15 @@ use russh::keys::PublicKey;
 use russh::keys::ssh_key::public::KeyData;
 
 use super::SshTarget;
-use super::config::{ConfigRequest, ConfigSource, read_settings};
+use super::config::ConfigRequest;
 use super::known_hosts::{KeyVerdict, KnownKeys, KnownName};
 use super::route::{RouteContext, find_route};
-use super::tokens::LocalUser;
 
-/// Finds the way to a host by a configuration that includes itself once.
+/// Finds the route to a host, with `text` as the output of every `ssh -G` call.
 pub fn read_config(text: &str) {
     let env = |name: &str| (name == "HOME").then(|| "/home/u".to_owned());
-    let local = LocalUser {
-        home: Path::new("/home/u"),
-        name: "u",
-        uid: 1,
-        host_name: "desk",
-        env: &env,
-    };
-    let include = |_: &str| vec![config_source("Host *\nPort 2222\nMatch final\nUser v")];
-    let settings =
-        |request: &ConfigRequest<'_>| read_settings(&[(config_source(text), &include)], request);
+    let query =
+        |_: &ConfigRequest<'_>, _: Option<&str>| -> engine::Result<String> { Ok(text.to_owned()) };
     let target = SshTarget {
         name: "h1".into(),
         ..SshTarget::default()
@@ -34,9 +25,10 @@ pub fn read_config(text: &str) {
         &target,
         &RouteContext {
             known_hosts: &[],
-            local: &local,
-            succeeds: &|command| Ok(command.len() % 2 == 0),
-            settings: &settings,
+            home: Path::new("/home/u"),
+            local_user: "u",
+            env: &env,
+            query: &query,
         },
     );
     if let Ok(route) = route {
@@ -46,14 +38,6 @@ pub fn read_config(text: &str) {
                 .iter()
                 .all(|hop| hop.port != 0 && !hop.host.is_empty())
         );
-    }
-}
-
-/// A configuration file with this text.
-fn config_source(text: &str) -> ConfigSource {
-    ConfigSource {
-        path: "config".into(),
-        text: text.to_owned(),
     }
 }
 

@@ -1,5 +1,4 @@
-//! Commands that `~/.ssh/config` has run on this machine: a `ProxyCommand`, and the test of a
-//! `Match exec`.
+//! Runs a `ProxyCommand` on the local machine.
 
 use std::env;
 use std::ffi::OsString;
@@ -8,15 +7,12 @@ use std::time::Duration;
 
 use engine::{Context as _, Error, Result};
 use tokio::io::{AsyncReadExt as _, Join};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
-use tokio::runtime::Handle;
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::stderr_tail::StderrTail;
-
-/// Time that the test of a `Match exec` may take.
-const TEST: Duration = Duration::from_secs(30);
+use super::sudo_password::PASSWORD_VARIABLE;
 
 /// Time that the last words of a command that was ended may take to arrive.
 const LAST_WORDS: Duration = Duration::from_secs(1);
@@ -32,35 +28,44 @@ fn user_shell() -> OsString {
         .unwrap_or_else(|| "/bin/sh".into())
 }
 
-/// Runs the command of a `Match exec`, and answers whether it ended with 0. Blocks: not for a
-/// thread that runs tasks.
-///
-/// # Errors
-/// Failed when it cannot be run, or does not end within 30 s.
-pub(super) fn command_succeeds(command: &str) -> Result<bool> {
-    let what = format!("Match exec \"{command}\" in ssh_config");
-    let status = async {
-        let mut run = Command::new(user_shell());
-        run.arg("-c")
-            .arg(command)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true);
-        timeout(TEST, run.status()).await
-    };
-    let status = Handle::current().block_on(status).map_err(|_| {
-        Error::failed(format!("{what} did not finish within {}s", TEST.as_secs()))
-            .hint("run the command in a shell to find out why it hangs")
-    })?;
-    Ok(status.context(format!("cannot run {what}"))?.success())
+/// Collects the stderr of a local command in the background.
+pub(super) struct StderrReader {
+    tail: StderrTail,
+    task: JoinHandle<()>,
+}
+
+impl StderrReader {
+    pub(super) fn start(stderr: Option<ChildStderr>) -> Self {
+        let tail = StderrTail::default();
+        let shared = tail.clone();
+        let task = tokio::spawn(async move {
+            let Some(mut stderr) = stderr else { return };
+            let mut buffer = [0; 1024];
+            while let Ok(n @ 1..) = stderr.read(&mut buffer).await {
+                shared.push(&buffer[..n]);
+            }
+        });
+        Self { tail, task }
+    }
+
+    /// Returns the trimmed output of a command that has ended. Waits at most one second, because a
+    /// child of the command can keep stderr open.
+    pub(super) async fn finish(mut self) -> String {
+        let _ = timeout(LAST_WORDS, &mut self.task).await;
+        self.tail.text().trim().to_owned()
+    }
+}
+
+impl Drop for StderrReader {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 /// A running `ProxyCommand`, which carries a connection. Dropping it ends it.
 pub(super) struct ProxyCommand {
     child: Child,
-    stderr: StderrTail,
-    reader: JoinHandle<()>,
+    stderr: StderrReader,
 }
 
 /// Stream to a command: what is written goes to its standard input, and its standard output comes
@@ -77,45 +82,23 @@ impl ProxyCommand {
         run.args(["-c", DEAF_TO_INTERRUPT])
             .arg(user_shell())
             .arg(format!("exec {command}"));
-        run.stdin(Stdio::piped())
+        run.env_remove(PASSWORD_VARIABLE)
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
         let mut child = run.spawn().context("cannot run the ProxyCommand")?;
-        let (Some(stdin), Some(stdout), Some(mut errors)) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take())
-        else {
+        let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(Error::failed("the ProxyCommand has no stdin or stdout"));
         };
-        let stderr = StderrTail::default();
-        let tail = stderr.clone();
-        let reader = tokio::spawn(async move {
-            let mut buffer = [0; 1024];
-            while let Ok(n @ 1..) = errors.read(&mut buffer).await {
-                tail.push(&buffer[..n]);
-            }
-        });
-        Ok((
-            Self {
-                child,
-                stderr,
-                reader,
-            },
-            tokio::io::join(stdout, stdin),
-        ))
+        let stderr = StderrReader::start(child.stderr.take());
+        Ok((Self { child, stderr }, tokio::io::join(stdout, stdin)))
     }
 
-    /// Ends it, and answers what it said on standard error.
+    /// Kills the command, and returns its stderr.
     pub(super) async fn end(mut self) -> String {
-        // it may have ended by itself; a process that it started may keep standard error open
+        // The command may have exited already.
         let _ = self.child.start_kill();
-        let _ = timeout(LAST_WORDS, &mut self.reader).await;
-        self.stderr.text().trim().to_owned()
-    }
-}
-
-impl Drop for ProxyCommand {
-    fn drop(&mut self) {
-        self.reader.abort();
+        self.stderr.finish().await
     }
 }

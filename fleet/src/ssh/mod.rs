@@ -11,15 +11,17 @@ mod jump;
 mod known_hosts;
 mod local_command;
 mod login;
-mod match_block;
+mod openssh;
 mod passphrase;
 mod pattern;
 mod pausable_timeout;
 mod process;
+mod retry;
 mod route;
 mod session;
 mod stderr_tail;
-mod tokens;
+mod sudo;
+mod sudo_password;
 mod tunnel;
 mod tunnel_stream;
 
@@ -30,8 +32,10 @@ use cluster::HostKeyFingerprint;
 
 pub use connect::{SshConnection, connect, is_direct};
 pub use jump::JumpCache;
+pub use openssh::ConfigCache;
 pub use passphrase::{PassphraseStore, ask_on_terminal};
 pub use process::{CommandExit, RemoteProcess, RemoteStdin, Stdout};
+pub use sudo_password::{SudoPasswords, ask_sudo_password};
 pub use tunnel::{ForwardedStream, SshTunnel};
 
 /// A host as cluster.yaml and the command line say it. What they leave out is asked of
@@ -45,7 +49,8 @@ pub struct SshTarget {
     /// Default: the user who runs smartup.
     pub user: Option<String>,
     /// Key files, beside the keys of the agent; for the jump hosts too. They go before what the
-    /// configuration names. Default: `id_ed25519`, `id_ecdsa` and `id_rsa` in `~/.ssh`.
+    /// configuration names. Default: the keys that `ssh -G` lists. Without ssh, the default is
+    /// `id_ed25519`, `id_ecdsa` and `id_rsa` in `~/.ssh`.
     pub identity_files: Vec<PathBuf>,
     /// The hosts to go through, in this order: `[user@]host[:port]`. `none` switches the configured
     /// ones, and a `ProxyCommand`, off.
@@ -53,11 +58,20 @@ pub struct SshTarget {
     /// Fingerprint of the key that it must show, whatever `known_hosts` says (but not one that is
     /// marked as revoked there).
     pub host_key: Option<HostKeyFingerprint>,
+    /// A file that contains the sudo password. The file is read only if sudo requires a password.
+    /// Default: `$SMARTUP_SUDO_PASSWORD`, or a prompt.
+    pub sudo_password_file: Option<PathBuf>,
 }
 
 /// Options of all connections.
 #[derive(Debug, Clone)]
 pub struct SshOptions {
+    /// The OpenSSH client, which resolves the configuration files with `ssh -G`. If the value is
+    /// None or the program does not exist, the configuration files are ignored. Default: `ssh` in
+    /// `PATH`.
+    pub program: Option<PathBuf>,
+    /// The results of `ssh -G`, shared by all connections.
+    pub configs: ConfigCache,
     /// The only configuration file. Default: `~/.ssh/config`, then `/etc/ssh/ssh_config`.
     pub config: Option<PathBuf>,
     /// Files where the keys of hosts are looked for; new ones go into the first. Empty: what the
@@ -71,6 +85,8 @@ pub struct SshOptions {
     pub connect_timeout: Duration,
     /// Opens encrypted key files; shared by all connections.
     pub passphrases: PassphraseStore,
+    /// Prompts for sudo passwords, shared by all connections. Default: a prompt on the terminal.
+    pub sudo_passwords: SudoPasswords,
     /// Connections to jump hosts; shared by all that lead through them.
     pub jumps: JumpCache,
 }
@@ -79,11 +95,14 @@ impl Default for SshOptions {
     /// 10 seconds, the terminal for passphrases, and no unknown keys.
     fn default() -> Self {
         Self {
+            program: Some("ssh".into()),
+            configs: ConfigCache::default(),
             config: None,
             known_hosts: Vec::new(),
             accept_new: false,
             connect_timeout: Duration::from_secs(10),
             passphrases: PassphraseStore::default(),
+            sudo_passwords: SudoPasswords::default(),
             jumps: JumpCache::default(),
         }
     }

@@ -1,19 +1,28 @@
 //! A host's address and the route to it: what the caller says, then `~/.ssh/config`, then the
 //! defaults.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use cluster::HostKeyFingerprint;
 use engine::{Error, Result};
 
 use super::SshTarget;
-use super::config::{ConfigRequest, ProxySetting, SshSettings};
+use super::config::{ConfigQuery, ConfigRequest, HostConfig, ProxySetting, SshSettings};
 use super::known_hosts::KnownName;
-use super::tokens::LocalUser;
 
 /// Largest number of hosts on the way: more is a loop in the configuration.
 const MOST_HOPS: usize = 16;
+
+/// The key files to try if ssh is not installed.
+const DEFAULT_KEYS: [&str; 3] = ["~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa"];
+
+/// The prefix of the default keys of ssh, which `ssh -G` prints like configured keys.
+const DEFAULT_KEY_PREFIX: &str = "~/.ssh/id_";
+
+/// The `known_hosts` files to read if ssh is not installed.
+const USER_KNOWN_HOSTS: [&str; 2] = ["~/.ssh/known_hosts", "~/.ssh/known_hosts2"];
+const GLOBAL_KNOWN_HOSTS: [&str; 2] = ["/etc/ssh/ssh_known_hosts", "/etc/ssh/ssh_known_hosts2"];
 
 /// One host on the way, the last of them being the target.
 #[derive(Debug, Clone)]
@@ -56,11 +65,13 @@ pub(super) struct LoginIdentities {
 pub(super) struct RouteContext<'a> {
     /// Files with hosts' keys to use instead of the configured ones, if any.
     pub(super) known_hosts: &'a [PathBuf],
-    pub(super) local: &'a LocalUser<'a>,
-    /// Runs the command of a `Match exec`; answers whether it ended with 0.
-    pub(super) succeeds: &'a dyn Fn(&str) -> Result<bool>,
-    /// Asks the configuration.
-    pub(super) settings: &'a dyn Fn(&ConfigRequest<'_>) -> Result<SshSettings>,
+    /// The home directory of the local user.
+    pub(super) home: &'a Path,
+    /// The name of the local user, which is the default login name.
+    pub(super) local_user: &'a str,
+    /// Returns the value of an environment variable.
+    pub(super) env: &'a dyn Fn(&str) -> Option<String>,
+    pub(super) query: ConfigQuery<'a>,
 }
 
 /// The hosts on the way to `target`, it being the last one.
@@ -89,24 +100,28 @@ fn extend_route(
         ))
         .hint("check the ProxyJump settings in ~/.ssh/config for a loop"));
     }
-    let request = ConfigRequest {
-        alias: &target.name,
-        user: target.user.as_deref(),
-        port: target.port,
-        local: ctx.local,
-        succeeds: ctx.succeeds,
+    let config = HostConfig {
+        request: ConfigRequest {
+            alias: &target.name,
+            user: target.user.as_deref(),
+            port: target.port,
+        },
+        query: ctx.query,
+        home: ctx.home,
     };
-    let mut said = (ctx.settings)(&request)?;
-    let jumps = match (&target.jump[..], &said.proxy) {
+    let mut settings = config.settings()?;
+    let jumps = match (&target.jump[..], &settings.proxy) {
         _ if !is_entry => Vec::new(),
-        ([], Some(ProxySetting::Jump(list))) => parse_jumps(list.split(','))?,
+        ([], Some(ProxySetting::Jump(list))) => {
+            parse_jumps(config.expand_command(list)?.split(','))?
+        }
         ([], _) => Vec::new(),
         (list, _) => parse_jumps(list.iter().map(String::as_str))?,
     };
     if !is_entry || !target.jump.is_empty() {
-        said.proxy = None;
+        settings.proxy = None;
     }
-    hops.push(build_hop(target, said, ctx)?);
+    hops.push(build_hop(target, settings, &config, ctx)?);
     let count = jumps.len();
     for (n, jump) in jumps.into_iter().rev().enumerate() {
         let jump = SshTarget {
@@ -114,8 +129,7 @@ fn extend_route(
             port: jump.port,
             user: jump.user,
             identity_files: target.identity_files.clone(),
-            jump: Vec::new(),
-            host_key: None,
+            ..SshTarget::default()
         };
         // Only the first of a chain is reached as the configuration says; the others through the
         // one before.
@@ -124,91 +138,96 @@ fn extend_route(
     Ok(())
 }
 
-fn build_hop(target: &SshTarget, said: SshSettings, ctx: &RouteContext<'_>) -> Result<RouteHop> {
-    let RouteContext {
-        known_hosts, local, ..
-    } = *ctx;
-    let host = said.resolved_host(&target.name);
-    let tokens = said.tokens(&target.name, &host, local);
-
-    let configured = tokens.expand_paths(&said.identity_files)?;
-    let (files, named) = if !target.identity_files.is_empty() {
-        (target.identity_files.clone(), true)
-    } else if !said.identity_files.is_empty() {
-        (configured, true)
-    } else {
-        (
-            ["id_ed25519", "id_ecdsa", "id_rsa"]
-                .iter()
-                .map(|f| local.home.join(".ssh").join(f))
-                .collect(),
-            false,
-        )
-    };
-    let agent = match said.identity_agent.as_deref() {
-        None | Some("SSH_AUTH_SOCK") => (local.env)("SSH_AUTH_SOCK")
-            .filter(|v| !v.is_empty())
-            .map(PathBuf::from),
-        Some("none") => None,
-        // `$NAME` without braces is the older way to name a variable.
-        Some(value) => match value
-            .strip_prefix('$')
-            .filter(|name| !name.starts_with('{'))
-        {
-            Some(name) => (local.env)(name).map(PathBuf::from),
-            None => Some(tokens.expand_path(value)?),
-        },
-    };
-    let (of_user, of_all) = if known_hosts.is_empty() {
-        let configured = |files: &Option<Vec<String>>, default: [&str; 2]| match files {
-            Some(files) => tokens.expand_paths(files),
-            None => tokens.expand_paths(&default.map(str::to_owned)),
+fn build_hop(
+    target: &SshTarget,
+    settings: SshSettings,
+    config: &HostConfig<'_>,
+    ctx: &RouteContext<'_>,
+) -> Result<RouteHop> {
+    let identities = login_identities(target, &settings, config, ctx)?;
+    let (user_files, global_files) = if ctx.known_hosts.is_empty() {
+        // ssh has expanded the tokens in UserKnownHostsFile.
+        let user_files: Vec<PathBuf> = match &settings.user_known_hosts {
+            Some(files) => files.iter().map(|file| config.expand_home(file)).collect(),
+            None => USER_KNOWN_HOSTS.map(|file| config.expand_home(file)).into(),
         };
-        (
-            configured(
-                &said.user_known_hosts,
-                ["~/.ssh/known_hosts", "~/.ssh/known_hosts2"],
-            )?,
-            configured(
-                &said.global_known_hosts,
-                ["/etc/ssh/ssh_known_hosts", "/etc/ssh/ssh_known_hosts2"],
-            )?,
-        )
+        let global_files: Vec<PathBuf> = match &settings.global_known_hosts {
+            Some(files) => config.expand_paths(files)?,
+            None => GLOBAL_KNOWN_HOSTS.map(PathBuf::from).into(),
+        };
+        (user_files, global_files)
     } else {
-        (known_hosts.to_vec(), Vec::new())
+        (ctx.known_hosts.to_vec(), Vec::new())
     };
-    let proxy_command = match &said.proxy {
-        Some(ProxySetting::Command(command)) if !command.eq_ignore_ascii_case("none") => {
-            Some(tokens.expand_text(command)?)
+    let proxy_command = match &settings.proxy {
+        Some(ProxySetting::Command(_)) if settings.proxy_uses_fdpass => {
+            return Err(Error::invalid(format!(
+                "the SSH configuration for {} sets ProxyUseFdpass, which smartup does not support",
+                target.name
+            ))
+            .hint("use ProxyJump, or a ProxyCommand that forwards stdin and stdout"));
         }
+        Some(ProxySetting::Command(command)) => Some(config.expand_command(command)?),
         _ => None,
     };
-    let revoked_keys = match said.revoked_host_keys.as_deref() {
-        None => None,
-        Some(file) if file.eq_ignore_ascii_case("none") => None,
-        Some(file) => Some(tokens.expand_path(file)?),
-    };
-    let (port, user) = (tokens.port, tokens.user.to_owned());
+    let revoked_keys = settings
+        .revoked_host_keys
+        .map(|file| config.expand_path(&file))
+        .transpose()?;
+    let host = settings.host_name.unwrap_or_else(|| target.name.clone());
+    let port = target.port.or(settings.port).unwrap_or(22);
+    let user = target.user.clone().or(settings.user);
     Ok(RouteHop {
         revoked_keys,
         proxy_command,
-        identities: LoginIdentities {
-            files,
-            named,
-            only: said.identities_only.unwrap_or(false),
-            agent,
-        },
-        known_as: said
+        identities,
+        known_as: settings
             .host_key_alias
             .map_or_else(|| KnownName::of_host(&host, port), KnownName::Alias),
-        new_keys: of_user.first().cloned(),
-        known_hosts: [of_user, of_all].concat(),
-        hash_names: said.hash_known_hosts.unwrap_or(false),
+        new_keys: user_files.first().cloned(),
+        known_hosts: [user_files, global_files].concat(),
+        hash_names: settings.hash_known_hosts,
         pinned: target.host_key.clone(),
         name: target.name.clone(),
         host,
         port,
-        user,
+        user: user.unwrap_or_else(|| ctx.local_user.to_owned()),
+    })
+}
+
+fn login_identities(
+    target: &SshTarget,
+    settings: &SshSettings,
+    config: &HostConfig<'_>,
+    ctx: &RouteContext<'_>,
+) -> Result<LoginIdentities> {
+    let (files, named) = if !target.identity_files.is_empty() {
+        (target.identity_files.clone(), true)
+    } else if let Some(files) = &settings.identity_files {
+        let are_defaults = files.iter().all(|f| f.starts_with(DEFAULT_KEY_PREFIX));
+        (config.expand_paths(files)?, !are_defaults)
+    } else {
+        let files = DEFAULT_KEYS.map(|file| config.expand_home(file));
+        (files.to_vec(), false)
+    };
+    let from_variable = |name: &str| {
+        let value = (ctx.env)(name).filter(|value| !value.is_empty());
+        value.map(PathBuf::from)
+    };
+    let agent = match settings.identity_agent.as_deref() {
+        None | Some("SSH_AUTH_SOCK") => from_variable("SSH_AUTH_SOCK"),
+        Some("none") => None,
+        // ssh has expanded `${NAME}`, but not the older form `$NAME`.
+        Some(value) => match value.strip_prefix('$') {
+            Some(name) => from_variable(name),
+            None => Some(config.expand_home(value)),
+        },
+    };
+    Ok(LoginIdentities {
+        files,
+        named,
+        only: settings.identities_only,
+        agent,
     })
 }
 
@@ -274,34 +293,33 @@ impl FromStr for JumpSpec {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
-    use super::super::config::{self, ConfigSource};
     use super::*;
 
+    /// Finds the route with a fake ssh. Each line of `config` is a host name, or `*` for all hosts,
+    /// followed by a line of `ssh -G` output. The fake expands only the token `%n`.
     fn way(target: &SshTarget, config: &str) -> Result<Vec<RouteHop>> {
         let env = |name: &str| (name == "SSH_AUTH_SOCK").then(|| "/run/agent".to_owned());
-        let local = LocalUser {
-            home: Path::new("/home/u"),
-            name: "u",
-            uid: 1,
-            host_name: "desk",
-            env: &env,
-        };
-        let source = ConfigSource {
-            path: "config".into(),
-            text: config.to_owned(),
-        };
-        let settings = |request: &ConfigRequest<'_>| {
-            config::read_settings(&[(source.clone(), &|_| Vec::new())], request)
+        let query = |request: &ConfigRequest<'_>, option: Option<&str>| -> Result<String> {
+            if let Some((keyword, value)) = option.and_then(|option| option.split_once('=')) {
+                let value = value.trim_matches('"').replace("%n", request.alias);
+                return Ok(format!("{keyword} {value}"));
+            }
+            let lines: Vec<&str> = config
+                .lines()
+                .filter_map(|line| line.split_once(' '))
+                .filter(|(host, _)| *host == "*" || *host == request.alias)
+                .map(|(_, line)| line)
+                .collect();
+            Ok(lines.join("\n"))
         };
         find_route(
             target,
             &RouteContext {
                 known_hosts: &[],
-                local: &local,
-                succeeds: &|_| Ok(false),
-                settings: &settings,
+                home: Path::new("/home/u"),
+                local_user: "u",
+                env: &env,
+                query: &query,
             },
         )
     }
@@ -323,8 +341,7 @@ mod tests {
 
     #[test]
     fn the_caller_then_the_configuration_then_the_defaults() {
-        let config =
-            "Host h1\n HostName 10.0.0.1\n Port 2222\n User admin\n IdentityFile ~/.ssh/h1\n";
+        let config = "h1 hostname 10.0.0.1\nh1 port 2222\nh1 user admin\nh1 identityfile ~/.ssh/%n";
         assert_eq!(hosts(&named("h1"), config), ["admin@10.0.0.1:2222"]);
         assert_eq!(hosts(&named("h2"), config), ["u@h2:22"]);
         let said = SshTarget {
@@ -374,21 +391,21 @@ mod tests {
             .concat()
         );
         assert_eq!(
-            files("UserKnownHostsFile ~/a /b"),
+            files("* userknownhostsfile ~/a /b"),
             [["/home/u/a", "/b"].map(PathBuf::from), system].concat()
         );
         assert_eq!(
-            files("UserKnownHostsFile none\nGlobalKnownHostsFile /c"),
+            files("* userknownhostsfile none\n* globalknownhostsfile /c"),
             [Path::new("/c")]
         );
 
         let new_keys = |config| way(&named("h1"), config).unwrap().remove(0).new_keys;
         assert_eq!(
-            new_keys("UserKnownHostsFile ~/a /b").unwrap(),
+            new_keys("* userknownhostsfile ~/a /b").unwrap(),
             Path::new("/home/u/a")
         );
         assert_eq!(
-            new_keys("UserKnownHostsFile none"),
+            new_keys("* userknownhostsfile none"),
             None,
             "those of all users are not ours to write"
         );
@@ -403,24 +420,24 @@ mod tests {
                 .identities
                 .agent
         };
-        assert_eq!(agent("IdentityAgent none"), None);
+        assert_eq!(agent("* identityagent none"), None);
         for config in [
             "",
-            "IdentityAgent SSH_AUTH_SOCK",
-            "IdentityAgent $SSH_AUTH_SOCK",
-            "IdentityAgent ${SSH_AUTH_SOCK}",
+            "* identityagent SSH_AUTH_SOCK",
+            "* identityagent $SSH_AUTH_SOCK",
         ] {
             assert_eq!(agent(config).unwrap(), Path::new("/run/agent"), "{config}");
         }
         assert_eq!(
-            agent("IdentityAgent ~/agent").unwrap(),
+            agent("* identityagent ~/agent").unwrap(),
             Path::new("/home/u/agent")
         );
     }
 
     #[test]
     fn jump_hosts_come_in_their_order_and_the_first_as_the_configuration_reaches_it() {
-        let config = "Host outer\n User o\nHost a\n ProxyJump outer\n Port 1\nHost b\n ProxyJump never\nHost h1\n ProxyJump x@a,b:2\n";
+        let config =
+            "outer user o\na proxyjump outer\na port 1\nb proxyjump never\nh1 proxyjump x@a,b:2";
         assert_eq!(
             hosts(&named("h1"), config),
             ["o@outer:22", "x@a:1", "u@b:2", "u@h1:22"]
@@ -435,22 +452,23 @@ mod tests {
             ..named("h1")
         };
         assert_eq!(hosts(&direct, config), ["u@h1:22"]);
-        assert_eq!(hosts(&named("h1"), "ProxyJump none"), ["u@h1:22"]);
+        assert_eq!(hosts(&named("h1"), "* proxyjump none"), ["u@h1:22"]);
+        assert_eq!(
+            hosts(&named("h1"), "h1 proxyjump %n-gateway"),
+            ["u@h1-gateway:22", "u@h1:22"]
+        );
     }
 
     #[test]
     fn a_command_carries_what_it_is_configured_for() {
         let command =
             |target: &SshTarget, config: &str| way(target, config).unwrap().remove(0).proxy_command;
-        let config = "Host h1\n HostName 10.0.0.1\n ProxyCommand tunnel %n %h:%p %r $X\nHost h2\n ProxyJump h1\n";
-        assert_eq!(
-            command(&named("h1"), config).unwrap(),
-            "tunnel h1 10.0.0.1:22 u $X"
-        );
+        let config = "h1 hostname 10.0.0.1\nh1 proxycommand tunnel %n $X\nh2 proxyjump h1";
+        assert_eq!(command(&named("h1"), config).unwrap(), "tunnel h1 $X");
         assert_eq!(hosts(&named("h2"), config), ["u@10.0.0.1:22", "u@h2:22"]);
         assert_eq!(
             command(&named("h2"), config).unwrap(),
-            "tunnel h1 10.0.0.1:22 u $X",
+            "tunnel h1 $X",
             "a jump host uses the configured ProxyCommand"
         );
         let direct = SshTarget {
@@ -462,12 +480,28 @@ mod tests {
             None,
             "the jump host `none` selects a direct connection"
         );
-        assert_eq!(command(&named("h1"), "ProxyCommand none"), None);
+        assert_eq!(command(&named("h1"), "* proxycommand none"), None);
+    }
+
+    #[test]
+    fn a_proxy_command_that_passes_a_descriptor_is_refused() {
+        let config = "* proxycommand connect\n* proxyusefdpass yes";
+        let error = way(&named("h1"), config).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+    }
+
+    #[test]
+    fn the_default_keys_of_ssh_are_optional() {
+        let is_named = |config| way(&named("h1"), config).unwrap()[0].identities.named;
+        assert!(!is_named(
+            "* identityfile ~/.ssh/id_rsa\n* identityfile ~/.ssh/id_ed25519_sk"
+        ));
+        assert!(is_named("* identityfile ~/.ssh/work"));
     }
 
     #[test]
     fn jump_hosts_that_lead_to_each_other_are_refused() {
-        let e = way(&named("h1"), "ProxyJump h1\n").unwrap_err();
+        let e = way(&named("h1"), "* proxyjump h1").unwrap_err();
         assert!(
             e.what.contains("the route to h1 has more than"),
             "{}",

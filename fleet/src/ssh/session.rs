@@ -13,7 +13,7 @@ use super::local_command::{ProxyCommand, ProxyStream};
 use super::pausable_timeout::PausableTimeout;
 use super::route::RouteHop;
 use super::tunnel_stream::TunnelStream;
-use super::{SshOptions, dial, login};
+use super::{SshOptions, dial, login, retry};
 use crate::printable::printable;
 
 /// Interval in which a silent host is asked whether it is still there, and number of answers that
@@ -40,12 +40,57 @@ pub(super) struct OpenJump {
     pub(super) before: Option<Arc<OpenJump>>,
 }
 
-/// Connects to one host: through the one before, through its `ProxyCommand`, or directly.
+/// A failed connection attempt.
+struct AttemptFailure {
+    error: Error,
+    /// True if the connection was dropped during the handshake, so that a retry can succeed.
+    dropped: bool,
+}
+
+impl From<Error> for AttemptFailure {
+    fn from(error: Error) -> Self {
+        Self {
+            error,
+            dropped: false,
+        }
+    }
+}
+
+/// Connects to one host: through the previous jump host, through a `ProxyCommand`, or directly.
+/// Makes up to five attempts if the connection is dropped during the handshake.
 pub(super) async fn open_session(
     hop: &RouteHop,
     through: Option<&OpenJump>,
     options: &SshOptions,
 ) -> Result<SshSession> {
+    let mut attempt = 1;
+    loop {
+        let failure = match Box::pin(attempt_session(hop, through, options)).await {
+            Ok(session) => return Ok(session),
+            Err(failure) => failure,
+        };
+        if !failure.dropped {
+            return Err(failure.error);
+        }
+        if attempt == retry::MAX_ATTEMPTS {
+            return Err(failure.error.hint(format!(
+                "all {attempt} connection attempts were dropped. Check the sshd log on the host \
+                 and on the bastion host: MaxStartups limits concurrent logins, and \
+                 PerSourcePenalties blocks an address after failed logins. For a bastion host, \
+                 prefer ProxyJump to ProxyCommand, because ProxyJump logs in only once"
+            )));
+        }
+        tracing::debug!("retrying the SSH connection: {}", failure.error.chain());
+        tokio::time::sleep(retry::random_delay(attempt)).await;
+        attempt += 1;
+    }
+}
+
+async fn attempt_session(
+    hop: &RouteHop,
+    through: Option<&OpenJump>,
+    options: &SshOptions,
+) -> Result<SshSession, AttemptFailure> {
     let Some(command) = &hop.proxy_command else {
         return Box::pin(log_in(hop, through, None, options)).await;
     };
@@ -55,15 +100,16 @@ pub(super) async fn open_session(
             proxy: Some(proxy),
             ..session
         }),
-        Err(mut e) => {
+        Err(AttemptFailure { mut error, dropped }) => {
             let output = printable(&proxy.end().await);
+            let dropped = dropped && retry::proxy_allows_retry(&output);
             let output = if output.is_empty() {
                 "none".into()
             } else {
                 output
             };
-            e.what = format!("{} (ProxyCommand output: {output})", e.what);
-            Err(e)
+            error.what = format!("{} (ProxyCommand output: {output})", error.what);
+            Err(AttemptFailure { error, dropped })
         }
     }
 }
@@ -73,7 +119,7 @@ async fn log_in(
     through: Option<&OpenJump>,
     proxy: Option<ProxyStream>,
     options: &SshOptions,
-) -> Result<SshSession> {
+) -> Result<SshSession, AttemptFailure> {
     let patience = PausableTimeout::new(options.connect_timeout);
     let verifier = HostKeyVerifier::new(hop, options.accept_new)?;
     let over = verifier.connection_over();
@@ -109,7 +155,7 @@ async fn log_in(
             }
         };
         login::log_in(&mut handle, hop, &options.passphrases, &patience).await?;
-        Ok(SshSession {
+        Ok::<_, AttemptFailure>(SshSession {
             handle,
             over,
             proxy: None,
@@ -126,7 +172,8 @@ async fn log_in(
         .hint(
             "check that the host is running, that the address is correct, and that no firewall \
              blocks the SSH port",
-        ))
+        )
+        .into())
     })
 }
 
@@ -135,30 +182,32 @@ async fn handshake<S>(
     config: Arc<client::Config>,
     stream: S,
     verifier: HostKeyVerifier,
-) -> Result<client::Handle<HostKeyVerifier>>
+) -> Result<client::Handle<HostKeyVerifier>, AttemptFailure>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     client::connect_stream(config, stream, verifier)
         .await
         .map_err(|e| match e {
-            HandshakeFailure::Refused(e) => e,
+            HandshakeFailure::Refused(e) => AttemptFailure::from(e),
             HandshakeFailure::Ssh(e) => {
                 let hint = match e {
                     russh::Error::NoCommonAlgo { .. } => {
                         "upgrade sshd on the host, or enable more algorithms in sshd_config"
                     }
-                    _ => {
-                        "check that sshd listens on this port. If the sshd log shows dropped \
-                         connections, raise MaxStartups in sshd_config"
+                    _ if hop.proxy_command.is_some() => {
+                        "check that the ProxyCommand works, and that sshd listens on this port"
                     }
+                    _ => "check that sshd listens on this port",
                 };
-                at_hop(
-                    hop,
-                    Error::failed("the SSH handshake failed")
-                        .hint(hint)
-                        .because(e),
-                )
+                let dropped = retry::is_dropped(&e);
+                let error = Error::failed("the SSH handshake failed")
+                    .hint(hint)
+                    .because(e);
+                AttemptFailure {
+                    error: at_hop(hop, error),
+                    dropped,
+                }
             }
         })
 }

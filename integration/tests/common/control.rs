@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, Outcome, Running, until, yaml_host};
 use serde_json::Value;
 
-use super::{LONG, VIP, holders, smartup, status};
+use super::{LONG, Site, health_status, holders, smartup, status};
 
 /// Where its cluster.yaml is.
 pub const FILE: &str = "/root/cluster.yaml";
@@ -131,11 +131,12 @@ impl<'a> Control<'a> {
     }
 }
 
-/// A cluster.yaml for the tests' VIP: what stands at its top, and what stands in each host's
-/// braces.
+/// Returns a cluster.yaml for the current [`Site`]. `top` contains additional top-level keys, and
+/// each item of `hosts` is the content of a host's braces.
 pub fn yaml(top: &str, hosts: &[&str]) -> String {
     let hosts: String = hosts.iter().map(|host| yaml_host(host)).collect();
-    format!("vip: {VIP}\nssh: {{user: root}}\n{top}\nhosts:\n{hosts}")
+    let api = Site::current().api_keys();
+    format!("{api}\nssh: {{user: root}}\n{top}\nhosts:\n{hosts}")
 }
 
 /// What the lines of `--events json` say.
@@ -246,7 +247,14 @@ fn whole(servers: &[&Host], agents: &[&Host]) -> Result<()> {
         first == 1,
         "{first} hosts report that they started the cluster"
     );
-    let holders = holders(servers)?;
-    ensure!(holders.len() == 1, "one holder: {holders:?}");
+    if Site::current().has_vip() {
+        let holders = holders(servers)?;
+        ensure!(holders.len() == 1, "one holder: {holders:?}");
+    } else {
+        for server in servers {
+            let code = health_status(server)?;
+            ensure!(code == "200", "{}: health status {code}", server.name());
+        }
+    }
     Ok(())
 }

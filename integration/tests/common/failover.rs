@@ -1,26 +1,40 @@
-//! A power cut of the server that holds the VIP.
+//! A power cut of a server.
 
 use anyhow::{Context as _, Result, bail};
 use integration::{Host, Lab, until};
 
-use super::{LONG, answered, holders, is_one_cluster};
+use super::{LONG, Site, answered, holders, is_one_cluster};
 
-/// Cuts the power of the server that holds the VIP, and checks that the cluster accepts writes
-/// through the VIP. Then restores the power, and checks that the VIP does not move again.
+/// Cuts the power of a server, checks that the cluster accepts writes through the API address, and
+/// restores the power. The server is the one that holds the VIP, or else the first server.
 pub fn failover(lab: &Lab, servers: &[&Host], agents: &[&Host]) -> Result<()> {
-    let failed = lab.host(&holders(servers)?.pop().context("no server holds the VIP")?)?;
+    if Site::current().has_vip() {
+        return move_vip(lab, servers, agents);
+    }
+    cut_power_and_write(lab, servers, servers[0])?;
+    servers[0].power_on()?;
+    is_one_cluster(servers, agents)
+}
+
+fn cut_power_and_write(lab: &Lab, servers: &[&Host], failed: &Host) -> Result<()> {
     failed.power_cut()?;
     answered(lab)?;
     let survivor = servers.iter().find(|server| server.is_up());
     let survivor = survivor.context("no server is left")?;
     let write = format!(
-        "k3s kubectl --cache-dir /tmp/kubectl --server https://{}:9443 --request-timeout 2s annotate --overwrite namespace default failed={}",
-        super::VIP,
+        "k3s kubectl --cache-dir /tmp/kubectl --server {} --request-timeout 2s annotate --overwrite namespace default failed={}",
+        Site::current().api_url(),
         failed.name()
     );
     until("two of three servers accept writes", LONG, || {
-        survivor.sh(&write).map(Some)
-    })?;
+        survivor.sh(&write).map(|_| Some(()))
+    })
+}
+
+/// Checks that the VIP moves after the power cut, and does not move again when the server returns.
+fn move_vip(lab: &Lab, servers: &[&Host], agents: &[&Host]) -> Result<()> {
+    let failed = lab.host(&holders(servers)?.pop().context("no server holds the VIP")?)?;
+    cut_power_and_write(lab, servers, failed)?;
     let successor = until("one server holds the VIP", LONG, || {
         Ok(Some(holders(servers)?).filter(|holders| holders.len() == 1))
     })?;

@@ -9,16 +9,16 @@ pub mod manager;
 pub mod reader;
 pub mod release;
 pub mod repository;
+mod site;
 pub mod snapshot_store;
 mod updaters;
 pub mod updating;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use integration::snapshot::Snapshot;
 use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
@@ -29,6 +29,8 @@ pub use control::{
     outcomes, rest, yaml,
 };
 pub use failover::failover;
+pub use repository::install;
+pub use site::{DNS_NAME, Site};
 pub use updaters::Updater;
 pub use watch::{arguments, longest_silence};
 
@@ -73,7 +75,7 @@ fn build_cluster(lab: &Lab, hosts: &[&str]) -> Result<()> {
 
 fn wait_for_cluster(lab: &Lab) -> Result<()> {
     let [servers @ .., agent, _workstation] = lab.hosts() else {
-        anyhow::bail!("the lab has too few hosts")
+        bail!("the lab has too few hosts")
     };
     is_one_cluster(&servers.iter().collect::<Vec<_>>(), &[agent])
 }
@@ -117,7 +119,36 @@ pub fn done(host: &Host, args: &[&str]) -> Result<String> {
 
 /// Makes a host the first server.
 pub fn init(host: &Host) -> Result<String> {
-    done(host, &["init", "--vip", VIP])
+    let [flag, address] = Site::current().api_args();
+    done(host, &["init", flag, address])
+}
+
+/// Runs `smartup init ARGS` until `step` has succeeded, and then kills smartup with SIGKILL.
+/// Returns the step's event. `args` must include `--vip` or `--endpoint`.
+pub fn init_until(host: &Host, args: &[&str], step: &str) -> Result<Value> {
+    let args = [&["init"], args, &["--events", "json"]].concat();
+    let mut run = host.spawn(smartup_command(&args))?;
+    while let Some(line) = run.line()? {
+        let event: Value = serde_json::from_str(&line).with_context(|| line.clone())?;
+        if event["event"] == "step_done" && event["step"] == step {
+            ensure!(event["outcome"] != "failed", "{event}");
+            run.kill()?;
+            return Ok(event);
+        }
+    }
+    bail!(
+        "{}: smartup exited with {} before the step '{step}'",
+        host.name(),
+        run.wait()?
+    )
+}
+
+/// Installs and enables ufw on a `Plain` host, with a rule for SSH. Logging is disabled, because
+/// all hosts share the machine's kernel log.
+pub fn enable_ufw(host: &Host) -> Result<()> {
+    install(host, &["ufw"])?;
+    host.sh("ufw logging off; ufw allow 22/tcp; ufw --force enable")
+        .map(drop)
 }
 
 /// A ticket from a server.
@@ -151,9 +182,10 @@ pub fn members(server: &Host) -> Result<Vec<Value>> {
         .unwrap_or_default())
 }
 
-/// A client that writes through the VIP all the time, as a server's administrator.
+/// Starts a client that continuously writes through the API address, as a server's administrator.
 pub fn writes(lab: &Lab, server: &Host) -> Result<Writes> {
-    Writes::start(lab.probe(), server, SocketAddr::new(VIP.parse()?, 9443))
+    let site = Site::current();
+    Writes::start_with_server_name(lab.probe(), server, site.api_address(lab)?, site.api_host())
 }
 
 /// After which silence of the leader's a server's etcd elects another, as its k3s was told.
@@ -183,9 +215,9 @@ pub fn holders(hosts: &[&Host]) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Whether the API answers through the VIP, asked from a machine that is none of the hosts.
+/// Returns whether the probe reaches the API through the API address.
 pub fn answers(lab: &Lab) -> Result<bool> {
-    let url = format!("https://{VIP}:9443/ping");
+    let url = format!("https://{}/ping", Site::current().api_address(lab)?);
     Ok(lab
         .probe()
         .exec([
@@ -204,11 +236,23 @@ pub fn answers(lab: &Lab) -> Result<bool> {
         == "200")
 }
 
-/// Waits until the API answers through the VIP.
+/// Waits until the API responds through the API address.
 pub fn answered(lab: &Lab) -> Result<()> {
-    until("the API responds through the VIP", LONG, || {
+    until("the API responds through the API address", LONG, || {
         Ok(answers(lab)?.then_some(()))
     })
+}
+
+/// Returns the HTTP status of a server's health endpoint, or `000` if the request fails.
+pub fn health_status(server: &Host) -> Result<String> {
+    let url = format!("http://{}:{}/readyz", server.ipv4(), ::cluster::HEALTH_PORT);
+    http_status(server, &url)
+}
+
+/// Requests `url` from `host`. Returns the HTTP status, or `000` if the request fails.
+pub fn http_status(host: &Host, url: &str) -> Result<String> {
+    let curl = "curl -sk --max-time 2 -o /dev/null -w '%{http_code}' \"$0\"";
+    Ok(host.exec(["sh", "-c", curl, url])?.stdout)
 }
 
 /// The arguments that a server's k3s was started with, as its Node tells once they have this flag;
@@ -276,7 +320,13 @@ pub fn restart_servers(servers: &[&Host]) -> Result<()> {
 /// PIDs and restart counters of what smartup runs.
 pub fn processes(host: &Host) -> Result<BTreeMap<String, String>> {
     let mut found = BTreeMap::new();
-    for unit in ["k3s-server", "k3s-agent", "keepalived", "firewalld"] {
+    for unit in [
+        "k3s-server",
+        "k3s-agent",
+        "keepalived",
+        "firewalld",
+        "smartup-health",
+    ] {
         found.insert(
             unit.to_owned(),
             host.run([

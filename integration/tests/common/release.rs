@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use integration::Host;
 
 /// The repository.
 pub fn root() -> PathBuf {
@@ -23,4 +24,21 @@ pub fn pack(script: &str, arguments: &[&str], folder: &Path) -> Result<()> {
         .status()?;
     ensure!(packed.success(), "{script} failed: {packed}");
     Ok(())
+}
+
+/// Returns the build ID of the host's smartup, which ends the tag of the operator's image.
+pub fn build_id(host: &Host) -> Result<String> {
+    let line = host.sh("smartup operator manifest | grep smartup.local/operator: | tail -n 1")?;
+    let (_, id) = line.trim().rsplit_once('-').context("no build ID")?;
+    Ok(id.to_owned())
+}
+
+/// Copies the host's smartup to `path` with another build ID, like a build of other sources.
+pub fn copy_as_other_build(host: &Host, path: &str) -> Result<()> {
+    let id = build_id(host)?;
+    let other = "0".repeat(id.len());
+    host.sh(&format!(
+        "LC_ALL=C sed s/{id}/{other}/g $(command -v smartup) > {path} && chmod 755 {path}"
+    ))
+    .map(drop)
 }

@@ -17,7 +17,12 @@ pub fn packages(host: &Host, manager: &str, table: &str) -> Result<()> {
         .with_context(|| format!("{}: packages for {manager}", host.name()))
 }
 
-/// Installs a package of those that plain hosts have in their own repository.
-pub fn install(host: &Host, package: &str) -> Result<String> {
-    host.sh(&format!("apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq -y install --no-install-recommends {package}"))
+/// Installs packages from the local repository of a `Plain` host.
+pub fn install(host: &Host, packages: &[&str]) -> Result<()> {
+    host.sh(&format!(
+        "apt-get -qq update
+         DEBIAN_FRONTEND=noninteractive apt-get -qq -y install --no-install-recommends {}",
+        packages.join(" ")
+    ))
+    .map(drop)
 }

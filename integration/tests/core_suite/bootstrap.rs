@@ -5,15 +5,16 @@ use anyhow::{Result, ensure};
 use integration::{Host, Lab, smartup_command, until};
 use serde_json::Value;
 
-use crate::Nodes;
 use crate::common::{
-    Before, Control, LONG, VIP, etcd_timing, init, join, outcomes, processes, side_by_side,
-    smartup, status, ticket,
+    Before, Control, LONG, Site, VIP, done, etcd_timing, init, join, outcomes, processes,
+    side_by_side, smartup, status, ticket,
 };
+use crate::{Nodes, sites};
 
 /// Runs `init`, with a dry run before and after.
 pub fn init_first_server(host: &Host) -> Result<()> {
-    let dry_run = || smartup(host, &["init", "--vip", VIP, "--dry-run", "--exit-code"]);
+    let [flag, address] = Site::current().api_args();
+    let dry_run = || smartup(host, &["init", flag, address, "--dry-run", "--exit-code"]);
     let before = Before::of(host)?;
     let planned = dry_run()?;
     ensure!(planned.code == 3, "{planned:?}");
@@ -27,10 +28,26 @@ pub fn init_first_server(host: &Host) -> Result<()> {
     dry_run()?.checked().map(drop)
 }
 
+/// Creates the join token for `joining`. A server in another subnet must be admitted by its address.
+fn server_join_token(server: &Host, joining: &Host) -> Result<String> {
+    let token = ticket(server, "server")?;
+    if Site::current() != Site::Endpoint {
+        return Ok(token);
+    }
+    let refused = join(joining, "server", &token)?;
+    ensure!(
+        refused.code == 4 && refused.stderr.contains("--node-ip"),
+        "the node filter must block a server that is not admitted: {refused:?}"
+    );
+    let address = joining.ipv4().to_string();
+    let args = ["token", "create", "--role", "server", "--node-ip", &address];
+    Ok(done(server, &args)?.trim().to_owned())
+}
+
 /// Joins h2 and h4, and checks that repeating `init` and `join` changes nothing.
 pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
     let ([h1, h2, _], h4) = (nodes.servers, nodes.agent);
-    let server_token = ticket(h1, "server")?;
+    let server_token = server_join_token(h1, h2)?;
     join(h2, "server", &server_token)?.checked()?;
     ensure!(
         etcd_timing(h2)? == etcd_timing(h1)?,
@@ -57,8 +74,9 @@ pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
             "json",
         ]
     };
+    let [flag, address] = Site::current().api_args();
     for (host, args, input) in [
-        (h1, vec!["init", "--vip", VIP, "-o", "json"], ""),
+        (h1, vec!["init", flag, address, "-o", "json"], ""),
         (h2, join_args("server"), &server_token),
         (h4, join_args("agent"), &agent_token),
     ] {
@@ -82,6 +100,7 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     ensure!(results["h3"] == "changed", "{results:?}");
     nodes.wait_until_healthy()?;
     nodes.servers.into_iter().try_for_each(check_status)?;
+    sites::check_nodes(lab, nodes)?;
 
     // The node filter opens the kubelet's port to nodes only.
     let connect = "exec 3<>/dev/tcp/10.79.0.11/10250";
@@ -104,13 +123,16 @@ fn check_status(server: &Host) -> Result<()> {
         list.as_array()
             .is_some_and(|items| !items.is_empty() && items.iter().all(check))
     };
+    let vip_is_expected = if Site::current().has_vip() {
+        report["vip"]["node"].is_string()
+    } else {
+        report.get("vip").is_none()
+    };
     ensure!(
         all(&report["host"]["files"], &|file| file["state"]
             == "unchanged")
-            && all(&report["host"]["firewall"], &|rule| rule["runtime"] == true
-                && rule["permanent"] == true)
             && all(&report["nodes"], &|node| node["address"] != VIP)
-            && report["vip"]["node"].is_string(),
+            && vip_is_expected,
         "{}: {report:#}",
         server.name()
     );

@@ -1,21 +1,25 @@
 //! The core suite of `make test`: the whole life cycle of one cluster with three servers and an
 //! agent node. The stages depend on each other, so they form a single test.
+//!
+//! `make e2e` repeats the life cycle for each other [`Site`].
 
 #[path = "../common/mod.rs"]
 mod common;
 
 mod bootstrap;
 mod declared_updates;
+mod load_balancer;
 mod maintenance;
 mod rolling_update;
+mod sites;
 
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail};
-use integration::{Host, Lab, LabSpec};
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::{Host, Lab};
 
 use crate::common::updating::{Admin, repository};
-use crate::common::{Before, CLUSTER, Control, failover, is_one_cluster, side_by_side, yaml};
+use crate::common::{Before, CLUSTER, Control, Site, failover, is_one_cluster, side_by_side, yaml};
 
 /// The paths that the test itself changes, by running kubectl and by publishing and installing a
 /// package.
@@ -39,7 +43,7 @@ impl<'a> Nodes<'a> {
         [h1, h2, h3, self.agent]
     }
 
-    /// Waits until all nodes are Ready, etcd is healthy and one server holds the VIP.
+    /// Waits until all nodes are Ready, etcd is healthy and the API address works.
     fn wait_until_healthy(&self) -> Result<()> {
         is_one_cluster(&self.servers, &[self.agent])
     }
@@ -55,7 +59,30 @@ fn stage<T>(name: &str, run: impl FnOnce() -> Result<T>) -> Result<T> {
 
 #[test]
 fn cluster_life_cycle() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(5).with_fastest_kubernetes())?;
+    life_cycle(Site::Vip)
+}
+
+#[test]
+#[ignore = "requires its own process; `make e2e` runs this test"]
+fn variant_endpoint() -> Result<()> {
+    life_cycle(Site::Endpoint)
+}
+
+#[test]
+#[ignore = "requires its own process; `make e2e` runs this test"]
+fn variant_ufw() -> Result<()> {
+    life_cycle(Site::Ufw)
+}
+
+#[test]
+#[ignore = "requires its own process; `make e2e` runs this test"]
+fn variant_no_firewall() -> Result<()> {
+    life_cycle(Site::NoFirewall)
+}
+
+fn life_cycle(site: Site) -> Result<()> {
+    site.select()?;
+    let lab = Lab::up(&sites::lab_spec())?;
     let [h1, h2, h3, h4, workstation] = lab.hosts() else {
         bail!("the lab must have five hosts")
     };
@@ -64,8 +91,10 @@ fn cluster_life_cycle() -> Result<()> {
         agent: h4,
     };
     let control = Control::on(&lab, workstation.name(), &yaml("", &CLUSTER))?;
+    sites::prepare_workstation(workstation, &nodes)?;
     let before = side_by_side(nodes.all().map(|host| {
         move || {
+            sites::prepare_node(host)?;
             // Some units run only at the first boot.
             host.reboot()?;
             repository(host)?;
@@ -80,12 +109,21 @@ fn cluster_life_cycle() -> Result<()> {
         bootstrap::apply_again(&control, &nodes)
     })?;
     stage("power cut", || failover(&lab, &nodes.servers, &[h4]))?;
+    if site == Site::Endpoint {
+        stage("doctor and drill", || {
+            load_balancer::doctor_and_drill(&control, &nodes)
+        })?;
+        stage("health endpoint", || load_balancer::health_endpoint(&nodes))?;
+    }
     stage("updates in cluster.yaml", || {
         declared_updates::apply(&control)
     })?;
     let admin = stage("enable-updates", || {
         Admin::enable_with_workload(control, include_str!("../../fixtures/web.yaml"))
     })?;
+    // All following kubectl commands verify the certificate for this URL.
+    let url = admin.kubectl("config view --minify -o 'jsonpath={.clusters[0].cluster.server}'")?;
+    ensure!(url == sites::kubeconfig_url(), "the kubeconfig uses {url}");
     stage("rolling OS update", || {
         rolling_update::run(&lab, &admin, &nodes).with_context(|| admin.state())
     })?;

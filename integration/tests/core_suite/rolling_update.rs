@@ -1,8 +1,8 @@
 //! Installs a kernel on every node, with drains and reboots, while clients use the API and an
-//! application through the VIP.
+//! application through the VIP or the load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -13,22 +13,22 @@ use integration::writes::{GAP, Writes};
 use integration::{Host, Lab, requests, until};
 use serde_json::Value;
 
-use crate::Nodes;
 use crate::common::updating::{
     Admin, KERNEL, WANTS_REBOOT, is_ready, name, release, text, version,
 };
-use crate::common::{self, LONG, VIP};
+use crate::common::{self, LONG, Site, VIP};
+use crate::{Nodes, sites};
 
 /// The timeout for updating all four nodes on a busy machine.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The longest permitted outage of the VIP: twice the 3 s that VRRP needs with its default
+/// The longest permitted outage of the API address: twice the 3 s that VRRP needs with its default
 /// advertisement interval.
-const MAX_VIP_OUTAGE: Duration = Duration::from_secs(6);
+const MAX_API_OUTAGE: Duration = Duration::from_secs(6);
 /// The longest permitted time without writes. With the slowest timing that smartup sets, an etcd
 /// election takes up to 10 s, and a split vote requires a second election.
 const MAX_WRITE_OUTAGE: Duration = Duration::from_secs(20);
 /// The application's `NodePort` in `fixtures/web.yaml`.
-const NODE_PORT: u16 = 30080;
+pub const NODE_PORT: u16 = 30080;
 /// A request can fail when the VIP moves while its connection is open. Losing one of the three
 /// pods without a drain would fail a third of the requests until the pod is replaced.
 const MAX_FAILED_PERCENT: usize = 1;
@@ -79,8 +79,9 @@ impl Observer {
         is_new
     }
 
-    /// Checks the invariants once, and returns whether all nodes are updated.
-    fn observe(&mut self, admin: &Admin<'_>, watch: &Watch) -> Result<bool> {
+    /// Checks the invariants once, and returns whether all nodes are updated. `watch` is `None`
+    /// if the cluster has no VIP.
+    fn observe(&mut self, admin: &Admin<'_>, watch: Option<&Watch>) -> Result<bool> {
         // kubectl lists the kinds in this order. The next node takes longer than one listing to
         // acquire its Lease and to be cordoned, so the listing cannot mix two updates.
         let objects = admin.items("-A nodeupdates,leases,nodes,poddisruptionbudgets")?;
@@ -106,7 +107,8 @@ impl Observer {
             disrupted.entry(node).or_default().push(phase);
             let entered = self.record_phase(update);
             if ["Draining", "Installing", "Rebooting"].contains(&phase) {
-                let holds_vip = watch.holders().iter().any(|holder| holder == node);
+                let holders = watch.map(Watch::holders).unwrap_or_default();
+                let holds_vip = holders.iter().any(|holder| holder == node);
                 self.require(!holds_vip, || format!("{node} holds the VIP in {phase}"));
             }
             if entered && phase == "Installing" {
@@ -135,11 +137,15 @@ impl Observer {
         Ok(finished.count() == 4)
     }
 
-    /// Checks that each node was updated once, and that the server with the VIP was the last
-    /// server. On a starved machine, the VIP can move by itself, which changes that server.
-    fn check_order(&self, agent: &Host, vip_moves: usize) -> Result<()> {
+    fn check_each_node_ran_once(&self) -> Result<()> {
         let nodes: BTreeSet<_> = self.runs.iter().map(|run| &run.node).collect();
         ensure!(self.runs.len() == 4 && nodes.len() == 4, "{:#?}", self.runs);
+        Ok(())
+    }
+
+    /// Checks that the server with the VIP was the last server. On a starved machine, the VIP can
+    /// move by itself, which changes that server.
+    fn check_order(&self, agent: &Host, vip_moves: usize) -> Result<()> {
         let servers: Vec<_> = self
             .runs
             .iter()
@@ -158,9 +164,15 @@ impl Observer {
     }
 }
 
-/// Waits until the application responds to ten consecutive requests through the VIP.
+/// Returns the application's address on the VIP or on the load balancer.
+fn application_address(lab: &Lab) -> Result<SocketAddr> {
+    let api = Site::current().api_address(lab)?;
+    Ok(SocketAddr::new(api.ip(), NODE_PORT))
+}
+
+/// Waits until the application responds to ten consecutive requests.
 pub fn wait_for_application(lab: &Lab) -> Result<()> {
-    let urls = format!("http://{VIP}:{NODE_PORT}/?[1-10]");
+    let urls = format!("http://{}/?[1-10]", application_address(lab)?);
     until("the application responds", LONG, || {
         let curl = ["curl", "-fsS", "--fail-early", "--max-time", "2", &urls];
         lab.probe().exec(curl)?.checked().map(|_| Some(()))
@@ -187,15 +199,18 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     }
     wait_for_application(lab)?;
     let writes = common::writes(lab, hosts[0])?;
-    let watch = Watch::start(&nodes.servers.map(Clone::clone), VIP.parse()?);
+    let vip: IpAddr = VIP.parse()?;
+    let watch = Site::current()
+        .has_vip()
+        .then(|| Watch::start(&nodes.servers.map(Clone::clone), vip));
     wait_for_writes(&writes, Duration::ZERO)?;
 
     let (start, mut observer) = (now(), Observer::default());
-    let application = SocketAddr::new(VIP.parse()?, NODE_PORT);
+    let application = application_address(lab)?;
     let ((), requests) = requests::during(lab.probe(), application, || {
         admin.updates(&["resume"])?;
         until("all nodes are updated", ROLLOUT_TIMEOUT, || {
-            let finished = observer.observe(admin, &watch)?;
+            let finished = observer.observe(admin, watch.as_ref())?;
             Ok((finished || !observer.violations.is_empty()).then_some(()))
         })
         .with_context(|| format!("{:#?}", observer.runs))
@@ -207,7 +222,10 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
         observer.runs
     );
     wait_for_writes(&writes, now())?;
-    observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
+    observer.check_each_node_ran_once()?;
+    if let Some(watch) = &watch {
+        observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
+    }
     check_downtime(&writes, &requests, start)?;
     writes.are_kept(hosts[0])?;
 
@@ -227,6 +245,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     admin.is_at_rest()?;
     check_history(admin)?;
     nodes.wait_until_healthy()?;
+    sites::check_nodes(lab, nodes)?;
     admin.control.is_settled()
 }
 
@@ -244,14 +263,16 @@ fn check_downtime(writes: &Writes, requests: &[Get], start: Duration) -> Result<
     let failed = requests.iter().filter(|request| !request.answered).count();
     let summary = format!(
         "{failed} of {} application requests failed; the API was unreachable for at most \
-         {api_outage:.1?} and rejected writes for at most {write_outage:.1?} ({:?})",
+         {api_outage:.1?} and rejected writes for at most {write_outage:.1?} ({:?}); the \
+         longest gap between acknowledged writes was {:.1?}",
         requests.len(),
-        writes.why_not(start)
+        writes.why_not(start),
+        writes.longest_pause(start, now())
     );
     ensure!(
         !requests.is_empty()
             && failed * 100 <= requests.len() * MAX_FAILED_PERCENT
-            && api_outage < MAX_VIP_OUTAGE
+            && api_outage < MAX_API_OUTAGE
             && write_outage < MAX_WRITE_OUTAGE,
         "{summary}"
     );

@@ -54,7 +54,7 @@ fn a_cluster_from_k3s_ansible() -> Result<()> {
     let [server, agent, _, laptop] = lab.hosts() else {
         bail!("the lab has four hosts")
     };
-    repository::install(laptop, "ansible-core")?;
+    repository::install(laptop, &["ansible-core"])?;
     laptop.write("/root/airgap/k3s-install.sh", 0o755, script)?;
     laptop.sh("cp /usr/local/bin/k3s /root/airgap/; mkdir /root/k3s-ansible")?;
     laptop

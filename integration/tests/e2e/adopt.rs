@@ -214,7 +214,8 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
     is_one_cluster(&servers, &[h4])?;
     ensure!(adopt(&control)? == ["unchanged"; 4]);
 
-    // The generated config matches the hosts, so only the etcd timing is left for `apply`.
+    // The generated config matches the hosts, so only the etcd timing and the node filter are left
+    // for `apply`.
     let plan = pending_plan(&control)?;
     for server in servers {
         let changes = planned_changes(&plan, server)?;
@@ -223,7 +224,17 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
             "{plan:#}"
         );
     }
-    ensure!(planned_changes(&plan, h4)?.is_empty(), "{plan:#}");
+    let changes: Vec<Value> = serde_json::from_str(&planned_changes(&plan, h4)?)?;
+    let installs_filter = |change: &Value| {
+        let step = change["step"].as_str().unwrap_or_default();
+        ["node-filter", "node filter", "nftables"]
+            .iter()
+            .any(|name| step.contains(name))
+    };
+    ensure!(
+        !changes.is_empty() && changes.iter().all(installs_filter),
+        "{plan:#}"
+    );
 
     let old_token = h1.read(SERVER_TOKEN)?;
     done(control.host, &["token", "rotate", "--yes", "-f", FILE])?;

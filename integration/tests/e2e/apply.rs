@@ -315,7 +315,9 @@ fn one_server_grows_to_three() -> Result<()> {
 
     // not root: sudo, and without a password
     h1.sh("useradd -m admin; install -D -o admin -m 600 /root/.ssh/authorized_keys ~admin/.ssh/authorized_keys; chown -R admin ~admin")?;
-    let said = control.apply(&[])?;
+    // Without a terminal, smartup cannot prompt for a sudo password.
+    let apply = "setsid -w smartup apply --yes -f /root/cluster.yaml";
+    let said = control.host.exec(apply.split(' '))?;
     ensure!(
         said.code == 1
             && host_error(&said.stdout, "h1").contains("sudo")

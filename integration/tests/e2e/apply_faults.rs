@@ -19,7 +19,8 @@ fn hosts_that_cannot() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5).and(1, Variant::Plain))?;
     let [h1, h2, h3, h4, h6] =
         ["h1", "h2", "h3", "h4", "h6"].map(|h| lab.host(h).expect("there are six hosts"));
-    let agents = ["h4, role: agent", "h6, role: agent"];
+    // h6 needs its package manager to install firewalld.
+    let agents = ["h4, role: agent", "h6, role: agent, firewall: firewalld"];
     let all = yaml("", &[SERVERS.as_slice(), &agents].concat());
     let control = Control::on(&lab, "h5", &yaml("", &SERVERS[..1]))?;
 

@@ -1,6 +1,8 @@
 //! `smartup apply --watch` on a machine that is none of the hosts: what is pushed to a repository
 //! comes to the cluster, one commit after the other.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
@@ -34,7 +36,16 @@ impl<'a> Machine<'a> {
             known.extend([&host.ipv4().to_string(), " ", &key]);
         }
         std::fs::create_dir(machine.path(".ssh"))?;
-        std::fs::write(machine.path(".ssh/known_hosts"), known)?;
+        let known_hosts = machine.path(".ssh/known_hosts");
+        std::fs::write(&known_hosts, known)?;
+        // ssh ignores $HOME, so a wrapper keeps ssh from using the files of the real user.
+        let wrapper = format!(
+            "#!/bin/sh\nexec /usr/bin/ssh -F /dev/null -o UserKnownHostsFile={} \"$@\"\n",
+            known_hosts.display()
+        );
+        std::fs::create_dir(machine.path("bin"))?;
+        std::fs::write(machine.path("bin/ssh"), wrapper)?;
+        std::fs::set_permissions(machine.path("bin/ssh"), Permissions::from_mode(0o755))?;
         let config = "[user]\nname = a\nemail = a@example.org\n[init]\ndefaultBranch = main\n";
         std::fs::write(machine.path(".gitconfig"), config)?;
         machine.git(".", &["init", "-q", "--bare", "upstream"])?;
@@ -49,7 +60,9 @@ impl<'a> Machine<'a> {
     /// What runs here, in the lab's network and with the home of its own.
     fn command(&self, words: &[&str]) -> Vec<String> {
         let home = format!("HOME={}", self.home.path().display());
-        let own = ["env", "-u", "SSH_AUTH_SOCK", &home];
+        let inherited = std::env::var("PATH").unwrap_or_default();
+        let path = format!("PATH={}:{inherited}", self.path("bin").display());
+        let own = ["env", "-u", "SSH_AUTH_SOCK", &home, &path];
         own.iter().chain(words).map(ToString::to_string).collect()
     }
 

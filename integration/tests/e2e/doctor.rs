@@ -92,6 +92,21 @@ fn system_pod_without_image_is_reported(server: &Host) -> Result<()> {
     Ok(())
 }
 
+/// A changed sysctl is reported although the file that smartup wrote is intact.
+fn kernel_drift_is_reported(host: &Host) -> Result<()> {
+    let key = "net.ipv4.ip_forward";
+    host.sh("echo 0 > /proc/sys/net/ipv4/ip_forward")?;
+    let found = on(host)?;
+    host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward")?;
+    only(&found, "fail", "kernel", &[key])?;
+
+    let file = "/etc/sysctl.d/99-hardening.conf";
+    host.write(file, 0o644, format!("{key} = 0\n"))?;
+    only(&on(host)?, "warn", "boot-settings", &[key, file])?;
+    host.run(["rm", file])?;
+    Ok(())
+}
+
 #[test]
 fn each_fault_is_found_by_its_check() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
@@ -117,7 +132,11 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     )?;
     h1.sh("firewall-cmd -q --add-port=9443/tcp --add-port=2379-2380/tcp --add-port=10250/tcp --add-port=8472/udp")?;
     h2.run(["systemctl", "stop", "firewalld"])?;
-    let found = of_all(&control)?;
+    // firewalld is still enabled on h2, and would close the ports at the next boot.
+    let (stopped, found): (Vec<Found>, Vec<Found>) = of_all(&control)?
+        .into_iter()
+        .partition(|(_, check, host, _)| check == "firewall" && host == "h2");
+    only(&stopped, "warn", "firewall", &["firewalld"])?;
     only(
         &found,
         "unknown",
@@ -230,7 +249,7 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
         &found,
         "fail",
         "connectivity",
-        &["8472/udp: timed out", "pod network"],
+        &["pod network: timed out", "8472/udp", "10.42.0.0/16"],
     )?;
     // no answer comes back either
     let ends: BTreeSet<(&str, bool)> = found
@@ -253,6 +272,7 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     )?;
     h2.sh("sed -i '/^# mine$/d' /etc/sysctl.d/90-smartup.conf")?;
 
+    kernel_drift_is_reported(h4)?;
     system_pod_without_image_is_reported(h1)?;
 
     // a certificate that has expired, and one that soon will

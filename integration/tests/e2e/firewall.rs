@@ -4,35 +4,36 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Host, Lab, LabSpec, Variant, smartup_command, until};
+use integration::{Host, Lab, LabSpec, Variant, until};
 use serde_json::Value;
 
-use crate::common::{Before, LONG, VIP, done, holders, init, join, smartup, ticket};
+use crate::common::{
+    Before, LONG, VIP, done, enable_ufw, events, holders, init, init_until, install, join, smartup,
+    ticket,
+};
 
 /// The port that ssh has been moved to.
 const SSH: &str = "2222";
 
-/// Runs `smartup init` until a step has ended, kills it there (SIGKILL), and gives the step's
-/// event.
-fn init_until(host: &Host, step: &str) -> Result<Value> {
-    let mut run = host.spawn(smartup_command(&["init", "--vip", VIP, "--events", "json"]))?;
-    while let Some(line) = run.line()? {
-        let event: Value = serde_json::from_str(&line).with_context(|| line.clone())?;
-        if event["event"] == "step_done" && event["step"] == step {
-            ensure!(event["outcome"] != "failed", "{event}");
-            run.kill()?;
-            return Ok(event);
-        }
-    }
-    anyhow::bail!(
-        "{}: smartup ended with {} before the step {step}",
-        host.name(),
-        run.wait()?
-    )
+/// The arguments of `init` for the default firewall mode.
+const AUTO: &[&str] = &["--vip", VIP];
+/// The arguments of `init` that install firewalld.
+const FIREWALLD: &[&str] = &["--vip", VIP, "--firewall", "firewalld"];
+
+/// Returns the events of a dry run of `init`, which must succeed.
+fn dry_run(host: &Host, mode: &str) -> Result<Vec<Value>> {
+    let args = ["--firewall", mode, "--dry-run", "--events", "json"];
+    events(&done(host, &[&["init"], AUTO, &args].concat())?)
+}
+
+/// Returns the result of a step, if the run had that step.
+fn step<'a>(run: &'a [Value], name: &str) -> Option<&'a Value> {
+    run.iter()
+        .find(|event| event["event"] == "step_done" && event["step"] == name)
 }
 
 /// A firewall of the host's own, whether it is loaded and what it is called in the refusal.
-const OWN_FIREWALLS: [(&str, &str, &str); 4] = [
+const OWN_FIREWALLS: [(&str, &str, &str); 3] = [
     (
         "nft add table inet mine; nft add chain inet mine in '{ type filter hook input priority 0; policy drop; }'",
         "nft delete table inet mine",
@@ -48,11 +49,6 @@ const OWN_FIREWALLS: [(&str, &str, &str); 4] = [
         "iptables-legacy -F",
         "iptables-legacy",
     ),
-    (
-        "mkdir -p /etc/ufw; echo ENABLED=yes > /etc/ufw/ufw.conf",
-        "rm /etc/ufw/ufw.conf",
-        "ufw",
-    ),
 ];
 
 #[test]
@@ -63,12 +59,12 @@ fn another_firewall_is_refused_and_what_others_made_is_not() -> Result<()> {
     for (make, unmake, name) in OWN_FIREWALLS {
         h1.sh(make)?;
         let before = Before::of(h1)?;
-        let said = smartup(h1, &["init", "--vip", VIP])?;
+        let said = smartup(h1, &[&["init"], FIREWALLD].concat())?;
         ensure!(said.code == 4, "exit code {}: {}", said.code, said.stderr);
         for part in [
             name,
             "VRRP, 9443/tcp, 2379-2380/tcp, 10250/tcp, 8472/udp",
-            "--no-firewall",
+            "--firewall auto",
         ] {
             ensure!(
                 said.stderr.contains(part),
@@ -77,38 +73,111 @@ fn another_firewall_is_refused_and_what_others_made_is_not() -> Result<()> {
             );
         }
         before.unchanged(h1)?;
-        // with --no-firewall it goes on, and says what that firewall must let in
-        let said = smartup(
-            h1,
-            &[
-                "init",
-                "--vip",
-                VIP,
-                "--no-firewall",
-                "--dry-run",
-                "--events",
-                "json",
-            ],
-        )?;
-        ensure!(
-            said.code == 0 && !said.stdout.contains("firewall rules"),
-            "{}{}",
-            said.stdout,
-            said.stderr
-        );
+        // The other modes add no rules, and list the required ports.
+        for mode in ["auto", "none"] {
+            let run = dry_run(h1, mode)?;
+            let warns = |event: &Value| {
+                let text = event.to_string();
+                event["event"] == "warning" && text.contains(name) && text.contains("10250/tcp")
+            };
+            ensure!(
+                run.iter().any(warns) && step(&run, "firewall rules").is_none(),
+                "{mode}: {run:#?}"
+            );
+        }
         h1.sh(unmake)?;
     }
     // what containers, kube-proxy and virtual machines bring along is no firewall of the host's
     h1.sh("iptables -N KUBE-FIREWALL; iptables -A KUBE-FIREWALL -m mark --mark 0x8000 -j DROP; iptables -A INPUT -j KUBE-FIREWALL
          iptables -P FORWARD DROP; nft add table ip docker-bridges; nft add table ip libvirt_network
          nft add chain ip libvirt_network in '{ type filter hook input priority 0; policy drop; }'")?;
-    let said = smartup(h1, &["init", "--vip", VIP, "--dry-run"])?;
-    ensure!(said.code == 0, "{}", said.stderr);
+    // The configuration of an uninstalled ufw is not a firewall either.
+    h1.sh("mkdir -p /etc/ufw; echo ENABLED=yes > /etc/ufw/ufw.conf")?;
+    for (mode, starts_firewalld) in [("auto", false), ("firewalld", true)] {
+        let run = dry_run(h1, mode)?;
+        ensure!(
+            step(&run, "unit firewalld.service").is_some() == starts_firewalld,
+            "{mode}: {run:#?}"
+        );
+    }
+    h1.run(["systemctl", "mask", "-q", "firewalld"])?;
+    let masked = smartup(h1, &[&["init"], FIREWALLD].concat())?;
+    ensure!(masked.code == 4, "{masked:?}");
+    Ok(())
+}
+
+#[test]
+fn the_default_mode_installs_no_firewall_and_configures_ufw() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
+    let h1 = lab.host("h1")?;
+    install(h1, &["keepalived"])?;
+    h1.sh("systemd-run -q socat TCP-LISTEN:2049,fork /dev/null")?;
+    until("socat listens", LONG, || {
+        h1.sh("nc -z 127.0.0.1 2049").map(Some)
+    })?;
+    let run = dry_run(h1, "auto")?;
+    for name in ["package firewalld", "firewall rules"] {
+        ensure!(step(&run, name).is_none(), "{run:#?}");
+    }
+    let run = dry_run(h1, "firewalld")?;
+    let start = step(&run, "unit firewalld.service").context("firewalld is not started")?;
+    let changes = start["changes"].to_string();
     ensure!(
-        said.stderr.contains("systemctl enable --now firewalld"),
-        "it stays as its administrator wants it: {}",
-        said.stderr
+        changes.contains("2049/tcp") && changes.contains("socat") && !changes.contains(" 22/tcp"),
+        "{changes}"
     );
+
+    enable_ufw(h1)?;
+    let before = Before::of(h1)?;
+    let refused = smartup(h1, &[&["init"], FIREWALLD].concat())?;
+    ensure!(refused.code == 4, "{refused:?}");
+    let expect = |outcome: &str| -> Result<()> {
+        let event = init_until(h1, AUTO, "firewall rules")?;
+        ensure!(event["outcome"] == outcome, "{event}");
+        h1.sh("iptables -C INPUT -j ufw-before-input
+             iptables -C ufw-user-input -p vrrp -j ACCEPT
+             iptables -C ufw-user-input -p tcp --dport 9443 -j ACCEPT
+             iptables -C ufw-user-forward -d 10.42.0.0/16 -j ACCEPT")?;
+        ensure!(h1.ssh("true")?.ok(), "SSH is blocked");
+        Ok(())
+    };
+    expect("changed")?;
+    expect("unchanged")?;
+    h1.sh("nft flush ruleset")?;
+    expect("changed")?;
+
+    // In this state, `ufw reload` would block SSH.
+    h1.sh("iptables -P INPUT ACCEPT; iptables -F")?;
+    let refused = smartup(h1, &[&["init"], AUTO, &["--dry-run"]].concat())?;
+    ensure!(
+        refused.code == 4 && refused.stderr.contains("flush-all"),
+        "{refused:?}"
+    );
+    h1.sh("/lib/ufw/ufw-init flush-all && ufw reload")?;
+    expect("unchanged")?;
+
+    // ufw reports errors while it deletes rules that are not in the kernel.
+    h1.sh("nft flush ruleset")?;
+    done(h1, &["reset", "--local", "--yes"])?;
+    h1.run(["ufw", "reload"])?;
+    before.unchanged(h1)
+}
+
+#[test]
+fn a_flushed_firewalld_is_restarted() -> Result<()> {
+    // firewalld 1.3 does not protect its table from a flush.
+    let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Debian12))?;
+    let h1 = lab.host("h1")?;
+    init_until(h1, AUTO, "firewall rules")?;
+    h1.sh("nft flush ruleset")?;
+    for outcome in ["changed", "unchanged"] {
+        let event = init_until(h1, AUTO, "firewall rules")?;
+        ensure!(event["outcome"] == outcome, "{event}");
+        let rules = h1.sh("nft list table inet firewalld")?;
+        ensure!(rules.contains("9443"), "{rules}");
+        let tables = h1.sh("nft list tables")?;
+        ensure!(!tables.contains("policy_drop"), "{tables}");
+    }
     Ok(())
 }
 
@@ -179,7 +248,7 @@ fn a_new_firewall_shuts_nobody_out() -> Result<()> {
     let knock =
         format!("while timeout 5 bash -c '{door}'; do echo in; sleep 0.05; done; echo shut out");
     let mut knocking = lab.probe().spawn(["bash", "-c", &knock])?;
-    init_until(h1, "firewall rules")?;
+    init_until(h1, FIREWALLD, "firewall rules")?;
     knocking.kill()?;
     let mut knocks = Vec::new();
     while let Some(line) = knocking.line()? {
@@ -238,7 +307,7 @@ fn the_power_may_fail_while_a_new_firewall_is_set_up() -> Result<()> {
     move_ssh(h1)?;
     // the package's own start at installation, and at the next boot, are what would shut the user
     // out
-    init_until(h1, "package firewalld")?;
+    init_until(h1, FIREWALLD, "package firewalld")?;
     ensure!(
         !h1.exec(["systemctl", "is-active", "firewalld"])?.ok(),
         "it must wait until ssh is let in"
@@ -250,7 +319,7 @@ fn the_power_may_fail_while_a_new_firewall_is_set_up() -> Result<()> {
         "also after the power came back"
     );
     ensure!(h1.ssh_command(["-p", SSH, "true"]).status()?.success());
-    init_until(h1, "firewall rules")?;
+    init_until(h1, FIREWALLD, "firewall rules")?;
     h1.run(["systemctl", "is-active", "firewalld"])?;
     ensure!(h1.ssh_command(["-p", SSH, "true"]).status()?.success());
     Ok(())
@@ -267,7 +336,7 @@ fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
            firewall-cmd -q $p --zone=internal --add-service=etcd-client; done
          firewall-cmd -q --zone=internal --add-port=8472/udp")?;
     let before = Before::of(h1)?;
-    let changes = init_until(h1, "firewall rules")?["changes"].clone();
+    let changes = init_until(h1, AUTO, "firewall rules")?["changes"].clone();
     let said: Vec<&str> = changes
         .as_array()
         .into_iter()
@@ -307,7 +376,7 @@ fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
         h1.run(["firewall-cmd", "--reload"])?;
     }
     ensure!(
-        init_until(h1, "firewall rules")?["outcome"] == "unchanged",
+        init_until(h1, AUTO, "firewall rules")?["outcome"] == "unchanged",
         "the second time nothing is missing"
     );
 

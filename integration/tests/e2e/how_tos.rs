@@ -100,7 +100,7 @@ fn from_one_file() -> Result<()> {
 
 fn follows_a_repository(reader: &PageReader<'_>) -> Result<()> {
     let laptop = reader.laptop;
-    common::repository::install(laptop, "git")?;
+    common::install(laptop, &["git"])?;
     laptop.write(
         "/etc/systemd/system/smartup-apply@.service",
         0o644,

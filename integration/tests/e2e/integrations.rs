@@ -54,7 +54,7 @@ fn ansible_cloud_init_and_kubectl() -> Result<()> {
     };
     side_by_side(
         [(machine, "cloud-init"), (laptop, "ansible-core")]
-            .map(|(host, package)| move || install(host, package)),
+            .map(|(host, package)| move || install(host, &[package])),
     )?;
     for (file, to) in [
         (format!("smartup_{VERSION}-1_amd64.deb"), "/srv/smartup.deb"),

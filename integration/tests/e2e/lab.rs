@@ -656,6 +656,40 @@ fn an_idle_host_changes_nothing_and_every_change_is_seen() -> Result<()> {
 }
 
 #[test]
+fn routed_hosts_and_second_interfaces_are_reachable() -> Result<()> {
+    let lab = Lab::up(&bare(2).routed(&[2]))?;
+    let [h1, h2] = lab.hosts() else {
+        bail!("the lab must have two hosts")
+    };
+    assert_eq!(h2.ipv4(), Ipv4Addr::new(10, 80, 0, 12));
+    for family in ["-4", "-6"] {
+        until("h1 reaches h2 by name", SOON, || {
+            h1.run(["ping", family, "-c1", "-W1", "h2"]).map(Some)
+        })?;
+    }
+    h2.ssh("true")?.checked()?;
+    assert!(
+        !answers_for(h1, h2.ipv4())?,
+        "ARP must not cross the router"
+    );
+    assert!(h1.cut(h2).is_err());
+    h2.partition()?;
+    assert!(!reaches(h1, h2)?);
+    h2.heal()?;
+    reached(h1, h2)?;
+
+    for _ in 0..2 {
+        h2.add_nic("10.80.0.62/24")?;
+        until("h1 reaches the second interface of h2", SOON, || {
+            h1.run(["ping", "-c1", "-W1", "10.80.0.62"]).map(Some)
+        })?;
+        h2.reboot()?;
+        assert!(!h2.exec(["ip", "link", "show", "eth1"])?.ok());
+    }
+    Ok(())
+}
+
+#[test]
 fn a_plain_host_installs_keepalived_and_firewalld_without_a_network() -> Result<()> {
     let lab = Lab::up(
         &LabSpec::hosts(0)

@@ -388,15 +388,21 @@ case \"$1 $2\" in
 esac
 ";
     h1.write("/usr/local/bin/docker", 0o755, docker)?;
+    let image = h1.sh("smartup image save - 2>/root/called | sha256sum")?;
+    let called = h1.sh("cut -d' ' -f1 /root/called")?.trim().to_owned();
+    let (_, build) = called.rsplit_once('-').context("the tag has no build ID")?;
+    let job = json!({
+        "type": "job",
+        "job": "install-operator-image",
+        "cluster": {"api": "10.79.0.200"},
+        "input": {"runtime": "docker", "build": build},
+    });
     let put = || {
-        let job = r#"{"type":"job","job":"install-operator-image","cluster":{"vip":"10.79.0.200"},"input":{"runtime":"docker"}}"#;
         let said = h1.sh(&format!(
             "rm -f /run/over; (echo '{job}'; until [ -e /run/over ]; do sleep 0.1; done) | (smartup node; touch /run/over)"
         ))?;
         Ok::<_, anyhow::Error>((said, h1.sh("cat /root/calls; rm /root/calls")?))
     };
-    let image = h1.sh("smartup image save - 2>/root/called | sha256sum")?;
-    let called = h1.sh("cut -d' ' -f1 /root/called")?.trim().to_owned();
     let (said, asked) = put()?;
     let inspected = format!("image inspect --format {{{{.Id}}}} {called}\n");
     ensure!(

@@ -4,22 +4,24 @@
 use anyhow::{Result, ensure};
 use integration::{Lab, LabSpec, Variant, until};
 
-use crate::common::repository::install;
-use crate::common::{LONG, VIP, done, init, smartup, status};
+use crate::common::{LONG, VIP, done, install, smartup, status};
+
+/// The command that installs both keepalived and firewalld.
+const INIT: &[&str] = &["init", "--vip", VIP, "--firewall", "firewalld"];
 
 /// On Debian 13, firewalld conflicts with cloud-init.
 #[test]
 fn an_installation_that_would_remove_a_package_is_refused() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
     let h1 = lab.host("h1")?;
-    install(h1, "cloud-init")?;
+    install(h1, &["cloud-init"])?;
     let is_refused = |args: &[&str]| {
-        let output = smartup(h1, &[&["init", "--vip", VIP], args].concat())?;
+        let output = smartup(h1, &[INIT, args].concat())?;
         ensure!(
             output.code == 4
                 && output.stderr.contains("firewalld")
                 && output.stderr.contains("remove cloud-init")
-                && output.stderr.contains("--no-firewall"),
+                && output.stderr.contains("--firewall auto"),
             "{output:?}"
         );
         h1.sh("command -v cloud-init; ! command -v firewalld")
@@ -41,7 +43,7 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
         !h1.exec(["which", "keepalived"])?.ok() && !h1.exec(["which", "firewalld"])?.ok(),
         "the host is plain"
     );
-    init(h1)?;
+    done(h1, INIT)?;
     let report = status(h1)?;
     ensure!(
         report["api"]["reachable"] == true && report["vip"]["local"] == true,
@@ -73,7 +75,7 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
         );
     }
 
-    init(h1)?;
+    done(h1, INIT)?;
     ensure!(status(h1)?["api"]["reachable"] == true);
     ensure!(!h1.addresses()?.is_empty() && h1.addresses()?.iter().any(|a| a.starts_with(VIP)));
     Ok(())
@@ -83,7 +85,7 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
 fn a_reset_with_packages_removes_them() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
     let h1 = lab.host("h1")?;
-    init(h1)?;
+    done(h1, INIT)?;
     done(h1, &["reset", "--yes", "--packages"])?;
     ensure!(
         !h1.exec(["which", "keepalived"])?.ok() && !h1.exec(["which", "firewalld"])?.ok(),

@@ -7,10 +7,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use integration::page::follow;
 use integration::{Host, Lab, LabSpec, Variant, until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::common::release::{pack, root};
-use crate::common::{Before, Control, LONG, done, init, smartup, yaml};
+use crate::common::{Before, Control, LONG, Updater, done, init, smartup, yaml};
 
 const INSTALL: &str = include_str!("../../../docs/getting-started/installation.md");
 const OPERATOR_PAGE: &str = include_str!("../../../docs/concepts/operator.md");
@@ -105,7 +105,7 @@ fn checks_the_update_manager(host: &Host) -> Result<()> {
     ensure!(unscheduled.code == 2, "{unscheduled:?}");
     let mut items = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
     items.retain(|item| item["kind"] == "Namespace" || item["kind"] == "CustomResourceDefinition");
-    let list = serde_json::json!({ "apiVersion": "v1", "kind": "List", "items": items });
+    let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     host.write("/root/definitions.json", 0o600, list.to_string())?;
     host.sh(&format!(
         "k3s kubectl apply -f /root/definitions.json &&
@@ -144,9 +144,11 @@ fn documents(text: &str) -> Result<Vec<Value>> {
     let mut all: Vec<Value> = serde_saphyr::from_multiple(text)?;
     all.retain(|document| !document.is_null());
     for document in &mut all {
-        if document["kind"] == "Job"
-            && let Some(metadata) = document["metadata"].as_object_mut()
-        {
+        let annotations = document.pointer("/metadata/annotations");
+        let annotations = annotations.and_then(Value::as_object);
+        let is_for_helm =
+            annotations.is_some_and(|all| all.keys().all(|key| key.starts_with("helm.sh/")));
+        if is_for_helm && let Some(metadata) = document["metadata"].as_object_mut() {
             metadata.remove("annotations");
         }
     }
@@ -157,6 +159,48 @@ fn documents(text: &str) -> Result<Vec<Value>> {
         )
     });
     Ok(all)
+}
+
+/// Checks that the values of the chart reach the rendered objects.
+fn values_are_rendered(host: &Host) -> Result<()> {
+    let pod_values = |cpu: &str| json!({ "resources": { "limits": { "cpu": cpu } }, "tolerations": [{ "key": cpu }] });
+    let values = json!({
+        "image": { "repository": "example.com/operator", "tag": "1.0", "pullPolicy": "Always" },
+        "imagePullSecrets": [{ "name": "registry" }],
+        "controller": pod_values("1"),
+        "agent": pod_values("2"),
+        "podMonitor": { "enabled": true, "labels": { "release": "monitoring" }, "interval": "1m" },
+    });
+    host.write("/root/custom.json", 0o600, values.to_string())?;
+    let all = documents(&host.sh("helm template x /root/operator.tgz -f /root/custom.json")?)?;
+    let find = |kind: &str| {
+        let found = all.iter().find(|document| document["kind"] == kind);
+        found.with_context(|| format!("the chart has no {kind}"))
+    };
+    for (kind, key) in [
+        ("Deployment", "controller"),
+        ("Job", "controller"),
+        ("DaemonSet", "agent"),
+    ] {
+        let pod = &find(kind)?["spec"]["template"]["spec"];
+        let (container, expected) = (&pod["containers"][0], &values[key]);
+        ensure!(
+            pod["imagePullSecrets"] == values["imagePullSecrets"]
+                && pod["tolerations"] == expected["tolerations"]
+                && container["resources"]["limits"]["cpu"]
+                    == expected["resources"]["limits"]["cpu"]
+                && container["image"] == "example.com/operator:1.0"
+                && container["imagePullPolicy"] == "Always",
+            "{kind}: {pod:#}"
+        );
+    }
+    let monitor = find("PodMonitor")?;
+    ensure!(
+        monitor["metadata"]["labels"]["release"] == "monitoring"
+            && monitor["spec"]["podMetricsEndpoints"][0]["interval"] == "1m",
+        "{monitor:#}"
+    );
+    Ok(())
 }
 
 #[test]
@@ -181,7 +225,7 @@ fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
     };
 
     let rendered = helm(
-        "template x /root/operator.tgz --api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy",
+        "template x /root/operator.tgz --include-crds --api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy",
     )?;
     ensure!(
         documents(&rendered)? == documents(&h1.read("/root/operator.yaml")?)?,
@@ -189,19 +233,15 @@ fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
     );
     let typo = helm("template x /root/operator.tgz --set jobhooks=true");
     ensure!(typo.is_err(), "an unknown value must be rejected");
+    values_are_rendered(h1)?;
 
+    // The page installs the chart with an UpdateManager.
+    let updater = Updater::on(h1)?;
     let names = [
         (" --image registry.example.com/operator:0.1.0", ""),
         ("$ helm", "$ KUBECONFIG=/etc/rancher/k3s/k3s.yaml helm"),
     ];
     follow(&lab, h1, OPERATOR_PAGE, &names)?;
-    let notes = helm("get notes smartup-operator")?;
-    let (_, manager) = notes
-        .split_once("<<EOF")
-        .context("the notes do not explain how to get started")?;
-    let manager = manager.split_once("EOF").context("and to where")?.0;
-    h1.write("/root/manager.yaml", 0o600, manager)?;
-    h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")?;
     until("the node has a status", LONG, || {
         let said = done(h1, &["updates", "status", "-o", "json"])?;
         let said: Value = serde_json::from_str(&said)?;
@@ -211,11 +251,29 @@ fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
             .then_some(()))
     })?;
 
+    updater.held()?;
+
+    let kubectl = |arguments: &str| h1.sh(&format!("k3s kubectl -n {OPERATOR} {arguments}"));
+    let settings = || kubectl("get updatemanager default -o jsonpath='{.metadata.uid} {.spec}'");
+    let before = settings()?;
     helm("uninstall smartup-operator --wait")?;
-    until("all of it is gone", LONG, || {
-        let left = h1.exec(["k3s", "kubectl", "get", "namespace", OPERATOR])?;
-        Ok((!left.ok()).then_some(()))
-    })
+    until("the operator's pods are deleted", LONG, || {
+        Ok(kubectl("get pods -o name")?.is_empty().then_some(()))
+    })?;
+    ensure!(settings()? == before, "the settings must be kept");
+    updater.as_before()?;
+
+    // A new installation adopts the objects that were kept. Its notes show an UpdateManager.
+    helm("install smartup-operator /root/operator.tgz --no-hooks")?;
+    ensure!(settings()? == before, "the settings must be kept");
+    let notes = helm("get notes smartup-operator")?;
+    let (_, manager) = notes
+        .split_once("<<EOF")
+        .context("the notes do not explain how to get started")?;
+    let (manager, _) = manager.split_once("EOF").context("no final EOF")?;
+    h1.write("/root/manager.yaml", 0o600, manager)?;
+    h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")
+        .map(drop)
 }
 
 #[test]

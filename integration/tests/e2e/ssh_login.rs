@@ -15,9 +15,14 @@ const PLAN: &str = "smartup plan --exit-code -f /root/cluster.yaml";
 /// Longer than what is live on the terminal leaves it alone.
 const REDRAWN: Duration = Duration::from_millis(1200);
 
-/// Runs the plan on a terminal of its own, where each answer is typed a while after its question,
-/// which nothing may disturb.
-fn on_a_terminal(control: &Control<'_>, question: &str, answers: &[&str]) -> Result<(i32, String)> {
+/// Runs `command` in a terminal, and types each answer shortly after its prompt. Fails if other
+/// output follows a prompt on the same line. Returns the exit code and the terminal output.
+pub fn on_a_terminal(
+    control: &Control<'_>,
+    command: &str,
+    question: &str,
+    answers: &[&str],
+) -> Result<(i32, String)> {
     let line = [
         "env",
         "TERM=xterm",
@@ -25,7 +30,7 @@ fn on_a_terminal(control: &Control<'_>, question: &str, answers: &[&str]) -> Res
         "-w",
         "script",
         "-qec",
-        PLAN,
+        command,
         "/dev/null",
     ];
     let mut child = control
@@ -140,7 +145,7 @@ fn an_agent_and_a_passphrase() -> Result<()> {
         nobody.stdout
     );
     let question = "Passphrase for /root/locked: ";
-    let (code, seen) = on_a_terminal(&control, question, &["open", "open, sesame"])?;
+    let (code, seen) = on_a_terminal(&control, PLAN, question, &["open", "open, sesame"])?;
     ensure!(
         code == 3 && seen.contains("1 would change"),
         "{code}: {seen}"
@@ -149,7 +154,7 @@ fn an_agent_and_a_passphrase() -> Result<()> {
         !seen.contains("sesame") && seen.matches(question).count() == 2,
         "{seen}"
     );
-    let (code, seen) = on_a_terminal(&control, question, &["one", "two", "three"])?;
+    let (code, seen) = on_a_terminal(&control, PLAN, question, &["one", "two", "three"])?;
     ensure!(code == 1 && seen.contains("3 attempts"), "{code}: {seen}");
     Ok(())
 }

@@ -380,9 +380,7 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
 /// The server that enables, which has the VIP as well, loses its power: another one goes on. It is
 /// done by another build of smartup, whose image is on no host yet.
 fn through_a_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> Result<()> {
-    control
-        .host
-        .sh("cp $(command -v smartup) /root/newer; printf newer >> /root/newer")?;
+    crate::common::release::copy_as_other_build(control.host, "/root/newer")?;
     let holder = holders(servers)?.pop().context("no server holds the VIP")?;
     let mut listed = CLUSTER;
     listed.sort_by_key(|l| !l.starts_with(&holder));

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::{EtcdTiming, K3sConfig, K3sValue, Role, k3s_keys};
-use engine::{Error, Result};
+use engine::{Error, HostOption, Result};
 
 use crate::own_flags::{OwnFlags, render_environment};
 use crate::{
@@ -102,7 +102,7 @@ impl HostConfig {
     /// # Errors
     /// Returns `Refused` if another source overrides a setting in `settings.config`. Returns
     /// `Invalid` if k3s cannot parse the sources, if a dual-stack node lacks an address, or if the
-    /// primary IP family of a server is not the family of the VIP.
+    /// primary IP family of a server is not the family of its node IP.
     pub(crate) fn plan(&self, settings: &K3sSettings) -> Result<ConfigPlan> {
         let mut desired = self.desired(&settings.config, settings.declarative);
         let mut sources = self.sources_with(&settings.env, settings.declarative);
@@ -128,7 +128,7 @@ impl HostConfig {
             let mut node = self.node_drop_in.clone();
             node.remove("etcd-arg");
             if !settings.witness {
-                node.append("tls-san", &[settings.vip.addr().to_string()]);
+                node.append("tls-san", &[settings.api.host().to_string()]);
             }
             sources = sources.with_file(&self.installation.drop_in(DropIn::Node), &node.to_yaml());
         }
@@ -143,7 +143,7 @@ impl HostConfig {
             check_takes_effect(key, &drop_in, &effective)?;
         }
         if settings.role == Role::Server {
-            check_primary_family(&effective, settings.node_ip)?;
+            check_primary_family(&effective, settings)?;
         }
         Ok(ConfigPlan {
             drop_in,
@@ -275,9 +275,10 @@ fn has_value(settings: &EffectiveSettings, config: &K3sConfig, key: &str) -> boo
     }
 }
 
-/// Checks that the primary IP family of a server is the family of `node_ip`, and thus of the VIP.
+/// Checks that the primary IP family of a server is the family of `node_ip`.
 /// etcd uses the first node address, and smartup identifies the etcd member by `node_ip`.
-fn check_primary_family(effective: &EffectiveSettings, node_ip: IpAddr) -> Result<()> {
+fn check_primary_family(effective: &EffectiveSettings, settings: &K3sSettings) -> Result<()> {
+    let node_ip = settings.node_ip;
     for key in ["cluster-cidr", "node-ip"] {
         if let Some(first) = effective.values(key).first()
             && first.contains(':') != node_ip.is_ipv6()
@@ -287,12 +288,22 @@ fn check_primary_family(effective: &EffectiveSettings, node_ip: IpAddr) -> Resul
             } else {
                 ("IPv4", "IPv6")
             };
+            // A server that runs keepalived has an address in the subnet of the VIP.
+            let (subject, remedy) = if settings.api.vip().is_some() && !settings.witness {
+                ("VIP", format!("use an {other} VIP"))
+            } else {
+                let option = HostOption::NodeIp;
+                (
+                    "node IP",
+                    format!("select an {other} address with {option}"),
+                )
+            };
             return Err(Error::invalid(format!(
-                "the VIP is an {own} address, but the k3s setting `{key}` starts with {first}"
+                "the {subject} is an {own} address, but the k3s setting `{key}` starts with {first}"
             ))
             .hint(format!(
-                "use an {other} VIP. For a new cluster, you can instead list the {own} value first \
-                 in `cluster-cidr`, `service-cidr` and `node-ip`"
+                "{remedy}. For a new cluster, you can instead list the {own} value first in \
+                 `cluster-cidr`, `service-cidr` and `node-ip`"
             )));
         }
     }

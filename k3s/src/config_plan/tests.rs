@@ -1,7 +1,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use cluster::{JoinToken, NodeService};
+use cluster::{ApiAddress, JoinToken, NodeService};
 use engine::{ErrorKind, folder_entries};
 
 use super::*;
@@ -176,6 +176,22 @@ fn a_dual_stack_node_gets_one_address_of_each_family() {
     settings.config = config("--cluster-cidr=fd00:42::/56,10.42.0.0/16");
     settings.take_network_keys();
     assert_eq!(node_ip("", &settings).unwrap(), "fd00::11,10.0.0.11");
+}
+
+#[test]
+fn an_endpoint_is_in_the_certificate_and_keeps_its_own_port() {
+    let settings = K3sSettings {
+        api: ApiAddress::Endpoint("lb.example.org:6443".parse().unwrap()),
+        first: false,
+        ..server("")
+    };
+    for host in [managed(Role::Server, "", ""), adopted("", "")] {
+        let effective = host.plan(&settings).unwrap().effective;
+        assert_eq!(effective.values("tls-san"), ["lb.example.org"]);
+    }
+    let plan = managed(Role::Server, "", "").plan(&settings).unwrap();
+    assert_eq!(plan.effective.value("https-listen-port"), Some("9443"));
+    assert_eq!(settings.join_url(), "https://lb.example.org:6443");
 }
 
 #[test]

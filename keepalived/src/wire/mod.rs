@@ -6,6 +6,7 @@ mod checksum;
 pub mod fuzzing;
 mod ip;
 mod ndp;
+mod siblings;
 mod socket;
 mod vrrp;
 
@@ -18,6 +19,7 @@ use cluster::InterfaceName;
 use engine::{Context as _, Error, Result};
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
+pub use siblings::without_sibling_nics;
 pub use vrrp::{HeardPassword, VrrpAdvert};
 
 use socket::PacketSocket;

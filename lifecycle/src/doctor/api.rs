@@ -1,4 +1,4 @@
-//! Checks of the API: whether it answers through the VIP, what time it has, and how its nodes are.
+//! Checks of the API at the VIP or the endpoint: its readiness, its clock and its nodes.
 
 use std::net::IpAddr;
 
@@ -195,12 +195,12 @@ fn json_text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-/// Returns the findings `nodes` and `node-ip`. `own` is the name of this host's node. If
-/// `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
+/// Returns the findings `nodes` and, with a VIP, `node-ip`. `own` is the name of this host's node.
+/// If `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
 pub fn check_nodes(
     nodes: &[NodeAddresses],
     own: &str,
-    vip: IpAddr,
+    vip: Option<IpAddr>,
     external_cni: bool,
 ) -> Vec<DoctorFinding> {
     let (waiting, failed): (Vec<&NodeAddresses>, Vec<&NodeAddresses>) = nodes
@@ -242,7 +242,9 @@ pub fn check_nodes(
             },
         ));
     }
-    let vip = vip.to_string();
+    let Some(vip) = vip.map(|vip| vip.to_string()) else {
+        return found;
+    };
     let wrong: Vec<DoctorFinding> = nodes
         .iter()
         .flat_map(|n| {
@@ -303,8 +305,8 @@ fn not_ready(node: &NodeAddresses) -> DoctorFinding {
     DoctorFinding::fail(
         NODES,
         what,
-        "check that the node can reach the API through the VIP, and read `journalctl -u \
-         'k3s*'` on the node",
+        "check that the node can reach the API address, and read `journalctl -u 'k3s*'` on the \
+         node",
     )
 }
 
@@ -328,7 +330,7 @@ mod tests {
     }
 
     fn said(nodes: &[NodeAddresses]) -> Vec<String> {
-        let found = check_nodes(nodes, "h1", "10.0.0.10".parse().unwrap(), false);
+        let found = check_nodes(nodes, "h1", "10.0.0.10".parse().ok(), false);
         found
             .into_iter()
             .filter(|f| f.verdict != DoctorVerdict::Ok)
@@ -379,7 +381,7 @@ mod tests {
             node("h3", "False", "10.0.0.13", ""),
         ];
         let failures = |external_cni| {
-            check_nodes(&nodes, "h1", "10.0.0.10".parse().unwrap(), external_cni)
+            check_nodes(&nodes, "h1", "10.0.0.10".parse().ok(), external_cni)
                 .into_iter()
                 .filter(|f| f.verdict == DoctorVerdict::Fail)
                 .map(|f| f.message)
@@ -390,6 +392,13 @@ mod tests {
         node h3 is NotReady: PLEG is not healthy
         no CNI plugin is installed on 2 nodes: h1, h2
         ");
+    }
+
+    #[test]
+    fn node_addresses_are_not_checked_without_a_vip() {
+        let nodes = [node("h1", "True", "10.0.0.11", "10.0.0.11")];
+        let found = check_nodes(&nodes, "h1", None, false);
+        assert!(found.len() == 1 && found[0].check == NODES, "{found:?}");
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! k3s's certificates: how long they are good for, and whether the API shows one that names the
-//! VIP.
+//! Checks of the k3s certificates: their expiry, and the API address in the serving certificate.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::{ApiAddress, ApiHost};
 use k3s::StoredCertificate;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -89,30 +89,31 @@ pub fn check_certificates(
     said
 }
 
-/// The check `api-certificate`: what this server itself shows on the API's port is signed by the
-/// cluster's CA, good now, and names the VIP, so that it can answer there. Asked as a joiner does,
-/// by a TLS handshake.
+/// Returns the finding `api-certificate`. A TLS handshake with `server` verifies that its
+/// certificate is signed by the cluster CA, has not expired, and includes the host of `api`.
 pub fn check_api_certificate(
     ca: &Path,
     server: SocketAddr,
-    vip: IpAddr,
+    api: &ApiAddress,
     now: i64,
     limit: Duration,
 ) -> DoctorFinding {
-    match judge_handshake(ca, server, vip, limit) {
+    let host = api.host();
+    let address = format!("the {} {host}", api.kind());
+    match judge_handshake(ca, server, &host, limit) {
         Ok(end) => {
             let days = (end - now).div_euclid(DAY);
             DoctorFinding::ok(
                 API,
                 format!(
-                    "the API server certificate includes the VIP {vip} and expires in {}",
+                    "the API server certificate includes {address} and expires in {}",
                     cluster::pluralize(days, "day")
                 ),
             )
         }
         Err(e) => {
             let wrong = match e.downcast_ref::<rustls::Error>() {
-                Some(rustls::Error::InvalidCertificate(why)) => certificate_problem(why, vip),
+                Some(rustls::Error::InvalidCertificate(why)) => certificate_problem(why, &address),
                 _ => None,
             };
             match wrong {
@@ -127,12 +128,12 @@ pub fn check_api_certificate(
     }
 }
 
-fn certificate_problem(why: &CertificateError, vip: IpAddr) -> Option<(String, &'static str)> {
+fn certificate_problem(why: &CertificateError, address: &str) -> Option<(String, &'static str)> {
     Some(match why {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => (
-            format!("the API server certificate does not include the VIP {vip} as a SAN"),
-            "run `smartup apply`, or add the VIP to the k3s setting `tls-san` on one server and \
-             restart k3s on that server",
+            format!("the API server certificate does not include {address} as a SAN"),
+            "run `smartup apply`, or add the address to the k3s setting `tls-san` on one server \
+             and restart k3s on that server",
         ),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => (
             "the API server certificate has expired".to_owned(),
@@ -157,7 +158,7 @@ type Boxed = Box<dyn std::error::Error + Send + Sync>;
 fn judge_handshake(
     ca: &Path,
     server: SocketAddr,
-    name: IpAddr,
+    host: &ApiHost,
     limit: Duration,
 ) -> Result<i64, Boxed> {
     let mut roots = RootCertStore::empty();
@@ -167,7 +168,8 @@ fn judge_handshake(
     let config = ClientConfig::builder()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let mut tls = ClientConnection::new(Arc::new(config), ServerName::IpAddress(name.into()))?;
+    let name = ServerName::try_from(host.to_string())?;
+    let mut tls = ClientConnection::new(Arc::new(config), name)?;
     let mut socket = TcpStream::connect_timeout(&server, limit)?;
     socket.set_read_timeout(Some(limit))?;
     socket.set_write_timeout(Some(limit))?;
@@ -247,6 +249,10 @@ mod tests {
         );
     }
 
+    fn vip() -> ApiAddress {
+        ApiAddress::Vip("10.0.0.10".parse().unwrap())
+    }
+
     struct Authority {
         issuer: Issuer<'static, KeyPair>,
         pem: tempfile::NamedTempFile,
@@ -267,6 +273,11 @@ mod tests {
 
         /// What is made of a server with a certificate for this address.
         fn asked(&self, address: &str, until: i32) -> DoctorFinding {
+            self.check(&vip(), address, until)
+        }
+
+        /// Checks `api` against a server whose certificate includes only `address`.
+        fn check(&self, api: &ApiAddress, address: &str, until: i32) -> DoctorFinding {
             let mut params = CertificateParams::new([address.to_owned()]).unwrap();
             (params.not_before, params.not_after) =
                 (date_time_ymd(2020, 1, 1), date_time_ymd(until, 1, 1));
@@ -284,13 +295,8 @@ mod tests {
                 // a client that does not like what it sees hangs up
                 while tls.is_handshaking() && tls.complete_io(&mut socket).is_ok() {}
             });
-            let found = check_api_certificate(
-                self.pem.path(),
-                at,
-                "10.0.0.10".parse().unwrap(),
-                NOW,
-                Duration::from_secs(10),
-            );
+            let found =
+                check_api_certificate(self.pem.path(), at, api, NOW, Duration::from_secs(10));
             server.join().unwrap();
             found
         }
@@ -327,6 +333,16 @@ mod tests {
     }
 
     #[test]
+    fn the_certificate_must_include_the_name_of_an_endpoint() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let authority = Authority::new();
+        let api = ApiAddress::Endpoint("lb.example.org:6443".parse().unwrap());
+        let verdicts =
+            ["lb.example.org", "10.0.0.10"].map(|name| authority.check(&api, name, 2100).verdict);
+        assert_eq!(verdicts, [DoctorVerdict::Ok, DoctorVerdict::Fail]);
+    }
+
+    #[test]
     fn who_shows_nothing_is_unknown() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
@@ -335,7 +351,7 @@ mod tests {
         let found = check_api_certificate(
             Authority::new().pem.path(),
             free,
-            free.ip(),
+            &vip(),
             NOW,
             Duration::from_secs(1),
         );

@@ -5,14 +5,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::{InterfaceName, JoinToken, K3sConfig, Role, TcpPort, Vip, VrrpSettings};
+use cluster::{
+    ApiAddress, FirewallSettings, HostOptions, InterfaceName, JoinToken, K3sConfig, Role, TcpPort,
+    Vip, VrrpSettings,
+};
 use engine::{Error, EventReporter, Host, Result};
 use fleet::protocol::{DoctorJob, VrrpWire};
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
 use crate::membership::{Membership, node_addresses};
-use crate::setup::existing_vrrp_settings;
+use crate::setup::{existing_vrrp_settings, generate_token};
 
 /// The host that is looked at.
 pub struct ExaminedHost {
@@ -40,12 +43,13 @@ impl ExaminedHost {
             (Some(m), _) => Some((m.interface.clone(), m.node_ip)),
             (None, Some(w)) => host
                 .facts
-                .place_vip(w.vip, w.interface.as_ref(), w.node_ip)
+                .place_node(&w.options, w.options.node_ip)
                 .ok()
                 .map(|(i, own)| (i, own.addr())),
             (None, None) => default_place(&host),
         };
-        let keepalived = keepalived_settings(&host, membership.as_ref(), job.as_ref())?;
+        let options = job.as_ref().map(|job| &job.options);
+        let keepalived = keepalived_settings(&host, membership.as_ref(), options)?;
         Ok(Self {
             host,
             membership,
@@ -55,12 +59,17 @@ impl ExaminedHost {
         })
     }
 
+    /// Returns the options that cluster.yaml specifies for the host.
+    pub fn options(&self) -> Option<&HostOptions> {
+        self.job.as_ref().map(|job| &job.options)
+    }
+
     /// The part that it plays, or is to play.
     pub fn role(&self) -> Option<Role> {
         self.membership
             .as_ref()
             .map(|m| m.role)
-            .or(self.job.as_ref().map(|w| w.role))
+            .or(self.options().map(|options| options.role))
     }
 
     /// Returns true if the host is set up as a server that is not a witness.
@@ -91,13 +100,29 @@ impl ExaminedHost {
         self.membership
             .as_ref()
             .map(|m| m.port)
-            .or_else(|| self.job.as_ref().and_then(|w| w.port))
+            .or_else(|| self.options().and_then(|options| options.port))
             .unwrap_or(TcpPort::API)
     }
 
-    /// True if the firewall is smartup's.
-    pub fn firewall(&self) -> bool {
-        self.membership.as_ref().is_none_or(|m| m.firewall)
+    /// Returns the pod and service networks. On a host that is not set up, the result is a
+    /// prediction from cluster.yaml, the host's k3s config and the defaults.
+    ///
+    /// # Errors
+    /// Fails if the host has no usable address, or if its k3s settings are invalid.
+    pub fn networks(&self) -> Result<Vec<IpNet>> {
+        if let Some(member) = &self.membership {
+            return Ok(member.networks.clone());
+        }
+        let mut settings = self
+            .k3s(generate_token()?)
+            .ok_or_else(|| Error::failed("this host has no usable node IP address"))?;
+        if let Some(options) = self.options() {
+            settings.config = options.k3s_config.clone();
+            settings.declarative = true;
+        }
+        settings.first = settings.role == Role::Server;
+        settings.take_network_keys();
+        Ok(settings.cluster_network(&settings.predict()?).cidrs)
     }
 
     /// k3s's settings, with a token that is nowhere valid; None without an address.
@@ -116,11 +141,10 @@ impl ExaminedHost {
             role: self.role().unwrap_or(Role::Server),
             witness: false,
             first: true,
-            vip: self
-                .job
-                .as_ref()
-                .map(|w| w.vip)
-                .or_else(|| node_ip.to_string().parse().ok())?,
+            api: self
+                .api()
+                .cloned()
+                .or_else(|| node_ip.to_string().parse().ok().map(ApiAddress::Vip))?,
             port: self.port(),
             node_ip,
             interface,
@@ -149,16 +173,27 @@ impl ExaminedHost {
         if let Some(membership) = &self.membership {
             return Ok(membership.firewall_rules());
         }
-        let (interface, _) = self
+        let (interface, address) = self
             .place
             .clone()
             .ok_or_else(|| Error::failed("this host has no usable node IP address"))?;
+        let (role, options) = (self.role().unwrap_or(Role::Server), self.options());
         Ok(firewall::FirewallRules {
-            role: self.role().unwrap_or(Role::Server),
+            role,
             port: self.port(),
             interface,
             trusted: Vec::new(),
             services: std::collections::BTreeSet::new(),
+            vrrp: options.is_none_or(HostOptions::runs_keepalived),
+            health: role == Role::Server
+                && options.is_some_and(|o| !o.witness && o.api.vip().is_none()),
+            ipv6: address.is_ipv6(),
+            cni: options.and_then(|o| o.cni),
+            settings: options.map_or_else(FirewallSettings::default, |o| FirewallSettings {
+                mode: o.firewall.unwrap_or_default(),
+                allow: o.firewall_allow.clone(),
+            }),
+            omits_node_ports: false,
         })
     }
 
@@ -170,7 +205,7 @@ impl ExaminedHost {
         Ok(k3s::paths::kubeconfig(self.member()?.role))
     }
 
-    /// The API through the VIP.
+    /// Returns the URL of the API at the VIP or the endpoint.
     ///
     /// # Errors
     /// When this host is no member.
@@ -179,12 +214,15 @@ impl ExaminedHost {
         Ok(m.api_url())
     }
 
-    /// The floating address, as far as it is known.
+    /// Returns the API address of the host's cluster, or otherwise the one in cluster.yaml.
+    pub fn api(&self) -> Option<&ApiAddress> {
+        let recorded = self.membership.as_ref().map(|member| &member.api);
+        recorded.or(self.options().map(|options| &options.api))
+    }
+
+    /// Returns the VIP. The result is `None` if the cluster is unknown or has an endpoint.
     pub fn vip(&self) -> Option<Vip> {
-        self.membership
-            .as_ref()
-            .map(|m| m.vip)
-            .or(self.job.as_ref().map(|w| w.vip))
+        self.api().and_then(ApiAddress::vip)
     }
 }
 
@@ -212,15 +250,17 @@ fn default_place(host: &Host) -> Option<(InterfaceName, IpAddr)> {
 fn keepalived_settings(
     host: &Host,
     membership: Option<&Membership>,
-    job: Option<&DoctorJob>,
+    options: Option<&HostOptions>,
 ) -> Result<Option<keepalived::KeepalivedSettings>> {
     if let Some(m) = membership {
-        let Some(vrrp) = m.vrrp.as_ref().map(VrrpWire::to_settings).transpose()? else {
+        let vrrp = m.vrrp.as_ref().map(VrrpWire::to_settings).transpose()?;
+        let (Some(vrrp), Some(vip)) = (vrrp, m.vip()) else {
             return Ok(None);
         };
-        let vip = m.vip.to_string().parse().map_err(|e| {
-            Error::failed(format!("the VIP {} has no prefix length", m.vip)).because(e)
-        })?;
+        let vip = vip
+            .to_string()
+            .parse()
+            .map_err(|e| Error::failed(format!("the VIP {vip} has no prefix length")).because(e))?;
         return Ok(Some(keepalived::KeepalivedSettings {
             vip,
             interface: m.interface.clone(),
@@ -231,22 +271,20 @@ fn keepalived_settings(
             k3s_tls_dir: k3s::paths::server_certificates(),
         }));
     }
-    let Some(job) = job.filter(|w| w.role == Role::Server) else {
+    let Some(options) = options.filter(|options| options.runs_keepalived()) else {
         return Ok(None);
     };
-    let Ok((interface, own)) = host
-        .facts
-        .place_vip(job.vip, job.interface.as_ref(), job.node_ip)
-    else {
+    let place = host.facts.place_node(options, options.node_ip);
+    let (Some(vip), Ok((interface, own))) = (options.api.vip(), place) else {
         return Ok(None);
     };
-    let vrrp = match existing_vrrp_settings(host, None, job.vip)? {
+    let vrrp = match existing_vrrp_settings(host, None, &options.api)? {
         Some(vrrp) => vrrp,
-        None => VrrpSettings::for_vip(job.vip.addr(), None, Vec::new())?,
+        None => VrrpSettings::for_vip(vip.addr(), None, Vec::new())?,
     };
-    let port = job.port.unwrap_or(TcpPort::API);
+    let port = options.port.unwrap_or(TcpPort::API);
     Ok(Some(keepalived::KeepalivedSettings {
-        vip: job.vip.place_in_subnet(&own)?,
+        vip: vip.place_in_subnet(&own)?,
         interface,
         node: own.addr(),
         port,

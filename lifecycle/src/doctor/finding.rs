@@ -56,10 +56,23 @@ pub const CHECKS: &[DoctorCheck] = &[
         description: "Checks that the host has a default route, which k3s requires.",
     },
     DoctorCheck {
+        name: "network-overlap",
+        scope: CheckScope::Host,
+        description: "Checks that the pod and service networks do not overlap the addresses or \
+            routes of the host. On a host that has joined, checks only the addresses, and reports \
+            an overlap as a warning.",
+    },
+    DoctorCheck {
         name: "memory",
         scope: CheckScope::Host,
         description: "Checks that the host has enough memory for k3s. Warns below 1.9 GiB, and \
             fails below 480 MiB.",
+    },
+    DoctorCheck {
+        name: "memory-cgroup",
+        scope: CheckScope::Host,
+        description: "Checks that the memory cgroup controller is enabled, which the kubelet \
+            requires.",
     },
     DoctorCheck {
         name: "disk",
@@ -82,7 +95,9 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "selinux",
         scope: CheckScope::Host,
-        description: "Checks that the k3s SELinux policy is installed if SELinux is enforcing.",
+        description: "Checks that the k3s SELinux policy is installed. Without the policy, fails \
+            if SELinux is enforcing now or after the next boot, and warns if SELinux is \
+            permissive.",
     },
     DoctorCheck {
         name: "existing-k3s",
@@ -125,8 +140,9 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "units",
         scope: CheckScope::Membership,
-        description: "Checks that the systemd units for k3s, keepalived and smartup's nftables \
-            rules are active and enabled, and do not need `systemctl daemon-reload`.",
+        description: "Checks that the systemd units for k3s, keepalived or the health endpoint, \
+            the node filter and scheduled backups are active and enabled, and do not need \
+            `systemctl daemon-reload`.",
     },
     DoctorCheck {
         name: "files",
@@ -135,15 +151,49 @@ pub const CHECKS: &[DoctorCheck] = &[
             was modified, and fails if a file is missing.",
     },
     DoctorCheck {
+        name: "kernel",
+        scope: CheckScope::Membership,
+        description: "Checks that the running kernel has the modules and sysctl values that \
+            smartup set. Skipped on adopted hosts.",
+    },
+    DoctorCheck {
+        name: "boot-settings",
+        scope: CheckScope::Membership,
+        description: "Warns if another configuration file will override a sysctl, a kernel module \
+            or a NetworkManager setting of smartup at the next boot. Skipped on adopted hosts.",
+    },
+    DoctorCheck {
         name: "firewall",
         scope: CheckScope::Host,
-        description: "Checks that no firewall other than firewalld filters incoming traffic.",
+        description: "Checks that the firewall of the host is compatible with the `firewall` mode. \
+            Lists the required ports if a firewall that smartup does not configure filters \
+            incoming traffic.",
     },
     DoctorCheck {
         name: "firewall-rules",
         scope: CheckScope::Membership,
-        description: "Checks that firewalld allows the traffic that the host's role requires. \
-            Fails if a runtime rule is missing, and warns if a permanent rule is missing.",
+        description: "Checks that firewalld or ufw allows the traffic that the host's role \
+            requires. Fails if a runtime rule is missing, and warns if a permanent rule is \
+            missing. Passes if smartup manages no firewall on the host.",
+    },
+    DoctorCheck {
+        name: "node-filter",
+        scope: CheckScope::Membership,
+        description: "Checks that the kernel has the nftables rules that restrict the kubelet and \
+            etcd to cluster nodes. Warns if the node filter is not installed.",
+    },
+    DoctorCheck {
+        name: "host-ports",
+        scope: CheckScope::Membership,
+        description: "Checks that the iptables rules for the hostPorts of running pods exist, and \
+            lists the affected pods. A firewall reload can delete these rules. Skipped if the \
+            container runtime is `docker`.",
+    },
+    DoctorCheck {
+        name: "health-endpoint",
+        scope: CheckScope::Membership,
+        description: "Checks that the health endpoint for load balancers (`/readyz` on port 9440) \
+            returns HTTP 200. Runs on the API servers of a cluster with an `endpoint`.",
     },
     DoctorCheck {
         name: "keepalived",
@@ -154,13 +204,15 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "keepalived-config",
         scope: CheckScope::Membership,
         description: "Checks that `/etc/keepalived/keepalived.conf` contains no configuration for \
-            other services.",
+            other services. Warns if the setting that keeps systemd-networkd from removing the VIP \
+            is not in effect.",
     },
     DoctorCheck {
         name: "vip",
         scope: CheckScope::Membership,
         description: "Checks that exactly one server holds the virtual IP (VIP). On a host that \
-            has not joined yet, checks that no host outside the cluster uses the address.",
+            has not joined yet, checks that no host outside the cluster uses the address. Skipped \
+            on hosts outside the subnet of the VIP.",
     },
     DoctorCheck {
         name: "vip-duplicate",
@@ -203,7 +255,8 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "snapshots",
         scope: CheckScope::Membership,
         description: "Checks that the newest snapshot in each backup target (`snapshots.targets`) \
-            is at most two backup intervals old. Runs on the server that holds the VIP.",
+            is at most two backup intervals old. Runs on the server that holds the VIP, or on \
+            every API server of a cluster with an `endpoint`.",
     },
     DoctorCheck {
         name: "restore",
@@ -226,13 +279,14 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "api-certificate",
         scope: CheckScope::Membership,
         description: "Checks that the API server certificate is valid, is signed by the cluster \
-            CA, and includes the VIP as a subject alternative name (SAN). Servers only.",
+            CA, and includes the VIP or the endpoint as a subject alternative name (SAN). Servers \
+            only.",
     },
     DoctorCheck {
         name: "api",
         scope: CheckScope::Cluster,
-        description: "Checks that `/readyz` returns HTTP 200 through the VIP, with a certificate \
-            that is valid for the VIP.",
+        description: "Checks that `/readyz` returns HTTP 200 through the VIP or the endpoint, with \
+            a certificate that is valid for that address.",
     },
     DoctorCheck {
         name: "clock-offset",
@@ -260,6 +314,7 @@ pub const CHECKS: &[DoctorCheck] = &[
             ImagePullBackOff, ErrImagePull, ErrImageNeverPull, CrashLoopBackOff or \
             CreateContainerConfigError. Also reports pods that have been Pending or in \
             ContainerCreating for more than 5 minutes, unless the pods wait for a CNI plugin. \
+            Warns if a pod has an address outside `cluster-cidr`. \
             Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
@@ -286,8 +341,8 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "same-cluster",
         scope: CheckScope::BetweenHosts,
         description: "Checks that all hosts have the same cluster CA and VRRP settings, and that \
-            their VIP, port and role match cluster.yaml. Warns about hosts that have not joined \
-            the existing cluster.",
+            their VIP or endpoint, port and role match cluster.yaml. Warns about hosts that have \
+            not joined the existing cluster.",
     },
     DoctorCheck {
         name: "clock-skew",

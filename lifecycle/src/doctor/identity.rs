@@ -13,7 +13,7 @@ const IDENTITY: &str = "identity";
 /// Returns the findings `identity` and, on a server, `cluster-settings`.
 pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let (member, facts) = (examined.member()?, &examined.host.facts);
-    let configured = examined.job.as_ref().and_then(|job| job.node_ip);
+    let configured = examined.options().and_then(|options| options.node_ip);
     let address = configured.or(Some(member.node_ip).filter(|own| facts.has_address(*own)));
     let identity = member.check_address(address).and(member.node_name(facts));
     let mut findings = vec![match identity {
@@ -22,9 +22,9 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     }];
     if member.role == Role::Server {
         // With cluster.yaml, the result is the same as in `plan`. Otherwise, the files on disk count.
-        let job = examined.job.as_ref();
-        let config = job.map(|job| job.k3s_config.clone()).unwrap_or_default();
-        let mut requested = member.k3s_settings(generate_token()?, config, job.is_some());
+        let options = examined.options();
+        let config = options.map(|o| o.k3s_config.clone()).unwrap_or_default();
+        let mut requested = member.k3s_settings(generate_token()?, config, options.is_some());
         requested.addresses = node_addresses(facts, &requested);
         requested.registered = true;
         let (_, differences) = settings_differences(Some(member), &requested)?;

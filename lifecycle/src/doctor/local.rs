@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use engine::{FileDrift, HostOption, UnitState, WrittenFile, setup_command};
-use firewall::RuleState;
+use firewall::FirewallState;
 
 use super::finding::DoctorFinding;
 
@@ -113,8 +113,10 @@ pub fn check_files(files: &[WrittenFile]) -> Vec<DoctorFinding> {
     }
 }
 
-/// The check `firewall-rules`: what the role needs is let in, now and after a reload.
-pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
+/// Returns the findings `firewall-rules`: the firewall allows the required traffic now and after a
+/// reload.
+pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
+    let rules = &state.rules;
     if rules
         .iter()
         .any(|r| r.runtime.is_none() || r.permanent.is_none())
@@ -122,7 +124,7 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
         let hint = format!(
             "run `systemctl start firewalld`. If you do not use firewalld, run {} with {}",
             setup_command(),
-            HostOption::NoFirewall
+            HostOption::Firewall.with_value("auto")
         );
         return vec![DoctorFinding::unknown(
             RULES,
@@ -130,22 +132,27 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
             Some(hint),
         )];
     }
+    let Some(backend) = state.backend else {
+        let what = "smartup manages no firewall on this host";
+        return vec![DoctorFinding::ok(RULES, what)];
+    };
     let found: Vec<DoctorFinding> = rules
         .iter()
         .filter_map(|r| {
-            let zone = r.zone.as_deref().unwrap_or_default();
+            let zone = r.zone.as_ref().map(|zone| format!(" (zone {zone})"));
+            let zone = zone.unwrap_or_default();
             let again = format!("run {} again to add the rule", setup_command());
             match (r.runtime, r.permanent) {
                 (Some(false), Some(false)) => Some(DoctorFinding::fail(
                     RULES,
-                    format!("firewalld does not allow {} (zone {zone})", r.rule),
+                    format!("{backend} does not allow {}{zone}", r.rule),
                     again.as_str(),
                 )),
                 (Some(false), _) => Some(DoctorFinding::fail(
                     RULES,
                     format!(
-                        "firewalld allows {} in the permanent configuration, but not at runtime \
-                         (zone {zone})",
+                        "{backend} allows {} in the permanent configuration, but not at \
+                         runtime{zone}",
                         r.rule
                     ),
                     again.as_str(),
@@ -153,7 +160,7 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
                 (_, Some(false)) => Some(DoctorFinding::warn(
                     RULES,
                     format!(
-                        "firewalld allows {} only until the next reload or reboot (zone {zone})",
+                        "{backend} allows {} only until the next reload or reboot{zone}",
                         r.rule
                     ),
                     again.as_str(),
@@ -166,7 +173,7 @@ pub fn check_rules(rules: &[RuleState]) -> Vec<DoctorFinding> {
         vec![DoctorFinding::ok(
             RULES,
             format!(
-                "all {} rules are in the runtime and permanent configuration",
+                "all {} rules are in the runtime and permanent configuration of {backend}",
                 rules.len()
             ),
         )]
@@ -286,7 +293,8 @@ pub fn check_leftovers(left: &Leftovers) -> DoctorFinding {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{Role, TcpPort};
+    use cluster::{FirewallSettings, Role, TcpPort};
+    use firewall::{Backend, RuleState};
 
     use super::super::finding::DoctorVerdict;
     use super::*;
@@ -373,6 +381,12 @@ mod tests {
             interface: "eth0".parse().unwrap(),
             trusted: vec![],
             services: std::collections::BTreeSet::new(),
+            vrrp: true,
+            health: false,
+            ipv6: false,
+            cni: None,
+            settings: FirewallSettings::default(),
+            omits_node_ports: false,
         }
         .required_rules();
         let state = |n: usize, runtime, permanent| RuleState {
@@ -381,25 +395,38 @@ mod tests {
             runtime,
             permanent,
         };
-        let yes = Some(true);
+        let check = |backend, rules| check_rules(&FirewallState { backend, rules });
+        let (yes, firewalld) = (Some(true), Some(Backend::Firewalld));
         assert_eq!(
-            check_rules(&[state(0, yes, yes)])[0].verdict,
+            check(firewalld, vec![state(0, yes, yes)])[0].verdict,
             DoctorVerdict::Ok
         );
-        let found = check_rules(&[
-            state(0, Some(false), Some(false)),
-            state(1, Some(false), yes),
-            state(2, yes, Some(false)),
-            state(3, yes, yes),
-        ]);
+        let found = check(
+            firewalld,
+            vec![
+                state(0, Some(false), Some(false)),
+                state(1, Some(false), yes),
+                state(2, yes, Some(false)),
+                state(3, yes, yes),
+            ],
+        );
         insta::assert_snapshot!(said(&found), @"
         Fail: firewalld does not allow VRRP (zone public)
         Fail: firewalld allows 9443/tcp in the permanent configuration, but not at runtime (zone public)
         Warn: firewalld allows 2379-2380/tcp only until the next reload or reboot (zone public)
         ");
         assert_eq!(
-            check_rules(&[state(0, None, None)])[0].verdict,
+            check(firewalld, vec![state(0, None, None)])[0].verdict,
             DoctorVerdict::Unknown
+        );
+        assert_eq!(check(None, Vec::new())[0].verdict, DoctorVerdict::Ok);
+        let missing = RuleState {
+            zone: None,
+            ..state(1, Some(false), Some(false))
+        };
+        assert_eq!(
+            said(&check(Some(Backend::Ufw), vec![missing])),
+            "Fail: ufw does not allow 9443/tcp"
         );
     }
 

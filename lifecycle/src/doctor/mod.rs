@@ -10,6 +10,7 @@ mod etcd;
 mod examined_host;
 mod finding;
 mod identity;
+mod live_state;
 mod local;
 pub mod port_probe;
 mod snapshots;
@@ -20,27 +21,36 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{NodeService, Role};
-use engine::{Error, Result, written_files};
+use cluster::{ContainerRuntime, NodeService, Role};
+use engine::{Error, Result, StepState, written_files};
 use firewall::NodeFilter;
 use keepalived::{KeepalivedSettings, preflight as keepalived_preflight};
 
-use crate::setup::generate_token;
-use crate::snapshot;
+use crate::kernel_settings::KernelSettings;
+use crate::membership::Membership;
+use crate::setup::{generate_token, has_joined};
+use crate::{health, snapshot};
 pub use examined_host::ExaminedHost;
 pub use finding::{CHECKS, CheckScope, DoctorCheck, DoctorFinding, DoctorVerdict};
+pub(crate) use vrrp::on_link_vip;
 
 /// A question to this host that several checks are answered by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DoctorProbe {
     Host,
+    NetworkOverlap,
     Fsync,
     K3s,
     Leftovers,
     Units,
     Files,
+    Kernel,
+    BootSettings,
     Firewall,
     Rules,
+    NodeFilter,
+    HostPorts,
+    HealthEndpoint,
     Keepalived,
     Wire,
     Certificates,
@@ -57,15 +67,21 @@ enum DoctorProbe {
 }
 
 impl DoctorProbe {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 27] = [
         Self::Host,
+        Self::NetworkOverlap,
         Self::Fsync,
         Self::K3s,
         Self::Leftovers,
         Self::Units,
         Self::Files,
+        Self::Kernel,
+        Self::BootSettings,
         Self::Firewall,
         Self::Rules,
+        Self::NodeFilter,
+        Self::HostPorts,
+        Self::HealthEndpoint,
         Self::Keepalived,
         Self::Wire,
         Self::Certificates,
@@ -90,10 +106,12 @@ impl DoctorProbe {
                 "hostname",
                 "default-route",
                 "memory",
+                "memory-cgroup",
                 "disk",
                 "clock",
                 "selinux",
             ],
+            Self::NetworkOverlap => &["network-overlap"],
             Self::Fsync => &["fsync"],
             Self::K3s => &[
                 "existing-k3s",
@@ -106,8 +124,13 @@ impl DoctorProbe {
             Self::Leftovers => &["leftovers"],
             Self::Units => &["units"],
             Self::Files => &["files"],
+            Self::Kernel => &["kernel"],
+            Self::BootSettings => &["boot-settings"],
             Self::Firewall => &["firewall"],
             Self::Rules => &["firewall-rules"],
+            Self::NodeFilter => &["node-filter"],
+            Self::HostPorts => &["host-ports"],
+            Self::HealthEndpoint => &["health-endpoint"],
             Self::Keepalived => &["keepalived", "keepalived-config"],
             Self::Wire => &["vip", "vip-duplicate", "router-id", "vrrp-match"],
             Self::Certificates => &["certificates"],
@@ -125,7 +148,7 @@ impl DoctorProbe {
     }
 
     /// Returns a finding for each check of a probe that failed or timed out. The verdict is a
-    /// failure if the probe queries etcd, the API through the VIP, or the API of this host.
+    /// failure if the probe queries etcd, the API of the cluster, or the API of this host.
     fn error_findings(self, error: &Error, runs_api: bool) -> Vec<DoctorFinding> {
         let is_failure = match self {
             Self::Api | Self::Etcd => true,
@@ -151,7 +174,7 @@ impl DoctorProbe {
     fn time_limit(self) -> Duration {
         Duration::from_secs(match self {
             Self::Wire | Self::Files | Self::Snapshots => 20,
-            Self::Firewall | Self::K3s => 15,
+            Self::Firewall | Self::Rules | Self::HostPorts | Self::K3s => 15,
             _ => 10,
         })
     }
@@ -161,11 +184,10 @@ impl DoctorProbe {
         let role = examined.role();
         let server = examined.membership.is_some() && role == Some(Role::Server);
         let facts = &examined.host.facts;
-        let holds_vip = examined
-            .vip()
-            .is_some_and(|vip| facts.has_address(vip.addr()));
+        let member = examined.membership.as_ref();
+        let has_vip = examined.vip().is_some();
         match self {
-            Self::Host | Self::K3s | Self::Firewall => Ok(()),
+            Self::Host | Self::NetworkOverlap | Self::K3s | Self::Firewall => Ok(()),
             Self::Leftovers if examined.membership.is_none() => Ok(()),
             Self::Leftovers => {
                 Err("this check applies only to hosts that have not joined a cluster")
@@ -173,34 +195,50 @@ impl DoctorProbe {
             // whoever knows no role yet may become a server
             Self::Fsync if role != Some(Role::Agent) => Ok(()),
             Self::Keepalived | Self::Wire if examined.keepalived.is_some() => Ok(()),
+            Self::Keepalived | Self::Wire if !has_vip && examined.api().is_some() => {
+                Err("the cluster uses an endpoint instead of a VIP")
+            }
+            Self::Wire if member.is_some_and(|m| on_link_vip(m, facts).is_none()) => {
+                Err("this host is not in the subnet of the VIP")
+            }
+            Self::Kernel | Self::BootSettings if k3s::Installation::is_adopted() => {
+                Err("smartup does not manage the kernel settings of an adopted host")
+            }
+            Self::HostPorts if member.is_some_and(|m| m.runtime == ContainerRuntime::Docker) => {
+                Err("this check requires the container runtime containerd")
+            }
             Self::Units
             | Self::Files
+            | Self::Kernel
+            | Self::BootSettings
+            | Self::Rules
+            | Self::NodeFilter
+            | Self::HostPorts
             | Self::Wire
             | Self::Certificates
             | Self::Restore
             | Self::Identity
             | Self::Api
             | Self::Nodes
-                if examined.membership.is_some() =>
+                if member.is_some() =>
             {
                 Ok(())
             }
-            Self::Rules if examined.membership.as_ref().is_some_and(|m| m.firewall) => Ok(()),
-            Self::Rules if examined.membership.is_some() => {
-                Err("smartup does not manage the firewall of this host")
+            Self::HealthEndpoint if member.is_some_and(Membership::serves_health) => Ok(()),
+            Self::HealthEndpoint if has_vip => {
+                Err("this check applies only to a cluster with an endpoint")
             }
-            Self::Snapshots if server && !holds_vip => {
+            Self::Snapshots if server && has_vip && !member.is_some_and(|m| m.holds_vip(facts)) => {
                 Err("this check runs only on the server that holds the VIP")
             }
-            Self::Snapshots if server => Ok(()),
             Self::Secrets if server && uses_sqlite() => {
                 Err("this check requires etcd, but the server uses SQLite")
             }
             Self::AgentSecret | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
                 Ok(())
             }
-            Self::SystemPods if examined.runs_api() => Ok(()),
-            Self::SystemPods if server => {
+            Self::Snapshots | Self::SystemPods if examined.runs_api() => Ok(()),
+            Self::Snapshots | Self::SystemPods | Self::HealthEndpoint if server => {
                 Err("this check does not apply to a witness (etcd-only server)")
             }
             _ if examined.membership.is_some() => Err("this check runs only on servers"),
@@ -215,21 +253,54 @@ impl DoctorProbe {
                 examined.own_address(),
                 k3s::node_name(&examined.host.facts),
             ))),
+            Self::NetworkOverlap => Ok(from([engine::check_network_overlap(
+                &examined.host.facts,
+                &examined.networks()?,
+                has_joined(Role::Server) || has_joined(Role::Agent),
+            )])),
             Self::Fsync => Ok(from([k3s::check_fsync(Path::new("/var/lib"))])),
             Self::K3s => k3s_findings(examined).await,
             Self::Leftovers => find_leftovers(examined).await,
             Self::Units => find_unit_states(examined).await,
             Self::Files => Ok(local::check_files(&written_files(&examined.host.journal)?)),
+            Self::Kernel => {
+                let settings = KernelSettings::of(&examined.host.facts, examined.member()?);
+                let drift = settings.drift(&examined.host).await?;
+                Ok(live_state::check_kernel(&drift))
+            }
+            Self::BootSettings => {
+                let settings = KernelSettings::of(&examined.host.facts, examined.member()?);
+                Ok(from(settings.boot_findings().await))
+            }
             Self::Firewall => Ok(from(
-                firewall::preflight(&examined.host, &examined.rules()?, !examined.firewall()).await,
+                firewall::preflight(&examined.host, &examined.rules()?).await,
             )),
-            Self::Rules => Ok(local::check_rules(
-                &firewall::firewall_state(&examined.host, &examined.rules()?).await?,
-            )),
-            Self::Keepalived => match &examined.keepalived {
-                Some(settings) => Ok(from(keepalived_preflight(&examined.host, settings).await)),
-                None => Ok(Vec::new()),
-            },
+            Self::Rules => {
+                let mut rules = examined.rules()?;
+                if k3s::Installation::is_adopted() {
+                    rules = rules.for_adopted_host();
+                }
+                let state = firewall::firewall_state(&examined.host, &rules).await?;
+                Ok(local::check_rules(&state))
+            }
+            Self::NodeFilter => {
+                let unit = examined.host.systemd.unit_state(NodeFilter::UNIT).await?;
+                let is_loaded = if unit.exists() {
+                    Some(NodeFilter::is_loaded().await?)
+                } else {
+                    None
+                };
+                Ok(vec![live_state::check_node_filter(is_loaded)])
+            }
+            Self::HostPorts => {
+                let lost = k3s::lost_host_ports().await?;
+                Ok(vec![live_state::check_host_ports(&lost)])
+            }
+            Self::HealthEndpoint => {
+                let is_ready = health::probe(examined.member()?.node_ip).await;
+                Ok(vec![live_state::check_health_endpoint(is_ready)])
+            }
+            Self::Keepalived => keepalived_findings(examined).await,
             Self::Wire => vrrp_findings(examined).await,
             Self::Certificates => {
                 let mut folders = vec![k3s::paths::node_certificates()];
@@ -279,7 +350,7 @@ impl DoctorProbe {
                 Ok(vec![certificates::check_api_certificate(
                     &k3s::paths::server_ca(),
                     at,
-                    m.vip.addr(),
+                    &m.api,
                     now,
                     Duration::from_secs(3),
                 )])
@@ -297,7 +368,7 @@ impl DoctorProbe {
                 Ok(api::check_nodes(
                     &nodes,
                     k3s::node_name(&examined.host.facts)?.as_str(),
-                    examined.member()?.vip.addr(),
+                    examined.vip().map(|vip| vip.addr()),
                     uses_external_cni(examined),
                 ))
             }
@@ -310,7 +381,10 @@ impl DoctorProbe {
                     Vec::new()
                 };
                 let now = jiff::Timestamp::now();
-                Ok(system_pods::check_pods(&pods, &nodes, now))
+                let mut found = system_pods::check_pods(&pods, &nodes, now);
+                let networks = examined.networks()?;
+                found.extend(system_pods::check_pod_addresses(&pods, &networks));
+                Ok(found)
             }
             Self::Etcd if uses_sqlite() => Ok(vec![etcd::sqlite_warning()]),
             Self::Etcd => Ok(etcd::check_etcd(
@@ -329,7 +403,7 @@ pub(crate) fn uses_external_cni(examined: &ExaminedHost) -> bool {
         None => examined
             .job
             .as_ref()
-            .is_some_and(|job| job.k3s_config.value("flannel-backend") == Some("none")),
+            .is_some_and(|job| job.options.k3s_config.value("flannel-backend") == Some("none")),
     }
 }
 
@@ -445,7 +519,7 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
     let mut states = Vec::new();
     for unit in [
         Some(k3s::paths::unit(member.role)),
-        member.vrrp.as_ref().map(|_| keepalived::paths::UNIT.into()),
+        member.api_unit().map(str::to_owned),
     ]
     .into_iter()
     .flatten()
@@ -453,13 +527,35 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
         let state = examined.host.systemd.unit_state(&unit).await?;
         states.push((unit, state));
     }
-    // not where the firewall is not smartup's, and not on hosts that an earlier smartup set up
-    let filter = NodeFilter::UNIT.to_owned();
-    let state = examined.host.systemd.unit_state(&filter).await?;
-    if state.exists() {
-        states.push((filter, state));
+    // `adopt` installs no node filter, and only servers with scheduled backups have the timer.
+    for unit in [NodeFilter::UNIT, snapshot::schedule::TIMER] {
+        let state = examined.host.systemd.unit_state(unit).await?;
+        if state.exists() {
+            states.push((unit.to_owned(), state));
+        }
     }
     Ok(local::check_units(&states))
+}
+
+async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let Some(settings) = &examined.keepalived else {
+        return Ok(Vec::new());
+    };
+    let host = &examined.host;
+    let mut found = from(keepalived_preflight(host, settings).await);
+    if examined.membership.is_none() {
+        return Ok(found);
+    }
+    let networkd = keepalived::networkd_plan(host, &settings.interface).await?;
+    for step in &networkd.0 {
+        if step.check(host).await? != StepState::InSync {
+            let warning = live_state::networkd_warning(&settings.interface);
+            found.retain(|f| f.check != warning.check || f.verdict != DoctorVerdict::Ok);
+            found.push(warning);
+            break;
+        }
+    }
+    Ok(found)
 }
 
 /// Findings on the wire; what seems wrong is looked at again: the VIP may have been on its way from
@@ -476,7 +572,9 @@ async fn vrrp_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
 async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     match (&examined.membership, &examined.keepalived) {
         (Some(member), settings) => {
-            let vip = member.vip.addr();
+            let Some(vip) = member.vip().map(|vip| vip.addr()) else {
+                return Ok(Vec::new());
+            };
             let seen = vrrp::observe_wire(
                 &member.interface,
                 vip,

@@ -19,7 +19,7 @@ pub(super) fn check_store(
     every: Duration,
     now: Timestamp,
 ) -> DoctorFinding {
-    const LOG: &str = "check `journalctl -u smartup-snapshot` on the server that holds the VIP";
+    const LOG: &str = "check `journalctl -u smartup-snapshot` on the servers";
     match newest {
         Err(e) => {
             let hint = e.hint.clone().unwrap_or_else(|| LOG.into());

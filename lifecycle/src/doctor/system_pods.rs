@@ -1,6 +1,9 @@
 //! The check `system-pods`: the pods in kube-system can start.
 
+use std::net::IpAddr;
+
 use engine::{Error, Result};
+use ipnet::IpNet;
 use jiff::{SignedDuration, Timestamp};
 use k3s::NodeInfo;
 use k8s_openapi::api::core::v1::Pod;
@@ -68,6 +71,31 @@ pub(super) fn check_pods(pods: &[Pod], nodes: &[NodeInfo], now: Timestamp) -> Ve
         ));
     }
     found
+}
+
+/// Returns a warning for the first running pod whose address is outside `networks`, which are the
+/// pod and service networks. Pods on the host network are skipped.
+pub(super) fn check_pod_addresses(pods: &[Pod], networks: &[IpNet]) -> Option<DoctorFinding> {
+    pods.iter().find_map(|pod| {
+        let status = pod.status.as_ref()?;
+        let address: IpAddr = status.pod_ip.as_deref()?.parse().ok()?;
+        if pod.spec.as_ref()?.host_network == Some(true)
+            || status.phase.as_deref() != Some("Running")
+            || networks.iter().any(|network| network.contains(&address))
+        {
+            return None;
+        }
+        let name = pod.metadata.name.as_deref()?;
+        Some(DoctorFinding::warn(
+            CHECK,
+            format!(
+                "pod {NAMESPACE}/{name} has the address {address} outside `cluster-cidr`, so the \
+                 node filter can block pods such as metrics-server from the kubelet"
+            ),
+            "configure the CNI plugin to assign addresses from `cluster-cidr`, or add \
+             `{port: 10250/tcp, from: anywhere}` to `firewall.allow`",
+        ))
+    })
 }
 
 /// True if the pod needs the pod network, and its node has no CNI plugin. An unscheduled pod waits
@@ -170,6 +198,23 @@ mod tests {
                 json!({ "containers": [], "nodeName": node, "hostNetwork": host_network });
             let found = check_pods(&[serde_json::from_value(pending).unwrap()], &nodes, now);
             assert_eq!(found[0].verdict, verdict, "{node:?} {host_network}");
+        }
+    }
+
+    #[test]
+    fn a_running_pod_outside_the_pod_network_is_reported() {
+        let networks: [IpNet; 1] = ["10.42.0.0/16".parse().unwrap()];
+        for (phase, address, host_network, warns) in [
+            ("Running", "10.0.1.5", false, true),
+            ("Running", "10.42.1.5", false, false),
+            ("Running", "10.0.1.5", true, false),
+            ("Succeeded", "10.0.1.5", false, false),
+        ] {
+            let mut value = pod(phase, None);
+            value["spec"] = json!({ "containers": [], "hostNetwork": host_network });
+            value["status"]["podIP"] = json!(address);
+            let found = check_pod_addresses(&[serde_json::from_value(value).unwrap()], &networks);
+            assert_eq!(found.is_some(), warns, "{phase} {address} {host_network}");
         }
     }
 

@@ -5,17 +5,25 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use cluster::InterfaceName;
-use engine::Result;
+use engine::{HostFacts, Result};
 use keepalived::wire::{self, ClaimKind, HeardRouter, MacAddress, ProbePace};
 use keepalived::{KeepalivedSettings, WireObservation};
 
 use super::finding::DoctorFinding;
+use crate::membership::Membership;
 
 const VIP: &str = "vip";
 const DUPLICATE: &str = "vip-duplicate";
 
 /// Routers announce each second at most, so this hears them all.
 const LISTEN: Duration = Duration::from_millis(1200);
+
+/// Returns the VIP if this host shares a layer 2 network with the VIP. Other hosts receive neither
+/// VRRP advertisements nor ARP replies for the VIP.
+pub(crate) fn on_link_vip(member: &Membership, facts: &HostFacts) -> Option<IpAddr> {
+    let vip = member.vip()?.addr();
+    (member.vrrp.is_some() || facts.is_on_link(&member.interface, vip)).then_some(vip)
+}
 
 /// Observation of the wire, without this host itself.
 pub struct WireState {
@@ -39,6 +47,7 @@ pub async fn observe_wire(
         wire::who_has(interface, vip, ProbePace::Careful),
         wire::listen_for_adverts(interface, vip.is_ipv6(), limit, |_| false)
     )?;
+    let claims = wire::without_sibling_nics(interface, vip, claims, &heard).await?;
     // other hosts may be looking at the same moment: who asks does not have it
     let answers = claims
         .into_iter()
@@ -115,12 +124,22 @@ impl WireState {
             .filter(|m| !announcers.contains_key(m))
             .copied()
             .collect();
-        let alone = !here && announcers.is_empty() && strangers.len() == 1;
-        if strangers.is_empty() || alone {
+        // Other hosts do not receive unicast advertisements.
+        let holder_is_unknown = !here && announcers.is_empty();
+        if strangers.is_empty() || (holder_is_unknown && strangers.len() == 1) {
             return DoctorFinding::ok(
                 DUPLICATE,
                 format!("no IP address conflict for the VIP {vip}"),
             );
+        }
+        if holder_is_unknown {
+            let why = format!(
+                "several MAC addresses respond for the VIP {vip}, and can belong to one server \
+                 with several network interfaces: {}",
+                join_macs(&strangers)
+            );
+            let hint = "run `smartup doctor --local` on the server that holds the VIP";
+            return DoctorFinding::unknown(DUPLICATE, why, Some(hint.to_owned()));
         }
         let what = format!(
             "IP address conflict: the VIP {vip} is also used by {}",
@@ -284,6 +303,16 @@ mod tests {
             "{what}"
         );
         assert!(what.ends_with(" 02:79:00:00:00:63"), "{what}");
+    }
+
+    #[test]
+    fn several_replies_without_an_advertisement_prove_no_conflict() {
+        let (holder, duplicate, what) = judged(false, &[11, 61], vec![]);
+        assert_eq!(
+            (holder, duplicate),
+            (DoctorVerdict::Ok, DoctorVerdict::Unknown),
+            "{what}"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Faults of a drill on the holder of the VIP, and how they are undone.
+//! Injects the faults of a drill on a server, and reverts the faults.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub async fn inject_fault(
     host: &Host,
     fault: DrillFault,
     interface: &InterfaceName,
-    vip: Vip,
+    vip: Option<Vip>,
     now: impl Fn() -> i64,
 ) -> Result<i64> {
     let k3s = k3s::paths::unit(Role::Server);
@@ -81,7 +81,7 @@ pub async fn inject_fault(
 async fn undo_commands(
     fault: DrillFault,
     interface: &InterfaceName,
-    vip: Vip,
+    vip: Option<Vip>,
 ) -> Result<Vec<Vec<String>>> {
     let k3s = k3s::paths::unit(Role::Server);
     Ok(match fault {
@@ -171,7 +171,7 @@ fn vlan_on(links: &str, interface: &str) -> Result<Option<String>> {
 /// was. The VIP is keepalived's to put somewhere.
 fn relink_commands(
     interface: &str,
-    vip: Vip,
+    vip: Option<Vip>,
     v6: &str,
     routes: &[(&str, String); 2],
 ) -> Result<Vec<Vec<String>>> {
@@ -200,7 +200,7 @@ fn relink_commands(
         .filter(|a| !a.dynamic)
     {
         if let (Some(local), Some(length)) = (address.local, address.prefixlen)
-            && local != vip.addr()
+            && vip.is_none_or(|vip| vip.addr() != local)
         {
             let nodad = address.nodad.then_some("nodad".to_owned());
             commands.push(
@@ -273,7 +273,7 @@ mod tests {
                          multicast ff00::/8 table local proto kernel metric 256 pref medium\nfd05::/64 via fd00::1 metric 1024 pref medium\n";
         let commands = relink_commands(
             "eth0",
-            "fd00::10".parse().unwrap(),
+            "fd00::10".parse().ok(),
             v6,
             &[("-4", v4.into()), ("-6", v6_routes.into())],
         )
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(
             relink_commands(
                 "eth0",
-                "10.0.0.10".parse().unwrap(),
+                None,
                 "",
                 &[("-4", String::new()), ("-6", String::new())]
             )

@@ -1,7 +1,7 @@
 //! A host's part in a failover drill: it watches its own addresses, asks the API, and is disturbed.
 //!
-//! [`take_part`] follows the orders of the conductor, who is where the user is; what is done to the
-//! holder of the VIP is undone on the host itself, whatever becomes of the others.
+//! [`take_part`] follows the orders of the conductor, which runs on the workstation. A server
+//! reverts its fault by itself, even if the connection to the conductor is lost.
 
 mod fault;
 mod participant;

@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::fault::{self, GUARD};
 use crate::disruption::acquire_server_lease;
+use crate::doctor::on_link_vip;
+use crate::health;
 use crate::membership::Membership;
 
 /// Between two questions to the API.
@@ -61,8 +63,10 @@ pub async fn take_part(
         boot: boot.trim().to_owned(),
         us: monotonic_us(),
     }));
-    let _watch =
-        (member.role == Role::Server).then(|| VipWatch::start(member.vip.addr(), say.clone()));
+    let _watch = member
+        .vip()
+        .filter(|_| member.role == Role::Server)
+        .map(|vip| VipWatch::start(vip.addr(), say.clone()));
     let mut part = DrillParticipant {
         host,
         member,
@@ -148,7 +152,7 @@ impl DrillParticipant {
                         &self.host,
                         fault,
                         &self.member.interface,
-                        self.member.vip,
+                        self.member.vip(),
                         monotonic_us,
                     )
                     .await?,
@@ -161,11 +165,18 @@ impl DrillParticipant {
         }))
     }
 
+    /// True if this host holds the VIP at this moment.
+    fn holds_vip(&self) -> Result<bool> {
+        let Some(vip) = self.member.vip() else {
+            return Ok(false);
+        };
+        has_address(vip.addr()).context("cannot list the IP addresses of this host")
+    }
+
     /// Health of this host.
     async fn observe_host(&self) -> Result<HostHealth> {
         let mut problems = Vec::new();
-        let holds = has_address(self.member.vip.addr())
-            .context("cannot list the IP addresses of this host")?;
+        let holds = self.holds_vip()?;
         if !self.disturbed
             && UndoTimer::named(&self.host.systemd, GUARD)
                 .is_there()
@@ -175,10 +186,9 @@ impl DrillParticipant {
                 "the fault that a previous drill injected has not been reverted yet ({GUARD})"
             ));
         }
-        let runs_api = self.member.runs_api();
         for unit in [
             Some(k3s::paths::unit(self.member.role)),
-            runs_api.then(|| keepalived::paths::UNIT.to_owned()),
+            self.member.api_unit().map(str::to_owned),
         ]
         .into_iter()
         .flatten()
@@ -188,14 +198,18 @@ impl DrillParticipant {
                 problems.push(format!("{unit} is {} ({})", state.active, state.sub));
             }
         }
-        if runs_api {
-            // keepalived would not let it have the VIP
-            if !std::fs::read_to_string(keepalived::paths::STATE)
+        // A server that fails its health check cannot take over the traffic of another server.
+        if self.member.vrrp.is_some()
+            && !std::fs::read_to_string(keepalived::paths::STATE)
                 .is_ok_and(|state| state.trim() == "0")
-            {
-                problems
-                    .push("the keepalived health check of the API server is failing".to_owned());
-            }
+        {
+            problems.push("the keepalived health check of the API server is failing".to_owned());
+        }
+        if self.member.serves_health() && !health::probe(self.member.node_ip).await.unwrap_or(false)
+        {
+            problems.push("the health endpoint for load balancers is failing".to_owned());
+        }
+        if self.member.runs_api() {
             let own = format!(
                 "https://{}",
                 SocketAddr::from((self.member.node_ip, self.member.port.get()))
@@ -210,7 +224,7 @@ impl DrillParticipant {
     /// Health of the cluster, as seen from here.
     async fn survey_cluster(&self) -> Result<fleet::drill::ClusterSurvey> {
         let member = &self.member;
-        let vip = member.vip.addr();
+        let vip = on_link_vip(member, &self.host.facts);
         let kubeconfig = &k3s::paths::kubeconfig(Role::Server);
         let url = member.api_url();
         let vrrp = member
@@ -222,20 +236,23 @@ impl DrillParticipant {
             async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await },
             k3s::etcd_members(),
             k3s::check_api(kubeconfig, &url),
-            keepalived::find_vip_holders(&member.interface, vip, vrrp.as_ref()),
+            async {
+                Some(keepalived::find_vip_holders(&member.interface, vip?, vrrp.as_ref()).await)
+            },
         );
         // asked last: it may just have moved
-        let here = has_address(vip).context("cannot list the IP addresses of this host")?;
+        let here = self.holds_vip()?;
         let mut survey = super::survey::survey_cluster(nodes, members, wire, here);
-        survey.problems.extend(
-            api.err()
-                .map(|e| format!("the API is unreachable through the VIP: {}", e.chain())),
-        );
+        if let Err(e) = api {
+            let kind = member.api.kind();
+            let problem = format!("the API is unreachable through the {kind}: {}", e.chain());
+            survey.problems.push(problem);
+        }
         Ok(survey)
     }
 
     async fn take_lease(&self, fault: DrillFault) -> Result<ClusterLease> {
-        // its own API: the one behind the VIP is about to go away
+        // The local API server stays available during the fault.
         let client = k3s::api_client(&k3s::paths::kubeconfig(Role::Server), None).await?;
         acquire_server_lease(
             &self.host,
@@ -252,7 +269,7 @@ impl DrillParticipant {
         }
     }
 
-    /// Asks the API through the VIP until it is dropped.
+    /// Probes the API through the VIP or the endpoint until the result is dropped.
     async fn ask_api(&self) -> Result<JoinSet<()>> {
         let base = self.member.api_url();
         let reader = ApiProbe::new(

@@ -5,11 +5,12 @@ use fleet::drill::ClusterSurvey;
 use k3s::{MemberState, NodeInfo, Quorum};
 use keepalived::VipHolders;
 
-/// The cluster as one of its servers sees it. `here`: whether that server has the VIP.
+/// Returns the health of the cluster as one server sees it. `here` is true if that server holds the
+/// VIP. `wire` is `None` without a VIP, and outside the subnet of the VIP.
 pub fn survey_cluster(
     nodes: Result<Vec<NodeInfo>>,
     members: Result<Vec<MemberState>>,
-    wire: Result<VipHolders>,
+    wire: Option<Result<VipHolders>>,
     here: bool,
 ) -> ClusterSurvey {
     let mut survey = ClusterSurvey::default();
@@ -46,8 +47,9 @@ pub fn survey_cluster(
         }
     }
     match wire {
-        Err(e) => survey.problems.push(e.chain()),
-        Ok(wire) => {
+        None => {}
+        Some(Err(e)) => survey.problems.push(e.chain()),
+        Some(Ok(wire)) => {
             let most = usize::from(!here);
             if wire.announced_by.len() > most || wire.answered_by.len() > most {
                 let all: Vec<String> = wire
@@ -98,7 +100,7 @@ mod tests {
         let said = survey_cluster(
             Ok(vec![node("h1", "True"), node("h4", "Unknown")]),
             failed(),
-            Ok(wire(1)),
+            Some(Ok(wire(1))),
             true,
         );
         insta::assert_snapshot!(said.problems.join("\n"), @"
@@ -107,7 +109,7 @@ mod tests {
         more than one host claims the VIP: 10.0.0.0, 02:00:00:00:00:00
         ");
         assert!(
-            survey_cluster(Ok(vec![]), Ok(vec![]), Ok(wire(1)), false)
+            survey_cluster(Ok(vec![]), Ok(vec![]), Some(Ok(wire(1))), false)
                 .problems
                 .is_empty()
         );
@@ -116,10 +118,10 @@ mod tests {
             survey_cluster(
                 Ok(vec![]),
                 Ok(vec![]),
-                Ok(VipHolders {
+                Some(Ok(VipHolders {
                     announced_by: BTreeSet::new(),
                     ..wire(1)
-                }),
+                })),
                 false
             )
             .problems

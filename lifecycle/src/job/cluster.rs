@@ -29,8 +29,9 @@ impl Job for GetKubeconfig {
         let membership = Membership::require()?;
         Ok(KubeconfigAnswer {
             text: WireSecret(text),
-            vip: membership.vip,
+            api: membership.api,
             port: membership.port,
+            dns_name: membership.dns_name,
         })
     }
 }

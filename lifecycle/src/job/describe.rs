@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use cluster::{EnvVariable, K3sConfig, Role, SecretText, TcpPort, Vip, k3s_keys};
+use cluster::{ApiAddress, EnvVariable, K3sConfig, Role, SecretText, TcpPort, k3s_keys};
 use engine::{Error, Result};
 use fleet::protocol::{ClusterDescription, DescribedNode};
 use k3s::{EffectiveSettings, Installation, K3sFlags, Origin};
@@ -38,9 +38,9 @@ const PROXY_VARIABLES: [&str; 9] = [
 /// Describes the cluster of this server, which another tool installed. Changes nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DescribeCluster {
-    /// The VIP of the planned adoption. If `None`, the description contains the port and the nodes,
-    /// but no k3s settings and no secrets.
-    pub vip: Option<Vip>,
+    /// The VIP or the endpoint of the planned adoption. If `None`, the description contains the
+    /// port and the nodes, but no k3s settings and no secrets.
+    pub api: Option<ApiAddress>,
 }
 
 impl Job for DescribeCluster {
@@ -54,12 +54,12 @@ impl Job for DescribeCluster {
         let settings = server.settings()?;
         let mut description = ClusterDescription {
             port: api_port(&settings)?,
-            nodes: describe_nodes(&server.unit, self.vip.is_some()).await?,
+            nodes: describe_nodes(&server.unit, self.api.is_some()).await?,
             env: BTreeMap::new(),
             unicast: false,
             has_registries: false,
         };
-        let Some(vip) = self.vip else {
+        let Some(api) = self.api else {
             return Ok(description);
         };
         for role in [Role::Server, Role::Agent] {
@@ -68,7 +68,7 @@ impl Job for DescribeCluster {
             remove_unknown_keys(&mut description.nodes, role, &unknown);
         }
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        let vrrp = existing_vrrp_settings(&host, None, vip)?;
+        let vrrp = existing_vrrp_settings(&host, None, &api)?;
         description.unicast = vrrp.is_some_and(|vrrp| !vrrp.unicast.is_empty());
         description.env = shared_variables(&settings);
         description.has_registries = Path::new(k3s::paths::REGISTRIES).exists();

@@ -68,7 +68,6 @@ async fn describe_examined(
 ) -> Result<HostExamination> {
     let facts = engine::HostFacts::gather().await?;
     let saved = examined.membership.as_ref();
-    let vip = examined.vip();
     let ipv6 = examined.own_address().is_ipv6();
     let external_cni = doctor::uses_external_cni(examined);
     let pod_network = facts
@@ -78,12 +77,15 @@ async fn describe_examined(
         .find(|l| l.name.as_str() == if ipv6 { "flannel-v6.1" } else { "flannel.1" });
     Ok(HostExamination {
         findings,
-        member: match vip {
-            Some(vip) => member_of(&examined.host, saved, vip)?,
+        member: match examined.api() {
+            Some(api) => member_of(&examined.host, saved, api)?,
             None => None,
         },
-        cluster: saved.map(|m| (m.vip.addr(), m.port)),
-        holds_vip: vip.is_some_and(|vip| facts.has_address(vip.addr())),
+        cluster: saved.map(|m| (m.api.clone(), m.port)),
+        networks: saved.map(|m| m.networks.clone()).unwrap_or_default(),
+        holds_vip: examined
+            .vip()
+            .is_some_and(|vip| facts.has_address(vip.addr())),
         address: examined.place.as_ref().map(|(_, address)| *address),
         pod_network: pod_network
             .and_then(|l| l.addrs.first())
@@ -100,12 +102,13 @@ async fn blocked_ports(
     examined: &ExaminedHost,
     listening_ports: &[HostPort],
 ) -> Result<Vec<HostPort>> {
-    if listening_ports.is_empty() || !examined.firewall() {
+    if listening_ports.is_empty() {
         return Ok(Vec::new());
     }
     let missing: Vec<firewall::RuleState> =
         firewall::firewall_state(&examined.host, &examined.rules()?)
             .await?
+            .rules
             .into_iter()
             .filter(|r| r.runtime == Some(false))
             .collect();

@@ -113,6 +113,7 @@ impl Preview for RejoinCluster {
 
 impl Preview for InstallImage {
     async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        operator_image::check_build(&self.build)?;
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
         let missing = operator_image::is_operator_image_missing(&host, self.runtime).await?;
         let change = missing.then(|| "install the operator image".to_owned());

@@ -55,7 +55,7 @@ impl Job for GetHostInfo {
             Some(membership) => Some(MemberInfo {
                 role: membership.role,
                 address: membership.node_ip,
-                holds_vip: host.facts.has_address(membership.vip.addr()),
+                holds_vip: membership.holds_vip(&host.facts),
                 node: membership.node_name,
             }),
             None => None,

@@ -148,9 +148,10 @@ pub async fn execute<J: Job>(
         tracing::debug!("cannot identify the k3s installation: {}", error.chain());
     }
     if let Some(expected) = cluster.filter(|_| !J::RUNS_IN_ANY_CLUSTER) {
-        // A cluster that smartup did not set up has a CA, but no recorded VIP.
+        // A cluster that smartup did not set up has a CA, but no recorded API address.
+        let recorded = Membership::load()?.map(|membership| membership.api.host());
         expected.check(&ClusterIdentity {
-            vip: Membership::load()?.map_or(expected.vip, |membership| membership.vip.addr()),
+            api: recorded.unwrap_or_else(|| expected.api.clone()),
             ca: host_ca()?,
         })?;
     }

@@ -7,7 +7,7 @@ use engine::Result;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, JobContext};
-use crate::operator_image::{IMPORT_TIMEOUT, install_operator_image};
+use crate::operator_image::{IMPORT_TIMEOUT, build_id, check_build, install_operator_image};
 use crate::operator_install::{
     self, DisableResult, EnablePreview, EnableRequest, EnableResult, TIMEOUT,
 };
@@ -17,12 +17,25 @@ use crate::operator_install::{
 pub struct InstallImage {
     /// The container runtime. The default is the runtime of the host's setup, or containerd.
     pub runtime: Option<ContainerRuntime>,
+    /// The build ID of the smartup binary that sends the job.
+    pub build: String,
+}
+
+impl InstallImage {
+    /// Creates the job for the build of this binary.
+    pub fn new(runtime: Option<ContainerRuntime>) -> Self {
+        Self {
+            runtime,
+            build: build_id().to_owned(),
+        }
+    }
 }
 
 impl Job for InstallImage {
     type Output = bool;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        check_build(&self.build)?;
         install_operator_image(&context.open_host(IMPORT_TIMEOUT).await?, self.runtime).await
     }
 }
@@ -91,5 +104,21 @@ impl Job for ReleaseHost {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         operator_install::release_host(&context.open_host(TIMEOUT).await?).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn a_host_refuses_the_image_of_another_build() {
+        let mut job = InstallImage::new(None);
+        check_build(&job.build).unwrap();
+        job.build = "0123456789ab".into();
+        let error = check_build(&job.build).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
     }
 }

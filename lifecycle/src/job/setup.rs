@@ -1,10 +1,12 @@
 //! The job of `smartup apply` and `smartup plan`.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::{
-    AuthPass, HostOptions, JoinTicket, JoinToken, K3sSource, PreflightCheck, RegistriesConfig, Role,
+    ApiAddress, AuthPass, HostOptions, JoinTicket, JoinToken, K3sSource, PreflightCheck,
+    RegistriesConfig, Role,
 };
 use engine::{
     Error, Host, ProbeResult, Result, RunEvent, RunMode, StateChange, StepOutcome, StepRun,
@@ -21,6 +23,8 @@ use super::{Job, JobContext};
 use crate::disruption::{Disruption, is_disruptive};
 use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
+use crate::operator_image::check_build;
+use crate::planned_installation::{is_adopting, node_address};
 use crate::reset::roll_back_adoption;
 use crate::secrets_encryption;
 use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
@@ -30,6 +34,7 @@ impl Job for SetupJob {
     type Output = ();
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
+        check_build(&self.build)?;
         engine::use_cluster_file_syntax();
         Box::pin(set_up(self, context)).await
     }
@@ -114,7 +119,17 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     host.deadline = Instant::now() + timeout;
     let membership = setup.membership.clone();
     let disruption = Disruption::begin_setup(&host, &membership, &parts).await?;
-    let result = match apply(&mut host, &mut setup, parts, &ignore, timeout, context).await {
+    let result = match apply(
+        &mut host,
+        &mut setup,
+        parts,
+        &ignore,
+        &begin.servers,
+        timeout,
+        context,
+    )
+    .await
+    {
         // An interrupted adoption keeps its changes, so that the next run can resume.
         Err(error) if is_first_adoption && !host.stop.is_cancelled() => {
             host.report_waiting("rollback", "rolling back the adoption");
@@ -158,12 +173,14 @@ async fn pending_upgrade(job: &SetupJob) -> Result<Option<StateChange>> {
     }))
 }
 
-/// Changes the host. A joining host waits for its join token after the preparation.
+/// Changes the host. A joining host waits for its join token after the preparation. `servers`
+/// contains the addresses of all listed servers.
 async fn apply(
     host: &mut Host,
     setup: &mut HostSetup,
     mut parts: SetupParts,
     ignore: &[PreflightCheck],
+    servers: &[IpAddr],
     timeout: Duration,
     context: &mut JobContext,
 ) -> Result<()> {
@@ -189,7 +206,8 @@ async fn apply(
     }
     run.run_part(&parts.api).await?;
     if setup.membership.runs_api() {
-        context.send(FromNode::Joined(issue_tickets(&setup.membership).await?));
+        let tickets = issue_tickets(&setup.membership, servers).await?;
+        context.send(FromNode::Joined(tickets));
     }
     run.run_part(&parts.node).await
 }
@@ -198,12 +216,12 @@ async fn apply(
 async fn next_order(context: &mut JobContext) -> Option<ToNode> {
     loop {
         match context.incoming.recv().await? {
-            ToNode::GetJoinTokens => {
+            ToNode::GetJoinTokens { servers } => {
                 let membership = Membership::load().and_then(|m| {
                     m.ok_or_else(|| Error::failed("smartup has not set up this host"))
                 });
                 let tickets = match membership {
-                    Ok(membership) => issue_tickets(&membership).await,
+                    Ok(membership) => issue_tickets(&membership, &servers).await,
                     Err(e) => Err(e),
                 };
                 context.send(match tickets {
@@ -270,27 +288,28 @@ pub(super) async fn receive_images(
 /// Returns the state of this host before any change.
 async fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
     let saved = Membership::load()?;
-    let mut member = member_of(host, saved.as_ref(), options.vip)?;
+    let mut member = member_of(host, saved.as_ref(), &options.api)?;
     if let Some(member) = &mut member
         && member.role == Role::Server
         && !options.witness
         && Installation::is_adopted()
     {
         let port = api_port(&k3s::effective_settings(Role::Server)?)?;
-        let serves = k3s::serves_address(port, options.vip.addr()).await;
-        // If k3s is down, a server that is already adopted loads the VIP from its drop-in.
+        let serves = k3s::serves_address(port, &options.api.host()).await;
+        // If k3s is down, a server that is already adopted loads the address from its drop-in.
         member.lacks_vip_san = serves.map_or(saved.is_none(), |serves| !serves);
     }
-    let address = host
+    // `HostSetup::resolve` reports the errors of both calls later.
+    let node_ip = node_address(&host.facts, options, saved.as_ref(), !is_adopting(options));
+    let placed = host
         .facts
-        .place_vip(options.vip, options.interface.as_ref(), options.node_ip)
-        .ok()
-        .map(|(_, own)| own.addr());
+        .place_node(options, node_ip.unwrap_or(options.node_ip));
+    let vip = options.api.vip();
     Ok(HostState {
         name: k3s::node_name(&host.facts).ok(),
         member,
-        address,
-        holds_vip: host.facts.has_address(options.vip.addr()),
+        address: placed.ok().map(|(_, own)| own.addr()),
+        holds_vip: vip.is_some_and(|vip| host.facts.has_address(vip.addr())),
     })
 }
 
@@ -299,7 +318,7 @@ async fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
 pub(super) fn member_of(
     host: &Host,
     saved: Option<&Membership>,
-    vip: cluster::Vip,
+    api: &ApiAddress,
 ) -> Result<Option<ClusterMember>> {
     let Some(role) = saved.map(|m| m.role).or_else(joined_role) else {
         return Ok(None);
@@ -313,7 +332,7 @@ pub(super) fn member_of(
         ca: ca_hash(role)?,
         lacks_vip_san: false,
         vrrp: match role {
-            Role::Server => setup::existing_vrrp_settings(host, saved, vip)?
+            Role::Server => setup::existing_vrrp_settings(host, saved, api)?
                 .as_ref()
                 .map(VrrpWire::from_settings),
             Role::Agent => None,
@@ -409,5 +428,29 @@ mod tests {
         insta::assert_snapshot!(restored.chain_with_hint(), @"the adoption failed and was rolled back: k3s did not start (hint: read the log)");
         let broken = failed_adoption(error(), Err(Error::failed("disk full")), "k3s.service");
         insta::assert_snapshot!(broken.chain(), @"the adoption failed (k3s did not start), and the rollback also failed: disk full");
+    }
+
+    #[tokio::test]
+    async fn a_host_refuses_the_setup_of_another_build() {
+        let api = ApiAddress::Endpoint("lb".parse().unwrap());
+        let job = SetupJob {
+            plan: true,
+            build: "0123456789ab".into(),
+            options: HostOptions::new(Role::Agent, api),
+            auth_pass: None,
+            unicast: Vec::new(),
+            images: Vec::new(),
+            registries: None,
+            payload: cluster::HostPayload::default(),
+            snapshot_schedule: None,
+            ignore: Vec::new(),
+            timeout_s: 1,
+            upgrade_to: None,
+        };
+        let stop = tokio_util::sync::CancellationToken::new();
+        let mut context = JobContext::local(engine::EventReporter::default(), stop);
+        let error = Box::pin(job.run(&mut context)).await.unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert!(error.what.contains("0123456789ab"), "{error}");
     }
 }

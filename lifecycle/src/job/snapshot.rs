@@ -1,5 +1,6 @@
 //! Jobs that save, list and restore etcd snapshots.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use cluster::{AgeRecipient, JoinTicket, NodeName};
@@ -41,7 +42,8 @@ impl Job for SaveSnapshot {
 /// Saves, verifies and uploads a snapshot. Returns `None` if no backup is due.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackUp {
-    /// If true, only the server that holds the VIP runs the backup, and only if a backup is due.
+    /// If true, the backup runs only if it is due, and only on the server that is responsible for
+    /// scheduled backups.
     pub if_due: bool,
 }
 
@@ -112,6 +114,9 @@ pub struct RestoreSnapshot {
     pub token: Option<WireSecret>,
     /// If true, the job also removes the restore marker, so [`FinishRestore`] is not needed.
     pub finish: bool,
+    /// The addresses of the servers that rejoin. These servers need an admission if the snapshot
+    /// lacks their Nodes.
+    pub servers: Vec<IpAddr>,
     /// The timeout of the job.
     pub timeout: Duration,
 }
@@ -122,7 +127,7 @@ impl Job for RestoreSnapshot {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
         let token = snapshot::parse_token(self.token)?;
-        snapshot::restore_snapshot(&host, &self.snapshot, token, self.finish).await
+        snapshot::restore_snapshot(&host, &self.snapshot, token, &self.servers, self.finish).await
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::{EnvVariable, SecretText, k3s_keys};
+use cluster::{ApiHost, EnvVariable, SecretText, k3s_keys};
 use engine::{Error, FileStep, Host, RestoreFileStep, Result, Step, StepPlan, StepState};
 use ipnet::IpNet;
 use k3s::{DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, SettingSource};
@@ -45,7 +45,7 @@ pub(super) fn plan(
         let links = &host.facts.links;
         let link = links.iter().find(|link| link.name == membership.interface);
         let direct = direct_destinations(
-            membership.vip.addr(),
+            &membership.api.host(),
             membership.node_ip,
             link.map(|link| link.addrs.as_slice()).unwrap_or_default(),
             &membership.networks,
@@ -108,19 +108,20 @@ fn warn_about_login_proxy(host: &Host) {
 ///
 /// The subnets of the interface stand for the addresses of the other nodes, so adding a node does
 /// not restart the existing nodes. The result does not depend on which server holds the VIP.
+/// The administrator must list the subnets of routed nodes in `NO_PROXY`.
 fn direct_destinations(
-    vip: IpAddr,
+    api: &ApiHost,
     node_ip: IpAddr,
     addresses: &[IpNet],
     networks: &[IpNet],
 ) -> Vec<String> {
     let subnets: BTreeSet<IpNet> = addresses
         .iter()
-        .filter(|address| address.addr() != vip)
+        .filter(|address| address.addr() == node_ip || Some(address.addr()) != api.ip())
         .chain(networks)
         .map(IpNet::trunc)
         .collect();
-    let mut destinations = vec![vip.to_string(), node_ip.to_string()];
+    let mut destinations = vec![api.to_string(), node_ip.to_string()];
     destinations.extend(subnets.iter().map(ToString::to_string));
     destinations
 }
@@ -264,7 +265,7 @@ mod tests {
         let destinations = |addresses: &[&str]| {
             let addresses: Vec<IpNet> = addresses.iter().map(|a| a.parse().unwrap()).collect();
             direct_destinations(
-                "10.0.0.10".parse().unwrap(),
+                &"10.0.0.10".parse().unwrap(),
                 "10.0.0.11".parse().unwrap(),
                 &addresses,
                 &["10.42.0.0/16".parse().unwrap()],

@@ -6,11 +6,11 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{JoinToken, SnapshotSchedule, SnapshotStore, StoreUrl};
-use engine::{Context as _, Error, ErrorKind, Host, HostFacts, HostLock, Result};
+use cluster::{JoinToken, Role, SnapshotSchedule, SnapshotStore, StoreUrl};
+use engine::{Context as _, Error, ErrorKind, ErrorReason, Host, HostFacts, HostLock, Result};
 use jiff::{SignedDuration, Timestamp};
-use k3s::EtcdSnapshot;
 use k3s::restore::RestoreMarker;
+use k3s::{EtcdSnapshot, NodeInfo};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
@@ -22,6 +22,7 @@ use super::schedule::{FOLDER, load_schedule};
 use super::sealed_archive::seal_snapshot;
 use super::store::{OpenStore, StoredName, StoredSnapshot};
 use super::{own_token, server_membership};
+use crate::disruption::admin_client;
 use crate::membership::Membership;
 
 /// Keeps two of these apart; others may work on the host meanwhile.
@@ -55,8 +56,8 @@ struct DueStore<'a> {
 }
 
 /// Takes a snapshot, tries it, and puts it into the stores of this server's schedule.
-/// `only_if_due`: where this server has the VIP, and only into those stores whose newest is old
-/// enough; None when there is none.
+/// With `only_if_due`, only one server runs the backup, and only for the targets whose newest
+/// snapshot is old enough. Returns `None` if this server has nothing to do.
 ///
 /// # Errors
 /// Returns `Refused` without a schedule, or for a manual backup during a restore. Returns `Failed`
@@ -118,10 +119,36 @@ async fn check_backup(
             .hint("add `snapshots.targets` to cluster.yaml, and run `smartup apply`")
     })?;
     let facts = HostFacts::gather().await?;
-    if only_if_due && !facts.has_address(membership.vip.addr()) {
+    if only_if_due && !runs_scheduled_backups(&membership, &facts).await? {
         return Ok(None);
     }
     Ok(Some((membership, schedule, facts)))
+}
+
+/// Returns true if this server holds the VIP, or is the [`backup_server`] of a cluster with an
+/// endpoint.
+async fn runs_scheduled_backups(membership: &Membership, facts: &HostFacts) -> Result<bool> {
+    if membership.vip().is_some() {
+        return Ok(membership.holds_vip(facts));
+    }
+    let name = k3s::node_name(facts)?;
+    match k3s::list_nodes(&admin_client(None).await?).await {
+        Ok(nodes) => Ok(backup_server(&nodes) == Some(name.as_str())),
+        Err(e) if e.is(ErrorReason::ApiUnavailable) => {
+            tracing::warn!("skipping the scheduled backup: {}", e.chain());
+            Ok(false)
+        }
+        Err(e) => Err(e),
+    }
+}
+
+/// Returns the lowest name of the API servers that are Ready or only wait for a CNI plugin.
+fn backup_server(nodes: &[NodeInfo]) -> Option<&str> {
+    nodes
+        .iter()
+        .filter(|node| node.role == Role::Server && !node.witness && node.is_running())
+        .map(|node| node.name.as_str())
+        .min()
 }
 
 /// Runs the checks of [`back_up`], and returns the changes that the backup would make.
@@ -177,7 +204,7 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
 pub fn cluster_digits(membership: &Membership) -> Result<String> {
     let mut whose =
         fs::read(k3s::paths::server_ca()).context("cannot read the cluster CA certificate")?;
-    whose.extend(membership.vip.addr().to_string().bytes());
+    whose.extend(membership.api.host().to_string().bytes());
     let mut digits = engine::encode_hex(&Sha256::digest(whose));
     digits.truncate(8);
     Ok(digits)
@@ -481,6 +508,26 @@ mod tests {
         assert!(!is_due(Some(at(0)), every, at(11)));
         assert!(is_due(Some(at(0)), every, at(12)));
         assert!(!is_due(Some(at(0)), every, at(0) - SKEW));
+    }
+
+    #[test]
+    fn the_first_ready_api_server_runs_the_backups() {
+        let node = |name: &str, role: &str, witness: bool, ready: &str| -> NodeInfo {
+            serde_json::from_value(json!({
+                "name": name, "role": role, "witness": witness, "ready": ready,
+                "version": "", "address": "", "cordoned": false,
+            }))
+            .unwrap()
+        };
+        let nodes = [
+            node("a", "agent", false, "True"),
+            node("b", "server", true, "True"),
+            node("c", "server", false, "Unknown"),
+            node("e", "server", false, "True"),
+            node("d", "server", false, "True"),
+        ];
+        assert_eq!(backup_server(&nodes), Some("d"));
+        assert_eq!(backup_server(&nodes[..3]), None);
     }
 
     #[test]

@@ -8,10 +8,11 @@ mod sealed_archive;
 pub mod store;
 mod token_store;
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, HostOptions, JoinTicket, JoinToken, NodeName, Role};
+use cluster::{AgeRecipient, ApiHost, HostOptions, JoinTicket, JoinToken, NodeName, Role};
 use engine::{Error, ErrorReason, Host, HostLock, Result, StepPlan, read_optional, run_plans};
 use fleet::protocol::WireSecret;
 use k3s::restore::{
@@ -377,8 +378,7 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
             interface: Some(membership.interface.clone()),
             node_ip: Some(membership.node_ip),
             runtime: Some(membership.runtime),
-            firewall: Some(membership.firewall),
-            ..HostOptions::new(membership.role, membership.vip)
+            ..HostOptions::new(membership.role, membership.api.clone())
         },
         first,
         token,
@@ -398,7 +398,7 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
 }
 
 /// Restores this server: a cluster of one, with the data of the snapshot. All other servers must
-/// have been stopped.
+/// have been stopped. `servers` contains the addresses of the servers that rejoin afterwards.
 ///
 /// # Errors
 /// Refused when another server serves the cluster, or no token goes with the snapshot; invalid when
@@ -407,6 +407,7 @@ pub async fn restore_snapshot(
     host: &Host,
     snapshot: &str,
     token: Option<JoinToken>,
+    servers: &[IpAddr],
     last: bool,
 ) -> Result<RestoreResult> {
     let membership = server_membership()?;
@@ -507,12 +508,12 @@ pub async fn restore_snapshot(
             format!("{name}: restored from {}", found.path.display())
         }],
         old_data_dirs: old_data(at),
-        tickets: issue_tickets(&setup.membership).await?,
+        tickets: issue_tickets(&setup.membership, servers).await?,
     })
 }
 
-/// Checks that no other server goes on with the old cluster: two would have the same VIP, and the
-/// same agents.
+/// Checks that no other server goes on with the old cluster: two would have the same API address,
+/// and the same agents.
 async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) -> Result<()> {
     if !seen.healthy.is_empty() {
         return Err(other_servers_error(format!(
@@ -520,21 +521,31 @@ async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) 
             seen.healthy.join(", ")
         )));
     }
-    let vip = membership.vip.addr();
-    if engine::HostFacts::gather().await?.has_address(vip) {
-        return Ok(());
-    }
-    let asked = tokio::net::TcpStream::connect((vip, membership.port.get()));
-    match tokio::time::timeout(Duration::from_secs(2), asked).await {
-        Ok(Ok(_)) => {
-            let what = format!(
-                "cannot restore on {} while another server is serving the API at {vip}",
-                k3s::node_name(&host.facts)?
-            );
-            Err(other_servers_error(what))
+    let is_served_elsewhere = match membership.vip() {
+        Some(_) if membership.holds_vip(&engine::HostFacts::gather().await?) => false,
+        Some(vip) => {
+            let connection = tokio::net::TcpStream::connect((vip.addr(), membership.port.get()));
+            let connection = tokio::time::timeout(Duration::from_secs(2), connection).await;
+            connection.is_ok_and(|result| result.is_ok())
         }
-        _ => Ok(()),
+        // A load balancer accepts connections even if no server is running. If the local API is
+        // ready, the response through the endpoint could come from this server.
+        None => {
+            let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
+            let own = ApiHost::Ip(membership.node_ip).url(membership.port);
+            let endpoint = membership.api_url();
+            let is_ready_here = seen.running && k3s::check_api(kubeconfig, &own).await.is_ok();
+            !is_ready_here && k3s::check_api(kubeconfig, &endpoint).await.is_ok()
+        }
+    };
+    if is_served_elsewhere {
+        return Err(other_servers_error(format!(
+            "cannot restore on {} while another server is serving the API at {}",
+            k3s::node_name(&host.facts)?,
+            membership.api.host()
+        )));
     }
+    Ok(())
 }
 
 /// Refusal of a restore beside other servers that run.
@@ -570,6 +581,7 @@ pub async fn rejoin_cluster(
     let folder = ArchiveDataStep::archive_folder(mark.started_at);
     if mark.stage == RestoreStage::Stopped {
         let joined = setup.k3s.join_target().ask_cluster(Role::Server).await?;
+        k3s::check_etcd_access(&setup.k3s).await?;
         let here = read_optional(&k3s::paths::server_ca())?;
         let identity = here.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
         let mut before = StepPlan::default();
@@ -627,6 +639,7 @@ pub(crate) async fn preview_rejoin(host: &Host, ticket: Option<JoinTicket>) -> R
         let marker = stopped_marker(&k3s::node_name(&host.facts)?)?;
         if marker.stage == RestoreStage::Stopped {
             setup.k3s.join_target().ask_cluster(Role::Server).await?;
+            k3s::check_etcd_access(&setup.k3s).await?;
             let directory = ArchiveDataStep::archive_folder(marker.started_at);
             changes.push(format!("move the etcd data to {}", directory.display()));
         }

@@ -18,7 +18,8 @@ pub(crate) const FOLDER: &str = "/etc/smartup";
 const SCHEDULE: &str = SnapshotSchedule::PATH;
 const PROGRAM: &str = "/usr/local/sbin/smartup-snapshot";
 const SERVICE: &str = "smartup-snapshot.service";
-const TIMER: &str = "smartup-snapshot.timer";
+/// The systemd timer that starts scheduled backups.
+pub(crate) const TIMER: &str = "smartup-snapshot.timer";
 
 /// The schedule of this server; None where there is none.
 ///

@@ -44,11 +44,14 @@ const COMMANDS: [(&str, &str); 7] = [
     ),
     ("disks.txt", "df -hlT -x tmpfs; df -il -x tmpfs"),
     ("network.txt", "ip address; ip route; ip -6 route; ss -lntu"),
-    ("firewall.txt", "firewall-cmd --list-all-zones"),
+    (
+        "firewall.txt",
+        "firewall-cmd --list-all-zones; ! command -v ufw > /dev/null || ufw status verbose",
+    ),
     (
         "units.txt",
         "systemctl --failed; systemctl --all list-units 'k3s*' 'smartup*' 'keepalived*' \
-         'firewalld*'",
+         'firewalld*' 'ufw*'",
     ),
     ("boots.txt", "journalctl --list-boots | tail -n 20"),
     // from the disk: the API may be what is broken

@@ -13,7 +13,7 @@ use super::next_step::{TaskState, TaskUnitSnapshot, TaskUnitState};
 use super::services::{ServiceState, stopped_services};
 use super::state_dir::{ServicesBefore, StateDir};
 use super::task::{HostTask, TaskLog, TaskUnit};
-use super::vip::VipProbe;
+use super::vip::ServerAddress;
 
 /// The host's first process, as a pod with `hostPID` sees it.
 const FIRST: &str = "/proc/1";
@@ -299,12 +299,12 @@ impl HostHandle {
         self.state_dir.set_away(false)
     }
 
-    /// The floating address; None where smartup made the host no server.
+    /// Returns the address of the cluster's API, or `None` unless smartup set up the host as a server.
     ///
     /// # Errors
     /// When what is written down cannot be read.
-    pub(super) fn find_vip() -> Result<Option<VipProbe>> {
-        VipProbe::of_host(&Self::root_path())
+    pub(super) fn server_address() -> Result<Option<ServerAddress>> {
+        ServerAddress::of_host(&Self::root_path())
     }
 }
 

@@ -50,7 +50,7 @@ use self::task::{
 use self::update_check::{
     BegunCheck, CheckHistory, CheckRequest, HostFingerprint, forget_old, update_listing, with_k3s,
 };
-use self::vip::VipProbe;
+use self::vip::{ServerAddress, VipProbe};
 use crate::auto_updates::{self, AutoUpdateHold};
 use crate::client::ClusterClients;
 use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
@@ -299,6 +299,7 @@ struct HostReading {
     /// Those of them that do not run now, with how they are.
     stopped: Vec<String>,
     vip: Option<VipProbe>,
+    api_endpoint: Option<String>,
     floating: FloatingAddress,
     /// True if the agent made the host give the floating address away.
     vip_released: bool,
@@ -320,7 +321,11 @@ impl HostReading {
             Some(before) => host.unmet_services(&before.services, &services).await?,
             None => Vec::new(),
         };
-        let vip = HostHandle::find_vip()?;
+        let (vip, api_endpoint) = match HostHandle::server_address()? {
+            Some(ServerAddress::Vip(vip)) => (Some(vip), None),
+            Some(ServerAddress::Endpoint(url)) => (None, Some(url)),
+            None => (None, None),
+        };
         let floating = match &vip {
             Some(vip) if transaction.is_some_and(|t| t.phase == Phase::PreparingDrain) => {
                 vip.locate_vip(&HostHandle::network_path()).await?
@@ -337,6 +342,7 @@ impl HostReading {
             before,
             stopped,
             vip,
+            api_endpoint,
             floating,
             vip_released,
         })
@@ -480,6 +486,7 @@ impl NodeAgent {
             storage_services: reading.storage_services.clone(),
             can_roll_back: HostHandle::can_roll_back(),
             has_vip: reading.has_vip(object)?,
+            api_endpoint: reading.api_endpoint.clone(),
             certificates_expire_at: k3s::vital_certificates_end(&HostHandle::root_path()),
             snapshots: snapshots::stored_snapshots(&HostHandle::root_path()),
             failed_services: failed_services(&reading.services),

@@ -27,6 +27,7 @@ pub(super) struct HostObservation {
     pub can_roll_back: bool,
     pub boot: BootId,
     pub has_vip: bool,
+    pub api_endpoint: Option<String>,
     pub certificates_expire_at: Option<Timestamp>,
     pub snapshots: Option<StoredSnapshots>,
     pub failed_services: Vec<ServiceName>,
@@ -98,6 +99,7 @@ pub(super) fn status_due(
     status.can_roll_back = news.seen.can_roll_back;
     status.boot_id = Some(news.seen.boot.clone());
     status.has_vip = news.seen.has_vip;
+    status.api_endpoint.clone_from(&news.seen.api_endpoint);
     status.certificates_expire_at = news.seen.certificates_expire_at.map(Time);
     status.snapshots.clone_from(&news.seen.snapshots);
     status
@@ -258,6 +260,7 @@ mod tests {
                 .parse()
                 .unwrap(),
             has_vip: false,
+            api_endpoint: None,
             failed_services: vec![],
             reboot: None,
         }

@@ -5,12 +5,13 @@ use std::fmt;
 use updates::ServiceName;
 use updates::api::HostRules;
 
-/// The critical services in addition to k3s: container runtimes, keepalived, SSH, firewalls, time
-/// synchronization and D-Bus.
-const CRITICAL: [&str; 15] = [
+/// The critical services in addition to k3s: container runtimes, keepalived, the health endpoint,
+/// SSH, firewalls, time synchronization and D-Bus.
+const CRITICAL: [&str; 16] = [
     "containerd.service",
     "docker.service",
     "keepalived.service",
+    "smartup-health.service",
     "ssh.service",
     "sshd.service",
     "firewalld.service",

@@ -1,10 +1,10 @@
-//! The floating address, and how a server lets another one have it.
+//! The address of the cluster's API, and the location of the VIP.
 
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{Role, TcpPort, Vip};
+use cluster::{ApiAddress, Role, TcpPort};
 use engine::{Context as _, Host, Result, has_address_at, read_optional};
 use http::Request;
 use kube::{Client, Config};
@@ -15,23 +15,26 @@ use super::next_step::FloatingAddress;
 /// Time limit for an answer at the floating address.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Membership that smartup has written down on a host, as far as it is about the floating address.
+/// The fields of the host's `membership.json` that describe the API address.
 #[derive(Debug, Deserialize)]
 struct SavedMembership {
     role: Role,
-    vip: Vip,
+    api: ApiAddress,
     port: TcpPort,
 }
 
-/// The floating address of a server.
+/// The address at which clients reach a server.
 #[derive(Debug)]
-pub(super) struct VipProbe {
-    address: IpAddr,
-    url: String,
+pub(super) enum ServerAddress {
+    /// A VIP, which the server releases before a drain.
+    Vip(VipProbe),
+    /// The URL of an endpoint. The k3s unit withdraws the server from the load balancer.
+    Endpoint(String),
 }
 
-impl VipProbe {
-    /// Of the host whose root is seen as `root`; None where smartup made it no server.
+impl ServerAddress {
+    /// Reads the address from the host whose file system is at `root`. Returns `None` unless smartup
+    /// set up the host as a server.
     ///
     /// # Errors
     /// When what is written down cannot be read.
@@ -42,13 +45,28 @@ impl VipProbe {
         };
         let found: SavedMembership = serde_json::from_slice(&file.content)
             .context(format!("cannot parse {}", path.display()))?;
-        let url = found.vip.api_url(found.port);
-        Ok((found.role == Role::Server).then(|| Self {
-            address: found.vip.addr(),
-            url,
+        if found.role != Role::Server {
+            return Ok(None);
+        }
+        let url = found.api.url(found.port);
+        Ok(Some(match found.api.vip() {
+            Some(vip) => Self::Vip(VipProbe {
+                address: vip.addr(),
+                url,
+            }),
+            None => Self::Endpoint(url),
         }))
     }
+}
 
+/// Finds out which server holds the VIP.
+#[derive(Debug)]
+pub(super) struct VipProbe {
+    address: IpAddr,
+    url: String,
+}
+
+impl VipProbe {
     /// True if the host has it, by the `net` folder of one of its processes.
     ///
     /// # Errors
@@ -83,5 +101,35 @@ impl VipProbe {
         let client = Client::try_from(config).context(what)?;
         let request = Request::get("/readyz").body(Vec::new()).context(what)?;
         Ok(client.request_text(request).await.is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(role: &str, api: &Value) -> Option<ServerAddress> {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join(Host::STATE.trim_start_matches('/'));
+        std::fs::create_dir_all(&directory).unwrap();
+        let membership = json!({ "role": role, "api": api, "port": 9443, "first": true });
+        std::fs::write(directory.join("membership.json"), membership.to_string()).unwrap();
+        ServerAddress::of_host(root.path()).unwrap()
+    }
+
+    #[test]
+    fn a_server_has_a_vip_or_an_endpoint() {
+        let vip = json!({ "vip": "10.0.0.10/24" });
+        assert!(matches!(
+            read("server", &vip),
+            Some(ServerAddress::Vip(probe)) if probe.url == "https://10.0.0.10:9443"
+        ));
+        assert!(matches!(
+            read("server", &json!({ "endpoint": "lb.example.org:6443" })),
+            Some(ServerAddress::Endpoint(url)) if url == "https://lb.example.org:6443"
+        ));
+        assert!(read("agent", &vip).is_none());
     }
 }

@@ -114,7 +114,7 @@ async fn ask(kubeconfig: &[u8]) -> Result<GroupStatus> {
     config.connect_timeout = Some(PATIENCE);
     config.read_timeout = Some(PATIENCE);
     config.default_retry = false;
-    let client = Client::try_from(config).context(what)?;
+    let client = k3s::client_builder(config).context(what)?.build();
     let maps = Api::<ConfigMap>::namespaced(client, names::NAMESPACE);
     let map = maps.get(names::STANDING).await.map_err(|e| {
         Error::failed(format!(

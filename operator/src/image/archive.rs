@@ -25,9 +25,10 @@ pub struct OperatorImage {
 }
 
 impl OperatorImage {
-    /// Of a program of this version.
-    pub fn of_program(program: StaticProgram, version: &str) -> Self {
-        let reference = ImageReference::of_program(version, &program.sha256);
+    /// Creates the image of a binary. `build` identifies the binary's sources. The tag is
+    /// `VERSION-BUILD`, and is therefore the same for all CPU architectures.
+    pub fn of_program(program: StaticProgram, version: &str, build: &str) -> Self {
+        let reference = ImageReference::of_build(version, build);
         Self { program, reference }
     }
 
@@ -290,7 +291,8 @@ pub(crate) mod tests {
     pub(crate) fn image(more: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), [elf(62, &[1]).as_slice(), more].concat()).unwrap();
-        let image = OperatorImage::of_program(StaticProgram::read(file.path()).unwrap(), "1.2.3");
+        let program = StaticProgram::read(file.path()).unwrap();
+        let image = OperatorImage::of_program(program, "1.2.3", "0123456789ab");
         (file, image)
     }
 
@@ -328,7 +330,19 @@ pub(crate) mod tests {
         assert_eq!(written(&a), written(&b));
         let (_c, c) = image(b"y");
         assert_ne!(written(&a).1, written(&c).1);
-        assert_ne!(a.reference(), c.reference());
+    }
+
+    #[test]
+    fn the_tag_depends_on_the_build_and_not_on_the_architecture() {
+        let reference = |machine: u16, build: &str| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), elf(machine, &[1])).unwrap();
+            let program = StaticProgram::read(file.path()).unwrap();
+            OperatorImage::of_program(program, "1.2.3", build).reference
+        };
+        let (amd64, arm64) = (62, 183);
+        assert_eq!(reference(amd64, "aaaa"), reference(arm64, "aaaa"));
+        assert_ne!(reference(amd64, "aaaa"), reference(amd64, "bbbb"));
     }
 
     #[test]

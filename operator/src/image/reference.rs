@@ -20,12 +20,11 @@ pub struct ImageReference {
 const NAME: &str = "smartup.local/operator";
 
 impl ImageReference {
-    /// The image that smartup makes of itself. The program's hash in the tag: two builds of one
-    /// version are two images, so a pod never runs another program than the one that its manifest
-    /// came from.
-    pub(super) fn of_program(version: &str, program: &str) -> Self {
+    /// Returns the reference of smartup's own image. `build` identifies the sources, so that a pod
+    /// runs the code that generated its manifest, on every CPU architecture.
+    pub(super) fn of_build(version: &str, build: &str) -> Self {
         Self {
-            name: format!("{NAME}:{version}-{}", &program[..program.len().min(12)]),
+            name: format!("{NAME}:{version}-{build}"),
             ours: true,
         }
     }
@@ -33,6 +32,15 @@ impl ImageReference {
     /// The part behind the last colon.
     pub(super) fn tag(&self) -> &str {
         self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag)
+    }
+
+    /// Splits the reference into the chart's values `image.repository` and `image.tag`. If the
+    /// reference has a digest or no tag, the repository is the whole reference and the tag is empty.
+    pub(crate) fn repository_and_tag(&self) -> (&str, &str) {
+        self.name
+            .rsplit_once(':')
+            .filter(|(repository, tag)| !repository.contains('@') && !tag.contains('/'))
+            .unwrap_or((self.name.as_str(), ""))
     }
 
     /// The version of what is in it: of smartup's own image the tag, which tells two builds of one
@@ -92,8 +100,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_tag_is_split_from_the_repository() {
+        for (text, expected) in [
+            ("example.com:5000/a:1.0", ("example.com:5000/a", "1.0")),
+            ("example.com:5000/a", ("example.com:5000/a", "")),
+            ("a:1.0@sha256:00ff", ("a:1.0@sha256:00ff", "")),
+            ("a", ("a", "")),
+        ] {
+            let reference: ImageReference = text.parse().unwrap();
+            assert_eq!(reference.repository_and_tag(), expected);
+        }
+    }
+
+    #[test]
     fn names_that_break_nothing() {
-        let ours = ImageReference::of_program("0.1.0", "1a2b3c4d5e6f7a8b");
+        let ours = ImageReference::of_build("0.1.0", "1a2b3c4d5e6f");
         assert_eq!(
             (ours.to_string().as_str(), ours.tag()),
             (

@@ -178,6 +178,10 @@ pub struct NodeUpdateStatus {
     /// True if the host holds the virtual IP (VIP) of the Kubernetes API.
     #[serde(default)]
     pub has_vip: bool,
+    /// URL of the load balancer or DNS name of the Kubernetes API. Set only on the servers of a
+    /// cluster that uses `endpoint` instead of a VIP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_endpoint: Option<String>,
     /// Earliest expiry time of the certificates that k3s requires on the host. Unset if the host
     /// has no such certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -218,6 +222,7 @@ impl NodeUpdateStatus {
             boot_id: None,
             reboot: RebootNeed::default(),
             has_vip: false,
+            api_endpoint: None,
             certificates_expire_at: None,
             snapshots: None,
             failed_services: Vec::new(),
@@ -247,8 +252,8 @@ pub struct StoredSnapshots {
     /// Interval between scheduled snapshots, in seconds.
     pub interval_seconds: u32,
     /// Time of the latest snapshot in the backup target that is furthest behind. Unset until this
-    /// server has reached every backup target since it booted. Only the server that holds the VIP
-    /// contacts the backup targets.
+    /// server has reached every backup target since it booted. Only the server that takes the
+    /// scheduled snapshots contacts the backup targets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub newest: Option<Time>,

@@ -9,6 +9,7 @@ use engine::{Context as _, Error, Result};
 use fleet::ssh::{self, SshTunnel};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
+use k3s::ApiService;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, DynamicObject, ListParams, ObjectList, Patch, PatchParams, Request};
@@ -24,7 +25,7 @@ use tower::buffer::BufferLayer;
 use tower::retry::RetryLayer;
 use updates::names::{FIELD_MANAGER, GROUP, INSTANCE, NAMESPACE};
 
-use crate::api_tunnel::{ApiProxy, ApiService, tunnelled_client};
+use crate::api_tunnel::{ApiProxy, tunnelled_client};
 use crate::commands::kubeconfig::admin_of_a_server;
 use crate::commands::target::{Scope, TARGET_OPTIONS, Target, TargetArgs};
 use crate::prompt_target;
@@ -92,8 +93,8 @@ impl ApiReach {
         Ok(builder.build())
     }
 
-    /// The objects of smart updates, and the API's address for others: on a server it is the
-    /// floating one.
+    /// Returns the objects of smart updates, and the URL at which other hosts reach the API. On a
+    /// server, the URL contains the VIP or the endpoint.
     ///
     /// # Errors
     /// When the cluster cannot be reached, or has no smart updates.
@@ -232,7 +233,7 @@ fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
 /// Access that a server of the file hands out, and the way to the API: directly, as that server was
 /// reached, or else through it, and through the others when it goes.
 async fn config_of_a_server(remote: &RemoteHosts) -> Result<(Config, Option<SshTunnel>)> {
-    let (admin, server) = admin_of_a_server(remote, None).await?;
+    let (admin, server) = admin_of_a_server(remote).await?;
     let what = "cannot use the server's kubeconfig";
     let kubeconfig = Kubeconfig::from_yaml(&admin.expose()).context(what)?;
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
@@ -282,7 +283,7 @@ impl ApiRoute {
         // kube fills this field from `$HTTPS_PROXY`, which is meant for downloads.
         self.config.proxy_url = None;
         match self.transport {
-            Transport::Direct => ClientBuilder::try_from(self.config),
+            Transport::Direct => k3s::client_builder(self.config),
             Transport::Ssh(tunnel) => tunnelled_client(&self.config, tunnel),
             Transport::Proxy(proxy) => proxy.client(&self.config),
         }

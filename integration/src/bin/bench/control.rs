@@ -2,6 +2,8 @@
 //! own.
 
 use std::ffi::OsStr;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +39,16 @@ impl<'a> Control<'a> {
             keys.lines().count() == lab.hosts().len(),
             "ssh-keyscan: not every host has shown its key"
         );
-        control.write(".ssh/known_hosts", &keys)?;
+        let known_hosts = control.write(".ssh/known_hosts", &keys)?;
+        // ssh ignores $HOME, so a wrapper selects this file for the `ssh -G` calls of smartup.
+        let wrapper = format!(
+            "#!/bin/sh\n\
+             [ \"$1\" != -G ] || set -- -F /dev/null -o UserKnownHostsFile={} \"$@\"\n\
+             exec /usr/bin/ssh \"$@\"\n",
+            known_hosts.display()
+        );
+        let wrapper = control.write("bin/ssh", &wrapper)?;
+        std::fs::set_permissions(wrapper, Permissions::from_mode(0o755))?;
         Ok(control)
     }
 
@@ -81,8 +92,11 @@ impl<'a> Control<'a> {
     /// Runs a command, which must work.
     pub fn run<S: AsRef<OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Result<()> {
         let mut command = self.lab.probe().command(argv);
+        let inherited = std::env::var("PATH").unwrap_or_default();
+        let path = format!("{}/bin:{inherited}", self.home().display());
         command
             .env("HOME", self.home())
+            .env("PATH", path)
             .env_remove("SSH_AUTH_SOCK")
             .current_dir(self.home())
             .stdin(Stdio::null());

@@ -15,7 +15,7 @@ const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// lineage. Values sort by cluster, then by time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredName {
-    /// Eight hexadecimal digits that identify the cluster by its CA and its VIP.
+    /// Eight hexadecimal digits that identify the cluster by its CA and its API address.
     pub cluster: String,
     /// Time at which it was taken.
     pub taken: Timestamp,

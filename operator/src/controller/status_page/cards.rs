@@ -32,7 +32,7 @@ pub(super) fn health_cards(
         ("Nodes", nodes_card(cluster)),
         ("Updates", updates_card(cluster, now)),
         ("etcd", etcd_card(etcd)),
-        ("Virtual IP", vip_card(cluster)),
+        api_address_card(cluster),
         ("Certificates", certificates_card(cluster, now)),
         ("etcd snapshots", snapshots_card(cluster, now)),
     ]
@@ -176,6 +176,18 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
     }
     let detail = format!("Unhealthy: {}. {reserve}", shorten_list(&down, NAMED, ", "));
     (severity.max(Severity::Warning), headline, detail)
+}
+
+/// Returns the title and the state of the card for the endpoint or the VIP.
+fn api_address_card(cluster: &ObservedCluster) -> (&'static str, CardState) {
+    let endpoint = cluster
+        .server_reports()
+        .find_map(|(_, report)| report.api_endpoint.clone());
+    let Some(url) = endpoint else {
+        return ("Virtual IP", vip_card(cluster));
+    };
+    let detail = "The operator does not monitor the endpoint. To check it, run smartup doctor.";
+    ("API endpoint", (Severity::Ok, url, detail.into()))
 }
 
 fn vip_card(cluster: &ObservedCluster) -> CardState {

@@ -126,6 +126,19 @@ fn a_bad_day_is_told_with_its_reasons() {
 }
 
 #[test]
+fn the_endpoint_of_a_server_replaces_the_vip() {
+    let mut cluster = cluster_with(&json!({}), &json!({}));
+    let forged = json!({ "apiEndpoint": "https://forged.example.org:6443" });
+    add_node(&mut cluster, "agent1", json!({}), forged);
+    let url = "https://lb.example.org:6443";
+    let status = json!({ "apiEndpoint": url });
+    add_node(&mut cluster, "server1", json!({}), status);
+    let cards = page_of(&cluster).cards;
+    assert!(cards.iter().any(|card| card.headline == url));
+    assert!(cards.iter().all(|card| card.title != "Virtual IP"));
+}
+
+#[test]
 fn what_a_node_says_is_no_markup() {
     let html = page_of(&bad_day()).render().unwrap();
     assert!(html.contains("&lt;b&gt;no"));

@@ -1,0 +1,18 @@
+//! `smartup health`: the daemon behind `smartup-health.service`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use engine::Result;
+
+/// Serve the health endpoint for load balancers (internal: `smartup-health.service` runs this
+/// command)
+#[derive(Debug, Args)]
+pub struct HealthCommand {}
+
+impl HealthCommand {
+    pub async fn run(self) -> Result<ExitCode> {
+        lifecycle::health::serve().await?;
+        Ok(ExitCode::SUCCESS)
+    }
+}

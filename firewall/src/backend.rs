@@ -1,0 +1,124 @@
+//! Detects the host's firewalls, and selects the firewall that smartup configures.
+
+use std::fmt;
+
+use cluster::FirewallMode;
+use engine::{Error, Host, HostOption, Result};
+
+use crate::firewalld::UNIT;
+use crate::{mask, offline, ufw};
+
+/// A host firewall that smartup can configure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    /// firewalld, version 0.9 or later.
+    Firewalld,
+    /// Uncomplicated Firewall.
+    Ufw,
+}
+
+impl fmt::Display for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Firewalld => "firewalld",
+            Self::Ufw => "ufw",
+        })
+    }
+}
+
+impl Backend {
+    /// Returns the firewall to configure on this host, if any.
+    pub(crate) async fn detect(host: &Host, mode: FirewallMode) -> Result<Option<Self>> {
+        let firewalld_runs = host.systemd.is_running(UNIT).await?;
+        let ufw_is_active = ufw::is_active(host).await?;
+        Ok(Self::select(mode, firewalld_runs, ufw_is_active))
+    }
+
+    fn select(mode: FirewallMode, firewalld_runs: bool, ufw_is_active: bool) -> Option<Self> {
+        match mode {
+            FirewallMode::None => None,
+            FirewallMode::Auto if !firewalld_runs => ufw_is_active.then_some(Self::Ufw),
+            FirewallMode::Auto | FirewallMode::Firewalld => Some(Self::Firewalld),
+        }
+    }
+}
+
+/// The state of firewalld on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FirewalldStatus {
+    /// The package is not installed.
+    Absent,
+    /// The unit is active or starting.
+    Running,
+    /// The unit is stopped, and starts at the next boot.
+    Stopped,
+    /// The unit is stopped, and does not start at the next boot.
+    Disabled,
+    /// The administrator masked the unit.
+    Masked,
+}
+
+impl FirewalldStatus {
+    pub async fn of(host: &Host) -> Result<Self> {
+        // This query is cheaper than the complete state, and covers the usual case.
+        if host.systemd.is_running(UNIT).await? {
+            return Ok(Self::Running);
+        }
+        let unit = host.systemd.unit_state(UNIT).await?;
+        Ok(if unit.is_running() {
+            Self::Running
+        } else if unit.load == "masked" && !mask::is_ours(host) {
+            Self::Masked
+        } else if !offline::is_installed() {
+            Self::Absent
+        } else if unit.is_enabled() {
+            Self::Stopped
+        } else {
+            Self::Disabled
+        })
+    }
+}
+
+/// Returns the refusal for [`FirewalldStatus::Masked`].
+pub(crate) fn masked_error() -> Error {
+    let error = Error::refused(format!("cannot start firewalld: {UNIT} is masked"))
+        .hint(format!("run `systemctl unmask {UNIT}`"));
+    suggest_no_firewall(error)
+}
+
+/// Adds the mode `auto` to the hint of an error that prevents smartup from starting firewalld.
+pub(crate) fn suggest_no_firewall(error: Error) -> Error {
+    let alternative = format!(
+        "use {} to continue without firewalld",
+        mode_option(FirewallMode::Auto)
+    );
+    let hint = match &error.hint {
+        Some(hint) => format!("{hint}; alternatively, {alternative}"),
+        None => alternative,
+    };
+    error.hint(hint)
+}
+
+/// Returns the flag or the cluster.yaml key that selects `mode`.
+pub(crate) fn mode_option(mode: FirewallMode) -> String {
+    HostOption::Firewall.with_value(&mode.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mode_and_the_active_firewalls_select_the_backend() {
+        let (firewalld, ufw) = (Some(Backend::Firewalld), Some(Backend::Ufw));
+        for (mode, expected) in [
+            (FirewallMode::Auto, [None, firewalld, ufw, firewalld]),
+            (FirewallMode::Firewalld, [firewalld; 4]),
+            (FirewallMode::None, [None; 4]),
+        ] {
+            let hosts = [(false, false), (true, false), (false, true), (true, true)];
+            let selected = hosts.map(|(runs, active)| Backend::select(mode, runs, active));
+            assert_eq!(selected, expected, "{mode}");
+        }
+    }
+}

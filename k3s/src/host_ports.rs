@@ -1,0 +1,461 @@
+//! Detects and restores the iptables rules of hostPorts.
+//!
+//! The CNI plugin `portmap` creates the rules of a pod once, when the pod starts. No component
+//! creates the rules again after a firewall reload has flushed them. The container runtime caches
+//! the input and the result of each CNI call, which is enough to repeat the call.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use engine::{
+    Context as _, Error, Host, Result, StateChange, Step, StepState, folder_entries, run_command,
+};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+
+use crate::{Installation, paths};
+
+/// The directory in which libcni caches one file for each network interface of a pod.
+const CACHE: &str = "/var/lib/cni/results";
+/// The default directory of CNI plugins.
+const DEFAULT_PLUGINS: &str = "/opt/cni/bin";
+const PLUGIN: &str = "portmap";
+/// The chain in the table `nat` whose rules have the ID of a pod sandbox in their comments.
+const CHAIN: &str = "CNI-HOSTPORT-DNAT";
+/// The delay between the two checks. A terminating pod loses its rules before its cache entry, and
+/// a restored rule of such a pod would shadow the hostPort of the next pod.
+const RECHECK_DELAY: Duration = Duration::from_secs(2);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A running pod whose hostPorts have no iptables rules.
+#[derive(Debug, Clone)]
+pub struct LostHostPorts {
+    /// The pod, as `NAMESPACE/NAME`.
+    pub pod: String,
+    ports: Vec<String>,
+    call: PortmapCall,
+}
+
+/// The call with which the container runtime created the rules of a pod.
+#[derive(Debug, Clone)]
+struct PortmapCall {
+    cache_file: PathBuf,
+    container_id: String,
+    netns: PathBuf,
+    interface: String,
+    /// `iptables`, or `ip6tables` for a pod without an IPv4 address.
+    iptables: &'static str,
+    /// The standard input of the plugin, as in section 3 of the CNI specification.
+    request: Value,
+}
+
+/// The relevant fields of a file in [`CACHE`].
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CacheEntry {
+    container_id: String,
+    if_name: String,
+    network_name: String,
+    /// The network configuration list, in base64.
+    config: String,
+    /// Older versions of libcni omit this field.
+    netns: Option<PathBuf>,
+    #[serde(default)]
+    cni_args: Vec<(String, String)>,
+    #[serde(default)]
+    capability_args: Map<String, Value>,
+    result: Value,
+}
+
+/// Returns the running pods on this host whose hostPort rules are missing.
+///
+/// Runs no program if no pod has a hostPort. Takes at least 2 seconds if a rule is missing. Covers
+/// only pods for which containerd called `portmap` with the iptables backend.
+///
+/// # Errors
+/// Fails if iptables cannot list the rules.
+pub async fn lost_host_ports() -> Result<Vec<LostHostPorts>> {
+    let suspects = without_rules(read_cache(Path::new(CACHE))).await?;
+    if suspects.is_empty() {
+        return Ok(suspects);
+    }
+    tokio::time::sleep(RECHECK_DELAY).await;
+    let mut lost = without_rules(suspects).await?;
+    lost.retain(|pod| pod.call.is_current());
+    Ok(lost)
+}
+
+/// Returns every running pod that has hostPorts, sorted by name.
+fn read_cache(directory: &Path) -> Vec<LostHostPorts> {
+    let mut pods: Vec<LostHostPorts> = folder_entries(directory)
+        .filter_map(|entry| {
+            // The container runtime can write or delete an entry at any time.
+            let content = std::fs::read(entry.path()).ok()?;
+            LostHostPorts::parse(entry.path(), &content)
+        })
+        .filter(|pod| pod.call.is_current())
+        .collect();
+    pods.sort_by(|a, b| a.pod.cmp(&b.pod));
+    pods
+}
+
+async fn without_rules(mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts>> {
+    let mut listings = BTreeMap::new();
+    for program in ["iptables", "ip6tables"] {
+        if pods.iter().any(|pod| pod.call.iptables == program) {
+            // Without iptables, portmap uses nftables directly.
+            if let Ok(path) = which::which_in(program, Some(search_path()?), "/") {
+                listings.insert(program, list_rules(&path.to_string_lossy()).await?);
+            }
+        }
+    }
+    pods.retain(|pod| {
+        let rules = listings.get(pod.call.iptables);
+        rules.is_some_and(|rules| !has_rule(rules, &pod.call.container_id))
+    });
+    Ok(pods)
+}
+
+/// Returns a listing that includes all rules of [`CHAIN`].
+async fn list_rules(iptables: &str) -> Result<String> {
+    let chain = run_command(iptables, &["-w", "-t", "nat", "-S", CHAIN], COMMAND_TIMEOUT).await?;
+    if chain.success() {
+        return Ok(chain.stdout);
+    }
+    // The error for a missing chain differs between versions of iptables. The whole table can be
+    // large, but its listing succeeds without the chain.
+    let table = run_command(iptables, &["-w", "-t", "nat", "-S"], COMMAND_TIMEOUT).await?;
+    if table.success() {
+        return Ok(table.stdout);
+    }
+    Err(Error::failed(format!(
+        "cannot list the hostPort rules with {iptables}: {}",
+        table.last_lines(2)
+    )))
+}
+
+fn has_rule(listing: &str, container_id: &str) -> bool {
+    let prefix = format!("-A {CHAIN} ");
+    listing
+        .lines()
+        .any(|rule| rule.starts_with(&prefix) && rule.contains(container_id))
+}
+
+/// Returns a PATH that selects the same iptables as k3s does: the program of the host, unless the
+/// host has none or the k3s setting `prefer-bundled-bin` is true.
+fn search_path() -> Result<OsString> {
+    let own = std::env::var_os("PATH").unwrap_or_default();
+    let mut directories: Vec<PathBuf> = std::env::split_paths(&own).collect();
+    let bundled = paths::data().join("data/current/bin/aux");
+    let settings = Installation::current().and_then(|k3s| k3s.settings().ok());
+    if settings.is_some_and(|settings| settings.is_true("prefer-bundled-bin")) {
+        directories.insert(0, bundled);
+    } else {
+        directories.push(bundled);
+    }
+    std::env::join_paths(directories).context("cannot add the programs of k3s to PATH")
+}
+
+/// Returns the directories of `bin_dir` and `bin_dirs` in a containerd config, followed by
+/// [`DEFAULT_PLUGINS`].
+fn plugin_directories(containerd_config: &str) -> Vec<PathBuf> {
+    containerd_config
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .filter(|(key, _)| matches!(key.trim(), "bin_dir" | "bin_dirs"))
+        .flat_map(|(_, value)| value.split(['"', '\'']).skip(1).step_by(2))
+        .chain([DEFAULT_PLUGINS])
+        .map(PathBuf::from)
+        .collect()
+}
+
+impl LostHostPorts {
+    /// Parses a cache entry. Returns `None` unless `portmap` has created iptables rules for the pod.
+    fn parse(cache_file: PathBuf, content: &[u8]) -> Option<Self> {
+        let entry: CacheEntry = serde_json::from_slice(content).ok()?;
+        let mappings = entry.capability_args.get("portMappings")?;
+        let ports: Vec<String> = items(mappings).filter_map(describe_mapping).collect();
+        if ports.is_empty() {
+            return None;
+        }
+        let list: Value = serde_json::from_slice(&STANDARD.decode(&entry.config).ok()?).ok()?;
+        let plugin = items(&list["plugins"]).find(|plugin| {
+            plugin["type"] == PLUGIN
+                && plugin["capabilities"]["portMappings"] == true
+                && plugin["backend"] != "nftables"
+        })?;
+        let result = &entry.result;
+        let version = result.get("cniVersion").unwrap_or(&list["cniVersion"]);
+        let mut request = plugin.as_object()?.clone();
+        for (key, value) in [
+            ("name", json!(entry.network_name)),
+            ("cniVersion", version.clone()),
+            ("prevResult", result.clone()),
+            ("runtimeConfig", json!({ "portMappings": mappings })),
+        ] {
+            request.insert(key.to_owned(), value);
+        }
+        let sandbox = items(&result["interfaces"]).find_map(|link| link["sandbox"].as_str());
+        let addresses: Vec<&str> = items(&result["ips"])
+            .filter_map(|ip| ip["address"].as_str())
+            .collect();
+        let ipv6_only = !addresses.is_empty() && addresses.iter().all(|ip| ip.contains(':'));
+        let args: BTreeMap<String, String> = entry.cni_args.into_iter().collect();
+        let (namespace, name) = (args.get("K8S_POD_NAMESPACE")?, args.get("K8S_POD_NAME")?);
+        Some(Self {
+            pod: format!("{namespace}/{name}"),
+            ports,
+            call: PortmapCall {
+                cache_file,
+                container_id: entry.container_id,
+                netns: sandbox.map(PathBuf::from).or(entry.netns)?,
+                interface: entry.if_name,
+                iptables: if ipv6_only { "ip6tables" } else { "iptables" },
+                request: Value::Object(request),
+            },
+        })
+    }
+
+    /// Creates the rules again with the CNI plugin `portmap`. The pod keeps running.
+    ///
+    /// # Errors
+    /// Fails if the plugin is missing, fails, or takes longer than 30 seconds.
+    pub async fn restore(&self) -> Result<()> {
+        self.call.repeat().await.map_err(|error| {
+            let (namespace, name) = self.pod.split_once('/').unwrap_or_default();
+            Error::failed(format!("cannot restore the hostPort rules of pod {self}"))
+                .because(error)
+                .hint(format!(
+                    "run `kubectl -n {namespace} delete pod {name}`. A recreated pod gets new rules"
+                ))
+        })
+    }
+}
+
+impl fmt::Display for LostHostPorts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.pod, self.ports.join(", "))
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Formats a port mapping, for example as `8080/tcp`. containerd capitalizes the keys, unlike the
+/// CNI conventions.
+fn describe_mapping(mapping: &Value) -> Option<String> {
+    let port = mapping.get("HostPort").or(mapping.get("hostPort"))?;
+    let protocol = mapping.get("Protocol").or(mapping.get("protocol"))?;
+    Some(format!("{}/{}", port.as_u64()?, protocol.as_str()?))
+}
+
+impl PortmapCall {
+    /// True if the pod still exists. A cache entry can outlive its pod after a reboot.
+    fn is_current(&self) -> bool {
+        self.cache_file.exists() && self.netns.exists()
+    }
+
+    async fn repeat(&self) -> Result<()> {
+        self.run("ADD").await?;
+        if !self.is_current() {
+            // The pod was deleted in the meantime, so nothing else would remove the new rules.
+            self.run("DEL").await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&self, operation: &str) -> Result<()> {
+        let config = paths::data().join("agent/etc/containerd/config.toml");
+        let directories = plugin_directories(&std::fs::read_to_string(config).unwrap_or_default());
+        let directory = directories
+            .iter()
+            .find(|directory| directory.join(PLUGIN).exists())
+            .ok_or_else(|| Error::failed("the CNI plugin portmap is not installed"))?;
+        let mut command = Command::new(directory.join(PLUGIN));
+        command
+            .env("PATH", search_path()?)
+            .env("CNI_COMMAND", operation)
+            .env("CNI_CONTAINERID", &self.container_id)
+            .env("CNI_NETNS", &self.netns)
+            .env("CNI_IFNAME", &self.interface)
+            .env("CNI_PATH", directory)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        let request = self.request.to_string();
+        let exchange = async {
+            let mut child = command.spawn()?;
+            if let Some(mut stdin) = child.stdin.take() {
+                stdin.write_all(request.as_bytes()).await?;
+            }
+            child.wait_with_output().await
+        };
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, exchange)
+            .await
+            .context("portmap timed out")?
+            .context("cannot run portmap")?;
+        if output.status.success() {
+            return Ok(());
+        }
+        // A CNI plugin reports an error as JSON on its standard output.
+        let reported: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let cause = reported["msg"].as_str().unwrap_or(&stderr).trim();
+        Err(Error::failed(format!("portmap failed: {cause}")))
+    }
+}
+
+/// The step that restores the missing hostPort rules of running pods. The rules belong to the
+/// container runtime, so the step writes nothing to the journal.
+#[derive(Debug, Clone, Copy)]
+pub struct HostPortsStep;
+
+#[async_trait(?Send)]
+impl Step for HostPortsStep {
+    fn name(&self) -> String {
+        "hostPort rules".into()
+    }
+
+    async fn check(&self, _host: &Host) -> Result<StepState> {
+        let lost = lost_host_ports().await?;
+        let changes = lost
+            .iter()
+            .map(|pod| StateChange::new(format!("restore the hostPort rules of pod {pod}")));
+        Ok(StepState::from_changes(changes.collect()))
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        // One failure must not leave the other pods unreachable.
+        let mut failures = Vec::new();
+        for pod in lost_host_ports().await? {
+            failures.extend(pod.restore().await.err());
+        }
+        let last = failures.pop();
+        for error in failures {
+            host.reporter.warn(error.chain(), error.hint);
+        }
+        last.map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn portmap() -> Value {
+        json!({ "type": "portmap", "snat": true, "capabilities": { "portMappings": true } })
+    }
+
+    fn entry(plugin: &Value, netns: &Path) -> Value {
+        let list = json!({
+            "name": "cbr0", "cniVersion": "1.0.0", "plugins": [{ "type": "flannel" }, plugin],
+        });
+        json!({
+            "containerId": "abc123", "ifName": "eth0", "networkName": "cbr0",
+            "config": STANDARD.encode(list.to_string()),
+            "cniArgs": [["K8S_POD_NAME", "web"], ["K8S_POD_NAMESPACE", "default"]],
+            "capabilityArgs": { "portMappings": [
+                { "HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": "" },
+                { "hostPort": 53, "containerPort": 5353, "protocol": "udp" },
+            ] },
+            "result": {
+                "cniVersion": "1.0.0",
+                "interfaces": [{ "name": "cni0" }, { "name": "eth0", "sandbox": netns }],
+                "ips": [{ "address": "10.42.0.5/24", "interface": 1 }],
+            },
+        })
+    }
+
+    fn parse(entry: &Value) -> Option<LostHostPorts> {
+        LostHostPorts::parse("entry".into(), entry.to_string().as_bytes())
+    }
+
+    #[test]
+    fn the_request_repeats_the_call_of_the_runtime() {
+        let entry = entry(&portmap(), Path::new("/run/netns/cni-1"));
+        let pod = parse(&entry).unwrap();
+        assert_eq!(pod.to_string(), "default/web (8080/tcp, 53/udp)");
+        assert_eq!(pod.call.netns, Path::new("/run/netns/cni-1"));
+        assert_eq!(pod.call.iptables, "iptables");
+        let expected = json!({
+            "type": "portmap", "snat": true, "capabilities": { "portMappings": true },
+            "name": "cbr0", "cniVersion": "1.0.0", "prevResult": entry["result"],
+            "runtimeConfig": entry["capabilityArgs"],
+        });
+        assert_eq!(pod.call.request, expected);
+    }
+
+    #[test]
+    fn a_pod_can_have_only_ipv6_and_no_sandbox_in_its_result() {
+        let mut entry = entry(&portmap(), Path::new("/unused"));
+        entry["result"] = json!({ "ips": [{ "address": "fd00:42::5/64" }] });
+        entry["netns"] = json!("/run/netns/cni-2");
+        let call = parse(&entry).unwrap().call;
+        assert_eq!(call.iptables, "ip6tables");
+        assert_eq!(call.netns, Path::new("/run/netns/cni-2"));
+        assert_eq!(call.request["cniVersion"], "1.0.0");
+    }
+
+    #[test]
+    fn pods_without_iptables_rules_are_ignored() {
+        let netns = Path::new("/run/netns/cni-1");
+        let mut nftables = portmap();
+        nftables["backend"] = json!("nftables");
+        for plugin in [
+            nftables,
+            json!({ "type": "portmap" }),
+            json!({ "type": "cilium-cni" }),
+        ] {
+            assert!(parse(&entry(&plugin, netns)).is_none(), "{plugin}");
+        }
+        for mappings in [json!([]), Value::Null] {
+            let mut entry = entry(&portmap(), netns);
+            entry["capabilityArgs"]["portMappings"] = mappings;
+            assert!(parse(&entry).is_none());
+        }
+    }
+
+    #[test]
+    fn stale_and_incomplete_entries_are_ignored() {
+        let cache = tempfile::tempdir().unwrap();
+        let deleted = cache.path().join("deleted");
+        for (name, content) in [
+            ("running", entry(&portmap(), cache.path()).to_string()),
+            ("stale", entry(&portmap(), &deleted).to_string()),
+            ("incomplete", "{".to_owned()),
+        ] {
+            std::fs::write(cache.path().join(name), content).unwrap();
+        }
+        let pods = read_cache(cache.path());
+        assert_eq!(pods.len(), 1);
+        assert!(pods[0].call.cache_file.ends_with("running"));
+        assert!(read_cache(&deleted).is_empty());
+    }
+
+    #[test]
+    fn only_a_rule_in_the_hostport_chain_counts() {
+        let listing = "-N CNI-HOSTPORT-DNAT\n\
+            -A POSTROUTING -m comment --comment \"id: def456\" -j CNI-1\n\
+            -A CNI-HOSTPORT-DNAT -p tcp -m comment --comment \"id: abc123\" -j CNI-DN-1\n";
+        assert!(has_rule(listing, "abc123"));
+        assert!(!has_rule(listing, "def456"));
+    }
+
+    #[test]
+    fn the_containerd_config_selects_the_plugin_directories() {
+        let config = "bin_dir = \"/a\"\n  bin_dirs = [\"/b\", '/c']\nconf_dir = \"/d\"\n";
+        let expected = ["/a", "/b", "/c", DEFAULT_PLUGINS].map(PathBuf::from);
+        assert_eq!(plugin_directories(config), expected);
+    }
+}

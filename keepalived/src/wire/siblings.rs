@@ -1,0 +1,161 @@
+//! Attributes ARP replies to hosts that have several NICs in the VIP's subnet.
+//!
+//! By default, Linux replies to an ARP request for any of its addresses on every NIC (`arp_ignore`
+//! in the kernel's ip-sysctl documentation). One host can therefore claim the VIP with several MAC
+//! addresses.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::InterfaceName;
+use engine::{Result, folder_entries};
+
+use super::{AddressClaim, ClaimKind, HeardRouter, MacAddress, ProbePace, who_has};
+
+/// Removes the claims that come from another NIC of this host, or from another NIC of a host that
+/// advertises the VIP. Claims to an IPv6 VIP stay unchanged, because only the NIC that has an IPv6
+/// address replies to neighbor discovery.
+///
+/// If a MAC address replies for the VIP without advertising it, this function probes the source
+/// address of each advertiser. Each probe takes 0.3 s.
+///
+/// # Errors
+/// Fails if a probe cannot be sent. See [`who_has`].
+pub async fn without_sibling_nics(
+    interface: &InterfaceName,
+    vip: IpAddr,
+    mut claims: Vec<AddressClaim>,
+    heard: &[HeardRouter],
+) -> Result<Vec<AddressClaim>> {
+    if vip.is_ipv6() {
+        return Ok(claims);
+    }
+    let own = own_macs();
+    claims.retain(|claim| !own.contains(&claim.mac.to_string()));
+    let advertisers = Advertisers::of(vip, heard);
+    for source in &advertisers.sources {
+        if advertisers.explain_all(&claims) {
+            break;
+        }
+        let replies = who_has(interface, *source, ProbePace::Quick).await?;
+        advertisers.remove_siblings(&mut claims, &replies);
+    }
+    Ok(claims)
+}
+
+/// Returns the MAC addresses of all interfaces of this host, as sysfs prints them.
+fn own_macs() -> BTreeSet<String> {
+    folder_entries(Path::new("/sys/class/net"))
+        .filter_map(|link| fs::read_to_string(link.path().join("address")).ok())
+        .map(|mac| mac.trim().to_owned())
+        .collect()
+}
+
+/// The hosts that advertise the VIP.
+struct Advertisers {
+    /// The MAC addresses that send the advertisements.
+    macs: BTreeSet<MacAddress>,
+    /// The IP addresses that identify the hosts.
+    sources: BTreeSet<IpAddr>,
+}
+
+impl Advertisers {
+    fn of(vip: IpAddr, heard: &[HeardRouter]) -> Self {
+        let routers = heard
+            .iter()
+            .filter(|router| router.advert.addresses.contains(&vip));
+        Self {
+            macs: routers.clone().map(|router| router.mac).collect(),
+            // A probe for the VIP itself would attribute every claim to the advertiser.
+            sources: routers
+                .map(|router| router.advert.source)
+                .filter(|source| *source != vip)
+                .collect(),
+        }
+    }
+
+    /// Returns true if every reply among the claims comes from an advertising NIC.
+    fn explain_all(&self, claims: &[AddressClaim]) -> bool {
+        replying(claims).all(|mac| self.macs.contains(&mac))
+    }
+
+    /// Removes the claims of the other NICs that sent `replies` for the address of an advertiser.
+    fn remove_siblings(&self, claims: &mut Vec<AddressClaim>, replies: &[AddressClaim]) {
+        claims.retain(|claim| {
+            self.macs.contains(&claim.mac) || !replying(replies).any(|mac| mac == claim.mac)
+        });
+    }
+}
+
+fn replying(claims: &[AddressClaim]) -> impl Iterator<Item = MacAddress> {
+    claims
+        .iter()
+        .filter(|claim| claim.how == ClaimKind::Answers)
+        .map(|claim| claim.mac)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::wire::VrrpAdvert;
+
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 10));
+
+    fn claim(nic: u8, how: ClaimKind) -> AddressClaim {
+        AddressClaim {
+            mac: MacAddress([2, 0x79, 0, 0, 0, nic]),
+            how,
+        }
+    }
+
+    fn reply(nic: u8) -> AddressClaim {
+        claim(nic, ClaimKind::Answers)
+    }
+
+    /// Returns an advertisement for `address` from 10.0.0.`host`, whose NIC has the same number.
+    fn advertisement(host: u8, address: IpAddr) -> HeardRouter {
+        HeardRouter {
+            mac: reply(host).mac,
+            advert: VrrpAdvert {
+                source: IpAddr::from([10, 0, 0, host]),
+                version: 3,
+                router_id: 10,
+                priority: 100,
+                interval: 10,
+                addresses: vec![address],
+                password: None,
+            },
+        }
+    }
+
+    #[test]
+    fn a_second_nic_is_removed_and_another_host_remains() {
+        let advertisers = Advertisers::of(VIP, &[advertisement(11, VIP)]);
+        let mut claims = vec![reply(11), reply(61), reply(99)];
+        let replies = [reply(11), reply(61), claim(99, ClaimKind::Probes)];
+        advertisers.remove_siblings(&mut claims, &replies);
+        assert_eq!(claims, [reply(11), reply(99)]);
+    }
+
+    #[test]
+    fn only_an_unexplained_reply_requires_a_probe() {
+        let advertisers = Advertisers::of(VIP, &[advertisement(11, VIP)]);
+        assert!(advertisers.explain_all(&[reply(11), claim(12, ClaimKind::Probes)]));
+        assert!(!advertisers.explain_all(&[reply(11), reply(61)]));
+    }
+
+    #[test]
+    fn neither_another_virtual_router_nor_the_vip_is_probed() {
+        let heard = [
+            advertisement(10, VIP),
+            advertisement(11, VIP),
+            advertisement(12, IpAddr::from([10, 0, 0, 77])),
+        ];
+        let expected = BTreeSet::from([IpAddr::from([10, 0, 0, 11])]);
+        assert_eq!(Advertisers::of(VIP, &heard).sources, expected);
+    }
+}

@@ -1,0 +1,94 @@
+//! The steps that install the health endpoint.
+
+use std::path::PathBuf;
+
+use async_trait::async_trait;
+use engine::{Context as _, FileStep, Host, OnChange, Result, Step, StepPlan, StepState, UnitStep};
+use templates::health::{HealthService, WithdrawalDropIn};
+
+use super::{RUNTIME_DIRECTORY, UNIT, WITHDRAWAL, stop_marker};
+use crate::program_copy::ProgramCopyStep;
+
+/// The copy of smartup that the unit runs.
+const PROGRAM: &str = "/usr/local/sbin/smartup-health";
+
+/// Returns the steps that write the files, and the steps that start the health endpoint. The files
+/// include a drop-in for `k3s_unit`. No step restarts k3s.
+///
+/// # Errors
+/// Fails if the path of the running binary is unknown.
+pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
+    let internal = "internal error: cannot render the health unit (please report this bug)";
+    let service = HealthService {
+        program: PROGRAM,
+        runtime_directory: RUNTIME_DIRECTORY,
+    };
+    let drop_in = WithdrawalDropIn {
+        directory: &format!("/run/{RUNTIME_DIRECTORY}"),
+        stop_marker: &stop_marker(),
+        delay_seconds: WITHDRAWAL.as_secs(),
+    };
+    let (service, drop_in) = (
+        service.render().context(internal)?,
+        drop_in.render().context(internal)?,
+    );
+    let drop_in_path = format!("/etc/systemd/system/{k3s_unit}.d/10-smartup-health.conf");
+
+    let (mut files, mut start) = (StepPlan::default(), StepPlan::default());
+    files.push(ProgramCopyStep::new(PROGRAM, UNIT)?);
+    files.push(FileStep::new(format!("/etc/systemd/system/{UNIT}"), service).read_by(UNIT));
+    files.push(FileStep::new(&drop_in_path, drop_in));
+    files.push(LoadDropInStep {
+        unit: k3s_unit.to_owned(),
+        path: drop_in_path.into(),
+    });
+    start.push(UnitStep {
+        unit: UNIT.into(),
+        on_change: OnChange::Restart,
+        wait: true,
+    });
+    Ok((files, start))
+}
+
+/// Makes systemd load a drop-in, so that the drop-in applies to the next stop of a running unit.
+struct LoadDropInStep {
+    unit: String,
+    path: PathBuf,
+}
+
+#[async_trait(?Send)]
+impl Step for LoadDropInStep {
+    fn name(&self) -> String {
+        "systemd drop-ins".into()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let state = host.systemd.unit_state(&self.unit).await?;
+        let is_unread =
+            state.exists() && self.path.exists() && !state.drop_ins.contains(&self.path);
+        Ok(if state.stale || is_unread {
+            StepState::drifted(format!("reload the unit files of {}", self.unit))
+        } else {
+            StepState::InSync
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        host.systemd.daemon_reload().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_step_restarts_k3s() {
+        let (files, start) = plan("k3s.service").unwrap();
+        let drop_in = "/etc/systemd/system/k3s.service.d/10-smartup-health.conf";
+        assert!(files.0.iter().any(|step| step.name().ends_with(drop_in)));
+        for step in files.0.iter().chain(&start.0) {
+            assert!(step.affected_unit().is_none_or(|unit| unit == UNIT));
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! A small HTTP server for health checks and metrics. Its clients are not authenticated, so the
+//! server limits the number and the duration of connections.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use engine::{Context as _, Result};
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::AbortHandle;
+
+/// The time limit for a request and its response.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of open connections.
+const MAX_CONNECTIONS: usize = 64;
+/// The length of the kernel's queue of new connections.
+const BACKLOG: u32 = 1024;
+
+/// The response to one request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeResponse {
+    /// The HTTP status.
+    pub status: StatusCode,
+    /// The value of the header `Content-Type`.
+    pub content_type: &'static str,
+    /// The body.
+    pub body: String,
+}
+
+impl ProbeResponse {
+    /// Creates a plain text response.
+    pub fn text(status: StatusCode, body: impl Into<String>) -> Self {
+        Self {
+            status,
+            content_type: "text/plain; charset=utf-8",
+            body: body.into(),
+        }
+    }
+}
+
+/// Listens on all addresses of both IP families, or only on IPv4 if the host lacks IPv6.
+///
+/// # Errors
+/// Fails if the port is in use.
+pub async fn listen(port: u16) -> Result<TcpListener> {
+    match listen_dual_stack(port) {
+        Ok(listener) => Ok(listener),
+        Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
+            .await
+            .context(format!("cannot listen on port {port}")),
+    }
+}
+
+fn listen_dual_stack(port: u16) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    // The default depends on the sysctl `net.ipv6.bindv6only`.
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(BACKLOG)
+}
+
+/// Serves one request per connection, and never returns. `respond` receives the request's path.
+///
+/// If 64 connections are open, a new connection closes the oldest. Idle connections therefore
+/// cannot block a health check.
+pub async fn serve<F>(listener: TcpListener, respond: F)
+where
+    F: Fn(&str) -> ProbeResponse + Clone + Send + Sync + 'static,
+{
+    let mut recent: VecDeque<AbortHandle> = VecDeque::with_capacity(MAX_CONNECTIONS);
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            continue;
+        };
+        if recent.len() == MAX_CONNECTIONS
+            && let Some(oldest) = recent.pop_front()
+        {
+            oldest.abort();
+        }
+        let task = tokio::spawn(serve_connection(stream, respond.clone()));
+        recent.push_back(task.abort_handle());
+    }
+}
+
+async fn serve_connection<F>(stream: TcpStream, respond: F)
+where
+    F: Fn(&str) -> ProbeResponse + Send + Sync + 'static,
+{
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let reply = respond(request.uri().path());
+        let mut response = Response::new(Full::new(bytes::Bytes::from(reply.body)));
+        *response.status_mut() = reply.status;
+        response.headers_mut().insert(
+            http::header::CONTENT_TYPE,
+            HeaderValue::from_static(reply.content_type),
+        );
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .keep_alive(false)
+        // The timeout below covers the whole connection.
+        .header_read_timeout(None)
+        .serve_connection(TokioIo::new(stream), service);
+    // A client that disconnects or is too slow is not an error of the server.
+    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_connections_do_not_block_a_request() {
+        let listener = listen(0).await.unwrap();
+        let address = (Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port());
+        tokio::spawn(serve(listener, |path: &str| {
+            ProbeResponse::text(StatusCode::OK, path)
+        }));
+        let mut idle = Vec::new();
+        for _ in 0..=MAX_CONNECTIONS {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let mut probe = TcpStream::connect(address).await.unwrap();
+        let request = b"GET /healthz HTTP/1.1\r\nhost: pod\r\n\r\n";
+        probe.write_all(request).await.unwrap();
+        let mut response = String::new();
+        // The server closes the connection after one request.
+        probe.read_to_string(&mut response).await.unwrap();
+        assert!(
+            response.starts_with("HTTP/1.1 200") && response.ends_with("/healthz"),
+            "{response}"
+        );
+        assert_eq!(
+            idle[0].read(&mut [0]).await.unwrap_or_default(),
+            0,
+            "the oldest connection is closed"
+        );
+        let newest = idle[MAX_CONNECTIONS].read_u8();
+        let pending = tokio::time::timeout(Duration::from_millis(50), newest).await;
+        assert!(pending.is_err(), "the newest connection stays open");
+    }
+}
