@@ -45,7 +45,7 @@ const CALM: Duration = Duration::from_secs(2);
 /// Longest time to wait for that.
 const CALM_LIMIT: Duration = Duration::from_secs(30);
 const NOT_CALM: &str = "the Kubernetes API is not continuously reachable";
-/// Questions follow each other in 20 ms; this long without an answer is more than a delay.
+/// Requests are at most 200 ms apart, so this time without a response indicates an outage.
 const PAUSE: Duration = Duration::from_millis(500);
 /// A fault lasts so long at least: systemd starts a k3s that was killed again after 5 s.
 const LEAST: Duration = Duration::from_secs(8);

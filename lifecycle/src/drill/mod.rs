@@ -4,6 +4,7 @@
 //! reverts its fault by itself, even if the connection to the conductor is lost.
 
 mod fault;
+mod pace;
 mod participant;
 mod survey;
 

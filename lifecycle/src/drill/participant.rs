@@ -15,19 +15,20 @@ use k3s::{ApiProbe, ClusterLease};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::fault::{self, GUARD};
+use super::pace::Pace;
 use crate::disruption::acquire_server_lease;
 use crate::doctor::on_link_vip;
 use crate::health;
 use crate::membership::Membership;
 
-/// Between two questions to the API.
-const GAP: Duration = Duration::from_millis(20);
-/// With each of so many questions goes a write.
-const WRITE: u32 = 5;
+/// The shortest interval between two reads.
+const READ_INTERVAL: Duration = Duration::from_millis(20);
+/// The shortest interval between two writes.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// A question that has no answer after this has none. Less than the second after which TCP tries
 /// again to connect (RFC 6298, 2.1).
 const ANSWER: Duration = Duration::from_millis(900);
@@ -283,29 +284,26 @@ impl DrillParticipant {
             k3s::node_name(&self.host.facts)?.to_string(),
             self.say.clone(),
         );
-        let mut asking = JoinSet::new();
-        asking.spawn(async move {
-            let mut tick = tokio::time::interval(GAP);
-            tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            let mut questions = JoinSet::new();
-            for n in 0_u32.. {
-                tick.tick().await;
+        let mut probes = JoinSet::new();
+        probes.spawn(send_requests(
+            ApiQuestion::Version,
+            Pace::new(READ_INTERVAL),
+            say.clone(),
+            move || {
                 let probe = reader.clone();
-                questions.spawn(ask_question(
-                    ApiQuestion::Version,
-                    say.clone(),
-                    async move { probe.answers("/version").await },
-                ));
-                if n.is_multiple_of(WRITE) {
-                    let (probe, node) = (writer.clone(), node.clone());
-                    questions.spawn(ask_question(ApiQuestion::Write, say.clone(), async move {
-                        probe.writes(&node).await
-                    }));
-                }
-                while questions.try_join_next().is_some() {}
-            }
-        });
-        Ok(asking)
+                async move { probe.answers("/version").await }
+            },
+        ));
+        probes.spawn(send_requests(
+            ApiQuestion::Write,
+            Pace::new(WRITE_INTERVAL),
+            say,
+            move || {
+                let (probe, node) = (writer.clone(), node.clone());
+                async move { probe.writes(&node).await }
+            },
+        ));
+        Ok(probes)
     }
 
     /// Undoes the fault: the guard does it, now.
@@ -328,14 +326,29 @@ impl DrillParticipant {
     }
 }
 
-async fn ask_question(question: ApiQuestion, say: Say, is_answered: impl Future<Output = bool>) {
-    let asked = monotonic_us();
-    let answered = is_answered.await.then(monotonic_us);
-    say(DrillReply::ApiProbed {
-        request: question,
-        sent_us: asked,
-        responded_us: answered,
-    });
+/// Sends requests at `pace` and reports the result of each one, until the future is dropped.
+async fn send_requests<F>(kind: ApiQuestion, pace: Pace, report: Say, request: impl Fn() -> F)
+where
+    F: Future<Output = bool> + Send + 'static,
+{
+    let mut in_flight = JoinSet::new();
+    loop {
+        let (response, pace_of_request, report) = (request(), pace.clone(), report.clone());
+        in_flight.spawn(async move {
+            let (sent, sent_us) = (Instant::now(), monotonic_us());
+            let succeeded = response.await;
+            if succeeded {
+                pace_of_request.record(sent.elapsed());
+            }
+            report(DrillReply::ApiProbed {
+                request: kind,
+                sent_us,
+                responded_us: succeeded.then(monotonic_us),
+            });
+        });
+        tokio::time::sleep(pace.interval()).await;
+        while in_flight.try_join_next().is_some() {}
+    }
 }
 
 /// Looks for the VIP on this host until it is dropped.
