@@ -13,7 +13,8 @@ use crate::remote::{ConnectArgs, RemoteHosts};
 const NO_VIP: &str = "100::1";
 
 /// Queries a server for the description of its cluster. Without `api`, the description contains no
-/// k3s settings and no secrets.
+/// k3s settings and no secrets. If `keep` is true, the uploaded smartup binary stays on the server
+/// for the next job.
 ///
 /// # Errors
 /// Fails if the host is unreachable. Refuses a host that is not a server of such a cluster.
@@ -21,9 +22,10 @@ pub async fn describe_cluster(
     server: &SshHost,
     api: Option<ApiAddress>,
     connect: &ConnectArgs,
+    keep: bool,
 ) -> Result<ClusterDescription> {
     let alone = format!("vip: {NO_VIP}\nhosts: [{{host: {server}, role: server}}]\n");
-    let remote = load_text(&alone, connect)?;
+    let remote = load_text(&alone, connect, keep)?;
     let spec = remote
         .cluster
         .hosts
@@ -38,13 +40,13 @@ pub async fn describe_cluster(
 /// # Errors
 /// As [`describe_cluster`].
 pub async fn upstream_hosts(server: &SshHost, connect: &ConnectArgs) -> Result<RemoteHosts> {
-    let cluster = describe_cluster(server, None, connect).await?;
+    let cluster = describe_cluster(server, None, connect, false).await?;
     let config = generate_config(server, &ApiAddress::Vip(NO_VIP.parse()?), &cluster);
-    load_text(&config.text, connect)
+    load_text(&config.text, connect, false)
 }
 
-fn load_text(text: &str, connect: &ConnectArgs) -> Result<RemoteHosts> {
+fn load_text(text: &str, connect: &ConnectArgs, keep: bool) -> Result<RemoteHosts> {
     let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
     std::fs::write(file.path(), text).context("cannot write a temporary file")?;
-    RemoteHosts::load(file.path(), connect, false)
+    RemoteHosts::load(file.path(), connect, keep)
 }

@@ -379,6 +379,9 @@ impl Orchestrator {
                 host_progress.joined |= host_progress.is_going();
                 self.tickets.get_or_insert_with(|| tickets.clone());
             }
+            FromNode::ApiReady if host_progress.is_server() => {
+                host_progress.joined |= host_progress.is_going();
+            }
             FromNode::Voted => host_progress.voted = true,
             FromNode::NoJoinTokens(_) => self.asked = None,
             FromNode::Done { .. } => {
@@ -397,6 +400,7 @@ impl Orchestrator {
                 self.asked = self.asked.filter(|n| *n != host);
             }
             FromNode::Joined(_)
+            | FromNode::ApiReady
             | FromNode::Event { .. }
             | FromNode::NeedsFile { .. }
             | FromNode::Examined(_)
@@ -777,6 +781,7 @@ impl Orchestrator {
 
     /// Tells a host to go; one without need of a ticket goes all the way.
     fn start_host(&mut self, host: HostId) -> HostOrder {
+        let issue_join_tokens = self.needs_join_tokens();
         let host_progress = &mut self.progress[host];
         host_progress.stage = if host_progress.needs_join_token() {
             HostStage::Prepare
@@ -785,7 +790,7 @@ impl Orchestrator {
         };
         HostOrder {
             host,
-            say: ToNode::Go,
+            say: ToNode::Go { issue_join_tokens },
         }
     }
 
@@ -1145,14 +1150,15 @@ impl Orchestrator {
         names.join(" and ")
     }
 
+    /// Returns true if a selected host still has to join.
+    fn needs_join_tokens(&self) -> bool {
+        self.selected_hosts()
+            .any(|s| s.needs_join_token() && s.end.is_none())
+    }
+
     /// Asks one member after the other until one has tickets.
     fn ask_for_tickets(&mut self) -> Vec<HostOrder> {
-        if self.tickets.is_some()
-            || self.asked.is_some()
-            || !self
-                .selected_hosts()
-                .any(|s| s.needs_join_token() && s.end.is_none())
-        {
+        if self.tickets.is_some() || self.asked.is_some() || !self.needs_join_tokens() {
             return Vec::new();
         }
         while let Some(host) = self.sources.pop_front() {
@@ -1412,7 +1418,7 @@ mod tests {
         let say = |o: &HostOrder| match &o.say {
             ToNode::Begin(b) if b.first => "begin first".to_owned(),
             ToNode::Begin(_) => "begin".into(),
-            ToNode::Go => "go".into(),
+            ToNode::Go { .. } => "go".into(),
             ToNode::Measure { .. } => "measure".into(),
             ToNode::Join { token } => format!("join {}", token.0),
             ToNode::GetJoinTokens { .. } => "join tokens?".into(),
@@ -2103,9 +2109,20 @@ mod tests {
             };
             c.handle_message(host, &FromNode::Surveyed(survey));
         }
-        assert_eq!(words(&c.start_changes()), ["h1: go"]);
+        let orders = c.start_changes();
+        assert_eq!(words(&orders), ["h1: go"]);
+        // No host joins, so the server must not create an unused bootstrap token.
+        assert!(matches!(
+            orders[0].say,
+            ToNode::Go {
+                issue_join_tokens: false
+            }
+        ));
         assert!(c.handle_message(0, &FromNode::Voted).is_empty());
-        assert_eq!(words(&c.handle_message(0, &joined())), ["h3: go", "h4: go"]);
+        assert_eq!(
+            words(&c.handle_message(0, &FromNode::ApiReady)),
+            ["h3: go", "h4: go"]
+        );
         assert_eq!(words(&c.handle_message(0, &done())), ["h2: go"]);
     }
 
@@ -2207,7 +2224,7 @@ mod tests {
                             let new = !fake.ca;
                             queue[host].push(surveyed(usize::from(new || fake.changed), new && !b.first));
                         }
-                        ToNode::Go if fake.ca || (firsts == 1 && host == 0) => {
+                        ToNode::Go { .. } if fake.ca || (firsts == 1 && host == 0) => {
                             if host < servers {
                                 prop_assert!(busy.is_empty(), "{busy:?} and {host}");
                                 busy.insert(host);
@@ -2266,7 +2283,7 @@ mod tests {
             }
             let (mut orders, mut started) = (VecDeque::from(c.start_changes()), Vec::new());
             while let Some(order) = orders.pop_front() {
-                if matches!(order.say, ToNode::Go) {
+                if matches!(order.say, ToNode::Go { .. }) {
                     started.push(order.host);
                     orders.extend(c.handle_message(order.host, &done()));
                 }

@@ -17,6 +17,7 @@
 //!   Join             →  events …                for joining nodes: checks the cluster, starts k3s
 //!                    ←              Voted       a server is a voting member of etcd
 //!                    ←              Joined      the API of a server is ready. Contains join tokens
+//!                    ←              ApiReady    replaces Joined if no host needs a join token
 //!                    ←              Done, or at any point Failed
 //! ```
 //!
@@ -69,8 +70,12 @@ pub enum ToNode {
     },
     /// The host's place in the cluster is known.
     Begin(HostPlacement),
-    /// Make it so.
-    Go,
+    /// Starts the changes.
+    Go {
+        /// True if a host of this run still has to join. A server then responds with
+        /// [`FromNode::Joined`] instead of [`FromNode::ApiReady`].
+        issue_join_tokens: bool,
+    },
     /// Nothing but a sign of life: a node whose control side says nothing for a minute takes it for
     /// gone.
     Keepalive,
@@ -343,7 +348,9 @@ pub enum FromNode {
     Surveyed(SetupSurvey),
     /// This server has its vote in etcd: its join cannot disturb others any more.
     Voted,
-    /// This server's API answers; or, to [`ToNode::GetJoinTokens`], the answer.
+    /// The API of this server is ready, and no host needs join tokens.
+    ApiReady,
+    /// The API of this server is ready. Also the response to [`ToNode::GetJoinTokens`].
     Joined(JoinTickets),
     /// The server has no tickets to give.
     NoJoinTokens(WireFailure),
@@ -607,7 +614,7 @@ mod tests {
             r#"{"type":"event","event":{"event":"warning","message":"w"}}"#
         );
         for line in [
-            r#"{"type":"go"}"#,
+            r#"{"type":"go","issue_join_tokens":true}"#,
             r#"{"type":"get_join_tokens","servers":["10.0.1.12"]}"#,
             r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"input":{"packages":true}}"#,
             r#"{"type":"probe_ports","at":[{"at":"[fd00::11]:8472","transport":"udp","smartup":true}]}"#,

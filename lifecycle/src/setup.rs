@@ -160,21 +160,23 @@ pub struct SetupParts {
     pub start: StepPlan,
     /// A joining server gets its vote in etcd.
     pub vote: StepPlan,
-    /// Waits for the API on this server, and then through the VIP or the endpoint. On the first
-    /// server, keepalived starts in between.
+    /// Waits for the API on this server. The first server then starts keepalived.
     pub api: StepPlan,
+    /// Waits for the API through the VIP or the endpoint.
+    pub cluster_api: StepPlan,
     /// The node is Ready.
     pub node: StepPlan,
 }
 
 impl SetupParts {
     /// All of them.
-    pub fn all(&self) -> [&StepPlan; 5] {
+    pub fn all(&self) -> [&StepPlan; 6] {
         [
             &self.prepare,
             &self.start,
             &self.vote,
             &self.api,
+            &self.cluster_api,
             &self.node,
         ]
     }
@@ -667,7 +669,6 @@ impl HostSetup {
             start.append(k3s.start);
             start.append(vip_start);
         }
-        api.append(k3s.cluster_api);
         let mut node = k3s.node;
         // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
         let stays_on_sqlite = self.k3s.adopts && installation.uses_sqlite();
@@ -687,6 +688,7 @@ impl HostSetup {
             start,
             vote: k3s.vote,
             api,
+            cluster_api: k3s.cluster_api,
             node,
         })
     }

@@ -90,7 +90,8 @@ impl AdoptCommand {
                  create a different file, pass `-f FILE`",
             ));
         }
-        let cluster = describe_cluster(server, Some(api.clone()), &self.connect).await?;
+        let cluster =
+            describe_cluster(server, Some(api.clone()), &self.connect, !self.dry_run).await?;
         let config = generate_config(server, api, &cluster);
         let secrets = path.with_file_name(SECRETS_DIRECTORY);
         // The config comes last, because an existing config prevents another attempt.

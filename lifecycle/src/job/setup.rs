@@ -83,7 +83,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let (checks, nodes) = tokio::join!(setup.preflight(&host), cluster_nodes(role));
     setup::enforce_preflight(&host, &checks?, &ignore)?;
     setup.leave_out_flags(&host, plan_only).await?;
-    let parts = setup.plan_parts(&host).await?;
+    let mut parts = setup.plan_parts(&host).await?;
     let needs_upgrade = upgrade.is_some();
     if let Some(change) = upgrade {
         host.reporter.report(RunEvent::StepDone {
@@ -93,11 +93,17 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
             duration_ms: 0,
         });
     }
+    // No server holds the VIP before an adoption, so a request to the VIP would only time out.
+    let unsurveyed = (is_first_adoption && setup.membership.vip().is_some())
+        .then(|| std::mem::take(&mut parts.cluster_api));
     let mut survey = StepRun::new(&host, RunMode::DryRun, parts.total());
     for part in parts.all() {
         survey.run_part(part).await?;
     }
     let found = survey.summary();
+    if let Some(steps) = unsurveyed {
+        parts.cluster_api = steps;
+    }
     let needs_join_token = setup.awaits_ticket;
     let adopts_without_restart = setup.k3s.adopts && !is_disruptive(&host, &parts).await?;
     context.send(FromNode::Surveyed(SetupSurvey {
@@ -112,7 +118,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
         return Ok(());
     }
 
-    let Some(ToNode::Go) = next_order(context).await else {
+    let Some(ToNode::Go { issue_join_tokens }) = next_order(context).await else {
         return Err(control_gone());
     };
     receive_images(&mut host, &setup.k3s.images.archives, context).await?;
@@ -124,7 +130,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
         &mut setup,
         parts,
         &ignore,
-        &begin.servers,
+        issue_join_tokens.then_some(&begin.servers),
         timeout,
         context,
     )
@@ -173,14 +179,14 @@ async fn pending_upgrade(job: &SetupJob) -> Result<Option<StateChange>> {
     }))
 }
 
-/// Changes the host. A joining host waits for its join token after the preparation. `servers`
-/// contains the addresses of all listed servers.
+/// Changes the host. A joining host waits for its join token after the preparation. With
+/// `servers`, the addresses of all listed servers, an API server also issues join tokens.
 async fn apply(
     host: &mut Host,
     setup: &mut HostSetup,
     mut parts: SetupParts,
     ignore: &[PreflightCheck],
-    servers: &[IpAddr],
+    servers: Option<&[IpAddr]>,
     timeout: Duration,
     context: &mut JobContext,
 ) -> Result<()> {
@@ -205,9 +211,12 @@ async fn apply(
         context.send(FromNode::Voted);
     }
     run.run_part(&parts.api).await?;
+    run.run_part(&parts.cluster_api).await?;
     if setup.membership.runs_api() {
-        let tickets = issue_tickets(&setup.membership, servers).await?;
-        context.send(FromNode::Joined(tickets));
+        context.send(match servers {
+            Some(servers) => FromNode::Joined(issue_tickets(&setup.membership, servers).await?),
+            None => FromNode::ApiReady,
+        });
     }
     run.run_part(&parts.node).await
 }
