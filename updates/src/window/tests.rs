@@ -172,6 +172,38 @@ fn any_time() -> impl Strategy<Value = Timestamp> {
     (157_000_000i64..2_680_000_000).prop_map(|s| Timestamp::from_second(s).unwrap())
 }
 
+/// Asserts that a daily window opens once for each day. Each opening is at the scheduled local time,
+/// unless a change of the clocks skips that time.
+fn assert_opens_once_a_day(hour: i8, minute: i8, zone: &str, after: Timestamp) {
+    let window = window(&format!("{minute} {hour} * * *"), "1h", zone);
+    let zone = window.zone();
+    let is_skipped = |day: &jiff::civil::Date| {
+        let scheduled = zone
+            .get()
+            .to_ambiguous_timestamp(day.at(hour, minute, 0, 0));
+        matches!(scheduled.offset(), jiff::tz::AmbiguousOffset::Gap { .. })
+    };
+    let scheduled_day = |opening: Timestamp| {
+        let local = opening.to_zoned(zone.get().clone());
+        let day = local.date();
+        if local.datetime() == day.at(hour, minute, 0, 0) {
+            return day;
+        }
+        let candidates = [day, day.yesterday().unwrap()];
+        let skipped = candidates.into_iter().find(is_skipped);
+        skipped.unwrap_or_else(|| panic!("{local} is not a scheduled time"))
+    };
+    let openings = window.openings(after, 40);
+    let days: Vec<_> = openings.iter().map(|o| scheduled_day(o.from)).collect();
+    assert!(days.windows(2).all(|pair| pair[0] < pair[1]), "{days:?}");
+}
+
+#[test]
+fn a_skipped_hour_before_midnight_moves_the_opening_to_the_next_day() {
+    let after = "2029-03-20T00:00:00Z".parse().unwrap();
+    assert_opens_once_a_day(23, 0, "America/Nuuk", after);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
@@ -202,17 +234,7 @@ proptest! {
 
     #[test]
     fn an_opening_is_on_the_schedules_clock_or_makes_up_for_a_gap(hour in 0i8..24, minute in 0i8..60, zone in prop::sample::select(zones()), after in any_time()) {
-        let w = window(&format!("{minute} {hour} * * *"), "1h", &zone);
-        let zone = w.zone();
-        for o in w.openings(after, 3) {
-            let local = o.from.to_zoned(zone.get().clone());
-            let meant = local.date().at(hour, minute, 0, 0);
-            let gap = zone.get().to_ambiguous_timestamp(meant).offset();
-            prop_assert!(local.datetime() == meant || matches!(gap, jiff::tz::AmbiguousOffset::Gap { .. }), "{local}");
-        }
-        // once a day, also where a day has an hour more or less
-        let days: Vec<_> = w.openings(after, 40).iter().map(|o| o.from.to_zoned(zone.get().clone()).date()).collect();
-        prop_assert!(days.windows(2).all(|d| d[0] < d[1]), "{days:?}");
+        assert_opens_once_a_day(hour, minute, &zone, after);
     }
 
     #[test]
