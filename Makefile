@@ -13,8 +13,9 @@ export RUST_LIB_BACKTRACE = 0
 all: $(BINARY)
 
 # glibc is linked statically, so the binary does not depend on the host's libraries. Names are resolved without glibc's NSS.
+# A panic aborts the process, so the binary needs no unwind tables.
 $(BINARY): FORCE
-	RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target $(STATIC) -p smartup
+	RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --release --target $(STATIC) -p smartup
 FORCE:
 
 test: lint unit core
@@ -48,7 +49,7 @@ e2e-list: $(TOOLS)/cargo-nextest
 e2e-setup: lab
 	integration/setup go e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
-	integration/prepare-lab debian13 plain debian12 testing images $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
+	integration/prepare-lab debian13 plain debian12 testing debs images $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
 # Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
 e2e-durations:
@@ -71,19 +72,20 @@ lab:
 	@integration/setup lab
 	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
 
-# Builds the binaries for the lab hosts. smartup must be static to become the operator's image. The tokio feature matches the tests' build.
+# Builds the binaries for the lab hosts. smartup must be static to become the operator's image. The features match the tests' build.
 lab-binaries:
-	cargo rustc -p smartup --bin smartup --features tokio/test-util -- -C target-feature=+crt-static -C strip=symbols
+	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C target-feature=+crt-static -C strip=symbols
 	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
 
 # Builds the documentation in target/site. A broken link fails the build.
 site: $(TOOLS)/mdbook $(TOOLS)/lychee
 	.ci/site
 
+# ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
 bench: lab $(BINARY)
-	integration/prepare-lab debian13 images kubernetes kine
+	integration/prepare-lab debian12 debian13 images kubernetes kine
 	cargo build --workspace --bin bench
-	target/debug/bench
+	target/debug/bench $(ARGS)
 
 # ARGS="--seed 7 --minutes 60 --faults power,cut"
 soak: lab

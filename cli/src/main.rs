@@ -44,7 +44,9 @@ use std::process::ExitCode;
 
 use engine::{Error, Result};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::commands::{LogFormat, parse_command_line};
 
@@ -72,10 +74,13 @@ fn main() -> ExitCode {
     };
     let done = runtime.block_on(async {
         // Many commands do not need k3s on this host. A job that needs k3s reports the error.
-        if let Err(error) = Box::pin(k3s::Installation::load()).await {
+        // Every job loads the installation itself, so `smartup node` does not load it here.
+        if !cli.serves_job()
+            && let Err(error) = Box::pin(k3s::Installation::load()).await
+        {
             tracing::debug!("cannot identify the k3s installation: {}", error.chain());
         }
-        let done = Box::pin(commands::run_command(cli)).await;
+        let done = commands::run_command(cli).await;
         let typed: Vec<_> = std::env::args_os().skip(1).collect();
         let what = format!("smartup {}", typed.join(OsStr::new(" ")).display());
         engine::log_run(&what, None, done.as_ref().err()).await;
@@ -102,24 +107,44 @@ fn log_to_stderr(verbose: u8, format: LogFormat) -> Result<()> {
     };
     let wanted = std::env::var("SMARTUP_LOG").ok().filter(|f| !f.is_empty());
     let is_plain = verbose == 0 && wanted.is_none();
-    let filter = match wanted {
-        Some(filter) => EnvFilter::try_new(&filter).map_err(|e| {
-            Error::invalid(format!("invalid value '{filter}' for $SMARTUP_LOG"))
-                .because(e)
-                .hint("use a log level such as `info`, or a filter such as `k3s=debug,warn`")
-        })?,
-        None => EnvFilter::new(level),
-    };
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| output::LogWriter);
+    let filter = parse_log_filter(wanted.as_deref().unwrap_or(level))?;
+    let registry = tracing_subscriber::registry().with(filter);
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(|| output::LogWriter)
+        .with_ansi(false);
     match format {
-        LogFormat::Text if is_plain => builder
-            .with_ansi(false)
-            .event_format(output::PlainLogFormat)
+        LogFormat::Text if is_plain => registry
+            .with(layer.event_format(output::PlainLogFormat))
             .init(),
-        LogFormat::Text => builder.without_time().with_ansi(false).init(),
-        LogFormat::Json => builder.json().init(),
+        LogFormat::Text => registry.with(layer.without_time()).init(),
+        LogFormat::Json => registry.with(layer.json()).init(),
     }
     Ok(())
+}
+
+/// Parses a comma-separated list of log levels and `TARGET=LEVEL` pairs.
+fn parse_log_filter(filter: &str) -> Result<Targets> {
+    filter.parse::<Targets>().map_err(|e| {
+        Error::invalid(format!("invalid value '{filter}' for $SMARTUP_LOG"))
+            .because(e)
+            .hint("use a log level such as `info`, or a filter such as `k3s=debug,warn`")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn a_log_filter_sets_levels_by_target() {
+        let filter = parse_log_filter("k3s=debug,warn,kube_client=off").unwrap();
+        assert!(filter.would_enable("k3s::drain", &Level::DEBUG));
+        assert!(filter.would_enable("engine", &Level::WARN));
+        assert!(!filter.would_enable("engine", &Level::INFO));
+        assert!(!filter.would_enable("kube_client::client", &Level::ERROR));
+        let error = parse_log_filter("k3s=loud").unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+    }
 }

@@ -458,11 +458,23 @@ impl RemoteHosts {
         job: &J,
         watch: impl Fn(&HostNews<'_>),
     ) -> Result<J::Output> {
+        let request = self.request(job)?;
+        self.send_request(host, request, &watch).await?.decode()
+    }
+
+    /// Runs the session for [`Self::run_watched`]. The function is not generic, so that all jobs
+    /// share one copy of the session code.
+    async fn send_request(
+        &self,
+        host: &HostSpec,
+        request: JobRequest,
+        watch: &dyn Fn(&HostNews<'_>),
+    ) -> Result<Payload> {
         let (orders, receiver) = unbounded_channel();
         let result = RefCell::new(None);
         let handle = |input| {
             let finished = match input {
-                SessionInput::Said(FromNode::Done { result }) => result.decode(),
+                SessionInput::Said(FromNode::Done { result }) => Ok(result),
                 SessionInput::Said(FromNode::Failed(failure)) => Err(failure.into()),
                 SessionInput::Lost(error) => Err(error.with_reason(ErrorReason::HostUnreachable)),
                 SessionInput::Said(FromNode::Event { event }) => {
@@ -476,7 +488,7 @@ impl RemoteHosts {
             // A connection error after the result does not matter.
             result.borrow_mut().get_or_insert(finished);
         };
-        let (target, request) = (self.ssh_target(host), self.request(job)?);
+        let target = self.ssh_target(host);
         let mut session = Box::pin(run_session(
             &self.common,
             &target,

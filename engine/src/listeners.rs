@@ -30,7 +30,7 @@ impl Listener {
     /// process` for a socket of the kernel, or if the owner is not visible.
     ///
     /// This function scans the open files of all processes, so filter the listeners first.
-    pub fn program(&self) -> String {
+    pub fn process_name(&self) -> String {
         socket_owner(self.inode).unwrap_or_else(|| "an unknown process".to_owned())
     }
 }
@@ -148,13 +148,13 @@ mod tests {
             (udp.local_addr().unwrap(), PortProtocol::Udp),
         ] {
             let wanted = (local.ip(), local.port(), protocol);
-            let program = listeners()
+            let process = listeners()
                 .into_iter()
                 .find(|socket| (socket.address, socket.port, socket.protocol) == wanted)
                 .unwrap()
-                .program();
+                .process_name();
             let pid = format!("pid {}", std::process::id());
-            assert!(program.contains(&pid), "{program}");
+            assert!(process.contains(&pid), "{process}");
         }
     }
 }

@@ -353,6 +353,18 @@ impl Systemd {
         Ok(RUNNING.contains(&self.active_state(name).await?.as_str()))
     }
 
+    /// Returns true if the service has `Type=oneshot`.
+    ///
+    /// # Errors
+    /// Fails if systemd does not respond, or if the unit is not a service.
+    pub async fn is_oneshot(&self, service: &str) -> Result<bool> {
+        let what = format!("cannot read the type of {service}");
+        let path = ObjectPath::try_from(unit_object_path(service)).context(&what)?;
+        let value = self.property(&path, "Service", "Type").await;
+        let kind: String = value.and_then(OwnedVariant::try_into).context(what)?;
+        Ok(kind == "oneshot")
+    }
+
     /// Which of these units there are.
     ///
     /// # Errors

@@ -24,7 +24,10 @@ pub(crate) async fn closing_ports(rules: &FirewallRules) -> Vec<StateChange> {
     closing
         .iter()
         .map(|((port, protocol), listener)| {
-            StateChange::new(format!("close {port}/{protocol} ({})", listener.program()))
+            StateChange::new(format!(
+                "close {port}/{protocol} ({})",
+                listener.process_name()
+            ))
         })
         .collect()
 }

@@ -11,13 +11,15 @@ use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
 
 use crate::backend::mode_option;
-use crate::programs::{has_nft, list_table};
+use crate::binaries::{has_nft, list_table};
 use crate::settings::{ActiveZones, ServiceSettings, Services, ZoneSettings};
 use crate::{FirewallRule, PortProtocol, PortRange, RuleState};
 
 /// firewalld's unit.
 pub(crate) const UNIT: &str = "firewalld.service";
 const CONFIG: &str = "/etc/firewalld/firewalld.conf";
+/// The nftables table of firewalld, in the family `inet`.
+const TABLE: &str = "firewalld";
 /// Zone of pods and services.
 pub(crate) const TRUSTED: &str = "trusted";
 /// An answer takes milliseconds; a change that must wait for a busy netfilter, a second or two.
@@ -400,8 +402,20 @@ impl<'a> Firewalld<'a> {
 ///
 /// Call this function after a D-Bus call, which returns only after firewalld has loaded its rules.
 pub(crate) async fn was_flushed() -> bool {
+    can_list_table() && matches!(list_table(TABLE).await, Ok(None))
+}
+
+/// Returns the listing of firewalld's nftables table, or `None` if there is no readable table.
+pub(crate) async fn kernel_rules() -> Option<String> {
+    if !can_list_table() {
+        return None;
+    }
+    list_table(TABLE).await.ok().flatten()
+}
+
+fn can_list_table() -> bool {
     let config = std::fs::read_to_string(CONFIG).unwrap_or_default();
-    uses_nftables(&config) && has_nft() && matches!(list_table("firewalld").await, Ok(None))
+    uses_nftables(&config) && has_nft()
 }
 
 /// True unless firewalld.conf(5) selects the iptables backend.

@@ -6,6 +6,7 @@
 //! [`NodeFilter`] restricts the cluster-internal ports to nodes and pods.
 
 mod backend;
+mod binaries;
 mod change;
 mod closing_ports;
 mod firewalld;
@@ -16,8 +17,8 @@ mod node_filter;
 mod offline;
 mod other_firewalls;
 mod preflight;
-mod programs;
 mod rule;
+mod ruleset_watch;
 mod settings;
 mod ssh;
 mod stale;
@@ -26,6 +27,7 @@ mod steps;
 mod ufw;
 mod ufw_command;
 mod undo;
+mod verified;
 mod zone_file;
 
 pub use backend::Backend;
@@ -34,6 +36,8 @@ pub use cluster::{PortProtocol, PortRange};
 pub use node_filter::{NodeFilter, NodeFilterLoader};
 pub use preflight::preflight;
 pub use rule::{FirewallRule, FirewallRules};
+pub use ruleset_watch::RulesetWatch;
 pub use state::{FirewallState, RuleState, firewall_state};
 pub use steps::plan;
 pub use undo::undo_change;
+pub use verified::VERIFIED_RECORD;

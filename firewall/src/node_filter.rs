@@ -17,8 +17,9 @@ use engine::{
 use ipnet::IpNet;
 use templates::firewall::{NodeFilterRules, NodeFilterUnit, RestrictedPorts, SourceNetwork};
 
+use crate::RulesetWatch;
+use crate::binaries::{NFT, has_nft, list_table, run_nft};
 use crate::change::{ChangeHistory, FirewallChange};
-use crate::programs::{NFT, has_nft, list_table, run_nft};
 
 /// The last ruleset that nft accepted. The unit loads this file at boot.
 const SAVED_RULES: &str = "/var/lib/smartup/nodes.nft";
@@ -161,12 +162,14 @@ pub struct NodeFilterLoader {
     listing: Option<String>,
     /// True if that load opened etcd.
     etcd_is_open: bool,
+    /// Decides when the table must be listed again.
+    ruleset: RulesetWatch,
 }
 
 impl NodeFilterLoader {
     /// Loads `desired` if the filter or the table in the kernel has changed since the last load.
     /// If the nodes are unknown, pass `None` to load the saved ruleset, if there is one. Returns
-    /// true after a load.
+    /// true after a load. Runs `nft` at most once per minute while nothing changes.
     ///
     /// With `open_etcd`, every source can reach etcd, which still requires a client certificate.
     /// The saved ruleset never contains that exception.
@@ -174,10 +177,22 @@ impl NodeFilterLoader {
     /// # Errors
     /// Fails if nft rejects the ruleset. The previous table and the saved ruleset then remain.
     pub async fn enforce(&mut self, desired: Option<NodeFilter>, open_etcd: bool) -> Result<bool> {
+        let outcome = self.load_if_changed(desired, open_etcd).await;
+        if outcome.is_err() {
+            self.ruleset = RulesetWatch::default();
+        }
+        outcome
+    }
+
+    async fn load_if_changed(
+        &mut self,
+        desired: Option<NodeFilter>,
+        open_etcd: bool,
+    ) -> Result<bool> {
         if self.filter == desired
             && self.etcd_is_open == open_etcd
             && self.listing.is_some()
-            && self.listing == loaded_rules().await?
+            && (!self.ruleset.needs_check() || self.listing == loaded_rules().await?)
         {
             return Ok(false);
         }

@@ -6,8 +6,8 @@ use engine::{CommandOutput, Error, Result, run_command};
 
 use crate::FirewallRule;
 use crate::backend::suggest_no_firewall;
+use crate::binaries::find_binary;
 use crate::firewalld::RuleAction;
-use crate::programs::find_program;
 
 /// Works on firewalld's files while it does not run; its D-Bus interface is not there then.
 const BINARY: &str = "firewall-offline-cmd";
@@ -15,7 +15,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// True if firewalld is installed.
 pub(crate) fn is_installed() -> bool {
-    find_program("firewalld").is_some()
+    find_binary("firewalld").is_some()
 }
 
 async fn run_offline(args: &[String]) -> Result<CommandOutput> {

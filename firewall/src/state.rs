@@ -88,7 +88,7 @@ fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
 }
 
 /// The subnets that other nodes are in.
-fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
+pub(crate) fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
     let link = host.facts.links.iter().find(|l| l.name == rules.interface);
     link.into_iter()
         .flat_map(|l| l.addrs.iter().map(cluster::Subnet::trunc))

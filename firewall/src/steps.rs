@@ -13,10 +13,11 @@ use engine::{
 use crate::backend::{FirewalldStatus, masked_error, mode_option, suggest_no_firewall};
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::closing_ports::closing_ports;
-use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT, was_flushed};
+use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT, kernel_rules, was_flushed};
 use crate::rule::subtract;
-use crate::state::{RuleState, required_states};
+use crate::state::{RuleState, node_subnets, required_states};
 use crate::ufw::UfwRulesStep;
+use crate::verified::Fingerprint;
 use crate::{
     Backend, FirewallRule, FirewallRules, PortProtocol, PortRange, mask, offline, ssh, stale,
     zone_file,
@@ -271,12 +272,25 @@ impl Step for OpenPortsStep {
             }));
             return Ok(StepState::from_changes(changes));
         }
-        let firewalld = Firewalld::connect(host).await?;
-        for state in missing_rules(&firewalld, host, &self.rules).await? {
-            refuse_conflict(&firewalld, &state).await?;
-            changes.push(describe_missing(&state));
+        let subnets = node_subnets(host, &self.rules);
+        let fingerprint = kernel_rules()
+            .await
+            .map(|listing| Fingerprint::of_host(&self.rules, &subnets, &listing));
+        if fingerprint.as_ref().is_some_and(Fingerprint::is_verified) {
+            return Ok(StepState::from_changes(changes));
         }
-        if was_flushed().await {
+        let firewalld = Firewalld::connect(host).await?;
+        let missing = missing_rules(&firewalld, host, &self.rules).await?;
+        for state in &missing {
+            refuse_conflict(&firewalld, state).await?;
+            changes.push(describe_missing(state));
+        }
+        if let Some(fingerprint) = fingerprint {
+            if missing.is_empty() {
+                fingerprint.mark_verified();
+            }
+        } else if was_flushed().await {
+            // The first listing is not enough, because firewalld may have been starting.
             let restart = "restart firewalld (its rules are missing from the kernel)";
             changes.insert(0, StateChange::new(restart));
         }

@@ -13,8 +13,8 @@ use engine::{
 };
 
 use crate::backend::mode_option;
+use crate::binaries::{command_error, find_binary};
 use crate::change::{ChangeHistory, FirewallChange};
-use crate::programs::{command_error, find_program};
 use crate::steps::RULES_STEP;
 use crate::ufw_command::{AddedRules, UfwCommand, chain_prefix, delete_line};
 use crate::{Backend, FirewallRule, FirewallRules, RuleState, stale};
@@ -32,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// Fails if systemd does not respond.
 pub(crate) async fn is_active(host: &Host) -> Result<bool> {
-    if !file_says_yes(CONFIG, "ENABLED") || find_program("ufw").is_none() {
+    if !file_says_yes(CONFIG, "ENABLED") || find_binary("ufw").is_none() {
         return Ok(false);
     }
     let unit = host.systemd.unit_state(UNIT).await?;
@@ -72,9 +72,9 @@ pub(crate) fn check_ipv6(rules: &FirewallRules) -> Result<()> {
 
 /// Runs ufw with the arguments in `line`, and returns its output.
 async fn run_ufw(line: &str) -> Result<String> {
-    let program = find_program("ufw").unwrap_or_else(|| "ufw".to_owned());
+    let binary = find_binary("ufw").unwrap_or_else(|| "ufw".to_owned());
     let args: Vec<&str> = line.split(' ').collect();
-    let output = run_command(&program, &args, TIMEOUT).await?;
+    let output = run_command(&binary, &args, TIMEOUT).await?;
     if output.success() {
         return Ok(output.stdout);
     }
@@ -91,8 +91,8 @@ fn iptables_name(ipv6: bool) -> &'static str {
 
 async fn run_iptables(ipv6: bool, args: &[&str]) -> Result<CommandOutput> {
     let name = iptables_name(ipv6);
-    let program = find_program(name).unwrap_or_else(|| name.to_owned());
-    run_command(&program, args, TIMEOUT).await
+    let binary = find_binary(name).unwrap_or_else(|| name.to_owned());
+    run_command(&binary, args, TIMEOUT).await
 }
 
 /// True if the kernel has `rule`, which starts with the name of a chain.
@@ -221,7 +221,7 @@ pub(crate) async fn rule_states(rules: &FirewallRules) -> Result<Vec<RuleState>>
 
 /// Deletes the rule that the command `line` added. Returns false if ufw has no such rule.
 pub(crate) async fn delete_rule(line: &str) -> Result<bool> {
-    if find_program("ufw").is_none() || !added_rules().await?.contains(line) {
+    if find_binary("ufw").is_none() || !added_rules().await?.contains(line) {
         return Ok(false);
     }
     // After a flush, ufw saves the deletion for one address family, fails to update the kernel,

@@ -674,9 +674,9 @@ async fn the_configuration_is_validated_by_ssh_and_ignored_without_ssh() {
     assert_eq!(e.kind, ErrorKind::Invalid);
     assert_says(&e, &["nosuchoption", "ssh -G 127.0.0.1"]);
 
-    for program in [None, Some(sshd.path("missing-ssh"))] {
+    for binary in [None, Some(sshd.path("missing-ssh"))] {
         let options = SshOptions {
-            program,
+            binary,
             ..sshd.options()
         };
         connect(&sshd.target(), &options).await.unwrap();

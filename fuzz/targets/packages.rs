@@ -71,6 +71,7 @@ fn host(text: &str) -> HostAccess {
 
 async fn ask_all(manager: PackageManager, text: &str) {
     let _ = needs_reboot(&host(text), Some(manager), None).await;
+    let _ = manager.unclean_packages(&host(text)).await;
     let _ = manager.successors(&host(text)).await;
     let _ = manager.recover(&host(text), None).await;
     let _ = ReadyKernel.available(&host(text)).await;
@@ -96,6 +97,9 @@ async fn ask_all(manager: PackageManager, text: &str) {
         let excluded = resolved.excluded.iter().any(|e| e.package == *package);
         assert!(installed.contains(package) != excluded, "{package}");
     }
+    let _ = manager
+        .check_download_space(&host(text), &resolved.transaction)
+        .await;
     let _ = manager.download(&host(text), &resolved.transaction).await;
     let _ = manager.install(&host(text), &resolved.transaction).await;
 }

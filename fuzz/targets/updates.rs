@@ -21,9 +21,9 @@ use updates::node_status::StatusInput;
 use updates::planner::{AlertState, EtcdState, NodeCordon, NodeInput, PlanInput, plan_updates};
 use updates::{
     AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
-    MaintenanceWindow, MarkName, NodePolicy, PackageName, PatchName, PodSelector, PublicationDates,
-    ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate,
-    window_gate,
+    MaintenanceWindow, MarkName, NamePattern, NodePolicy, PackageName, PatchName, PodSelector,
+    PublicationDates, ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration,
+    WindowGate, window_gate,
 };
 
 fuzz_target!(|data: &[u8]| -> Corpus {
@@ -68,6 +68,9 @@ fn words(text: &str) {
     round_trip::<MarkName>(text);
     round_trip::<LabelValue>(text);
     round_trip::<PodSelector>(text);
+    if let Some(pattern) = round_trip::<NamePattern>(text) {
+        assert!(pattern.matches(text) && pattern.matches(&text.replace('*', "")));
+    }
     if let Some(pattern) = round_trip::<AlertPattern>(text) {
         pattern.is_in("KubeNodeNotReady");
     }

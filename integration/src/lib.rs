@@ -22,6 +22,7 @@ mod lab;
 mod layout;
 mod limits;
 mod lock;
+pub mod mirror;
 mod net;
 mod nspawn;
 pub mod outage;
@@ -44,7 +45,7 @@ use anyhow::Context as _;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::{NETWORK, NETWORK6, PREFIX, PREFIX6};
-pub use recipe::Variant;
+pub use recipe::{Variant, debian_packages};
 pub use run::{Violation, until};
 pub use seeded_rng::SeededRng;
 
@@ -174,5 +175,12 @@ fn k3s_among(programs: Vec<(String, std::path::PathBuf)>) -> anyhow::Result<std:
 
 /// Builds the named trees that are not cached yet.
 pub fn fill_cache(names: &[String]) -> anyhow::Result<()> {
-    recipe::trees(&recipe::select(names)?).map(drop)
+    // `debs` is built last, because its recipe reads another tree.
+    let (debs, others): (Vec<String>, Vec<String>) =
+        names.iter().cloned().partition(|name| name == recipe::DEBS);
+    recipe::trees(&recipe::select(&others)?)?;
+    if !debs.is_empty() {
+        debian_packages()?;
+    }
+    Ok(())
 }

@@ -130,6 +130,31 @@ pub(crate) const fn k3s_release<'a>(arguments: &'a [&'a str]) -> Recipe<'a> {
     }
 }
 
+/// The name of the tree of [`debian_packages`].
+pub(crate) const DEBS: &str = "debs";
+
+/// Returns a directory with the .deb file of every package of [`Variant::Debian13`], and with the
+/// index `Packages`. Downloads the files unless they are cached.
+///
+/// # Errors
+/// Fails if the root file system cannot be built, or if a download fails.
+pub fn debian_packages() -> Result<PathBuf> {
+    let root = Variant::Debian13.recipe().tree()?;
+    // A rebuilt root file system has the same path, but can have newer packages.
+    let status = root.join("var/lib/dpkg/status");
+    let status = fs::read(&status).with_context(|| format!("cannot read {}", status.display()))?;
+    let checksum = in_hex(&Sha256::digest(status));
+    let root = root.to_str().context("the cache path is not UTF-8")?;
+    let arguments = [root, checksum.as_str()];
+    let recipe = Recipe {
+        name: DEBS,
+        script: include_str!("../recipes/debs.sh"),
+        arguments: &arguments,
+        files: &[],
+    };
+    recipe.tree()
+}
+
 /// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`].
 pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
     let variants = [
@@ -147,7 +172,7 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
     let find = |name: &String| {
         let found = known.iter().find(|(known, _)| known == name);
         found.map(|(_, recipe)| *recipe).with_context(|| {
-            let names: Vec<_> = known.iter().map(|(name, _)| *name).collect();
+            let names: Vec<_> = known.iter().map(|(name, _)| *name).chain([DEBS]).collect();
             format!("unknown tree '{name}'; the trees are {}", names.join(", "))
         })
     };

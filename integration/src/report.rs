@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+/// The cell for a value that was not measured.
+pub const NOT_MEASURED: &str = "not measured";
+/// Shorter times cannot be distinguished from zero.
+const RESOLUTION: Duration = Duration::from_millis(10);
+
 /// A table: a title, the head, and rows of as many cells.
 #[derive(Debug)]
 pub struct Table {
@@ -45,6 +50,16 @@ impl Table {
     }
 }
 
+/// Converts cells to a row of a [`Table`].
+pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+    cells.map(str::to_owned).to_vec()
+}
+
+/// Formats a size in KiB as MiB, for example `22.2 MiB`.
+pub fn mebibytes(kibibytes: u64) -> String {
+    format!("{}.{} MiB", kibibytes / 1024, kibibytes % 1024 * 10 / 1024)
+}
+
 /// The median, and the range when there is one: `0.40 (0.38-0.44) s`.
 pub fn spread(times: &[Duration]) -> String {
     let mut seconds: Vec<f64> = times.iter().map(Duration::as_secs_f64).collect();
@@ -63,7 +78,7 @@ pub fn spread(times: &[Duration]) -> String {
 
 /// The same, where nothing at all is worth a word: less than we could see, too.
 pub fn gap(times: &[Duration]) -> String {
-    if times.iter().all(|time| *time < Duration::from_millis(10)) {
+    if times.iter().all(|time| *time < RESOLUTION) {
         "none".to_owned()
     } else {
         spread(times)
@@ -77,15 +92,18 @@ pub fn median(times: &[Duration]) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-/// Whether the median keeps to an aim.
-pub fn verdict(times: &[Duration], aim: Option<Duration>) -> String {
-    let Some(aim) = aim else { return String::new() };
-    format!("≤ {} s: {}", aim.as_secs_f64(), yes(median(times) <= aim))
-}
-
-/// Whether an aim was reached.
-pub fn yes(holds: bool) -> &'static str {
-    if holds { "yes" } else { "**no**" }
+/// Formats the median and the maximum, for example `0.40 / 0.44 s`. Returns `none` if all times
+/// are too short to measure, and `-` if the list is empty.
+pub fn median_and_worst(times: &[Duration]) -> String {
+    match times.iter().max() {
+        None => "-".to_owned(),
+        Some(worst) if *worst < RESOLUTION => "none".to_owned(),
+        Some(worst) => format!(
+            "{:.2} / {:.2} s",
+            median(times).as_secs_f64(),
+            worst.as_secs_f64()
+        ),
+    }
 }
 
 /// The median of plain numbers; 0 of none.
@@ -108,19 +126,21 @@ mod tests {
         assert_eq!(spread(&ms(&[440, 380, 400])), "0.40 (0.38-0.44) s");
         assert_eq!(spread(&ms(&[400])), "0.40 s");
         assert_eq!(gap(&ms(&[0, 0])), "none");
-        assert_eq!(
-            verdict(&ms(&[400, 600, 300]), Some(Duration::from_millis(500))),
-            "≤ 0.5 s: yes"
-        );
+    }
+
+    #[test]
+    fn median_and_worst_case() {
+        assert_eq!(median_and_worst(&ms(&[0, 6500, 0])), "0.00 / 6.50 s");
+        assert_eq!(median_and_worst(&ms(&[0, 5])), "none");
+        assert_eq!(median_and_worst(&[]), "-");
     }
 
     #[test]
     fn both_forms() {
-        let cells = |cells: [&str; 2]| cells.map(str::to_owned).to_vec();
         let table = Table {
             title: "T",
-            head: cells(["a", "b"]),
-            rows: vec![cells(["long", "c"])],
+            head: row(["a", "b"]),
+            rows: vec![row(["long", "c"])],
         };
         assert_eq!(table.text(false), "T\n  a     b\n  long  c\n");
         assert_eq!(

@@ -1,7 +1,9 @@
 //! A client that sends HTTP requests to an application and records which requests failed.
 
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -16,6 +18,9 @@ pub const INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for connecting and for reading. Linux repeats a lost SYN after 1 s, so a request
 /// survives one lost packet.
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The requests to each address.
+pub type Requests = BTreeMap<SocketAddr, Vec<Get>>;
 
 /// Sends `GET /` to `address` over a new connection from the calling thread's network.
 ///
@@ -41,23 +46,43 @@ pub fn during<T>(
     address: SocketAddr,
     work: impl FnOnce() -> Result<T>,
 ) -> Result<(T, Vec<Get>)> {
+    let (result, requests) = to_each_during(probe, &[address], INTERVAL, work)?;
+    Ok((result, requests.into_values().flatten().collect()))
+}
+
+/// Like [`during`], but sends a request to each of `addresses` every `interval`.
+///
+/// # Errors
+/// Fails if `work` fails or if the probe's network cannot be entered.
+pub fn to_each_during<T>(
+    probe: &Probe,
+    addresses: &[SocketAddr],
+    interval: Duration,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<(T, Requests)> {
     std::thread::scope(|scope| {
         // Dropping `running` stops the client, even if `work` panics.
         let (running, stopped) = mpsc::channel::<()>();
-        let client = scope.spawn(move || -> Result<Vec<Get>> {
+        let client = scope.spawn(move || -> Result<Requests> {
             // New threads inherit the network namespace.
             probe.enter_network()?;
             let (sender, results) = mpsc::channel();
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let sender = sender.clone();
-                scope.spawn(move || {
-                    let asked = now();
-                    let answered = get(address).is_ok();
-                    sender.send(Get { asked, answered })
-                });
+            while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                for &address in addresses {
+                    let sender = sender.clone();
+                    scope.spawn(move || {
+                        let asked = now();
+                        let answered = get(address).is_ok();
+                        sender.send((address, Get { asked, answered }))
+                    });
+                }
             }
             drop(sender);
-            Ok(results.into_iter().collect())
+            let mut requests = Requests::new();
+            for (address, request) in results {
+                requests.entry(address).or_default().push(request);
+            }
+            Ok(requests)
         });
         let result = work();
         drop(running);
@@ -66,4 +91,48 @@ pub fn during<T>(
             .map_err(|_| anyhow!("the HTTP client panicked"))??;
         Ok((result?, requests))
     })
+}
+
+/// Returns the period in which a load balancer sends no requests to a node. The period starts with
+/// the `cordon`, and ends with the first successful request after the cordon, at most `grace` later.
+pub fn out_of_service(
+    requests: &[Get],
+    cordon: &Range<Duration>,
+    grace: Duration,
+) -> Range<Duration> {
+    let recovered = requests
+        .iter()
+        .filter(|request| request.answered && request.asked >= cordon.end)
+        .map(|request| request.asked)
+        .fold(cordon.end + grace, Duration::min);
+    cordon.start..recovered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds out of service for a cordon from second 2 to second 4. `results` has one
+    /// character per second, and `x` is a failure.
+    fn seconds_out_of_service(results: &str) -> Range<u64> {
+        let request = |(second, result): (u64, char)| Get {
+            asked: Duration::from_secs(second),
+            answered: result != 'x',
+        };
+        let requests: Vec<_> = (0..).zip(results.chars()).map(request).collect();
+        let cordon = Duration::from_secs(2)..Duration::from_secs(4);
+        let period = out_of_service(&requests, &cordon, Duration::from_secs(3));
+        period.start.as_secs()..period.end.as_secs()
+    }
+
+    #[test]
+    fn a_node_returns_to_service_with_its_first_success_after_the_cordon() {
+        assert_eq!(seconds_out_of_service("..x......"), 2..4);
+        assert_eq!(seconds_out_of_service("..x.x.x.."), 2..5);
+    }
+
+    #[test]
+    fn a_node_that_does_not_recover_returns_to_service_after_the_grace_period() {
+        assert_eq!(seconds_out_of_service("..xxxxxx."), 2..7);
+    }
 }

@@ -78,7 +78,7 @@ struct CacheEntry {
 
 /// Returns the running pods on this host whose hostPort rules are missing.
 ///
-/// Runs no program if no pod has a hostPort. Takes at least 2 seconds if a rule is missing. Covers
+/// Runs no binary if no pod has a hostPort. Takes at least 2 seconds if a rule is missing. Covers
 /// only pods for which containerd called `portmap` with the iptables backend.
 ///
 /// # Errors
@@ -110,11 +110,11 @@ fn read_cache(directory: &Path) -> Vec<LostHostPorts> {
 
 async fn without_rules(mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts>> {
     let mut listings = BTreeMap::new();
-    for program in ["iptables", "ip6tables"] {
-        if pods.iter().any(|pod| pod.call.iptables == program) {
+    for binary in ["iptables", "ip6tables"] {
+        if pods.iter().any(|pod| pod.call.iptables == binary) {
             // Without iptables, portmap uses nftables directly.
-            if let Ok(path) = which::which_in(program, Some(search_path()?), "/") {
-                listings.insert(program, list_rules(&path.to_string_lossy()).await?);
+            if let Ok(path) = which::which_in(binary, Some(search_path()?), "/") {
+                listings.insert(binary, list_rules(&path.to_string_lossy()).await?);
             }
         }
     }
@@ -150,7 +150,7 @@ fn has_rule(listing: &str, container_id: &str) -> bool {
         .any(|rule| rule.starts_with(&prefix) && rule.contains(container_id))
 }
 
-/// Returns a PATH that selects the same iptables as k3s does: the program of the host, unless the
+/// Returns a PATH that selects the same iptables as k3s does: the binary of the host, unless the
 /// host has none or the k3s setting `prefer-bundled-bin` is true.
 fn search_path() -> Result<OsString> {
     let own = std::env::var_os("PATH").unwrap_or_default();
@@ -162,7 +162,7 @@ fn search_path() -> Result<OsString> {
     } else {
         directories.push(bundled);
     }
-    std::env::join_paths(directories).context("cannot add the programs of k3s to PATH")
+    std::env::join_paths(directories).context("cannot add the binaries of k3s to PATH")
 }
 
 /// Returns the directories of `bin_dir` and `bin_dirs` in a containerd config, followed by

@@ -514,11 +514,11 @@ fn check_ports(settings: &K3sSettings) -> PreflightFinding {
     let busy: Vec<String> = required_ports(settings)
         .into_iter()
         .filter_map(|(port, owner)| {
-            let program = listeners
+            let process = listeners
                 .iter()
                 .find(|l| l.protocol == PortProtocol::Tcp && l.port == port)?
-                .program();
-            (!program.starts_with(owner)).then(|| format!("port {port} is in use by {program}"))
+                .process_name();
+            (!process.starts_with(owner)).then(|| format!("port {port} is in use by {process}"))
         })
         .collect();
     if busy.is_empty() {

@@ -1,4 +1,4 @@
-//! Questions to the API, each over a connection of its own.
+//! Requests that check whether the API is available.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use engine::{Context as _, Result};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use kube::Config;
 use kube::client::ConfigExt as _;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, StatusCode};
@@ -14,8 +15,10 @@ use serde_json::json;
 use crate::ready::client_config;
 use crate::resolver::NameResolver;
 
-/// Asks the API as somebody does who comes anew: each question has a connection of its own, with
-/// TLS verified by the cluster's CA and the credentials of this host.
+/// The number of idle connections of a persistent probe: one for each concurrent health check.
+const PERSISTENT_CONNECTIONS: usize = 2;
+
+/// Checks the API with the credentials of this host, and verifies TLS with the cluster's CA.
 #[derive(Debug, Clone)]
 pub struct ApiProbe {
     client: Client,
@@ -23,36 +26,58 @@ pub struct ApiProbe {
 }
 
 impl ApiProbe {
-    /// For the API at `base` (`https://…`), with what a kubeconfig on this host has. A question
-    /// that has no answer within `limit` counts as not answered.
+    /// Returns a probe for the API at `base` (`https://…`) that connects for each request, like a
+    /// new client. A request fails if the response takes longer than `limit`.
     ///
     /// # Errors
-    /// When the kubeconfig is not there or cannot be used.
+    /// Fails if the kubeconfig is missing or invalid.
     pub async fn new(kubeconfig: &Path, base: String, limit: Duration) -> Result<Self> {
-        let what = format!("cannot use {}", kubeconfig.display());
-        let tls = client_config(kubeconfig)
-            .await?
-            .rustls_client_config()
-            .context(&what)?;
+        Self::from_config(&client_config(kubeconfig).await?, base, limit, 0)
+            .context(format!("cannot use {}", kubeconfig.display()))
+    }
+
+    /// Returns a probe like [`Self::new`] that keeps up to two connections open. Such a probe needs
+    /// no TLS handshake for each request.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is missing or invalid.
+    pub async fn persistent(kubeconfig: &Path, base: String, limit: Duration) -> Result<Self> {
+        let config = client_config(kubeconfig).await?;
+        Self::from_config(&config, base, limit, PERSISTENT_CONNECTIONS)
+            .context(format!("cannot use {}", kubeconfig.display()))
+    }
+
+    fn from_config(
+        config: &Config,
+        base: String,
+        limit: Duration,
+        idle_connections: usize,
+    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        let tls = config.rustls_client_config()?;
         let client = Client::builder()
             .tls_backend_preconfigured(tls)
             .http1_only()
-            .pool_max_idle_per_host(0)
+            .pool_max_idle_per_host(idle_connections)
             .no_proxy()
             .dns_resolver(NameResolver::default())
             // The addresses of a DNS name share this timeout, so that each address is tried.
             .connect_timeout(limit)
             .timeout(limit);
         Ok(Self {
-            client: client.build().context(&what)?,
+            client: client.build()?,
             base,
         })
     }
 
-    /// True if a path is answered with 200.
+    /// Returns true if `GET path` has a complete response with the status 200.
     pub async fn answers(&self, path: &str) -> bool {
-        let answer = self.client.get(format!("{}{path}", self.base)).send().await;
-        answer.is_ok_and(|a| a.status() == StatusCode::OK)
+        let request = self.client.get(format!("{}{path}", self.base));
+        let Ok(response) = request.send().await else {
+            return false;
+        };
+        let status = response.status();
+        // A connection is reused only after its body has been read.
+        response.bytes().await.is_ok() && status == StatusCode::OK
     }
 
     /// True if a write is taken: the Lease of this host's node is renewed, which its kubelet does,
@@ -72,5 +97,62 @@ impl ApiProbe {
             .send()
             .await
             .is_ok_and(|a| a.status() == StatusCode::OK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Fails `/readyz`, and accepts other paths. The body follows the header with a delay.
+    async fn serve_connection(mut stream: TcpStream) -> Option<()> {
+        let (reader, mut writer) = stream.split();
+        let mut lines = BufReader::new(reader).lines();
+        loop {
+            let request = lines.next_line().await.ok()??;
+            while !lines.next_line().await.ok()??.is_empty() {}
+            let is_readiness = request.contains("/readyz");
+            let status = if is_readiness { "500 Error" } else { "200 OK" };
+            let head = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\n");
+            writer.write_all(head.as_bytes()).await.ok()?;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            writer.write_all(b"ok").await.ok()?;
+        }
+    }
+
+    /// Returns the number of connections that a probe opens for three requests.
+    async fn count_connections(idle_connections: usize) -> usize {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let base = format!("http://{}", listener.local_addr().unwrap());
+        let count = Arc::new(AtomicUsize::new(0));
+        let accepted = Arc::clone(&count);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                accepted.fetch_add(1, Ordering::Relaxed);
+                tokio::spawn(serve_connection(stream));
+            }
+        });
+        let mut config = Config::new(base.parse().unwrap());
+        config.root_cert = Some(Vec::new());
+        let limit = Duration::from_secs(30);
+        let probe = ApiProbe::from_config(&config, base, limit, idle_connections).unwrap();
+        for (path, expected) in [("/livez", true), ("/readyz", false), ("/livez", true)] {
+            assert_eq!(probe.answers(path).await, expected, "{path}");
+            // A background task returns the connection to the pool.
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        count.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test]
+    async fn only_a_persistent_probe_reuses_its_connection() {
+        assert_eq!(count_connections(PERSISTENT_CONNECTIONS).await, 1);
+        assert_eq!(count_connections(0).await, 3);
     }
 }

@@ -337,7 +337,7 @@ impl NodeStep {
         };
         let name = crate::node_name(&host.facts)?;
         let mut pauses = PAUSES.into_iter();
-        let object = loop {
+        let (object, client) = loop {
             let Ok(client) = cached_client(kept, &path, None).await else {
                 return Ok(Some(format!(
                     "the kubeconfig {} is incomplete",
@@ -348,7 +348,7 @@ impl NodeStep {
                 .get_opt(name.as_str())
                 .await
             {
-                Ok(Some(node)) => break node,
+                Ok(Some(node)) => break (node, client.clone()),
                 Ok(None) => return Ok(Some(format!("node {name} is not registered"))),
                 Err(e) => {
                     *kept = None;
@@ -375,7 +375,7 @@ impl NodeStep {
             let why = node.reason.as_deref().unwrap_or("no reason reported");
             return Ok(Some(format!("node {name} is not Ready: {why}")));
         }
-        missing_evidence(host, self.role, self.planned_at).await
+        missing_evidence(host, self.role, client, self.planned_at).await
     }
 }
 

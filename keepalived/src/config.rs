@@ -26,6 +26,11 @@ pub mod paths {
     pub const STATE_FOLDER: &str = "/run/keepalived-smartup";
     /// 0 = k3s runs and is ready, 1 = it does not. On a tmpfs: absent after a boot.
     pub const STATE: &str = "/run/keepalived-smartup/api-down";
+    /// The health of the API server, as a [`Verdict`](crate::Verdict).
+    /// The node filter's daemon writes this file. Without a [`HEARTBEAT`], [`CHECK`] does.
+    pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
+    /// The daemon fills this file every second, and [`CHECK`] empties the file every 5 s.
+    pub const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
 }
 
 /// Settings of a server that may hold the VIP.
@@ -60,7 +65,7 @@ impl KeepalivedSettings {
 
     /// Renders `keepalived.conf` in the syntax of `release`.
     pub(crate) fn render_config(&self, release: KeepalivedRelease) -> Result<String> {
-        self.render_config_with_paths(release, paths::CHECK, paths::STATE)
+        self.render_config_with_paths(release, paths::CHECK, paths::STATE, paths::VERDICT)
     }
 
     /// Writes the configuration and the health check into `directory` for
@@ -73,12 +78,13 @@ impl KeepalivedSettings {
         release: KeepalivedRelease,
         directory: &Path,
     ) -> Result<PathBuf> {
-        let [config, check, state] =
-            ["keepalived.conf", "check", "state"].map(|name| directory.join(name));
+        let [config, check, state, verdict] =
+            ["keepalived.conf", "check", "state", "verdict"].map(|name| directory.join(name));
         let text = self.render_config_with_paths(
             release,
             &check.to_string_lossy(),
             &state.to_string_lossy(),
+            &verdict.to_string_lossy(),
         )?;
         write_atomically(&check, self.check_script()?.as_bytes(), 0o755)?;
         write_atomically(&config, text.as_bytes(), 0o600)?;
@@ -90,6 +96,7 @@ impl KeepalivedSettings {
         release: KeepalivedRelease,
         check_script: &str,
         state_file: &str,
+        verdict_file: &str,
     ) -> Result<String> {
         let peers: Vec<String> = self
             .vrrp
@@ -102,6 +109,7 @@ impl KeepalivedSettings {
             track_file: release.track_file(),
             realtime_limit: release.realtime_limit(),
             state_file,
+            verdict_file,
             check_script,
             interface: self.interface.as_str(),
             router_id: self.vrrp.router_id.get(),
@@ -130,6 +138,8 @@ impl KeepalivedSettings {
         CheckScript {
             port: self.port.get(),
             tls_dir: &self.k3s_tls_dir.to_string_lossy().replace('\'', r"'\''"),
+            heartbeat_file: paths::HEARTBEAT,
+            verdict_file: paths::VERDICT,
         }
         .render()
         .map_err(Error::from)
@@ -238,7 +248,7 @@ pub(crate) mod tests {
             .filter(|word| word.starts_with('/'))
             .map(Path::new)
             .collect();
-        assert_eq!(paths.len(), 3, "two scripts and the track file: {text}");
+        assert_eq!(paths.len(), 3, "the script and two track files: {text}");
         for path in paths {
             assert_eq!(path.parent(), Some(directory.path()), "{text}");
         }

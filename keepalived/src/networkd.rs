@@ -1,7 +1,7 @@
 //! Prevents systemd-networkd from removing the VIP.
 //!
 //! When systemd-networkd restarts or reconfigures a link, it removes the addresses that other
-//! programs have added, unless the link has `KeepConfiguration=` (systemd.network(5)).
+//! processes have added, unless the link has `KeepConfiguration=` (systemd.network(5)).
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

@@ -19,7 +19,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns one warning for each override of `sysctls`, `modules` or smartup's NetworkManager
 /// drop-in. Returns a single successful finding if there is no override. `own_file` is the path of
-/// smartup's sysctl file. A program that is missing or fails yields no warning.
+/// smartup's sysctl file. A binary that is missing or fails yields no warning.
 pub(crate) async fn find(
     own_file: &str,
     sysctls: &[(String, String)],
@@ -27,9 +27,9 @@ pub(crate) async fn find(
 ) -> Vec<PreflightFinding> {
     let (sysctl_config, modprobe_config, network_manager_config) = tokio::join!(
         async {
-            let mut programs = SYSTEMD_SYSCTL.into_iter();
-            let program = programs.find(|program| Path::new(program).exists())?;
-            output_of(program, "--cat-config").await
+            let mut binaries = SYSTEMD_SYSCTL.into_iter();
+            let binary = binaries.find(|binary| Path::new(binary).exists())?;
+            output_of(binary, "--cat-config").await
         },
         output_of("modprobe", "--showconfig"),
         async {
@@ -60,8 +60,8 @@ pub(crate) async fn find(
     found
 }
 
-async fn output_of(program: &str, flag: &str) -> Option<String> {
-    let output = run_command(program, &[flag], COMMAND_TIMEOUT).await.ok()?;
+async fn output_of(binary: &str, flag: &str) -> Option<String> {
+    let output = run_command(binary, &[flag], COMMAND_TIMEOUT).await.ok()?;
     output.success().then_some(output.stdout)
 }
 

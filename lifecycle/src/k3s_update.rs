@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{K3sSource, K3sVersion};
-use engine::{Context as _, Error, EventReporter, Host, Result, RunEvent};
+use engine::{Context as _, Error, ErrorKind, EventReporter, Host, Result, RunEvent};
 use operator::K3sTask;
 use tokio_util::sync::CancellationToken;
 use updates::{K3sRelease, K3sUpdate};
@@ -24,6 +24,10 @@ const MIRROR: &str = "/etc/smartup/k3s-mirror";
 const CHECKSUMS: &str = "/etc/smartup/k3s-checksums";
 /// Time for k3s to be ready in its new version, and again in the old one where it is put back.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// The maximum number of attempts at a task that fails before it changes the host.
+const ATTEMPTS: u32 = 4;
+/// The delay between two attempts.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Does to this host's k3s what its agent has ordered.
 ///
@@ -32,6 +36,26 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// it, or another operation is under way. Failed where k3s does not work afterwards; a release that
 /// does not has made way for the one before it.
 pub async fn change_k3s(task: K3sTask) -> Result<()> {
+    retry_while_unchanged(async || Box::pin(run_once(&task)).await).await
+}
+
+/// Repeats `attempt` while it fails without changing the host, and returns the last result. The API
+/// or etcd can be briefly unavailable after the update of another server, and a reported failure
+/// defers the update for hours. Refusals and invalid input are final.
+async fn retry_while_unchanged(mut attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    for _ in 1..ATTEMPTS {
+        match attempt().await {
+            Err(error) if error.kind == ErrorKind::Failed && error.left_host_unchanged() => {
+                tracing::warn!("retrying in {}s: {}", RETRY_DELAY.as_secs(), error.chain());
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            result => return result,
+        }
+    }
+    attempt().await
+}
+
+async fn run_once(task: &K3sTask) -> Result<()> {
     let reporter = EventReporter::new(|event| {
         if let RunEvent::Warning { message, .. } = event {
             tracing::warn!("{message}");
@@ -42,27 +66,15 @@ pub async fn change_k3s(task: K3sTask) -> Result<()> {
     let fetched = Path::new(Host::STATE).join(Host::UPDATES).join("k3s");
     match task {
         K3sTask::Download(release) => {
-            let source = source_of(
-                &release,
-                fs::read_to_string(MIRROR).ok().as_deref(),
-                fs::read_to_string(CHECKSUMS),
-            )?;
-            let upgrade = HostUpgrade::of_this_host(&host, request(&release, source)?).await?;
-            upgrade.download(&host, &fetched).await
+            let result = async {
+                let upgrade = check_upgrade(&host, release, &fetched).await?;
+                upgrade.download(&host, &fetched).await
+            };
+            Box::pin(result).await.map_err(Error::before_any_change)
         }
         K3sTask::Update(K3sUpdate::Release(release)) => {
-            let mirror = fs::read_to_string(MIRROR).ok();
-            let mut source = source_of(&release, mirror.as_deref(), fs::read_to_string(CHECKSUMS))?;
-            // The checksum can have changed since the download.
-            if let K3sSource::Release { version, .. } = &source
-                && let Ok(actual) = engine::hash(&fetched)
-                && version.sha256().is_none_or(|pinned| pinned == actual)
-                && k3s::version_of(&fetched).await.as_deref() == Some(release.as_str())
-            {
-                source = k3s::fetched_source(fetched)?;
-            }
-            let upgrade = HostUpgrade::of_this_host(&host, request(&release, source)?);
-            let upgrade = upgrade.await.map_err(engine::Error::before_any_change)?;
+            let upgrade = Box::pin(check_upgrade(&host, release, &fetched)).await;
+            let upgrade = upgrade.map_err(Error::before_any_change)?;
             upgrade.carry_out(&mut host, TIMEOUT).await.map(drop)
         }
         K3sTask::Update(K3sUpdate::Renewal) => {
@@ -72,14 +84,27 @@ pub async fn change_k3s(task: K3sTask) -> Result<()> {
     }
 }
 
-fn request(release: &K3sRelease, source: K3sSource) -> Result<UpgradeRequest> {
-    Ok(UpgradeRequest {
+/// Checks that this host may change to `release`. The returned upgrade downloads nothing if the
+/// file `fetched` already is that release.
+async fn check_upgrade(host: &Host, release: &K3sRelease, fetched: &Path) -> Result<HostUpgrade> {
+    let mirror = fs::read_to_string(MIRROR).ok();
+    let mut source = source_of(release, mirror.as_deref(), fs::read_to_string(CHECKSUMS))?;
+    // The pinned checksum can have changed since the download.
+    if let K3sSource::Release { version, .. } = &source
+        && let Ok(actual) = engine::hash(fetched)
+        && version.sha256().is_none_or(|pinned| pinned == actual)
+        && k3s::version_of(fetched).await.as_deref() == Some(release.as_str())
+    {
+        source = k3s::fetched_source(fetched.to_owned())?;
+    }
+    let request = UpgradeRequest {
         source,
         version: release.as_str().parse()?,
         ordered: false,
         drain: false,
         within_update: true,
-    })
+    };
+    HostUpgrade::of_this_host(host, request).await
 }
 
 /// Returns the source of a release, given the contents of [`MIRROR`] and [`CHECKSUMS`].
@@ -145,6 +170,41 @@ fn source_of(
 mod tests {
     use super::*;
 
+    /// Runs a task that fails `failures` times with `error`. Returns whether the task succeeded,
+    /// the number of attempts, and the elapsed seconds.
+    async fn retry(error: Error, failures: u32) -> (bool, u32, u64) {
+        let (mut attempts, started) = (0, tokio::time::Instant::now());
+        let result = retry_while_unchanged(async || {
+            attempts += 1;
+            if attempts > failures {
+                Ok(())
+            } else {
+                Err(error.clone())
+            }
+        })
+        .await;
+        (result.is_ok(), attempts, started.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_before_any_change_is_retried() {
+        let error = Error::failed("the API is unavailable").before_any_change();
+        assert_eq!(retry(error.clone(), 0).await, (true, 1, 0));
+        assert_eq!(retry(error.clone(), 3).await, (true, 4, 30));
+        assert_eq!(retry(error, 4).await, (false, 4, 30));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusals_invalid_input_and_failures_after_a_change_are_final() {
+        for error in [
+            Error::refused("etcd would lose quorum"),
+            Error::invalid("invalid version").before_any_change(),
+            Error::failed("k3s did not start"),
+        ] {
+            assert_eq!(retry(error, 1).await, (false, 1, 0));
+        }
+    }
+
     #[test]
     fn root_says_where_releases_are() {
         let of = |mirror| {
@@ -186,7 +246,7 @@ mod tests {
             Err(io::ErrorKind::PermissionDenied.into()),
         ] {
             let error = source_of(&release, None, checksums).unwrap_err();
-            assert_eq!(error.kind, engine::ErrorKind::Refused, "{error}");
+            assert_eq!(error.kind, ErrorKind::Refused, "{error}");
         }
     }
 
@@ -201,6 +261,6 @@ mod tests {
         let source = || source_of(&release, mirror.path().to_str(), Ok(list.clone()));
         assert_eq!(source().unwrap(), K3sSource::File(binary.clone()));
         fs::write(&binary, "modified").unwrap();
-        assert_eq!(source().unwrap_err().kind, engine::ErrorKind::Refused);
+        assert_eq!(source().unwrap_err().kind, ErrorKind::Refused);
     }
 }

@@ -9,6 +9,7 @@ pub mod certificate_renewal;
 pub mod disruption;
 pub mod doctor;
 pub mod drill;
+mod error_log;
 pub mod health;
 mod immutable;
 pub mod job;

@@ -7,14 +7,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
-use firewall::{NodeFilter, NodeFilterLoader};
+use engine::{HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
+use firewall::{NodeFilter, NodeFilterLoader, RulesetWatch};
 use futures::StreamExt as _;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k3s::restore::{RestoreMarker, RestoreStage};
 use tokio::sync::watch;
 
+use crate::error_log::ErrorLog;
+use crate::health;
 use crate::membership::Membership;
 use crate::program_copy::ProgramCopyStep;
 
@@ -22,9 +24,9 @@ use crate::program_copy::ProgramCopyStep;
 const PROGRAM: &str = "/usr/local/sbin/smartup-node-filter";
 /// The delay before a failed watch is started again.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
-/// The time between two comparisons of the filter with the kernel.
+/// The time between two checks for a changed filter or ruleset.
 const FILTER_INTERVAL: Duration = Duration::from_secs(2);
-/// The time between two checks for lost hostPort rules.
+/// The shortest time between two checks for lost hostPort rules.
 const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the plan that installs nftables, and the plan that starts the filter. The second plan
@@ -93,17 +95,22 @@ impl ClusterAddresses {
     }
 }
 
-/// Maintains the node filter and the hostPort rules of this host. Logs errors, and runs until the
-/// process is stopped.
+/// Maintains the node filter and the hostPort rules of this host. On a server with keepalived, also
+/// checks the API server. Logs errors, and runs until the process is stopped.
 ///
 /// # Errors
 /// Refuses to start if smartup has not set up this host.
 pub async fn follow_nodes() -> Result<()> {
-    let role = Membership::require()?.role;
+    let membership = Membership::require()?;
+    if membership.vrrp.is_some() {
+        // The other loops can block on the disk, which must not delay a failover.
+        let (node_ip, port) = (membership.node_ip, membership.port);
+        tokio::spawn(health::report_to_keepalived(node_ip, port));
+    }
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
     tokio::join!(
         Box::pin(watch_nodes(&sender)),
-        Box::pin(watch_admissions(role, &sender)),
+        Box::pin(watch_admissions(membership.role, &sender)),
         Box::pin(enforce_filter(receiver)),
         Box::pin(restore_host_ports()),
     );
@@ -196,10 +203,16 @@ fn is_rejoining(stage: &RestoreStage) -> bool {
 
 /// Restores the hostPort rules after a flush. The CNI plugin only creates the rules of a new pod.
 async fn restore_host_ports() {
-    let mut errors = ErrorLog::default();
+    let (mut ruleset, mut errors) = (RulesetWatch::default(), ErrorLog::default());
     loop {
         tokio::time::sleep(HOST_PORT_INTERVAL).await;
-        errors.record(restore_host_ports_once().await.err());
+        if ruleset.needs_check() {
+            let error = restore_host_ports_once().await.err();
+            if error.is_some() {
+                ruleset = RulesetWatch::default();
+            }
+            errors.record(error);
+        }
     }
 }
 
@@ -213,25 +226,6 @@ async fn restore_host_ports_once() -> Result<()> {
         }
     }
     outcome
-}
-
-/// Logs the errors of a loop. A repeated error is logged once.
-#[derive(Default)]
-struct ErrorLog {
-    last: Option<String>,
-}
-
-impl ErrorLog {
-    /// Records the error of an iteration, or `None` after a success.
-    fn record(&mut self, error: Option<Error>) {
-        let message = error.map(|error| error.chain());
-        if let Some(message) = &message
-            && self.last.as_ref() != Some(message)
-        {
-            tracing::warn!("{message}");
-        }
-        self.last = message;
-    }
 }
 
 #[cfg(test)]

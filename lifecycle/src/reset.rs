@@ -244,6 +244,7 @@ pub(crate) async fn roll_back_adoption(host: &mut Host) -> Result<()> {
     if had_vip {
         reload_restored_keepalived(host).await?;
     }
+    remove_runtime_files()?;
     match existing {
         Some(existing) => existing.restart_unless_healthy(host).await,
         None => Ok(()),
@@ -282,10 +283,25 @@ fn undo_options(packages: bool, existing: Option<&HandBack>) -> UndoOptions {
 
 async fn undo_journal(host: &Host, options: UndoOptions) -> Result<Vec<UndoneChange>> {
     k3s::restore::remove_rejoin_drop_in(host).await?;
-    engine::undo_all(host, options, async |host, by, data| {
+    let undone = engine::undo_all(host, options, async |host, by, data| {
         undo_other(host, by, data).await
     })
-    .await
+    .await?;
+    remove_runtime_files()?;
+    Ok(undone)
+}
+
+/// Removes the results of checks from `/run`. The journal does not record these files. A stale
+/// verdict would keep the VIP away from this host in the next setup.
+fn remove_runtime_files() -> Result<()> {
+    for path in [
+        keepalived::paths::VERDICT,
+        keepalived::paths::HEARTBEAT,
+        firewall::VERIFIED_RECORD,
+    ] {
+        engine::remove_file(Path::new(path))?;
+    }
+    Ok(())
 }
 
 /// Reverts a change that the component `by` has recorded.

@@ -662,7 +662,7 @@ impl HostSetup {
             start.append(vip_start);
             start.append(k3s.start);
         } else if self.membership.first && !self.k3s.registered {
-            // all others wait for the VIP: keepalived checks at its start, later only each 2 s
+            // The other hosts wait for the VIP. After a failed first check, keepalived waits 5 s.
             start.append(k3s.start);
             api.append(vip_start);
         } else {

@@ -31,7 +31,7 @@ fn read_token(path: &Path) -> Result<JoinToken> {
 ///
 /// # Errors
 /// Fails if k3s is not ready on this server, or if the cluster has a VIP and the VRRP settings are
-/// unknown. Refuses to create a ticket for a server on a witness.
+/// unknown. Refuses to create a join token for a server on a witness.
 pub async fn issue_ticket(membership: &Membership, role: Role) -> Result<cluster::JoinTicket> {
     let token = match role {
         Role::Server => read_token(&k3s::paths::node_token())?,
@@ -103,7 +103,7 @@ pub async fn admit(addresses: &[IpAddr]) -> Result<()> {
     k3s::admit_servers(&admin_client(None).await?, addresses).await
 }
 
-/// Admits `servers` with [`admit`], and returns the tickets for both roles as text.
+/// Admits `servers` with [`admit`], and returns the join tokens for both roles as text.
 ///
 /// # Errors
 /// Returns the errors of [`admit`] and [`issue_ticket`].

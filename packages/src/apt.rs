@@ -11,14 +11,17 @@ use crate::security::SecurityFixes;
 use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository};
 
 /// Nothing is removed, and configuration files that somebody changed are kept; another apt is
-/// waited for; dpkg stays in our process group.
-const OPTIONS: [&str; 14] = [
+/// waited for; dpkg stays in our process group. apt must not add the other packages of the same
+/// source package, because one of them can be banned.
+const OPTIONS: [&str; 16] = [
     "-q",
     "-y",
     "-o",
     "APT::Install-Recommends=false",
     "-o",
     "APT::Get::Remove=false",
+    "-o",
+    "APT::Get::Upgrade-By-Source-Package=false",
     "-o",
     "Dpkg::Options::=--force-confdef",
     "-o",
@@ -263,6 +266,25 @@ fn package_complaints(stdout: &str, stderr: &str) -> String {
     all.join("; ")
 }
 
+/// Returns the number of bytes that the installation of `wanted` must download. apt omits cached
+/// files, and includes new dependencies such as a kernel.
+pub(crate) async fn download_size(
+    host: &HostAccess,
+    wanted: &BTreeSet<PackageName>,
+) -> Result<u64> {
+    let argv = apt_command(
+        &["--print-uris", "install"],
+        version_arguments(wanted).iter().map(String::as_str),
+    );
+    let out = host.run_command(&argv).await?;
+    check_output("determine the download size", &out)?;
+    let files = out.stdout.lines().filter(|line| line.starts_with('\''));
+    Ok(files
+        .filter_map(parse_download_size)
+        .map(|(_, size)| size)
+        .fold(0, u64::saturating_add))
+}
+
 pub(crate) async fn download_packages(
     host: &HostAccess,
     wanted: &BTreeSet<PackageName>,
@@ -313,6 +335,22 @@ fn without_version(text: &str) -> String {
     text.split_once('=')
         .map_or(text, |(name, _)| name)
         .to_owned()
+}
+
+/// Returns the names of the packages that `dpkg --audit` reports.
+pub(crate) async fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
+    let out = host.run_command(&["dpkg", "--audit"]).await?;
+    let names: BTreeSet<_> = half_installed(&out.stdout).collect();
+    if names.is_empty() {
+        check_output("audit the package database", &out)?;
+    }
+    Ok(names.into_iter().map(str::to_owned).collect())
+}
+
+/// Parses the output of `dpkg --audit`. The line of a package starts with a space and its name.
+fn half_installed(audit: &str) -> impl Iterator<Item = &str> {
+    let lines = audit.lines().filter(|line| line.starts_with(' '));
+    lines.filter_map(|line| line.split_whitespace().next()?.split(':').next())
 }
 
 pub(crate) async fn recover_dpkg(
@@ -588,6 +626,15 @@ mod tests {
             "lab-stuck=2-1": 868,
         }
         "#);
+    }
+
+    #[test]
+    fn what_dpkg_names() {
+        let audit = "The following packages are only half configured, probably due to problems\nconfiguring them the first time.  The \
+                     configuration should be retried using\ndpkg --configure <package> or the configure menu option in dselect:\n bad\n \
+                     libc6:i386           GNU C Library\n\n";
+        assert_eq!(half_installed(audit).collect::<Vec<_>>(), ["bad", "libc6"]);
+        assert_eq!(half_installed("").count(), 0);
     }
 
     #[test]

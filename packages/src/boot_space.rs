@@ -10,9 +10,9 @@ use updates::UpdateImpact;
 
 use crate::{HostAccess, PackageTransaction};
 
-const BOOT: &str = "/boot";
+pub(crate) const BOOT: &str = "/boot";
 /// Folders below it are as deep as `/boot/ID/RELEASE/initrd` (kernel-install(8)).
-const DEPTH: u8 = 3;
+pub(crate) const DEPTH: u8 = 3;
 
 /// Checks that one more kernel like the running one has room in `/boot`, where a transaction
 /// installs one. Where it has not, the files of `removed`, releases that go before, make room.
@@ -58,7 +58,7 @@ pub(crate) async fn check_boot_space(
 }
 
 /// Size in MiB, rounded up.
-fn whole_mebibytes(bytes: u64) -> u64 {
+pub(crate) fn whole_mebibytes(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20)
 }
 

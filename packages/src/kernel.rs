@@ -13,7 +13,7 @@ use uapi_version::strverscmp;
 use crate::HostAccess;
 
 /// Folders that have one for each installed kernel, of its release's name.
-const MODULES: [&str; 2] = ["/usr/lib/modules", "/lib/modules"];
+pub(crate) const MODULES: [&str; 2] = ["/usr/lib/modules", "/lib/modules"];
 
 /// The kernel that runs, as uname(2) has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,20 +66,24 @@ pub(crate) fn kernel_status(host: &HostAccess, running: &RunningKernel) -> Kerne
     if !installed.iter().any(|(name, _)| *name == running.release) {
         return KernelStatus::Missing;
     }
-    let now = Timestamp::now();
-    let newest = installed
-        .into_iter()
-        .filter(|(name, at)| {
-            // a time to come is of a clock that was wrong
-            (running.booted..=now).contains(at)
-                && strverscmp(name, &running.release) == Ordering::Greater
-        })
-        .max_by(|(a, _), (b, _)| strverscmp(a, b));
-    match newest {
-        Some((release, _)) => KernelStatus::Newer(release),
+    let newer = newest_since_boot(host, running)
+        .filter(|release| strverscmp(release, &running.release) == Ordering::Greater);
+    match newer {
+        Some(release) => KernelStatus::Newer(release),
         None if is_rebuilt(host, running) => KernelStatus::Rebuilt,
         None => KernelStatus::Current,
     }
+}
+
+/// Returns the highest release among the kernels that were installed since the boot.
+pub(crate) fn newest_since_boot(host: &HostAccess, running: &RunningKernel) -> Option<String> {
+    // An installation time in the future comes from a clock that was wrong.
+    let since_boot = running.booted..=Timestamp::now();
+    installed_kernels(host)
+        .into_iter()
+        .filter(|(_, at)| since_boot.contains(at))
+        .map(|(release, _)| release)
+        .max_by(|a, b| strverscmp(a, b))
 }
 
 /// Releases of the installed kernels, each with the time of its installation. A folder without
@@ -96,7 +100,7 @@ fn installed_kernels(host: &HostAccess) -> Vec<(String, Timestamp)> {
 }
 
 /// Time at which a file was put there: archives set back that of its content.
-fn changed_at(path: &Path) -> Option<Timestamp> {
+pub(crate) fn changed_at(path: &Path) -> Option<Timestamp> {
     let changed = fs::metadata(path).ok()?.ctime();
     Timestamp::from_second(changed).ok()
 }

@@ -22,6 +22,7 @@ mod boot_space;
 mod detect;
 mod dnf;
 mod dnf_table;
+mod download_space;
 #[cfg(fuzzing)]
 mod fuzzing;
 mod host_access;
@@ -34,6 +35,7 @@ mod pacman_relations;
 mod progress;
 mod ready_kernel;
 mod reboot;
+mod reboot_blocker;
 mod resolve;
 mod rpm;
 mod security;
@@ -47,7 +49,8 @@ pub use image::ImageUpdater;
 pub use manager::PackageManager;
 pub use progress::ProgressMark;
 pub use ready_kernel::ReadyKernel;
-pub use reboot::{REBOOT_SENTINELS, RebootSentinel, RebootStatus, needs_reboot};
+pub use reboot::{REBOOT_SENTINELS, RebootSentinel, RebootStatus, needs_reboot, request_reboot};
+pub use reboot_blocker::reboot_blocker;
 pub use resolve::{ExcludedPackage, ResolvedUpdate};
 pub use transaction::{
     AvailableUpgrades, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository,

@@ -8,11 +8,12 @@ use updates::{BannedPackages, PackageName};
 
 use crate::apt_kernels::{OldKernelPackage, old_kernels, remove_kernels};
 use crate::boot_space::check_boot_space;
+use crate::download_space::check_cache_space;
 use crate::kernel::RunningKernel;
 use crate::resolve::{DryRun, ResolvedUpdate, resolve_wanted};
 use crate::{
-    AvailableUpgrades, HostAccess, ImageUpdater, PackageTransaction, apt, detect, dnf, pacman, rpm,
-    transactional_update, zypper,
+    AvailableUpgrades, HostAccess, ImageUpdater, PackageTransaction, PackageUpgrade, apt, detect,
+    dnf, pacman, rpm, transactional_update, zypper,
 };
 
 /// Tool that installs a host's updates.
@@ -138,6 +139,40 @@ impl PackageManager {
             Self::Image(updater) => updater.dry_run(host, wanted).await,
             Self::Pacman => pacman::dry_run(host, wanted).await,
         }
+    }
+
+    /// Refuses unless the file system of `/var/cache` has room for the download and a reserve of
+    /// 512 MiB. Only apt includes new dependencies in the size, and omits cached files.
+    /// [`Self::Image`] skips the check, because images are stored elsewhere.
+    ///
+    /// # Errors
+    /// Returns `Refused` if the space is insufficient, and `Failed` if the package manager fails or
+    /// the free space is unknown.
+    pub async fn check_download_space(
+        self,
+        host: &HostAccess,
+        transaction: &PackageTransaction,
+    ) -> Result<()> {
+        let total_size = |upgrades: Vec<PackageUpgrade>| {
+            let builds: BTreeSet<_> = transaction.packages().collect();
+            upgrades
+                .into_iter()
+                .filter(|upgrade| builds.contains(&upgrade.package))
+                .filter_map(|upgrade| upgrade.download)
+                .fold(0, u64::saturating_add)
+        };
+        let size = match self {
+            Self::Apt => apt::download_size(host, &transaction.wanted).await?,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
+                total_size(dnf::list_upgrades(self, host).await?)
+            }
+            Self::Zypper | Self::TransactionalUpdate => {
+                total_size(zypper::list_upgrades(host).await?)
+            }
+            Self::Pacman => total_size(pacman::list_upgrades(host).await?),
+            Self::Image(_) => return Ok(()),
+        };
+        check_cache_space(host, size)
     }
 
     /// Downloads all that a transaction installs, into the package manager's own cache.
@@ -272,6 +307,21 @@ impl PackageManager {
             Self::Pacman => pacman::recover_database(host, interrupted).await,
             // what was not finished was never the host's
             Self::TransactionalUpdate | Self::Image(_) => Ok(()),
+        }
+    }
+
+    /// Returns the sorted names of the packages that an interrupted or failed installation has left
+    /// partially installed. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the package database cannot be queried.
+    pub async fn unclean_packages(self, host: &HostAccess) -> Result<Vec<String>> {
+        match self {
+            Self::Apt => apt::unclean_packages(host).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => rpm::unclean_packages(host).await,
+            Self::Pacman => Ok(pacman::unclean_packages(host)),
+            // An incomplete update never becomes the running system.
+            Self::TransactionalUpdate | Self::Image(_) => Ok(Vec::new()),
         }
     }
 

@@ -609,11 +609,7 @@ fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction
         let Some(build) = entry.file_name().to_str().and_then(|name| builds.get(name)) else {
             continue;
         };
-        let is_unfinished = match fs::metadata(entry.path().join("desc")) {
-            Ok(description) => description.len() == 0,
-            Err(e) => e.kind() == std::io::ErrorKind::NotFound,
-        };
-        if is_unfinished {
+        if lacks_description(&entry.path()) {
             fs::remove_dir_all(entry.path()).context(format!(
                 "cannot remove incomplete database entry {LOCAL}/{build}"
             ))?;
@@ -621,6 +617,27 @@ fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction
         }
     }
     Ok(removed)
+}
+
+/// Returns true if the `desc` file of an entry in [`LOCAL`] is missing or empty.
+fn lacks_description(entry: &Path) -> bool {
+    match fs::metadata(entry.join("desc")) {
+        Ok(description) => description.len() == 0,
+        Err(e) => e.kind() == std::io::ErrorKind::NotFound,
+    }
+}
+
+/// Returns the names of the packages whose installation pacman did not finish.
+pub(crate) fn unclean_packages(host: &HostAccess) -> Vec<String> {
+    let names: BTreeSet<_> = folder_entries(&host.host_path(LOCAL))
+        .filter(|entry| lacks_description(&entry.path()))
+        // The name of an entry is NAME-VERSION-RELEASE.
+        .filter_map(|entry| {
+            let build = entry.file_name().into_string().ok()?;
+            build.rsplitn(3, '-').nth(2).map(str::to_owned)
+        })
+        .collect();
+    names.into_iter().collect()
 }
 
 /// True if a package of this transaction lacks what it depends on.

@@ -1,9 +1,10 @@
 //! Detection of a host's need for a reboot.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use engine::{CommandOutput, Result};
+use engine::{CommandOutput, Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::dnf::{SKIP_UNREACHABLE, program_name, run_query};
@@ -35,10 +36,31 @@ pub enum RebootSentinel {
 /// Files of a host each of which says that a reboot is needed: Debian's, which may have one beside
 /// it with the packages that ask for it; zypper's; rpm-ostree's, when another image is ready.
 pub const REBOOT_SENTINELS: [&str; 3] = [
-    "/run/reboot-required",
+    REBOOT_REQUIRED,
     "/run/reboot-needed",
     "/run/ostree/staged-deployment",
 ];
+
+/// Debian's sentinel file, which counts on every distribution.
+const REBOOT_REQUIRED: &str = "/run/reboot-required";
+
+/// Records that `package` requires a reboot, as Debian's packages do: creates
+/// `/run/reboot-required`, and appends the name to `/run/reboot-required.pkgs`.
+///
+/// # Errors
+/// Fails if one of the files cannot be written.
+pub fn request_reboot(host: &HostAccess, package: &str) -> Result<()> {
+    let append = |path: &str, text: &str| {
+        fs::File::options()
+            .create(true)
+            .append(true)
+            .open(host.host_path(path))
+            .and_then(|mut file| file.write_all(text.as_bytes()))
+            .context(format!("cannot write {path}"))
+    };
+    append(REBOOT_REQUIRED, "")?;
+    append(&format!("{REBOOT_REQUIRED}.pkgs"), &format!("{package}\n"))
+}
 
 /// Links of which one is there when updates are staged, which the next boot installs before
 /// anything else runs: systemd.offline-updates(7).
@@ -394,6 +416,16 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_reboot_request_keeps_earlier_requests() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("run")).unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        request_reboot(&host, "nftables").unwrap();
+        request_reboot(&host, "firewalld").unwrap();
+        assert!(made(&host).unwrap().contains("firewalld, nftables"));
     }
 
     fn kind(reboot: &RebootStatus) -> &'static str {

@@ -72,6 +72,24 @@ fn arch_of(package: &PackageName) -> String {
     text.rsplit('.').next().unwrap_or_default().to_owned()
 }
 
+/// Returns the names of the packages that have several builds of one architecture installed, which
+/// indicates an interrupted transaction. Kernels and kernel modules are exempt.
+pub(crate) async fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
+    let installed = installed_packages(host).await?;
+    Ok(by_name(&installed)
+        .into_iter()
+        .filter(|(name, builds)| {
+            let architectures: BTreeSet<_> = builds.iter().copied().map(arch_of).collect();
+            architectures.len() < builds.len() && !allows_several_builds(name)
+        })
+        .map(|(name, _)| name.to_owned())
+        .collect())
+}
+
+fn allows_several_builds(name: &str) -> bool {
+    name.contains("kernel") || name.contains("-kmp-") || name.starts_with("kmod-")
+}
+
 /// True if the package is installed for another architecture only.
 pub(crate) fn changes_architecture(installed: &BTreeSet<PackageName>, to: &PackageName) -> bool {
     replaced_build(installed, to).is_some_and(|from| arch_of(&from) != arch_of(to))

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use updates::PackageName;
+use updates::{PackageName, matches_wildcard};
 
 use crate::HostAccess;
 use crate::rpm::with_epoch;
@@ -45,36 +45,17 @@ impl VersionLocks {
 fn matches_build(pattern: &str, package: &PackageName) -> bool {
     let forms = [package.to_string(), with_epoch(package)];
     forms.iter().any(|form| {
-        matches(pattern, form)
+        matches_wildcard(pattern, form)
             || form
                 .rsplit_once('.')
-                .is_some_and(|(short, _arch)| matches(pattern, short))
+                .is_some_and(|(short, _arch)| matches_wildcard(pattern, short))
     })
 }
 
 /// True if the pattern is about this package, in whichever build.
 fn matches_package_name(pattern: &str, package: &PackageName) -> bool {
     let name = pattern.rsplitn(3, '-').nth(2);
-    name.is_some_and(|name| matches(name, package.name()))
-}
-
-/// True if a text is of this form, in which `*` stands for anything.
-fn matches(pattern: &str, text: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let Some(mut left) = parts.next().and_then(|first| text.strip_prefix(first)) else {
-        return false;
-    };
-    let mut parts: Vec<&str> = parts.collect();
-    let Some(last) = parts.pop() else {
-        return left.is_empty();
-    };
-    for part in parts {
-        match left.split_once(part) {
-            Some((_, rest)) => left = rest,
-            None => return false,
-        }
-    }
-    left.ends_with(last)
+    name.is_some_and(|name| matches_wildcard(name, package.name()))
 }
 
 #[cfg(test)]

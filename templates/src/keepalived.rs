@@ -14,6 +14,8 @@ pub struct KeepalivedConfig<'a> {
     pub realtime_limit: &'a str,
     /// The file that k3s's unit writes.
     pub state_file: &'a str,
+    /// The file in which the daemon or the backstop reports the health of the API server.
+    pub verdict_file: &'a str,
     /// The health check.
     pub check_script: &'a str,
     /// The interface of the VIP and of the adverts.
@@ -56,6 +58,10 @@ pub struct CheckScript<'a> {
     pub port: u16,
     /// The directory with the server's certificates, escaped for use between single quotes.
     pub tls_dir: &'a str,
+    /// The file that the daemon fills and the script empties.
+    pub heartbeat_file: &'a str,
+    /// The file that keepalived tracks. The script writes this file if there is no heartbeat.
+    pub verdict_file: &'a str,
 }
 
 impl CheckScript<'_> {
@@ -132,6 +138,7 @@ mod tests {
         track_file: "track_file",
         realtime_limit: "vrrp_rlimit_rttime",
         state_file: "/run/keepalived-smartup/api-down",
+        verdict_file: "/run/keepalived-smartup/api-unhealthy",
         check_script: "/etc/keepalived/check_apiserver.sh",
         interface: "eth0",
         router_id: 10,
@@ -195,6 +202,8 @@ mod tests {
         let script = CheckScript {
             port: 9443,
             tls_dir: "/var/lib/rancher/k3s/server/tls",
+            heartbeat_file: "/run/keepalived-smartup/heartbeat",
+            verdict_file: "/run/keepalived-smartup/api-unhealthy",
         };
         insta::assert_snapshot!(script.render().unwrap());
     }

@@ -31,6 +31,15 @@ fn render_template(
     text: &str,
     context: &impl Serialize,
 ) -> Result<String, RenderError> {
+    render_context(name, text, tera::Context::from_serialize(context))
+}
+
+/// The part of [`render_template`] that is not generic, so that all context types share one copy.
+fn render_context(
+    name: &'static str,
+    text: &str,
+    context: Result<tera::Context, tera::Error>,
+) -> Result<String, RenderError> {
     let fail = |e| RenderError {
         name,
         source: Box::new(e),
@@ -38,6 +47,6 @@ fn render_template(
     let mut tera = tera::Tera::default();
     tera.autoescape_on([".html"]);
     tera.add_raw_template(name, text).map_err(fail)?;
-    let context = tera::Context::from_serialize(context).map_err(fail)?;
+    let context = context.map_err(fail)?;
     tera.render(name, &context).map_err(fail)
 }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::wildcard::matches_wildcard;
+
 /// Beginnings of the names of kernels that come in flavours.
 const KERNEL_STEMS: &[&str] = &[
     "linux-image",
@@ -37,6 +39,60 @@ const DOCKER_PACKAGES: &[&str] = &[
     "docker-latest",
     "moby-engine",
 ];
+/// Packages whose installation scripts can restart a network service or a packet filter. A `*`
+/// matches any text.
+const NETWORK_PACKAGES: &[&str] = &[
+    "systemd",
+    "systemd-networkd",
+    "systemd-resolved",
+    "ifupdown",
+    "ifupdown2",
+    "netplan.io",
+    "network-manager",
+    "NetworkManager",
+    "wicked",
+    "wpasupplicant",
+    "wpa_supplicant",
+    "dhcpcd",
+    "keepalived",
+    "nftables",
+    "firewalld",
+    "ufw",
+    "iptables-persistent",
+    "netfilter-persistent",
+    "iptables-services",
+    "frr",
+    "bird",
+    "bird2",
+    "bird3",
+    "strongswan*",
+    "libreswan",
+    "openvpn",
+    "tailscale",
+    "openvswitch*",
+];
+/// Packages whose installation scripts can restart a service that volumes depend on.
+const STORAGE_PACKAGES: &[&str] = &[
+    "open-iscsi",
+    "iscsi-initiator-utils",
+    "multipath-tools",
+    "device-mapper-multipath",
+    "lvm2",
+    "nfs-common",
+    "nfs-kernel-server",
+    "nfs-utils",
+    "rpcbind",
+    "drbd-utils",
+    "glusterfs-server",
+    "ceph-base",
+    "ceph-mds",
+    "ceph-mgr",
+    "ceph-mon",
+    "ceph-osd",
+    "zfs",
+    "zfsutils-linux",
+    "zfs-zed",
+];
 
 /// Impact of a package's update on its node, which had better be drained before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -50,6 +106,10 @@ pub enum UpdateImpact {
     Containerd,
     /// Docker: what pods run in with `--runtime docker`.
     Docker,
+    /// A network service or a packet filter. A restart can interrupt the traffic of pods.
+    Network,
+    /// A storage service. A restart can interrupt the I/O of volumes.
+    Storage,
 }
 
 impl UpdateImpact {
@@ -66,6 +126,13 @@ impl UpdateImpact {
             Some(Self::Containerd)
         } else if DOCKER_PACKAGES.contains(&package) {
             Some(Self::Docker)
+        } else if NETWORK_PACKAGES
+            .iter()
+            .any(|pattern| matches_wildcard(pattern, package))
+        {
+            Some(Self::Network)
+        } else if STORAGE_PACKAGES.contains(&package) {
+            Some(Self::Storage)
         } else {
             None
         }
@@ -121,6 +188,18 @@ mod tests {
             (
                 "docker docker.io docker-ce moby-engine",
                 Some(UpdateImpact::Docker),
+            ),
+            (
+                "systemd NetworkManager keepalived nftables strongswan strongswan-charon openvswitch3.3",
+                Some(UpdateImpact::Network),
+            ),
+            (
+                "open-iscsi nfs-utils ceph-osd zfsutils-linux",
+                Some(UpdateImpact::Storage),
+            ),
+            (
+                "libsystemd0 systemd-timesyncd libnftables1 frr-doc ceph-common zfs-dkms",
+                None,
             ),
             (
                 "kernel-headers kernel-tools kernel-srpm-macros kernel-default-devel linux-libc-dev linux-firmware linux-image-6.1-dbg",

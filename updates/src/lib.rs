@@ -28,6 +28,7 @@ mod string_type;
 pub mod time_format;
 mod time_zone;
 pub mod upgrade_plan;
+mod wildcard;
 mod window;
 mod window_duration;
 
@@ -44,8 +45,8 @@ pub use package::{BannedPackages, PackageName};
 pub use patch_name::PatchName;
 pub use pattern_types::{
     AlertLabel, AlertPattern, BootId, CaBundle, CronJobName, GroupName, HostCommand, HostPath,
-    K3sRelease, K3sTarget, LabelValue, MarkName, PlanNamespace, PodSelector, ServiceName,
-    TransactionId, WebUrl,
+    K3sRelease, K3sTarget, LabelValue, MarkName, NamePattern, PlanNamespace, PodSelector,
+    ServiceName, TransactionId, WebUrl,
 };
 pub use policy::{NodePolicy, UpdateStage};
 pub use publication_dates::PublicationDates;
@@ -53,5 +54,6 @@ pub use schedule::CronSchedule;
 pub use slot::UpdateSlot;
 pub use stage_assignment::{StageRequest, assign_stages};
 pub use time_zone::TimeZoneName;
+pub use wildcard::matches_wildcard;
 pub use window::{MaintenanceWindow, WindowGate, WindowOpening, window_gate};
 pub use window_duration::WindowDuration;

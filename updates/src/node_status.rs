@@ -117,9 +117,10 @@ pub fn desired_specs<'a>(
         if spec.is_some_and(|spec| lacks_image_opt_in(spec, node)) {
             host.installer = Installer::Host;
         }
-        let (transaction, retry, plan_backoffs) = before
+        let (download, transaction, retry, plan_backoffs) = before
             .map(|b| {
                 (
+                    b.download.clone(),
                     b.transaction.clone(),
                     b.retry.clone(),
                     b.plan_backoffs.clone(),
@@ -134,6 +135,7 @@ pub fn desired_specs<'a>(
                 check,
                 host,
                 k3s,
+                download,
                 transaction,
                 retry,
                 plan_backoffs,
@@ -227,7 +229,7 @@ pub fn node_statuses(
 ) -> Vec<NodeStatus> {
     let judge = StatusBuilder {
         bans: spec
-            .map(|s| s.banned_packages.iter().collect())
+            .map(UpdateManagerSpec::blocked_packages)
             .unwrap_or_default(),
         banned_patches: spec
             .map(|s| s.banned_patches.iter().copied().collect())

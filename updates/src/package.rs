@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use cluster::InvalidInput;
 
+use crate::NamePattern;
 use crate::string_type::text_type;
 
 /// One build of a package: `<name>-<version>-<release>.<arch>` as rpm prints it (7.4.4), with
@@ -165,22 +166,46 @@ impl PackageName {
     }
 }
 
-/// Builds that are not to be installed. What a ban leaves out, an epoch or Debian's architecture,
-/// may be any.
+/// Packages that must not be installed: banned builds, and all builds of excluded packages. A ban
+/// without an epoch or without a Debian architecture matches every epoch or architecture.
 #[derive(Debug, Default)]
-pub struct BannedPackages<'a>(HashSet<&'a PackageName>);
+pub struct BannedPackages<'a> {
+    builds: HashSet<&'a PackageName>,
+    exclusions: &'a [NamePattern],
+}
 
-impl BannedPackages<'_> {
-    /// True if `package` is one of them.
+impl<'a> BannedPackages<'a> {
+    pub(crate) fn new(builds: &'a [PackageName], exclusions: &'a [NamePattern]) -> Self {
+        Self {
+            builds: builds.iter().collect(),
+            exclusions,
+        }
+    }
+
+    /// Returns true if `package` is banned or excluded.
     pub fn includes(&self, package: &PackageName) -> bool {
-        !self.0.is_empty()
-            && (self.0.contains(package) || self.0.contains(&package.without_optional()))
+        self.is_banned(package) || self.is_excluded(package)
+    }
+
+    fn is_banned(&self, package: &PackageName) -> bool {
+        !self.builds.is_empty()
+            && (self.builds.contains(package) || self.builds.contains(&package.without_optional()))
+    }
+
+    /// Exclusions apply only to OS packages. Otherwise, a broad pattern would silently stop k3s
+    /// upgrades and certificate renewals.
+    fn is_excluded(&self, package: &PackageName) -> bool {
+        let mut patterns = self.exclusions.iter();
+        patterns.any(|pattern| pattern.matches(package.name())) && !package.is_k3s_update()
     }
 }
 
 impl<'a> FromIterator<&'a PackageName> for BannedPackages<'a> {
     fn from_iter<I: IntoIterator<Item = &'a PackageName>>(packages: I) -> Self {
-        Self(packages.into_iter().collect())
+        Self {
+            builds: packages.into_iter().collect(),
+            exclusions: &[],
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use cluster::InvalidInput;
 use regex::Regex;
 
 use crate::string_type::text_type;
+use crate::wildcard::matches_wildcard;
 
 macro_rules! matched {
     ($(#[$doc:meta])* $t:ident, $what:literal, $pattern:expr, max: $max:literal, $is:literal) => {
@@ -129,6 +130,22 @@ matched!(
     max: 255,
     "a systemd service name such as sshd.service"
 );
+
+matched!(
+    /// Name of a package or a systemd service, in which `*` matches any text.
+    NamePattern,
+    "name pattern",
+    r"^[A-Za-z0-9*_][A-Za-z0-9*:._+@\\-]*$",
+    max: 255,
+    "a name without a version, in which * matches any text, e.g. nvidia-*"
+);
+
+impl NamePattern {
+    /// Returns true if the pattern matches all of `name`.
+    pub fn matches(&self, name: &str) -> bool {
+        matches_wildcard(&self.0, name)
+    }
+}
 
 matched!(
     /// A command that root has put on each host: the name of its file in `/etc/smartup/commands`.
@@ -392,6 +409,14 @@ mod tests {
             takes::<AlertPattern>(&["^(Watchdog|Info.*)$", ".*", "", "("]),
             [true, true, false, false]
         );
+    }
+
+    #[test]
+    fn name_pattern_accepts_only_names_and_asterisks() {
+        let valid = ["nvidia-*", "*", "libstdc++6", "postgresql@*", r"a\x2db"];
+        assert_eq!(takes::<NamePattern>(&valid), [true; 5]);
+        let invalid = ["", "-a", "bash=5", "a b", "zfs-?", "[a-z]*"];
+        assert_eq!(takes::<NamePattern>(&invalid), [false; 6]);
     }
 
     #[test]

@@ -103,6 +103,16 @@ impl PublicationDates {
         }
     }
 
+    /// Replaces each name with the shared copy, if a node has reported that name. Without sharing,
+    /// the download requests of thousands of nodes would each hold their own copies.
+    pub fn share_names(&mut self, packages: &mut [PackageName]) {
+        for package in packages {
+            if let Some((shared, _)) = self.packages.get_key_value(&*package) {
+                *package = shared.clone();
+            }
+        }
+    }
+
     fn forget_gone(&mut self) {
         if self.packages.len() > 2 * self.used + Self::FEW {
             self.packages.retain(|known, _| !known.is_only_owner());
@@ -203,6 +213,17 @@ mod tests {
         };
         assert_eq!(said("a", -60, 0), [at(-60); 2]);
         assert_eq!(said("new", 30, 30), [at(0); 2]);
+    }
+
+    #[test]
+    fn requested_packages_share_the_reported_names() {
+        let mut builds = PublicationDates::default();
+        let mut status = reports(0);
+        builds.settle_dates("a", &mut status, None, at(0));
+        let mut requested = [bash(1), bash(2)];
+        builds.share_names(&mut requested);
+        assert_eq!(requested, [bash(1), bash(2)]);
+        assert!(requested[0].is_same(&status.packages.unwrap().available[0].name));
     }
 
     #[test]

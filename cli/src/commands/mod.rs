@@ -47,6 +47,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use engine::Result;
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
 
 pub use usage_tip::parse_command_line;
 
@@ -85,6 +87,13 @@ pub struct Cli {
         help_heading = GLOBAL_OPTIONS
     )]
     pub log_format: LogFormat,
+}
+
+impl Cli {
+    /// Returns true for `smartup node`, which only runs a job from another host.
+    pub fn serves_job(&self) -> bool {
+        matches!(self.command, Command::Node(_))
+    }
 }
 
 /// The format of log messages.
@@ -146,47 +155,49 @@ Examples:
 
 /// Runs the command.
 pub async fn run_command(cli: Cli) -> Result<ExitCode> {
-    match cli.command {
-        Command::Apply(c) => c.run(cli.verbose).await,
-        Command::Plan(c) => c.run(cli.verbose).await,
-        Command::Adopt(c) => c.run(cli.verbose).await,
-        Command::Init(c) => c.run(cli.verbose).await,
-        Command::Join(c) => c.run(cli.verbose).await,
-        Command::Token(c) => c.run(cli.verbose).await,
-        Command::Certificates(c) => c.run(cli.verbose).await,
-        Command::Status(c) => c.run().await,
-        Command::Doctor(c) => c.run(cli.verbose).await,
-        Command::Support(c) => Box::pin(c.run()).await,
-        Command::Drill(c) => c.run(cli.verbose).await,
-        Command::Kubeconfig(c) => c.run().await,
-        Command::Upgrade(c) => c.run(cli.verbose).await,
-        Command::Run(c) => Box::pin(c.run()).await,
-        Command::Drain(c) => c.run().await,
-        Command::Cordon(c) => c.run().await,
-        Command::Uncordon(c) => c.run().await,
-        Command::Reboot(c) => Box::pin(c.run()).await,
-        Command::Leave(c) => c.run(cli.verbose).await,
-        Command::Remove(c) => c.run(cli.verbose).await,
-        Command::Replace(c) => Box::pin(c.run(cli.verbose)).await,
-        Command::Reset(c) => c.run(cli.verbose).await,
-        Command::Snapshot(c) => c.run(cli.verbose).await,
-        Command::EnableUpdates(c) => c.run(cli.verbose).await,
-        Command::Disable(c) => c.run(cli.verbose).await,
-        Command::Config(c) => c.run(),
-        Command::Image(c) => c.run(),
-        Command::Operator(c) => Box::pin(c.run()).await,
-        Command::Updates(c) => Box::pin(c.run(cli.verbose)).await,
-        Command::Ui(c) => c.run().await,
-        Command::Completion(c) => c.run(),
+    // The trait object keeps the compiler from merging all commands into one huge function.
+    let command: LocalBoxFuture<'_, Result<ExitCode>> = match cli.command {
+        Command::Apply(c) => c.run(cli.verbose).boxed_local(),
+        Command::Plan(c) => c.run(cli.verbose).boxed_local(),
+        Command::Adopt(c) => c.run(cli.verbose).boxed_local(),
+        Command::Init(c) => c.run(cli.verbose).boxed_local(),
+        Command::Join(c) => c.run(cli.verbose).boxed_local(),
+        Command::Token(c) => c.run(cli.verbose).boxed_local(),
+        Command::Certificates(c) => c.run(cli.verbose).boxed_local(),
+        Command::Status(c) => c.run().boxed_local(),
+        Command::Doctor(c) => c.run(cli.verbose).boxed_local(),
+        Command::Support(c) => c.run().boxed_local(),
+        Command::Drill(c) => c.run(cli.verbose).boxed_local(),
+        Command::Kubeconfig(c) => c.run().boxed_local(),
+        Command::Upgrade(c) => c.run(cli.verbose).boxed_local(),
+        Command::Run(c) => c.run().boxed_local(),
+        Command::Drain(c) => c.run().boxed_local(),
+        Command::Cordon(c) => c.run().boxed_local(),
+        Command::Uncordon(c) => c.run().boxed_local(),
+        Command::Reboot(c) => c.run().boxed_local(),
+        Command::Leave(c) => c.run(cli.verbose).boxed_local(),
+        Command::Remove(c) => c.run(cli.verbose).boxed_local(),
+        Command::Replace(c) => c.run(cli.verbose).boxed_local(),
+        Command::Reset(c) => c.run(cli.verbose).boxed_local(),
+        Command::Snapshot(c) => c.run(cli.verbose).boxed_local(),
+        Command::EnableUpdates(c) => c.run(cli.verbose).boxed_local(),
+        Command::Disable(c) => c.run(cli.verbose).boxed_local(),
+        Command::Config(c) => return c.run(),
+        Command::Image(c) => return c.run(),
+        Command::Operator(c) => c.run().boxed_local(),
+        Command::Updates(c) => c.run(cli.verbose).boxed_local(),
+        Command::Ui(c) => c.run().boxed_local(),
+        Command::Completion(c) => return c.run(),
         Command::Version => {
             anstream::print!("{}", Cli::command().render_version());
-            Ok(ExitCode::SUCCESS)
+            return Ok(ExitCode::SUCCESS);
         }
-        Command::Node(c) => Ok(c.run().await),
-        Command::NodeFilter(c) => c.run().await,
-        Command::Health(c) => Box::pin(c.run()).await,
-        Command::Man(c) => c.run(),
-    }
+        Command::Node(c) => c.run().map(Ok).boxed_local(),
+        Command::NodeFilter(c) => c.run().boxed_local(),
+        Command::Health(c) => c.run().boxed_local(),
+        Command::Man(c) => return c.run(),
+    };
+    command.await
 }
 
 #[cfg(test)]

@@ -173,7 +173,7 @@ impl OperatorCommand {
                 operator::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?).await?;
             }
             OperatorAction::Agent(pod) => {
-                operator::run_agent(&pod.into(), &stop_on_signal()?).await?;
+                Box::pin(operator::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
             OperatorAction::WaitReady { operator_version } => {
                 operator::run_job(&operator_version, &stop_on_signal()?).await?;

@@ -60,7 +60,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// until it counts as not answered.
 const OPEN_QUESTIONS: i64 = 1_000_000;
 
-/// Rehearses the faults one after the other. After the checks, `agree` receives the target of
+/// Runs the faults one at a time. After the checks, `agree` receives the target of
 /// the first fault, and returns false to skip the faults.
 /// Answers what was seen, also when it ends early, and why it did. When this returns, or is
 /// dropped, the hosts undo what is left.

@@ -67,9 +67,9 @@ pub struct SshTarget {
 #[derive(Debug, Clone)]
 pub struct SshOptions {
     /// The OpenSSH client, which resolves the configuration files with `ssh -G`. If the value is
-    /// None or the program does not exist, the configuration files are ignored. Default: `ssh` in
+    /// None or the binary does not exist, the configuration files are ignored. Default: `ssh` in
     /// `PATH`.
-    pub program: Option<PathBuf>,
+    pub binary: Option<PathBuf>,
     /// The results of `ssh -G`, shared by all connections.
     pub configs: ConfigCache,
     /// The only configuration file. Default: `~/.ssh/config`, then `/etc/ssh/ssh_config`.
@@ -95,7 +95,7 @@ impl Default for SshOptions {
     /// 10 seconds, the terminal for passphrases, and no unknown keys.
     fn default() -> Self {
         Self {
-            program: Some("ssh".into()),
+            binary: Some("ssh".into()),
             configs: ConfigCache::default(),
             config: None,
             known_hosts: Vec::new(),

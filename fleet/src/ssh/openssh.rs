@@ -31,8 +31,8 @@ type CachedOutput = Arc<OnceCell<Option<String>>>;
 pub struct ConfigCache(Arc<Mutex<HashMap<Vec<OsString>, CachedOutput>>>);
 
 impl ConfigCache {
-    fn entry(&self, program: &Path, arguments: &[OsString]) -> CachedOutput {
-        let mut key = vec![program.as_os_str().to_owned()];
+    fn entry(&self, binary: &Path, arguments: &[OsString]) -> CachedOutput {
+        let mut key = vec![binary.as_os_str().to_owned()];
         key.extend_from_slice(arguments);
         let mut outputs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         outputs.entry(key).or_default().clone()
@@ -55,7 +55,7 @@ pub(super) async fn query_config(
     request: &ConfigRequest<'_>,
     option: Option<&str>,
 ) -> Result<Option<String>> {
-    let Some(program) = options.program.as_deref() else {
+    let Some(binary) = options.binary.as_deref() else {
         return Ok(None);
     };
     // ssh fails if the file that -F names does not exist.
@@ -67,8 +67,8 @@ pub(super) async fn query_config(
         }
     });
     let arguments = arguments(config, request, option);
-    let entry = options.configs.entry(program, &arguments);
-    let output = entry.get_or_try_init(|| run(program, &arguments, request.alias));
+    let entry = options.configs.entry(binary, &arguments);
+    let output = entry.get_or_try_init(|| run(binary, &arguments, request.alias));
     output.await.cloned()
 }
 
@@ -93,10 +93,10 @@ fn arguments(
     arguments
 }
 
-async fn run(program: &Path, arguments: &[OsString], alias: &str) -> Result<Option<String>> {
+async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Option<String>> {
     let what = format!("cannot read the SSH configuration for {alias}");
-    let cannot_run = format!("cannot run {}", program.display());
-    let spawned = Command::new(program)
+    let cannot_run = format!("cannot run {}", binary.display());
+    let spawned = Command::new(binary)
         .args(arguments)
         .env_remove(PASSWORD_VARIABLE)
         .stdin(Stdio::null())
@@ -161,7 +161,7 @@ mod tests {
     #[tokio::test]
     async fn a_missing_binary_is_not_an_error() {
         let options = SshOptions {
-            program: Some("/nonexistent/ssh".into()),
+            binary: Some("/nonexistent/ssh".into()),
             ..SshOptions::default()
         };
         assert_eq!(query_config(&options, &REQUEST, None).await.unwrap(), None);

@@ -24,7 +24,7 @@ const PASSWORD_PROBE: &str = "env LC_ALL=C sudo -k -S -p '' sh -c true";
 /// The line that separates the password from the input of the command.
 const INPUT_MARKER: &str = "smartup-input-follows";
 
-/// The exit code of `env` for a missing program (POSIX).
+/// The exit code of `env` for a missing binary (POSIX).
 const NOT_FOUND: u32 = 127;
 
 /// The way in which the SSH user becomes root.

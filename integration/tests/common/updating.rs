@@ -222,28 +222,38 @@ impl<'a> Admin<'a> {
         )
     }
 
-    /// The same; answers the phases that were seen, too.
-    pub fn course(&self, host: &Host, before: &Value) -> Result<(Vec<String>, Value)> {
-        let mut phases: Vec<String> = Vec::new();
-        let run = until(
-            &format!("an update of {} is over", host.name()),
-            LONG * 2,
-            || {
-                let update = self.update_of(host)?;
-                let (phase, run) = (
-                    text(&update["spec"]["transaction"]["phase"]),
-                    update["status"]["history"][0].clone(),
-                );
-                if !phase.is_empty() && phases.last().is_none_or(|last| last != phase) {
-                    phases.push(phase.to_owned());
-                }
-                Ok(
-                    (run["transaction"] != before["transaction"] && phase.is_empty())
-                        .then_some(run),
-                )
-            },
-        );
-        run.map(|run| (phases, run))
+    /// Calls `start`, and waits for the next update of a node. Returns the phases of that update,
+    /// and its history entry.
+    ///
+    /// A phase can be shorter than a polling interval, so a watch replays the changes afterwards.
+    /// The replay fails if the API server that holds the VIP has restarted in the meantime.
+    pub fn record_phases(
+        &self,
+        host: &Host,
+        start: impl FnOnce() -> Result<()>,
+    ) -> Result<(Vec<String>, Value)> {
+        let path = polled_path("nodeupdates").context("NodeUpdates have no path")?;
+        let path = path.trim_end_matches('/');
+        let list: Value = serde_json::from_str(&self.kubectl(&format!("get --raw {path}"))?)?;
+        let since = text(&list["metadata"]["resourceVersion"]);
+        let before = self.last_run(host)?;
+        start()?;
+        let run = self.ended(host, &before)?;
+        let events = self.kubectl(&format!(
+            "get --raw '{path}?watch=true&resourceVersion={since}&timeoutSeconds=2'"
+        ))?;
+        let mut phases = Vec::new();
+        for line in events.lines() {
+            let event: Value = serde_json::from_str(line)?;
+            ensure!(event["type"] != "ERROR", "the replay failed: {event}");
+            let transaction = &event["object"]["spec"]["transaction"];
+            if transaction["id"] == run["transaction"] {
+                phases.push(text(&transaction["phase"]).to_owned());
+            }
+        }
+        phases.dedup();
+        ensure!(!phases.is_empty(), "the replay has no phases: {events}");
+        Ok((phases, run))
     }
 
     /// Waits until the node has looked for updates as it was asked to, and lists these.

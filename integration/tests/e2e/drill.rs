@@ -39,7 +39,8 @@ impl<'a> Scene<'a> {
         until("every node renews its lease", LONG, || {
             self.renewed_since(began).map(Some)
         })?;
-        let could = "systemctl is-active k3s-server keepalived && grep -qx 0 /run/keepalived-smartup/api-down && k3s kubectl get --raw /readyz";
+        let could = "systemctl is-active k3s-server keepalived && grep -qx 0 /run/keepalived-smartup/api-down && k3s kubectl get --raw /readyz \
+            && ! grep -qx 2 /run/keepalived-smartup/api-unhealthy";
         until("the cluster is whole", LONG, || {
             self.servers
                 .iter()

@@ -181,6 +181,29 @@ fn a_flushed_firewalld_is_restarted() -> Result<()> {
     Ok(())
 }
 
+/// Checks that the record of an unchanged run hides no later change. `zone` must open the API port.
+fn removed_ports_are_found_after_an_unchanged_run(host: &Host, zone: &str) -> Result<()> {
+    const RECORD: &str = "/run/smartup-firewalld.verified";
+    let rules_step = || init_until(host, &[AUTO, &["--dry-run"]].concat(), "firewall rules");
+    for (flag, configuration) in [("", "runtime"), ("--permanent", "permanent")] {
+        host.run(["rm", "-f", RECORD])?;
+        until("an unchanged run is recorded", LONG, || {
+            let event = rules_step()?;
+            ensure!(event["outcome"] == "unchanged", "{event}");
+            Ok(host.exec(["test", "-s", RECORD])?.ok().then_some(()))
+        })?;
+        let command = format!("firewall-cmd -q {flag} --zone={zone}");
+        host.sh(&format!("{command} --remove-port=9443/tcp"))?;
+        let changes = rules_step()?["changes"].to_string();
+        ensure!(
+            changes.contains("9443/tcp") && changes.contains(configuration),
+            "{configuration}: {changes}"
+        );
+        host.sh(&format!("{command} --add-port=9443/tcp"))?;
+    }
+    Ok(())
+}
+
 /// Moves ssh away from its own port; and lets packages be installed without an fsync for each of
 /// their files.
 fn move_ssh(host: &Host) -> Result<()> {
@@ -379,6 +402,7 @@ fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
         init_until(h1, AUTO, "firewall rules")?["outcome"] == "unchanged",
         "the second time nothing is missing"
     );
+    removed_ports_are_found_after_an_unchanged_run(h1, "internal")?;
 
     h1.run([
         "firewall-cmd",

@@ -136,8 +136,8 @@ fn an_advertised_default_route_survives(host: &Host, router: &Host) -> Result<()
     host.sh("ip -6 route del default
          sysctl -qw net.ipv6.conf.all.forwarding=0 net.ipv6.conf.eth0.accept_ra=1")?;
     let has_route = || -> Result<bool> {
-        let routes = host.sh("ip -6 route show default proto ra")?;
-        Ok(!routes.trim().is_empty())
+        let defaults = host.sh("ip -6 route show default proto ra")?;
+        Ok(!defaults.trim().is_empty())
     };
     until("the host learns a default route", LONG, || {
         router.run(["python3", "-c", ADVERTISE_ROUTER])?;

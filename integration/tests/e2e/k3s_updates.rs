@@ -233,10 +233,15 @@ fn rolls_back_and_bans_a_broken_release(admin: &Admin<'_>, all: [&Host; 4]) -> R
 
 fn renews_certificates_without_a_drain(admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
     let [h1, h2, h3, h4] = all;
-    let before = admin.last_run(h1)?;
-    h1.write(SCHEDULER, 0o644, ENDED)?;
-    admin.updates(&["check"])?;
-    let (phases, run) = admin.course(h1, &before)?;
+    // The VIP can move to any server. An API server caches the changes of a custom resource only
+    // after the first request for that resource.
+    for server in [h1, h2, h3] {
+        server.sh("k3s kubectl get nodeupdates -A")?;
+    }
+    let (phases, run) = admin.record_phases(h1, || {
+        h1.write(SCHEDULER, 0o644, ENDED)?;
+        admin.updates(&["check"]).map(drop)
+    })?;
     ensure!(
         run["failure"].is_null() && run["packages"] == 1 && !phases.contains(&"Draining".into()),
         "{phases:?} {run:#}"

@@ -4,10 +4,10 @@
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::driven::{Node, controller_goes, kubectl};
-use crate::common::updating::{put_command, version};
+use crate::common::updating::{put_command, text, version};
 use crate::common::{Control, LONG, is_one_cluster, yaml};
 
 /// Packages of version 1 that are installed, and of version 2 that are not, in a repository on the
@@ -24,7 +24,7 @@ make() {
     chmod 755 "$1/DEBIAN/postinst"
     dpkg-deb --root-owner-group --build "$1" "/srv/repo/$1_$2.deb" >&2
 }
-for name in clean failing hanging rebooting served slow; do make $name 1 true ''; done
+for name in clean failing hanging rebooting served slow steady; do make $name 1 true ''; done
 dpkg -i /srv/repo/*.deb >&2
 rm /srv/repo/*.deb
 new='Depends: brandnew
@@ -36,6 +36,7 @@ make hanging 2 'sleep infinity' ''
 make rebooting 2 'echo >> /root/rebooted; systemctl --no-block start reboot.target; sleep infinity' ''
 make served 2 true ''
 make slow 2 'echo >> /root/slow-began; while [ ! -e /root/slow-may-end ]; do echo at work; sleep 1; done' ''
+make steady 2 true ''
 cd /srv/repo
 for deb in *.deb; do
     dpkg-deb -f "$deb"
@@ -106,6 +107,7 @@ fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
         "rebooting=2",
         "served=2",
         "slow=2",
+        "steady=2",
     ])?;
     ensure!(
         node.status()?["bootId"] == h3.boot_id()?,
@@ -114,6 +116,7 @@ fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
     );
 
     replaced_services(&mut node)?;
+    disabled_restarts(&mut node)?;
     cleanly(&mut node)?;
     a_killed_agent(&mut node)?;
     failing(&mut node)?;
@@ -123,35 +126,90 @@ fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
     lab.down()
 }
 
-/// Services whose program an update replaces: one is restarted, and the other waits for a reboot.
-fn replaced_services(node: &mut Node<'_>) -> Result<()> {
+/// Upgrades `package` to version 2 while `services` run its binary. Each service is a unit name
+/// and a `Type`. Returns the restarted services, and `status.reboot` after the installation.
+fn upgrade_running<'s>(
+    node: &mut Node<'_>,
+    package: &str,
+    services: &[(&'s str, &str)],
+) -> Result<(Vec<&'s str>, Value)> {
     let host = node.host;
-    let services = ["served.service", "docker-served.service"];
-    for service in services {
-        host.write(
-            &format!("/run/systemd/system/{service}"),
-            0o644,
-            "[Service]\nExecStart=/usr/lib/served/serve infinity\n",
-        )?;
-        host.run(["systemctl", "start", service])?;
+    let process = |service: &str| host.run(["systemctl", "show", "-P", "MainPID", service]);
+    let binary = format!("/usr/lib/{package}/serve");
+    let mut before = Vec::new();
+    for &(service, kind) in services {
+        let unit = format!("[Service]\nType={kind}\nExecStart={binary} infinity\n");
+        host.write(&format!("/run/systemd/system/{service}"), 0o644, unit)?;
+        host.run(["systemctl", "start", "--no-block", service])?;
+        let id = until(&format!("{service} runs"), LONG, || {
+            let id = process(service)?;
+            let running = host.run(["readlink", &format!("/proc/{}/exe", id.trim())])?;
+            Ok((running.trim() == binary).then_some(id))
+        })?;
+        before.push((service, id));
     }
-    let process = |service| host.run(["systemctl", "show", "-P", "MainPID", service]);
-    let before = [process(services[0])?, process(services[1])?];
-    let packages = ["served=2"];
+
+    let build = format!("{package}=2");
+    let packages = [build.as_str()];
     node.phase("Downloading", &packages, 300, "Done")?;
     node.phase("Installing", &packages, 300, "Done")?;
-    let after = [process(services[0])?, process(services[1])?];
-    ensure!(
-        after[0] != before[0] && after[1] == before[1],
-        "{before:?} {after:?}"
-    );
     let reboot = node.status()?["reboot"].clone();
+    let mut restarted = Vec::new();
+    for (service, id) in before {
+        if process(service)? != id {
+            restarted.push(service);
+        }
+        host.run(["systemctl", "stop", service])?;
+    }
+    node.ends(&packages)?;
+    Ok((restarted, reboot))
+}
+
+/// An ordinary service is restarted. A container runtime and a network service require a reboot
+/// instead. An excluded service stays outdated, and a running oneshot service is ignored.
+fn replaced_services(node: &mut Node<'_>) -> Result<()> {
+    node.patch(&json!({ "host": { "excludedServices": ["kept-*"] } }))?;
+    let services = [
+        ("docker-served.service", "simple"),
+        ("frr-served.service", "simple"),
+        ("kept-served.service", "simple"),
+        ("job.service", "oneshot"),
+        ("served.service", "simple"),
+    ];
+    let (restarted, reboot) = upgrade_running(node, "served", &services)?;
+    ensure!(restarted == ["served.service"], "{restarted:?}");
+    let outdated = json!([services[0].0, services[1].0, services[2].0]);
     ensure!(
-        reboot["needed"] == "yes" && reboot["outdatedServices"] == json!([services[1]]),
+        reboot["needed"] == "yes" && reboot["outdatedServices"] == outdated,
         "{reboot:#}"
     );
-    host.run(["systemctl", "stop", services[0], services[1]])?;
-    node.ends(&packages).map(drop)
+    let causes = text(&reboot["message"]);
+    ensure!(
+        causes.contains(services[0].0)
+            && causes.contains(services[1].0)
+            && !causes.contains(services[2].0),
+        "{reboot:#}"
+    );
+    Ok(())
+}
+
+/// With `serviceRestarts: never`, an ordinary service stays outdated. Neither that service nor an
+/// excluded network service requires a reboot.
+fn disabled_restarts(node: &mut Node<'_>) -> Result<()> {
+    let rules = json!({ "serviceRestarts": "never", "excludedServices": ["frr-steady"] });
+    node.patch(&json!({ "host": rules }))?;
+    let services = [
+        ("frr-steady.service", "simple"),
+        ("steady.service", "simple"),
+    ];
+    let (restarted, reboot) = upgrade_running(node, "steady", &services)?;
+    ensure!(restarted.is_empty(), "{restarted:?}");
+    let outdated = json!(services.map(|(service, _)| service));
+    ensure!(
+        reboot["needed"] != "yes" && reboot["outdatedServices"] == outdated,
+        "{reboot:#}"
+    );
+    node.patch(&json!({ "host": { "serviceRestarts": null, "excludedServices": null } }))
 }
 
 /// What needs more than it was given is left out; with that, it is installed, and not available any
@@ -181,7 +239,7 @@ fn cleanly(node: &mut Node<'_>) -> Result<()> {
     node.ends(&packages)?;
     let status = node.status()?;
     ensure!(
-        status["history"].as_array().map(Vec::len) == Some(3) && !status["lastUpdate"].is_null(),
+        status["history"].as_array().map(Vec::len) == Some(4) && !status["lastUpdate"].is_null(),
         "{status:#}"
     );
     ensure!(node.host.read("/root/clean-installed")?.lines().count() == 1);
@@ -249,6 +307,11 @@ fn failing(node: &mut Node<'_>) -> Result<()> {
         "{failed:#}"
     );
     node.ends(&packages)?;
+    until("the unclean package database blocks reboots", LONG, || {
+        let reboot = node.status()?["reboot"].clone();
+        ensure!(text(&reboot["blockedBy"]).contains("failing"), "{reboot:#}");
+        Ok(Some(()))
+    })?;
     let refused = node.phase("Downloading", &["rebooting=2"], 300, "Failed")?;
     ensure!(
         refused["message"]

@@ -47,7 +47,13 @@ fn reset_gives_back_what_was_and_init_works_again() -> Result<()> {
     init(h1)?;
     ensure!(status(h1)?["api"]["reachable"] == true);
     h1.sh("iptables-save | grep -q KUBE-")?;
+    h1.sh("touch /run/smartup-firewalld.verified")?;
     done(h1, &["reset", "--local", "--yes"])?;
+    // `Before` does not cover /run.
+    let left = h1.sh("ls /run /run/keepalived-smartup || true")?;
+    for name in ["api-unhealthy", "heartbeat", "smartup-firewalld.verified"] {
+        ensure!(!left.contains(name), "{name} remains:\n{left}");
+    }
     let left = h1.sh("iptables-save | grep -e KUBE- -e CNI- || true")?;
     ensure!(left.is_empty(), "{left}");
     let log = h1.sh("journalctl --sync; journalctl -t smartup -o cat")?;

@@ -107,6 +107,12 @@ fn says(h1: &Host, update: &Value, status: &Value) -> Result<bool> {
 fn hosts(h1: &Host, updates: &[Value]) -> Result<()> {
     for update in updates {
         let (transaction, mut status) = (&update["spec"]["transaction"], update["status"].clone());
+        let download = &update["spec"]["download"]["id"];
+        if !download.is_null() && status["download"]["id"] != *download {
+            status["download"] = json!({ "id": download, "outcome": "Done" });
+            says(h1, update, &status)?;
+            continue;
+        }
         let (phase, progress) = (text(&transaction["phase"]), &status["progress"]);
         let said = progress["transaction"] == transaction["id"]
             && progress["phase"] == transaction["phase"]
@@ -116,7 +122,7 @@ fn hosts(h1: &Host, updates: &[Value]) -> Result<()> {
         }
         let at = now(h1)?;
         match phase {
-            "PreparingDrain" => status["hasVip"] = json!(false),
+            "ReleasingVip" => status["hasVip"] = json!(false),
             "Installing" => status["packages"]["available"] = json!([]),
             "Finalizing" => {
                 let run = json!({
@@ -370,7 +376,8 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
     let said = done(h1, &["updates", "approve", text(&plan["plan"])])?;
     ensure!(said.contains(PACKAGE), "{said}");
 
-    // all but the one that a budget keeps; the leader is killed in the middle of the second one
+    // A PodDisruptionBudget blocks the drain of h4. The leader is killed during the first drain that
+    // the test observes after an installation. Only the drain of h4 is certain to last long enough.
     let mut seen = Seen::default();
     until(
         "three nodes are updated, and one is deferred",
@@ -380,7 +387,7 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
             let draining = updates
                 .iter()
                 .any(|u| u["spec"]["transaction"]["phase"] == "Draining");
-            if draining && seen.installed.len() == 1 && !seen.killed {
+            if draining && !seen.installed.is_empty() && !seen.killed {
                 let leader = kubectl(
                     h1,
                     "get lease smartup-controller -o jsonpath='{.spec.holderIdentity}'",

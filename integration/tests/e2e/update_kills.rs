@@ -18,8 +18,10 @@ use crate::common::{Control, LONG, holders, is_one_cluster, yaml};
 type Kills = BTreeMap<&'static str, &'static [Victim]>;
 const PROGRAMS: &[Victim] = &[Victim::Agent, Victim::Controller, Victim::ApiServer];
 const HOST: &[Victim] = &[Victim::Host];
-/// Whose API server dies loses the floating address, and has none to hand over.
-const FIRST: [(&str, &[Victim]); 6] = [
+/// Only the server that holds the VIP enters `ReleasingVip`. Killing its API server moves the VIP,
+/// so the kills in earlier phases are in [`SECOND`].
+const FIRST: [(&str, &[Victim]); 7] = [
+    ("ReleasingVip", PROGRAMS),
     ("PreparingDrain", PROGRAMS),
     ("Draining", PROGRAMS),
     ("Installing", PROGRAMS),
@@ -114,6 +116,43 @@ impl<'a> Scene<'a> {
         })
     }
 
+    /// Prevents the controller from leaving the phases in `kills`, with an admission policy. A
+    /// phase such as `Checking` would otherwise end before the test observes the phase.
+    fn hold_phases(&self, kills: &Kills) -> Result<()> {
+        let phases = json!(kills.keys().collect::<Vec<_>>());
+        let expression = format!(
+            "!has(oldObject.spec.transaction) || !(oldObject.spec.transaction.phase in {phases}) \
+             || has(object.spec.transaction) \
+             && object.spec.transaction.phase == oldObject.spec.transaction.phase"
+        );
+        let object = |kind: &str, spec: Value| {
+            json!({
+                "apiVersion": "admissionregistration.k8s.io/v1", "kind": kind,
+                "metadata": { "name": "hold-phases" }, "spec": spec,
+            })
+        };
+        let rule = json!({
+            "apiGroups": ["maintenance.virtuozzo.io"], "apiVersions": ["*"],
+            "operations": ["UPDATE"], "resources": ["nodeupdates"],
+        });
+        let policy = json!({
+            "matchConstraints": { "resourceRules": [rule] },
+            "validations": [{ "expression": expression, "message": "the test holds this phase" }],
+        });
+        let binding = json!({ "policyName": "hold-phases", "validationActions": ["Deny"] });
+        let items = [
+            object("ValidatingAdmissionPolicy", policy),
+            object("ValidatingAdmissionPolicyBinding", binding),
+        ];
+        let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
+        let workstation = self.admin.control.host;
+        workstation.write("/root/hold.json", 0o600, list.to_string())?;
+        until("the admission policy is applied", LONG, || {
+            self.admin.kubectl("apply -f /root/hold.json")?;
+            Ok(Some(()))
+        })
+    }
+
     /// Kills it, and waits until there is another one.
     fn kill(&self, victim: Victim, target: &Host, leader: &Leader<'_>) -> Result<()> {
         match victim {
@@ -162,6 +201,7 @@ impl<'a> Scene<'a> {
             is_one_cluster(&self.servers, &[])?;
             leader = self.leader()?;
         }
+        self.hold_phases(left)?;
         self.version += 1;
         let (number, name) = (self.version, target.name());
         let script = format!(
@@ -222,6 +262,7 @@ impl<'a> Scene<'a> {
                         Ok(()) => {
                             eprintln!("{victims:?} of {name} were killed in {now}");
                             left.remove(now.as_str());
+                            self.hold_phases(left)?;
                         }
                         Err(e) => {
                             eprintln!("{victims:?} of {name} were not killed in {now}: {e:#}");
@@ -272,13 +313,19 @@ fn whoever_dies_in_whichever_phase_the_node_is_updated_and_nothing_is_left() -> 
     )?;
     control.applied(&[])?;
     is_one_cluster(&servers, &[])?;
-    servers.iter().try_for_each(|host| repository(host))?;
+    for host in servers {
+        repository(host)?;
+        put_command(host, "hook", "true")?;
+    }
     let mut scene = Scene {
         admin: Admin::enables(control)?,
         servers,
         version: 1,
     };
     let story = |scene: &mut Scene<'_>| {
+        // Without a hook, an update skips `PreparingDrain`.
+        let hook = json!({ "host": { "preDrainCommand": "hook" } });
+        scene.admin.spec(&hook)?;
         scene.every_phase(FIRST.into())?;
         scene.every_phase(SECOND.into())?;
         broken(scene)?;

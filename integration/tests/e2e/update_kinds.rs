@@ -145,10 +145,11 @@ fn rebooted_with_pods_that_do_not_leave(admin: &Admin<'_>, host: &Host) -> Resul
 /// By its name it stops no pods, and so they stay while it is installed; they leave before the
 /// reboot that it wants.
 fn rebooted_after_it_was_installed(admin: &Admin<'_>, host: &Host) -> Result<()> {
-    let (before, boot) = (admin.last_run(host)?, host.boot_id()?);
-    release(host, "other", 2, WANTS_REBOOT)?;
-    admin.updates(&["check"])?;
-    let (phases, run) = admin.course(host, &before)?;
+    let boot = host.boot_id()?;
+    let (phases, run) = admin.record_phases(host, || {
+        release(host, "other", 2, WANTS_REBOOT)?;
+        admin.updates(&["check"]).map(drop)
+    })?;
     ensure!(
         run["failure"].is_null() && run["rebooted"] == true && run["packages"] == 1,
         "{run:#}"

@@ -1,5 +1,7 @@
 //! The floating address: one holder whatever breaks, and nobody who would make two of them.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 
@@ -9,6 +11,11 @@ use crate::common::{
 };
 
 const CONFIG: &str = "/etc/keepalived/keepalived.conf";
+const DAEMON: &str = "smartup-node-filter";
+const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
+const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
+/// The time within which keepalived's script must replace a daemon that no longer reports.
+const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(20);
 const VRRP_RULE: &str = "rule protocol value=\"vrrp\" accept";
 
 fn refused(outcome: &Outcome, terms: &[&str]) -> Result<()> {
@@ -72,6 +79,96 @@ fn api_ready(host: &Host) -> Result<bool> {
     Ok(host.exec(["/etc/keepalived/check_apiserver.sh"])?.ok())
 }
 
+fn signal(host: &Host, unit: &str, name: &str) -> Result<()> {
+    host.run(["systemctl", "kill", "-s", name, unit]).map(drop)
+}
+
+/// Waits until the daemon has completed another check.
+fn wait_for_heartbeat(host: &Host) -> Result<()> {
+    host.run(["truncate", "-s", "0", HEARTBEAT])?;
+    until("the daemon fills the heartbeat file", LONG, || {
+        Ok((!host.read(HEARTBEAT)?.is_empty()).then_some(()))
+    })
+}
+
+fn wait_for_healthy_verdict(host: &Host, limit: Duration) -> Result<()> {
+    until("the verdict is healthy", limit, || {
+        Ok((host.read(VERDICT)?.trim() == "0").then_some(()))
+    })
+}
+
+/// Checks that the VIP does not depend on the daemon of `holder`.
+fn fail_over_without_the_daemon(lab: &Lab, hosts: &[&Host], holder: &Host) -> Result<()> {
+    for host in hosts {
+        wait_for_healthy_verdict(host, LONG)?;
+    }
+    holder.run(["systemctl", "restart", DAEMON])?;
+    // A new daemon would report a false failure with its second check.
+    for _ in 0..2 {
+        wait_for_heartbeat(holder)?;
+    }
+    let now = holders(hosts)?;
+    ensure!(
+        now == [holder.name()],
+        "a restart of the daemon moved the VIP to {now:?}:\n{}",
+        story(hosts)?
+    );
+
+    signal(holder, DAEMON, "STOP")?;
+    signal(holder, "k3s-server", "STOP")?;
+    until("the backstop releases the VIP", BACKSTOP_TIMEOUT, || {
+        Ok(holders(&[holder])?.is_empty().then_some(()))
+    })?;
+    until("the backstop reports the hang", BACKSTOP_TIMEOUT, || {
+        Ok((holder.read(VERDICT)?.trim() == "2").then_some(()))
+    })?;
+    one_holder(lab, hosts, Some(holder))?;
+
+    // The daemon is still stopped, so only the backstop can clear the verdict.
+    signal(holder, "k3s-server", "CONT")?;
+    until(
+        "k3s is ready",
+        LONG,
+        || Ok(api_ready(holder)?.then_some(())),
+    )?;
+    wait_for_healthy_verdict(holder, BACKSTOP_TIMEOUT)?;
+    signal(holder, DAEMON, "CONT")?;
+    wait_for_heartbeat(holder)
+}
+
+/// Partitions the server with the highest priority while that server holds the VIP. When the
+/// partition heals, the server is not ready yet, and must lose the VIP. Returns the new holder.
+fn heal_a_short_partition<'a>(lab: &Lab, hosts: &[&'a Host; 3]) -> Result<&'a Host> {
+    let [h1, h2, highest] = *hosts;
+    for host in hosts {
+        wait_for_healthy_verdict(host, LONG)?;
+    }
+    for host in [h1, h2] {
+        host.run(["systemctl", "stop", "keepalived"])?;
+    }
+    one_holder(lab, &[highest], None)?;
+    for host in [h1, h2] {
+        host.run(["systemctl", "start", "keepalived"])?;
+    }
+
+    highest.partition()?;
+    until("the isolated server is not ready", LONG, || {
+        Ok((highest.read(VERDICT)?.trim() == "1").then_some(()))
+    })?;
+    one_holder(lab, &[h1, h2], None)?;
+    // The stopped daemon cannot report a recovery before the servers have compared priorities.
+    signal(highest, DAEMON, "STOP")?;
+    highest.heal()?;
+    let holder = one_holder(lab, hosts, None)?;
+    signal(highest, DAEMON, "CONT")?;
+    ensure!(
+        holder.name() != highest.name(),
+        "a server that was not ready won the VIP:\n{}",
+        story(hosts)?
+    );
+    Ok(holder)
+}
+
 /// Three servers, each thing that can happen to a holder, and one holder after each.
 #[test]
 fn one_holder_whatever_breaks() -> Result<()> {
@@ -91,10 +188,10 @@ fn one_holder_whatever_breaks() -> Result<()> {
 
     // an edited configuration is put back under the running daemon: same process, same holder
     let was = pid(holder, "keepalived")?;
-    holder.run(["sed", "-i", "s/fall 2/fall 9/", CONFIG])?;
+    holder.run(["sed", "-i", "s/fall 4/fall 9/", CONFIG])?;
     holder.run(["systemctl", "reload", "keepalived"])?;
     let output = init(holder)?;
-    ensure!(holder.read(CONFIG)?.contains("fall 2") && pid(holder, "keepalived")? == was);
+    ensure!(holder.read(CONFIG)?.contains("fall 4") && pid(holder, "keepalived")? == was);
     // a kernel that lets it run in real time, but not set the limit of that a second time, ends its
     // process for the VIP
     let limited = holder
@@ -142,6 +239,9 @@ fn one_holder_whatever_breaks() -> Result<()> {
     before.run(["systemctl", "kill", "-s", "STOP", "k3s-server"])?;
     holder = one_holder(&lab, &hosts, Some(before))?;
     before.run(["systemctl", "kill", "-s", "CONT", "k3s-server"])?;
+
+    fail_over_without_the_daemon(&lab, &hosts, holder)?;
+    holder = heal_a_short_partition(&lab, &hosts)?;
 
     // keepalived itself is killed: it leaves the VIP behind, and must come back and clean up
     let was = pid(holder, "keepalived")?;

@@ -200,9 +200,10 @@ impl DrillParticipant {
             }
         }
         // A server that fails its health check cannot take over the traffic of another server.
+        let state = std::fs::read_to_string(keepalived::paths::STATE).unwrap_or_default();
+        let verdict = keepalived::Verdict::read(keepalived::paths::VERDICT.as_ref());
         if self.member.vrrp.is_some()
-            && !std::fs::read_to_string(keepalived::paths::STATE)
-                .is_ok_and(|state| state.trim() == "0")
+            && (state.trim() != "0" || verdict == keepalived::Verdict::Unhealthy)
         {
             problems.push("the keepalived health check of the API server is failing".to_owned());
         }

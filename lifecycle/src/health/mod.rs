@@ -1,30 +1,33 @@
-//! The health endpoint that load balancers check on each API server of an `endpoint` cluster.
+//! Publishes the health of the local API server: to keepalived in a cluster with a VIP, and through
+//! a health endpoint in a cluster with a load balancer.
 //!
-//! k3s offers no suitable check: `/ping` succeeds without quorum, and `/readyz` requires a client
-//! certificate. A daemon therefore checks the local API server, and publishes the result over HTTP.
-//! The k3s unit fails the endpoint before k3s stops, whatever requested the stop.
+//! k3s offers no check for load balancers: `/ping` succeeds without quorum, and `/readyz` requires a
+//! client certificate. A daemon therefore checks the local API server, and publishes the result over
+//! HTTP. The k3s unit fails the endpoint before k3s stops, whatever requested the stop.
 
+mod monitor;
 mod state;
 mod steps;
+mod vip;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::{ApiHost, HEALTH_PORT};
 use engine::{Context as _, Result};
 use http::StatusCode;
-use k3s::ApiProbe;
 use operator::probe_server::{self, ProbeResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::MissedTickBehavior;
 
-use self::state::{Health, Observation};
+use self::monitor::ApiMonitor;
+use self::state::{ENDPOINT_UNREADY_TIMEOUT, Health};
 pub use self::steps::plan;
+pub(crate) use self::vip::report_to_keepalived;
 use crate::membership::Membership;
 
 /// The unit that serves the health endpoint.
@@ -35,10 +38,6 @@ pub const WITHDRAWAL: Duration = Duration::from_secs(5);
 
 /// The directory of the stop marker, relative to `/run`.
 const RUNTIME_DIRECTORY: &str = "smartup-health";
-/// The interval between checks of the API server.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit for one request to the API server, as in keepalived's check script.
-const API_TIMEOUT: Duration = Duration::from_millis(800);
 /// The time limit of [`probe`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -53,25 +52,25 @@ fn stop_marker() -> String {
 /// Refuses if smartup has not set up this host. Fails if the port is in use.
 pub async fn serve() -> Result<()> {
     let membership = Membership::require()?;
-    let mut monitor = ApiMonitor {
-        url: ApiHost::Ip(membership.node_ip).url(membership.port),
-        client: None,
-        last_error: None,
-        health: Health::Unhealthy,
-    };
+    // The load balancer also connects to the node's address.
+    let mut monitor = ApiMonitor::new(
+        ApiHost::Ip(membership.node_ip).url(membership.port),
+        k3s::paths::KUBECONFIG.into(),
+        ENDPOINT_UNREADY_TIMEOUT,
+        Health::Unhealthy,
+    );
     // Check before listening, so that a restart of this daemon does not report a false failure.
-    let is_healthy = Arc::new(AtomicBool::new(monitor.update().await));
+    let health = monitor.next_check().await;
+    let is_healthy = Arc::new(AtomicBool::new(health.accepts_traffic()));
     let listener = probe_server::listen(HEALTH_PORT).await?;
     let (shared, marker) = (Arc::clone(&is_healthy), stop_marker());
     tokio::spawn(probe_server::serve(listener, move |path: &str| {
         let is_stopping = Path::new(&marker).exists();
         respond(path, shared.load(Ordering::Relaxed), is_stopping)
     }));
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
-        is_healthy.store(monitor.update().await, Ordering::Relaxed);
+        let health = monitor.next_check().await;
+        is_healthy.store(health.accepts_traffic(), Ordering::Relaxed);
     }
 }
 
@@ -84,68 +83,6 @@ fn respond(path: &str, is_healthy: bool, is_stopping: bool) -> ProbeResponse {
         _ => (StatusCode::NOT_FOUND, "not found: use /readyz\n"),
     };
     ProbeResponse::text(status, body)
-}
-
-/// Checks the local API server with the administrator's credentials.
-struct ApiMonitor {
-    /// The URL with the node's address, to which the load balancer also connects.
-    url: String,
-    client: Option<ApiProbe>,
-    /// The last logged error about the kubeconfig.
-    last_error: Option<String>,
-    health: Health,
-}
-
-impl ApiMonitor {
-    /// Checks the API server once, and returns true if the server should receive traffic.
-    async fn update(&mut self) -> bool {
-        let observation = self.observe().await;
-        let before = self.health.accepts_traffic();
-        self.health = self.health.after(observation, Instant::now());
-        let after = self.health.accepts_traffic();
-        match (before, after, observation) {
-            (false, true, _) => tracing::info!("the API server at {} is ready", self.url),
-            (true, false, Observation::Down) => {
-                tracing::warn!("the API server at {} is not responding", self.url);
-            }
-            (true, false, _) => tracing::warn!("the API server at {} is not ready", self.url),
-            _ => {}
-        }
-        after
-    }
-
-    async fn observe(&mut self) -> Observation {
-        let Some(client) = self.take_client().await else {
-            return Observation::Down;
-        };
-        if client.answers("/readyz").await {
-            // Keep the client only after a success, because a restart of k3s can renew certificates.
-            self.client = Some(client);
-            Observation::Ready
-        } else if client.answers("/livez?exclude=etcd").await {
-            Observation::Unready
-        } else {
-            Observation::Down
-        }
-    }
-
-    /// Returns the client of the last check, or a new client. The kubeconfig does not exist before
-    /// the first start of k3s.
-    async fn take_client(&mut self) -> Option<ApiProbe> {
-        if let Some(client) = self.client.take() {
-            return Some(client);
-        }
-        let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
-        let created = ApiProbe::new(kubeconfig, self.url.clone(), API_TIMEOUT).await;
-        let error = created.as_ref().err().map(engine::Error::chain);
-        if error != self.last_error
-            && let Some(error) = &error
-        {
-            tracing::warn!("cannot check the API server: {error}");
-        }
-        self.last_error = error;
-        created.ok()
-    }
 }
 
 /// Requests the health endpoint of the server at `address`. Returns true for the status 200.

@@ -2,9 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-/// The time for which `/readyz` can fail while the API server is live. An etcd election fails
-/// `/readyz` on all servers at once, and must not empty the load balancer's pool.
-const UNREADY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which `/readyz` can fail before the health endpoint of a live API server fails. An
+/// etcd election fails `/readyz` on all servers, and must not empty the load balancer's pool.
+pub(super) const ENDPOINT_UNREADY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which `/readyz` can fail before a live API server releases the VIP. An etcd election
+/// takes up to 10 s with the default timing of k3s, and moving the VIP would prolong the downtime.
+pub(super) const VIP_UNREADY_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// The result of one check of the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +23,7 @@ pub(super) enum Observation {
 /// The health of an API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
-    /// The server should receive no traffic until `/readyz` succeeds. This is the initial state.
+    /// The server should receive no traffic until `/readyz` succeeds.
     Unhealthy,
     /// The last check succeeded.
     Healthy,
@@ -35,8 +38,8 @@ pub(super) enum Health {
 
 impl Health {
     /// Returns the state after an observation. A server becomes unhealthy if it is down twice in a
-    /// row, or if it has not been ready for [`UNREADY_TIMEOUT`].
-    pub(super) fn after(self, observation: Observation, now: Instant) -> Self {
+    /// row, or if it has not been ready for `timeout`.
+    pub(super) fn after(self, observation: Observation, now: Instant, timeout: Duration) -> Self {
         if observation == Observation::Ready {
             return Self::Healthy;
         }
@@ -46,7 +49,7 @@ impl Health {
             Self::Suspect { since, was_down } => (since, was_down),
         };
         let is_down = observation == Observation::Down;
-        if (was_down && is_down) || now.saturating_duration_since(since) >= UNREADY_TIMEOUT {
+        if (was_down && is_down) || now.saturating_duration_since(since) >= timeout {
             Self::Unhealthy
         } else {
             Self::Suspect {
@@ -56,7 +59,7 @@ impl Health {
         }
     }
 
-    /// Returns true if a load balancer should send traffic to the server.
+    /// Returns true if the server should receive traffic.
     pub(super) fn accepts_traffic(self) -> bool {
         self != Self::Unhealthy
     }
@@ -68,7 +71,7 @@ mod tests {
 
     /// Applies one observation per second: `r` is ready, `u` is unready and `d` is down. Returns
     /// `+` for each second in which the server accepts traffic, and `-` otherwise.
-    fn timeline(observations: &str) -> String {
+    fn timeline_with(timeout: Duration, observations: &str) -> String {
         let (mut health, mut now) = (Health::Unhealthy, Instant::now());
         let mut result = String::new();
         for letter in observations.chars() {
@@ -78,10 +81,22 @@ mod tests {
                 _ => Observation::Down,
             };
             now += Duration::from_secs(1);
-            health = health.after(observation, now);
+            health = health.after(observation, now, timeout);
             result.push(if health.accepts_traffic() { '+' } else { '-' });
         }
         result
+    }
+
+    fn timeline(observations: &str) -> String {
+        timeline_with(ENDPOINT_UNREADY_TIMEOUT, observations)
+    }
+
+    #[test]
+    fn the_vip_tolerates_a_longer_election_but_not_a_longer_hang() {
+        let unready = format!("r{}r", "u".repeat(15));
+        let expected = format!("{}-+", "+".repeat(15));
+        assert_eq!(timeline_with(VIP_UNREADY_TIMEOUT, &unready), expected);
+        assert_eq!(timeline_with(VIP_UNREADY_TIMEOUT, "rdrdd"), "++++-");
     }
 
     #[test]

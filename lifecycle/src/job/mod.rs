@@ -23,6 +23,8 @@ use engine::{EventReporter, Host, Result};
 use fleet::drill::DrillJob;
 use fleet::job::{ClusterIdentity, JobRequest, Payload};
 use fleet::protocol::{DoctorJob, FromNode, SetupJob, ToNode};
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -66,10 +68,12 @@ macro_rules! jobs {
         })*
 
         async fn dispatch(request: &JobRequest, context: &mut JobContext) -> Result<Payload> {
-            match request.job.as_str() {
-                $($name => execute_request::<$job>(request, context).await,)*
-                other => Err(engine::Error::invalid(format!("unknown job {other:?}"))),
-            }
+            // The trait object keeps the compiler from merging all jobs into one huge function.
+            let job: LocalBoxFuture<'_, Result<Payload>> = match request.job.as_str() {
+                $($name => execute_request::<$job>(request, context).boxed_local(),)*
+                other => return Err(engine::Error::invalid(format!("unknown job {other:?}"))),
+            };
+            job.await
         }
     };
 }
@@ -141,13 +145,20 @@ pub async fn execute<J: Job>(
     cluster: Option<&ClusterIdentity>,
     context: &mut JobContext,
 ) -> Result<J::Output> {
+    identify_host(cluster, J::RUNS_IN_ANY_CLUSTER).await?;
+    Box::pin(job.run(context)).await
+}
+
+/// Loads the k3s installation and checks the cluster's identity for [`execute`]. The function is
+/// not generic, so that all jobs share one copy.
+async fn identify_host(cluster: Option<&ClusterIdentity>, runs_in_any_cluster: bool) -> Result<()> {
     if let Err(error) = Box::pin(k3s::Installation::load()).await {
-        if !J::RUNS_IN_ANY_CLUSTER {
+        if !runs_in_any_cluster {
             return Err(error);
         }
         tracing::debug!("cannot identify the k3s installation: {}", error.chain());
     }
-    if let Some(expected) = cluster.filter(|_| !J::RUNS_IN_ANY_CLUSTER) {
+    if let Some(expected) = cluster.filter(|_| !runs_in_any_cluster) {
         // A cluster that smartup did not set up has a CA, but no recorded API address.
         let recorded = Membership::load()?.map(|membership| membership.api.host());
         expected.check(&ClusterIdentity {
@@ -155,7 +166,7 @@ pub async fn execute<J: Job>(
             ca: host_ca()?,
         })?;
     }
-    Box::pin(job.run(context)).await
+    Ok(())
 }
 
 async fn execute_request<J: Job>(

@@ -512,7 +512,7 @@ pub async fn restore_snapshot(
     })
 }
 
-/// Checks that no other server goes on with the old cluster: two would have the same API address,
+/// Checks that no other server still runs the old cluster. Both clusters would use one API address
 /// and the same agents.
 async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) -> Result<()> {
     if !seen.healthy.is_empty() {

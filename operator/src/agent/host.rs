@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use engine::{Context as _, ErrorKind, ImageTool, Result, Systemd, folder_entries, same_content};
 use jiff::SignedDuration;
@@ -17,6 +18,8 @@ use super::vip::ServerAddress;
 
 /// The host's first process, as a pod with `hostPID` sees it.
 const FIRST: &str = "/proc/1";
+/// The interval at which the task units are polled while a task runs.
+const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State of a task unit, with its task and log.
 #[derive(Debug)]
@@ -166,6 +169,24 @@ impl HostHandle {
                 .map(|(name, active)| ServiceState { name, active })
                 .collect(),
         ))
+    }
+
+    /// Waits until the running task units differ from `running`, which has the order of
+    /// [`TaskUnit::ALL`]. Also returns if systemd fails, so that the next turn handles the error.
+    pub(super) async fn wait_for_task_change(&self, running: [bool; 2]) {
+        let units = TaskUnit::ALL.map(TaskUnit::unit_name);
+        loop {
+            tokio::time::sleep(TASK_POLL_INTERVAL).await;
+            let Ok(states) = self.systemd.active_states(&units).await else {
+                return;
+            };
+            let current = states
+                .iter()
+                .map(|active| task_unit_state(Some(active)) == TaskUnitState::Runs);
+            if current.ne(running) {
+                return;
+            }
+        }
     }
 
     /// Reads the task and the log of a unit that is in this state.

@@ -5,8 +5,11 @@ mod host;
 mod host_command;
 mod next_step;
 mod outdated_services;
+mod pacing;
+mod packet_filters;
 mod processes;
 mod report;
+mod restart_policy;
 mod services;
 mod snapshots;
 mod state_dir;
@@ -32,15 +35,17 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use updates::api::{
-    Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateListing, UpdateTransaction,
+    DownloadProgress, Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateListing,
+    UpdateTransaction,
 };
 use updates::{BootId, TransactionId, diff_patch, names};
 
 use self::host::{HeldUnit, HostHandle, storage_services};
 use self::next_step::{
     AgentStep, FloatingAddress, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
-    installed_at, last_download, next, refused_part, report_stuck,
+    download_progress, installed_at, last_download, next, refused_part, report_stuck,
 };
+use self::pacing::{Pause, TurnEffect, TurnSummary};
 use self::report::{FoundListings, HostObservation, ReportInput, status_due, status_with_report};
 use self::services::{ServiceState, critical_services, failed_services};
 use self::state_dir::{ServicesBefore, StateDir};
@@ -59,8 +64,6 @@ use crate::{AGENTS, PodContext};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
 
-/// Interval in which it looks how far things are, while there are any.
-const BUSY: Duration = Duration::from_secs(2);
 /// Number of times, once a second, that an agent that ends asks whether all do: the kubelet leaves
 /// it ten seconds.
 const ASKED: u8 = 5;
@@ -95,11 +98,12 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         found: None,
         reboot: None,
         stuck: None,
+        last_action: None,
     };
     let mut object: Option<NodeUpdate> = None;
     // whether the watch says that there is none
     let mut deleted = false;
-    let (mut pause, mut failures) = (HEARTBEAT_INTERVAL, 0);
+    let (mut pause, mut failures) = (Pause::fixed(HEARTBEAT_INTERVAL), 0);
     let root = HostHandle::root_path();
     let mut hold = AutoUpdateHold::on_host(&root);
     loop {
@@ -124,23 +128,21 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
                     return Err(engine::Error::failed(what));
                 }
             },
-            () = tokio::time::sleep(pause) => {}
+            () = agent.wait(pause) => {}
         }
-        pause = HEARTBEAT_INTERVAL;
+        pause = Pause::fixed(HEARTBEAT_INTERVAL);
         let Some(asked) = &object else { continue };
         let status = match agent.take_turn(asked).await {
-            Ok(TurnResult { status, busy }) => {
-                if busy {
-                    pause = BUSY;
-                }
-                if status.is_none() {
+            Ok(turn) => {
+                pause = turn.pause;
+                if turn.status.is_none() {
                     heartbeat.set_ready();
                 }
-                status
+                turn.status
             }
             Err(e) => {
                 tracing::error!("{}", e.chain());
-                pause = RETRY;
+                pause = Pause::fixed(RETRY);
                 agent.report_turn_error(asked, &e)
             }
         };
@@ -150,7 +152,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
             failures = 0;
             heartbeat.set_ready();
         } else {
-            pause = retry_pause(failures);
+            pause = Pause::fixed(retry_pause(failures));
             failures += 1;
         }
     }
@@ -327,7 +329,7 @@ impl HostReading {
             None => (None, None),
         };
         let floating = match &vip {
-            Some(vip) if transaction.is_some_and(|t| t.phase == Phase::PreparingDrain) => {
+            Some(vip) if transaction.is_some_and(|t| t.phase == Phase::ReleasingVip) => {
                 vip.locate_vip(&HostHandle::network_path()).await?
             }
             _ => FloatingAddress::None,
@@ -360,6 +362,7 @@ impl HostReading {
             uptime: host_uptime(),
             boot: &self.boot,
             transaction: object.spec.transaction.as_ref(),
+            download: object.spec.download.as_ref(),
             rules: &object.spec.host,
             listing_stale: checks.may_lag(installed_at(&update)),
             update,
@@ -391,8 +394,18 @@ impl HostReading {
 struct TurnResult {
     /// The status that is to be written.
     status: Option<NodeUpdateStatus>,
-    /// True if things are under way.
-    busy: bool,
+    /// The pause before the next turn.
+    pause: Pause,
+}
+
+/// The work that the spec requests: the ID and the phase of a transaction, or the ID of a download.
+type WorkId = (TransactionId, Option<Phase>);
+
+fn requested_work(object: &NodeUpdate) -> Option<WorkId> {
+    match (&object.spec.transaction, &object.spec.download) {
+        (Some(transaction), _) => Some((transaction.id.clone(), Some(transaction.phase))),
+        (None, download) => download.as_ref().map(|request| (request.id.clone(), None)),
+    }
 }
 
 /// Knowledge of an agent about its host. It may be lost at any time: all that counts is in the API
@@ -405,11 +418,23 @@ struct NodeAgent {
     found: Option<FoundListings>,
     /// In which boot, and how long after it, it was asked whether a reboot is needed.
     reboot: Option<(BootId, SignedDuration, RebootNeed)>,
-    /// In which phase, and since when, the host cannot be asked or told anything.
-    stuck: Option<(TransactionId, Phase, Instant)>,
+    /// The work for which the host cannot be queried or changed, and the time of the first error.
+    stuck: Option<(WorkId, Instant)>,
+    /// The action that succeeded in the previous turn.
+    last_action: Option<HostAction>,
 }
 
 impl NodeAgent {
+    /// Waits until the pause has ended.
+    async fn wait(&self, pause: Pause) {
+        match (&self.host, pause.running_tasks) {
+            (Some(host), Some(running)) => {
+                let _ = tokio::time::timeout(pause.limit, host.wait_for_task_change(running)).await;
+            }
+            _ => tokio::time::sleep(pause.limit).await,
+        }
+    }
+
     /// Observes the host, decides on the next thing, does it, and reports.
     async fn take_turn(&mut self, object: &NodeUpdate) -> Result<TurnResult> {
         // one that fails is reached anew
@@ -422,50 +447,59 @@ impl NodeAgent {
         self.record_check_result(&host, object, &look, &reading.boot, reading.now)?;
         self.take_reboot(&update, &reading.boot);
         let step = next(&reading.observed(object, &self.checks));
-        let acts = step.act.is_some();
+        let action = step.act.clone();
         let (done, say) = self.carry_out(&host, object, &reading, step).await;
         match &done {
-            Ok(()) => self.stuck = None,
+            Ok(_) => self.stuck = None,
             Err(e) => tracing::error!("{}", e.chain()),
         }
         let status = self.due_report(object, &reading, say.as_ref())?;
         self.host = done.is_ok().then_some(host);
-        Ok(TurnResult {
-            status,
-            busy: acts || self.is_busy(object, &reading),
-        })
+        let pause = Pause::after(TurnSummary {
+            effect: self.record_action(action, matches!(done, Ok(true))),
+            phase: object.spec.transaction.as_ref().map(|t| t.phase),
+            outcome: say.map(|report| report.outcome),
+            running_tasks: [update.is_running(), look.is_running()],
+            awaits_check: self.checks.last.as_ref().is_some_and(|begun| !begun.taken),
+        });
+        Ok(TurnResult { status, pause })
     }
 
-    /// Carries out a step; answers whether that went well, and what is said of it.
+    /// Records the action of a turn, and returns its effect. An action that succeeds in consecutive
+    /// turns has no effect, for example if the VIP remains after keepalived has stopped.
+    fn record_action(&mut self, action: Option<HostAction>, succeeded: bool) -> TurnEffect {
+        let effect = match action {
+            Some(_) if !succeeded || action == self.last_action => TurnEffect::Stalled,
+            _ if succeeded => TurnEffect::Advanced,
+            _ => TurnEffect::Idle,
+        };
+        self.last_action = action.filter(|_| succeeded);
+        effect
+    }
+
+    /// Runs the action of a step, or starts an update check if the step has no action. Returns
+    /// whether anything was done, and the report for the controller.
     async fn carry_out(
         &mut self,
         host: &HostHandle,
         object: &NodeUpdate,
         reading: &HostReading,
         step: AgentStep,
-    ) -> (Result<()>, Option<ProgressReport>) {
+    ) -> (Result<bool>, Option<ProgressReport>) {
         let AgentStep { act, say } = step;
-        let transaction = object.spec.transaction.as_ref();
         let Some(act) = act else {
             let [update, look] = reading.tasks();
-            return (
-                self.begin_check(host, object, &look, installed_at(&update))
-                    .await,
-                say,
-            );
+            return (self.begin_check(host, object, &look, &update).await, say);
         };
         // what does not end is told by its silence
         let stops = matches!(act, HostAction::Stop(_));
-        match self
-            .act_on_host(host, transaction, act, &reading.services)
-            .await
-        {
+        match self.act_on_host(host, object, act, &reading.services).await {
             Err(e) if !stops => {
-                let say = transaction.map(|t| self.report_stuck(t, &e));
+                let say = requested_work(object).map(|work| self.report_stuck(work, &e));
                 (Err(e), say)
             }
-            Ok(false) if !stops => (Ok(()), say.map(ProgressReport::put_off)),
-            done => (done.map(drop), say),
+            Ok(false) if !stops => (Ok(false), say.map(ProgressReport::put_off)),
+            done => (done, say),
         }
     }
 
@@ -499,6 +533,19 @@ impl NodeAgent {
         };
         let downloaded = transaction.and_then(|t| last_download(t, &update));
         let refused = transaction.and_then(|t| refused_part(t, &update));
+        let request = object.spec.download.as_ref();
+        let download = request.filter(|_| transaction.is_none()).map(|request| {
+            let progress = download_progress(request, &update);
+            // Without a transaction, a report exists only if an action on the host has failed.
+            match say {
+                Some(error) => DownloadProgress {
+                    outcome: error.outcome,
+                    message: error.message.as_deref().map(shorten_text),
+                    ..progress
+                },
+                None => progress,
+            }
+        });
         let news = ReportInput {
             version: &self.pod.version,
             seen: &seen,
@@ -506,22 +553,9 @@ impl NodeAgent {
             say,
             downloaded,
             refused,
+            download: download.as_ref(),
         };
         Ok(status_due(object, news, reading.now))
-    }
-
-    /// True if things are under way that are looked at again soon.
-    fn is_busy(&self, object: &NodeUpdate, reading: &HostReading) -> bool {
-        let runs = reading
-            .tasks()
-            .iter()
-            .any(|held| matches!(held.state(), Some((_, TaskState::Runs))));
-        // a watch tells of a new phase, and what is broken waits for people
-        let transaction = object.spec.transaction.as_ref();
-        let waits = transaction
-            .is_none_or(|t| matches!(t.phase, Phase::Checking | Phase::Draining | Phase::Broken));
-        let checks = self.checks.last.as_ref().is_some_and(|begun| !begun.taken);
-        runs || checks || !waits
     }
 
     /// Sends a status; answers the object as it is now, or None when the API did not take it.
@@ -562,18 +596,11 @@ impl NodeAgent {
         }
     }
 
-    /// Reports a phase in which something cannot be found out or done.
-    fn report_stuck(
-        &mut self,
-        transaction: &UpdateTransaction,
-        why: &engine::Error,
-    ) -> ProgressReport {
-        let since = self
-            .stuck
-            .take()
-            .filter(|(id, phase, _)| *id == transaction.id && *phase == transaction.phase);
-        let since = since.map_or_else(Instant::now, |(.., since)| since);
-        self.stuck = Some((transaction.id.clone(), transaction.phase, since));
+    /// Reports work for which the host cannot be queried or changed.
+    fn report_stuck(&mut self, work: WorkId, why: &engine::Error) -> ProgressReport {
+        let earlier = self.stuck.take().filter(|(stuck, _)| *stuck == work);
+        let since = earlier.map_or_else(Instant::now, |(_, since)| since);
+        self.stuck = Some((work, since));
         report_stuck(&why.chain(), since.elapsed(), Timestamp::now())
     }
 
@@ -598,7 +625,7 @@ impl NodeAgent {
                 return None;
             }
         }
-        let say = self.report_stuck(transaction, why);
+        let say = self.report_stuck(requested_work(object)?, why);
         status_with_report(object, &say, Timestamp::now())
     }
 
@@ -709,22 +736,28 @@ impl NodeAgent {
         }
     }
 
-    /// Begins a look, if one is due; ends one that hangs.
+    /// Starts an update check if one is due, and stops a check that hangs. Returns true if a check
+    /// was started.
     async fn begin_check(
         &mut self,
         host: &HostHandle,
         object: &NodeUpdate,
         look: &TaskUnitSnapshot<'_>,
-        installed: Option<Timestamp>,
-    ) -> Result<()> {
+        update: &TaskUnitSnapshot<'_>,
+    ) -> Result<bool> {
         let (spec, now) = (&object.spec, Timestamp::now());
         if let Some((task, TaskState::Runs)) = look.state() {
             if host_uptime().saturating_sub(task.uptime) > update_check::LIMIT {
                 tracing::warn!("the update check timed out, stopping it");
                 host.stop_task(TaskUnit::Check).await?;
             }
-            return Ok(());
+            return Ok(false);
         }
+        // A check would replace the repository metadata that the download uses.
+        if update.running_download().is_some() {
+            return Ok(false);
+        }
+        let installed = installed_at(update);
         let print = HostFingerprint::of_host(&HostHandle::root_path(), &spec.host);
         let phase = spec.transaction.as_ref().map(|t| t.phase);
         let asked = CheckRequest {
@@ -736,7 +769,7 @@ impl NodeAgent {
             now,
         };
         let Some(listing) = update_check::check_due(&self.checks, asked) else {
-            return Ok(());
+            return Ok(false);
         };
         host.discover_k3s().await;
         let begun = BegunCheck {
@@ -780,7 +813,7 @@ impl NodeAgent {
             self.checks.listed = Some((now, installed));
         }
         self.checks.last = Some(begun);
-        Ok(())
+        Ok(true)
     }
 
     /// Acts on the host, and answers whether it did: what disturbs the host waits until the API
@@ -788,10 +821,11 @@ impl NodeAgent {
     async fn act_on_host(
         &self,
         host: &HostHandle,
-        transaction: Option<&UpdateTransaction>,
+        object: &NodeUpdate,
         act: HostAction,
         services: &[ServiceState],
     ) -> Result<bool> {
+        let transaction = object.spec.transaction.as_ref();
         if act.disturbs_host() && !self.is_still_wanted(transaction).await {
             return Ok(false);
         }
@@ -809,7 +843,7 @@ impl NodeAgent {
                 action,
                 progress_timeout,
             } => {
-                let (transaction, phase) = transaction.map(|t| (t.id.clone(), t.phase)).unzip();
+                let (transaction, phase) = requested_work(object).unzip();
                 host.give_task(
                     unit,
                     HostTask {
@@ -817,7 +851,7 @@ impl NodeAgent {
                         boot: HostHandle::boot_id()?,
                         uptime: host_uptime(),
                         transaction,
-                        phase,
+                        phase: phase.flatten(),
                         progress_timeout,
                         action,
                     },

@@ -1,14 +1,19 @@
 //! The agent's next step. Pure: it is decided anew each time from what is on the disk, so that
 //! nothing depends on who was killed when.
 
+mod download;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{HostRules, Outcome, Part, Phase, UpdateTransaction};
+use updates::api::{DownloadRequest, HostRules, Outcome, Part, Phase, UpdateTransaction};
 use updates::{BootId, HostCommand, K3sUpdate, TransactionId};
 
+use self::download::{DownloadState, download_ahead, download_state, has_abandoned_download};
 use super::task::{HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult, TaskUnit};
+
+pub(super) use self::download::download_progress;
 
 /// A reboot that did not come is asked for again after this time; systemd gives services 90 s to
 /// stop.
@@ -75,8 +80,14 @@ impl<'a> TaskUnitSnapshot<'a> {
         Some((task, stand))
     }
 
-    fn is_running(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.unit == TaskUnitState::Runs
+    }
+
+    /// Returns the task if the unit is running a download.
+    pub(super) fn running_download(&self) -> Option<&'a HostTask> {
+        self.task
+            .filter(|task| self.is_running() && matches!(task.action, TaskKind::Download { .. }))
     }
 
     /// Time for which an order that runs has given no sign of progress.
@@ -111,6 +122,8 @@ pub(super) struct Observed<'a> {
     pub uptime: SignedDuration,
     pub boot: &'a BootId,
     pub transaction: Option<&'a UpdateTransaction>,
+    /// The request to download packages ahead of an update. Ignored during a transaction.
+    pub download: Option<&'a DownloadRequest>,
     pub rules: &'a HostRules,
     pub update: TaskUnitSnapshot<'a>,
     pub look: TaskUnitSnapshot<'a>,
@@ -199,7 +212,13 @@ pub(super) fn next(case: &Observed<'_>) -> AgentStep {
     let phase = case.transaction.map(|t| t.phase);
     let disturbed = matches!(
         phase,
-        Some(Phase::PreparingDrain | Phase::Draining | Phase::Installing | Phase::Rebooting)
+        Some(
+            Phase::ReleasingVip
+                | Phase::PreparingDrain
+                | Phase::Draining
+                | Phase::Installing
+                | Phase::Rebooting
+        )
     );
     if case.vip_released && !disturbed {
         return AgentStep {
@@ -207,8 +226,14 @@ pub(super) fn next(case: &Observed<'_>) -> AgentStep {
             say: None,
         };
     }
+    if has_abandoned_download(case) {
+        return act_next(Some(HostAction::Stop(TaskUnit::Update)));
+    }
     let Some(transaction) = case.transaction else {
-        return act_next(unwanted_action(case));
+        return act_next(match case.download {
+            Some(request) => download_ahead(case, request),
+            None => unwanted_action(case),
+        });
     };
     let begins = !matches!(
         transaction.phase,
@@ -225,7 +250,12 @@ pub(super) fn next(case: &Observed<'_>) -> AgentStep {
             AgentStep::default()
         }
         Phase::Downloading => with.on_downloading(),
-        Phase::PreparingDrain => with.handing_over(),
+        Phase::ReleasingVip => with.on_releasing_vip(),
+        Phase::PreparingDrain => {
+            let command = case.rules.pre_drain_command.as_ref();
+            let closed = "waiting for preDrainCommand to succeed";
+            with.run_until_well(command, closed, None)
+        }
         Phase::Installing => with.on_installing(),
         Phase::Rebooting => with.on_rebooting(),
         Phase::Verifying | Phase::Broken => with.on_verifying(),
@@ -264,9 +294,52 @@ fn act_next(act: Option<HostAction>) -> AgentStep {
 /// unless it hangs.
 fn unwanted_action(case: &Observed<'_>) -> Option<HostAction> {
     let (task, stand) = case.update.state()?;
-    let over = matches!(task.action, TaskKind::Download { .. })
-        || case.update.is_hanging(task, case.uptime);
-    (stand == TaskState::Runs && over).then_some(HostAction::Stop(TaskUnit::Update))
+    (stand == TaskState::Runs && case.update.is_hanging(task, case.uptime))
+        .then_some(HostAction::Stop(TaskUnit::Update))
+}
+
+/// A task that must end before the update unit can start another task.
+struct OtherWork {
+    message: &'static str,
+    /// The action that stops the task. `None` if the task must finish by itself.
+    action: Option<HostAction>,
+}
+
+/// Returns the task that prevents the start of a task in the update unit.
+fn other_work(case: &Observed<'_>) -> Option<OtherWork> {
+    let wait = |message| OtherWork {
+        message,
+        action: None,
+    };
+    let stop = |message| OtherWork {
+        message,
+        action: Some(HostAction::Stop(TaskUnit::Update)),
+    };
+    if case.look.is_running() {
+        return Some(wait("waiting for the update check to finish"));
+    }
+    if case.update.damaged && case.update.is_running() {
+        return Some(wait("waiting for a previous update task to finish"));
+    }
+    let (task, _) = case
+        .update
+        .state()
+        .filter(|(_, state)| *state == TaskState::Runs)?;
+    Some(match task.action {
+        TaskKind::Download { .. } => stop("stopping the download"),
+        _ if case.update.is_hanging(task, case.uptime) => {
+            stop("stopping an update task that is making no progress")
+        }
+        _ => wait("waiting for a previous update task to finish"),
+    })
+}
+
+/// Returns the message for an update unit that failed before its task started.
+fn start_failure() -> String {
+    format!(
+        "cannot start the update task (see `journalctl -u {}` on the node)",
+        TaskUnit::Update.unit_name()
+    )
 }
 
 fn progress_report(
@@ -298,6 +371,8 @@ impl<'a> TransactionView<'a> {
             .update
             .state()
             .filter(|(task, _)| task.transaction.as_ref() == Some(&self.transaction.id))
+            // A download ahead of the update has no phase.
+            .filter(|(task, _)| task.phase.is_some())
     }
 
     fn report(&self, outcome: Outcome, message: Option<String>) -> AgentStep {
@@ -326,97 +401,47 @@ impl<'a> TransactionView<'a> {
             .filter(SignedDuration::is_positive)
     }
 
-    /// Step for what must end before the host is changed.
-    fn other_work(&self) -> Option<AgentStep> {
-        if self.case.look.is_running() {
-            return Some(self.keep_running("waiting for the update check to finish"));
-        }
-        if self.case.update.damaged && self.case.update.is_running() {
-            return Some(self.keep_running("waiting for a previous update task to finish"));
-        }
-        let (task, _) = self
-            .case
-            .update
-            .state()
-            .filter(|(_, stand)| *stand == TaskState::Runs)?;
-        Some(match task.action {
-            TaskKind::Download { .. } => {
-                self.act_with("stopping the download", HostAction::Stop(TaskUnit::Update))
-            }
-            _ if self.case.update.is_hanging(task, self.case.uptime) => self.act_with(
-                "stopping an update task that is making no progress",
-                HostAction::Stop(TaskUnit::Update),
-            ),
-            _ => self.keep_running("waiting for a previous update task to finish"),
-        })
-    }
-
     fn give_task(&self, message: &str, action: TaskKind) -> AgentStep {
         let progress_timeout = match action {
             TaskKind::Install { .. } | TaskKind::Command { .. } => self.phase_patience(),
             _ => None,
         };
-        self.other_work().unwrap_or_else(|| {
-            self.act_with(
-                message,
-                HostAction::StartTask {
-                    unit: TaskUnit::Update,
-                    action,
-                    progress_timeout,
-                },
-            )
-        })
-    }
-
-    fn on_downloading(&self) -> AgentStep {
-        let message = "downloading packages";
-        match self.own_task() {
-            Some((
-                HostTask {
-                    action: TaskKind::Download { .. },
-                    ..
-                },
-                stand,
-            )) => match stand {
-                TaskState::Runs => self.keep_running(message),
-                TaskState::Ended(TaskResult::Done(_)) => self.report(Outcome::Done, None),
-                TaskState::Ended(TaskResult::Failed(why) | TaskResult::Refused(why)) => {
-                    self.report(Outcome::Failed, Some(why.clone()))
-                }
-                TaskState::NotBegun if self.case.update.unit == TaskUnitState::Failed => {
-                    self.not_started()
-                }
-                // as often as it takes, until the phase's deadline
-                TaskState::NotBegun | TaskState::Died => self.give_download(message),
-            },
-            _ => self.give_download(message),
+        if let Some(work) = other_work(self.case) {
+            return AgentStep {
+                act: work.action,
+                ..self.keep_running(work.message)
+            };
         }
-    }
-
-    fn give_download(&self, message: &str) -> AgentStep {
-        self.give_task(
+        self.act_with(
             message,
-            TaskKind::Download {
-                packages: self.transaction.packages.iter().cloned().collect(),
+            HostAction::StartTask {
+                unit: TaskUnit::Update,
+                action,
+                progress_timeout,
             },
         )
     }
 
-    fn not_started(&self) -> AgentStep {
-        let why = format!(
-            "cannot start the update task (see `journalctl -u {}` on the node)",
-            TaskUnit::Update.unit_name()
-        );
-        self.report(Outcome::Failed, Some(why))
+    fn on_downloading(&self) -> AgentStep {
+        let message = "downloading packages";
+        match download_state(&self.transaction.id, &self.case.update) {
+            DownloadState::Due => {
+                let packages = self.transaction.packages.iter().cloned().collect();
+                self.give_task(message, TaskKind::Download { packages })
+            }
+            DownloadState::Running => self.keep_running(message),
+            DownloadState::Done(_) => self.report(Outcome::Done, None),
+            DownloadState::Failed(why) => self.report(Outcome::Failed, Some(why)),
+        }
     }
 
-    fn handing_over(&self) -> AgentStep {
+    fn not_started(&self) -> AgentStep {
+        self.report(Outcome::Failed, Some(start_failure()))
+    }
+
+    fn on_releasing_vip(&self) -> AgentStep {
         match self.case.floating {
-            FloatingAddress::None | FloatingAddress::Elsewhere => {
-                let command = self.case.rules.pre_drain_command.as_ref();
-                let closed = "waiting for preDrainCommand to succeed";
-                self.run_until_well(command, closed, None)
-            }
+            FloatingAddress::None | FloatingAddress::Elsewhere => self.report(Outcome::Done, None),
             FloatingAddress::Here => self.act_with("releasing the VIP", HostAction::ReleaseVip),
             FloatingAddress::Lost => {
                 self.keep_running("waiting for another server to take over the VIP")
@@ -648,6 +673,10 @@ impl<'a> TransactionView<'a> {
                 true,
                 format!("the reboot request failed, will retry: {why}"),
             ),
+            TaskState::Ended(TaskResult::Refused(why)) => {
+                let message = format!("the host did not reboot: {why}");
+                return self.report(Outcome::Failed, Some(message));
+            }
             _ => (true, asks.to_owned()),
         };
         if again && self.case.uptime.saturating_sub(*uptime) >= REBOOT_AGAIN {
@@ -677,7 +706,7 @@ impl<'a> TransactionView<'a> {
         match stand {
             TaskState::Runs => Ok(true),
             TaskState::NotBegun => Ok(false),
-            TaskState::Ended(TaskResult::Failed(why)) => {
+            TaskState::Ended(TaskResult::Failed(why) | TaskResult::Refused(why)) => {
                 Err(format!("the host did not reboot: {why}"))
             }
             TaskState::Ended(_) | TaskState::Died => {

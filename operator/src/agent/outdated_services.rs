@@ -1,6 +1,6 @@
 //! Services of the host that still run programs or libraries which an update has replaced.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -9,31 +9,11 @@ use std::time::{Duration, Instant};
 use engine::{Error, Result, Systemd};
 use packages::RebootStatus;
 use updates::ServiceName;
+use updates::api::HostRules;
 
 use super::processes::process_ids;
-
-/// Beginnings of the names of services that are not restarted, since what depends on them would not
-/// survive it: the bus, networks, disks, containers, virtual machines. firewalld wipes rules of
-/// pods when it starts.
-const REBOOT_ONLY: [&str; 13] = [
-    "dbus",
-    "docker",
-    "firewalld",
-    "iscsid",
-    "libvirt",
-    "lxcfs",
-    "multipathd",
-    "NetworkManager",
-    "openvpn",
-    "virt",
-    "vstorage",
-    "wpa_supplicant",
-    "zfs",
-];
-
-/// Beginnings of the names of services that are left alone: sessions, which are new at the next
-/// login, and what is updated by other means.
-const IGNORED: [&str; 5] = ["getty@", "serial-getty@", "user@", "k3s", "smartup-"];
+use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
+use super::vip::ServerAddress;
 
 /// Folders of files that belong to packages. What programs make themselves and delete at once, as
 /// some compilers do, is elsewhere.
@@ -51,6 +31,8 @@ pub(super) struct OutdatedServices {
     pub restartable: BTreeSet<ServiceName>,
     /// Those that only a reboot of the host renews.
     pub reboot_only: BTreeSet<ServiceName>,
+    /// Services that the `UpdateManager` exempts from restarts.
+    pub kept: BTreeSet<ServiceName>,
 }
 
 impl OutdatedServices {
@@ -58,38 +40,58 @@ impl OutdatedServices {
     ///
     /// # Errors
     /// When processes cannot be listed, or systemd does not say to which services they belong.
-    pub(super) async fn find(systemd: &Systemd) -> Result<Self> {
-        let mut names = BTreeSet::new();
+    pub(super) async fn find(systemd: &Systemd, rules: &HostRules) -> Result<Self> {
+        let mut units = BTreeSet::new();
         for process in outdated_processes(Path::new("/proc"))? {
-            names.extend(systemd.unit_of_process(process).await?);
+            units.extend(systemd.unit_of_process(process).await?);
         }
-        Ok(Self::of_units(&names, &k3s::paths::known_units()))
+        let mut services = BTreeMap::new();
+        for unit in units {
+            if let Ok(service) = unit.parse::<ServiceName>() {
+                services.insert(service, systemd.is_oneshot(&unit).await?);
+            }
+        }
+        let k3s_units = k3s::paths::known_units();
+        let context = RestartContext {
+            rules,
+            k3s_units: &k3s_units,
+            is_vip_backup: is_vip_backup(),
+        };
+        Ok(Self::classify(services, &context))
     }
 
-    /// `k3s_units` are ignored, because the unit of an adopted host can have any name.
-    fn of_units(names: &BTreeSet<String>, k3s_units: &[String]) -> Self {
-        let services = names
-            .iter()
-            .filter(|name| !k3s_units.contains(name))
-            .filter_map(|name| name.parse::<ServiceName>().ok());
-        let (reboot_only, restartable) = services
-            .filter(|name| !starts_with_any(name, &IGNORED))
-            .partition(|name| starts_with_any(name, &REBOOT_ONLY));
-        Self {
-            restartable,
-            reboot_only,
+    /// Groups the services by their policy. The value in `services` is true for a oneshot service.
+    fn classify(services: BTreeMap<ServiceName, bool>, context: &RestartContext<'_>) -> Self {
+        let mut outdated = Self::default();
+        for (service, is_oneshot) in services {
+            let group = match restart_policy(&service, is_oneshot, context) {
+                RestartPolicy::Restart => &mut outdated.restartable,
+                RestartPolicy::Reboot => &mut outdated.reboot_only,
+                RestartPolicy::Keep => &mut outdated.kept,
+                RestartPolicy::Ignore => continue,
+            };
+            group.insert(service);
         }
+        outdated
     }
 
     /// All of them, by name.
     pub(super) fn names(&self) -> Vec<ServiceName> {
-        self.restartable.union(&self.reboot_only).cloned().collect()
+        let groups = [&self.restartable, &self.reboot_only, &self.kept];
+        let mut names: Vec<_> = groups.into_iter().flatten().cloned().collect();
+        names.sort();
+        names
     }
 }
 
-/// True if a service's name begins with one of these.
-fn starts_with_any(name: &ServiceName, starts: &[&str]) -> bool {
-    starts.iter().any(|start| name.as_str().starts_with(start))
+/// Returns true if this host is one of smartup's VIP servers, and certainly does not hold the VIP.
+fn is_vip_backup() -> bool {
+    match ServerAddress::of_host(Path::new("/")) {
+        Ok(Some(ServerAddress::Vip(vip))) => {
+            matches!(vip.is_here(Path::new("/proc/net")), Ok(false))
+        }
+        _ => false,
+    }
 }
 
 /// Need for a reboot where some services may be renewed by nothing else.
@@ -263,14 +265,23 @@ mod tests {
             "cron.service",
             "dbus.service",
             "getty@tty1.service",
-            "init.scope",
             "k3s-agent.service",
             "kube.service",
             "openvpn-client@office.service",
+            "postgresql.service",
             "ssh.service",
         ];
-        let found =
-            OutdatedServices::of_units(&units.map(str::to_owned).into(), &["kube.service".into()]);
+        let rules = HostRules {
+            excluded_services: vec!["postgresql".parse().unwrap()],
+            ..HostRules::default()
+        };
+        let context = RestartContext {
+            rules: &rules,
+            k3s_units: &["kube.service".to_owned()],
+            is_vip_backup: false,
+        };
+        let services = units.map(|unit| (unit.parse().unwrap(), false));
+        let found = OutdatedServices::classify(services.into(), &context);
         let names =
             |all: &BTreeSet<ServiceName>| all.iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(names(&found.restartable), ["cron.service", "ssh.service"]);
@@ -304,6 +315,7 @@ mod tests {
             No,
         ]
         "#);
-        assert_eq!(found.names().len(), 4);
+        assert_eq!(names(&found.kept), ["postgresql.service"]);
+        assert_eq!(found.names().len(), 5);
     }
 }

@@ -4,8 +4,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates::api::{
-    AgentProgress, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed,
-    StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
+    AgentProgress, DownloadProgress, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase,
+    RebootNeed, StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates::{BootId, PackageName, PatchName, ServiceName};
 
@@ -57,6 +57,8 @@ pub(super) struct ReportInput<'a> {
     pub downloaded: Option<&'a TaskOutput>,
     /// Part of it that was not installed, since it was refused.
     pub refused: Option<Part>,
+    /// Progress of the download in `spec.download`. `None` without a request.
+    pub download: Option<&'a DownloadProgress>,
 }
 
 /// Interval in which the agent of this node says so: up to an hour more often than others, so that
@@ -105,6 +107,7 @@ pub(super) fn status_due(
     status
         .failed_services
         .clone_from(&news.seen.failed_services);
+    status.download = news.download.cloned();
     let transaction = object.spec.transaction.as_ref();
     status.progress = transaction.and_then(|t| {
         transaction_progress(
@@ -274,6 +277,7 @@ mod tests {
             say: None,
             downloaded: None,
             refused: None,
+            download: None,
         }
     }
 
@@ -361,6 +365,30 @@ mod tests {
     }
 
     #[test]
+    fn download_progress_is_reported_once_and_removed_with_its_request() {
+        let mut object = object(None);
+        let host = seen("6.1", 1);
+        let progress = DownloadProgress {
+            id: "0123456789abcdef".parse().unwrap(),
+            outcome: Outcome::Done,
+            message: None,
+            skipped_packages: Vec::new(),
+        };
+        let news = ReportInput {
+            download: Some(&progress),
+            ..quiet(&host)
+        };
+        object.status = status_due(&object, news, at(0));
+        assert_eq!(
+            object.status.as_ref().unwrap().download.as_ref(),
+            Some(&progress)
+        );
+        assert_eq!(status_due(&object, news, at(1)), None);
+        let after = status_due(&object, quiet(&host), at(1)).unwrap();
+        assert_eq!(after.download, None);
+    }
+
+    #[test]
     fn agents_that_report_at_once_do_not_always() {
         let paces: BTreeSet<_> = (0..5000)
             .map(|n| own_pace(&format!("node{n}.example.local")))
@@ -378,6 +406,7 @@ mod tests {
             outdated_services: Vec::new(),
             needed: Answer::Yes,
             message: Some("a kernel".into()),
+            blocked_by: None,
         };
         object.status = status_due(
             &object,

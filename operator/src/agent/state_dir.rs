@@ -361,6 +361,7 @@ mod tests {
             outdated_services: vec!["cron.service".parse().unwrap()],
             needed: Answer::Yes,
             message: Some("a file".into()),
+            blocked_by: Some("no initrd".into()),
         };
         let found = vec![
             FoundUpdate {

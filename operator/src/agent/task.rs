@@ -135,9 +135,9 @@ pub(super) struct HostTask {
     pub boot: BootId,
     /// Uptime of the host then.
     pub uptime: SignedDuration,
-    /// Transaction that it is part of.
+    /// ID of the transaction or of the download request that the task belongs to.
     pub transaction: Option<TransactionId>,
-    /// In which phase of that.
+    /// Phase of the transaction. `None` for a download ahead of an update.
     pub phase: Option<Phase>,
     /// After so long without a sign of progress, it hangs. None: it may be silent for ever.
     pub progress_timeout: Option<SignedDuration>,
@@ -165,7 +165,8 @@ pub(super) enum TaskResult {
     Done(TaskOutput),
     /// Badly; why.
     Failed(String),
-    /// The task was not done, why, and nothing was changed. Of an installation only.
+    /// The task was not done, why, and nothing was changed. Applies to installations, and to
+    /// reboots that are blocked.
     Refused(String),
 }
 
@@ -245,6 +246,7 @@ impl<T> From<T> for FoundUpdate<T> {
 pub(super) fn reboot_need(
     reboot: packages::RebootStatus,
     outdated: &OutdatedServices,
+    blocker: Option<String>,
 ) -> RebootNeed {
     let (needed, because) = match reboot {
         packages::RebootStatus::Yes(why) => (Answer::Yes, Some(why)),
@@ -255,6 +257,7 @@ pub(super) fn reboot_need(
         needed,
         message: because.map(|why| shorten_text(&why)),
         outdated_services: outdated.names(),
+        blocked_by: blocker.map(|why| shorten_text(&why)),
     }
 }
 

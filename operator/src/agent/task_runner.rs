@@ -6,18 +6,19 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::{Context as _, Error, ErrorKind, Result, Systemd, run_command, run_hook};
+use engine::{Context as _, Error, ErrorKind, Result, Systemd, run_hook};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use packages::{
     HostAccess, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
-    needs_reboot,
+    needs_reboot, reboot_blocker,
 };
-use updates::api::{HostRules, RebootNeed, SecurityFix};
+use updates::api::{HostRules, Phase, RebootNeed, SecurityFix};
 use updates::{BannedPackages, HostCommand, K3sRelease, K3sUpdate, PackageName, PatchName};
 
 use super::host_command::find_host_command;
 use super::outdated_services::{OutdatedServices, restart_services, with_outdated_services};
+use super::packet_filters::request_reboot_for_filters;
 use super::processes::process_ids;
 use super::state_dir::StateDir;
 use super::task::{
@@ -36,8 +37,6 @@ const COMMAND: Duration = Duration::from_secs(24 * 3600);
 const NEED: Duration = Duration::from_secs(60);
 /// Within this time systemd takes processes out of our unit.
 const TAKEN_OUT: Duration = Duration::from_secs(5);
-/// dpkg reads its database only.
-const AUDIT: Duration = Duration::from_secs(60);
 /// A reboot command may take so long; systemd would have ended us by then. So long the reboot also
 /// waits for those who want the host to stay up.
 const REBOOT: Duration = Duration::from_secs(600);
@@ -85,7 +84,7 @@ pub async fn run_task(
     let begun = state_dir.read_log(unit)?.filter(|j| j.task == task.at);
     let installs = matches!(task.action, TaskKind::Install { .. });
     let result = match ended {
-        Ok(found) => TaskResult::Done(found),
+        Ok(result) => result,
         Err(e) => {
             tracing::error!("{}", e.chain_with_hint());
             let why = shorten_text(&e.chain_with_hint());
@@ -212,8 +211,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         }
     }
 
-    async fn carry_out(&self, task: &HostTask) -> Result<TaskOutput> {
-        match &task.action {
+    async fn carry_out(&self, task: &HostTask) -> Result<TaskResult> {
+        let output = match &task.action {
             TaskKind::Check { listing, rules } => {
                 self.record_begin(None)?;
                 Ok(TaskOutput::Checked(
@@ -229,8 +228,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 self.run_command(command, COMMAND).await
             }
             TaskKind::Download { packages } => {
+                let log = self.state_dir.read_log(self.unit)?;
+                let previous = log.and_then(|log| log.result);
+                let check_space = needs_space_check(task.phase, previous.as_ref());
                 self.record_begin(None)?;
-                self.download_all(packages).await
+                self.download_all(packages, check_space).await
             }
             TaskKind::Install {
                 items: InstallItems::Patches(patches),
@@ -267,17 +269,49 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 rolls_back,
             } => {
                 self.record_begin(None)?;
-                if *rolls_back {
-                    PackageManager::detect(&self.host)?
-                        .roll_back(&self.host)
-                        .await?;
-                }
-                rustix::fs::sync();
-                match command {
-                    Some(command) => self.run_command(command, REBOOT).await,
-                    None => reboot_host().await.map(|()| TaskOutput::Nothing {}),
-                }
+                return self.reboot(command.as_ref(), *rolls_back).await;
             }
+        };
+        output.map(TaskResult::Done)
+    }
+
+    /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback is never
+    /// blocked, because the previous system has already booted.
+    async fn reboot(&self, command: Option<&HostCommand>, rolls_back: bool) -> Result<TaskResult> {
+        if rolls_back {
+            PackageManager::detect(&self.host)?
+                .roll_back(&self.host)
+                .await?;
+        }
+        if command.is_none() {
+            wait_for_inhibitors().await?;
+        }
+        if !rolls_back && let Some(blocker) = self.find_reboot_blocker().await {
+            tracing::error!("refusing to reboot the host: {blocker}");
+            return Ok(TaskResult::Refused(shorten_text(&blocker)));
+        }
+        rustix::fs::sync();
+        if let Some(command) = command {
+            self.run_command(command, REBOOT).await?;
+        } else {
+            Systemd::connect().await?.reboot().await?;
+        }
+        Ok(TaskResult::Done(TaskOutput::Nothing {}))
+    }
+
+    /// Returns why the host must not reboot. A check that fails also blocks the reboot.
+    async fn find_reboot_blocker(&self) -> Option<String> {
+        let manager = PackageManager::detect(&self.host).ok();
+        match tokio::time::timeout(NEED, reboot_blocker(&self.host, manager)).await {
+            Ok(Ok(blocker)) => blocker,
+            Ok(Err(e)) => Some(format!(
+                "cannot check whether a reboot is safe: {}",
+                e.chain()
+            )),
+            Err(_) => Some(format!(
+                "the check of the package database timed out after {}s",
+                NEED.as_secs()
+            )),
         }
     }
 
@@ -392,12 +426,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             (RebootStatus::No | RebootStatus::Unknown(_), Some(why)) => RebootStatus::Unknown(why),
             (reboot, _) => reboot,
         };
-        let outdated = find_outdated_services().await;
+        let outdated = find_outdated_services(rules).await;
         let reboot = with_outdated_services(reboot, &outdated);
-        reboot_need(reboot, &outdated.unwrap_or_default())
+        let blocker = self.find_reboot_blocker().await;
+        reboot_need(reboot, &outdated.unwrap_or_default(), blocker)
     }
 
-    async fn download_all(&self, wanted: &BTreeSet<PackageName>) -> Result<TaskOutput> {
+    async fn download_all(
+        &self,
+        wanted: &BTreeSet<PackageName>,
+        check_space: bool,
+    ) -> Result<TaskOutput> {
         let packages: BTreeSet<_> = wanted
             .iter()
             .filter(|p| !p.is_k3s_update())
@@ -406,7 +445,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let (mut left_out, mut drain_first) = if packages.is_empty() {
             (Vec::new(), false)
         } else {
-            self.download_packages(&packages).await?
+            self.download_packages(&packages, check_space).await?
         };
         for package in wanted.iter().filter(|p| p.is_k3s_update()) {
             let Some(K3sUpdate::Release(release)) = K3sUpdate::of_package(package) else {
@@ -428,16 +467,22 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         })
     }
 
-    /// Packages that are left out, and whether the others stop what runs the pods.
+    /// Packages that are left out, and whether the other packages require a drain.
     async fn download_packages(
         &self,
         wanted: &BTreeSet<PackageName>,
+        check_space: bool,
     ) -> Result<(Vec<PackageName>, bool)> {
         let manager = PackageManager::detect(&self.host)?;
         self.in_order(manager, wanted).await?;
         let there = manager.installed(&self.host).await?;
         let resolved = self.resolve_transaction(manager, wanted, &there).await?;
         if !resolved.transaction.is_empty() {
+            if check_space {
+                manager
+                    .check_download_space(&self.host, &resolved.transaction)
+                    .await?;
+            }
             manager.download(&self.host, &resolved.transaction).await?;
         }
         let installs: BTreeSet<_> = resolved.transaction.packages().collect();
@@ -455,11 +500,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         if manager != PackageManager::Apt {
             return manager.recover(&self.host, None).await;
         }
-        let out = run_command("dpkg", &["--audit"], AUDIT).await?;
         let wanted: BTreeSet<_> = wanted.iter().map(PackageName::name).collect();
-        let half: Vec<_> = half_installed(&out.stdout)
-            .filter(|name| !wanted.contains(name))
-            .collect();
+        let mut half = manager.unclean_packages(&self.host).await?;
+        half.retain(|name| !wanted.contains(name.as_str()));
         if half.is_empty() {
             return Ok(());
         }
@@ -549,7 +592,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             }
             return Err(e);
         }
-        if let Err(e) = renew_services().await {
+        if let Err(e) = request_reboot_for_filters(&self.host, &transaction).await {
+            tracing::warn!(
+                "cannot request a reboot for the updated packet filter: {}",
+                e.chain()
+            );
+        }
+        if let Err(e) = renew_services(rules).await {
             tracing::warn!("cannot restart all outdated services: {}", e.chain());
         }
         Ok(TaskOutput::Installed {
@@ -576,8 +625,16 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     }
 }
 
-/// Reboots the host, once nobody asks it to stay up: package managers do while they are at work.
-async fn reboot_host() -> Result<()> {
+/// Returns true if a download must check the free space. `previous` is the result of the previous
+/// task. The phase `Downloading` normally finds the files in the cache, but `smartup updates run`
+/// also starts an update after a failed download.
+fn needs_space_check(phase: Option<Phase>, previous: Option<&TaskResult>) -> bool {
+    phase.is_none() || matches!(previous, Some(TaskResult::Failed(_)))
+}
+
+/// Waits until no inhibitor lock blocks a shutdown, for at most [`REBOOT`]. Package managers hold
+/// such a lock while they run.
+async fn wait_for_inhibitors() -> Result<()> {
     let (systemd, began) = (Systemd::connect().await?, Instant::now());
     while began.elapsed() < REBOOT {
         let blockers = systemd.shutdown_blockers().await;
@@ -590,7 +647,7 @@ async fn reboot_host() -> Result<()> {
         );
         tokio::time::sleep(SIGN).await;
     }
-    systemd.reboot().await
+    Ok(())
 }
 
 /// The renewal of k3s's certificates, where it is due.
@@ -605,14 +662,14 @@ fn certificate_renewal() -> Option<FoundUpdate<PackageName>> {
     })
 }
 
-async fn find_outdated_services() -> Result<OutdatedServices> {
-    OutdatedServices::find(&Systemd::connect().await?).await
+async fn find_outdated_services(rules: &HostRules) -> Result<OutdatedServices> {
+    OutdatedServices::find(&Systemd::connect().await?, rules).await
 }
 
 /// Restarts the services that run what an installation has replaced.
-async fn renew_services() -> Result<()> {
+async fn renew_services(rules: &HostRules) -> Result<()> {
     let systemd = Systemd::connect().await?;
-    let outdated = OutdatedServices::find(&systemd).await?;
+    let outdated = OutdatedServices::find(&systemd, rules).await?;
     restart_services(&systemd, &outdated.restartable).await
 }
 
@@ -630,15 +687,18 @@ fn left_out(
         .collect()
 }
 
-/// Packages that `dpkg --audit` names: a line for each, which begins with a space and the name.
-fn half_installed(audit: &str) -> impl Iterator<Item = &str> {
-    let lines = audit.lines().filter(|line| line.starts_with(' '));
-    lines.filter_map(|line| line.split_whitespace().next()?.split(':').next())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_download_does_not_bypass_the_space_check() {
+        let done = TaskResult::Done(TaskOutput::Nothing {});
+        let failed = TaskResult::Failed("insufficient space".into());
+        assert!(needs_space_check(None, Some(&done)));
+        assert!(needs_space_check(Some(Phase::Downloading), Some(&failed)));
+        assert!(!needs_space_check(Some(Phase::Downloading), Some(&done)));
+    }
 
     #[test]
     fn what_is_installed_already_is_not_left_out() {
@@ -657,14 +717,5 @@ mod tests {
             left_out(&wanted, &installs.iter().collect(), &there),
             ["zsh=6".parse().unwrap()]
         );
-    }
-
-    #[test]
-    fn what_dpkg_names() {
-        let audit = "The following packages are only half configured, probably due to problems\nconfiguring them the first time.  The \
-                     configuration should be retried using\ndpkg --configure <package> or the configure menu option in dselect:\n bad\n \
-                     libc6:i386           GNU C Library\n\n";
-        assert_eq!(half_installed(audit).collect::<Vec<_>>(), ["bad", "libc6"]);
-        assert_eq!(half_installed("").count(), 0);
     }
 }

@@ -39,6 +39,10 @@ const DATABASES: [&str; 11] = [
     "sys/kernel/livepatch",
 ];
 
+/// The modification time of this directory changes when an initrd is created, which can unblock a
+/// reboot.
+const BOOT: &str = "/boot";
+
 /// Time after which an update that is not listed is forgotten. A mirror that lacks a build for a
 /// while does not make it younger.
 const KEPT: SignedDuration = SignedDuration::from_hours(30 * 24);
@@ -75,6 +79,7 @@ impl HostFingerprint {
                 .collect(),
             sentinels: REBOOT_SENTINELS
                 .into_iter()
+                .chain([BOOT])
                 .chain(own)
                 .map(|path| modified_at(&resolve_in(root, Path::new(path))))
                 .collect(),
@@ -446,6 +451,19 @@ mod tests {
     }
 
     #[test]
+    fn a_change_in_boot_changes_the_fingerprint() {
+        let root = tempfile::tempdir().unwrap();
+        let sentinels = || HostFingerprint::of_host(root.path(), &HostRules::default()).sentinels;
+        let boot = root.path().join("boot");
+        std::fs::create_dir(&boot).unwrap();
+        let directory = std::fs::File::open(&boot).unwrap();
+        directory.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let before = sentinels();
+        std::fs::write(boot.join("initrd.img-6.2"), "x").unwrap();
+        assert_ne!(sentinels(), before);
+    }
+
+    #[test]
     fn asks_the_users_command_each_hour_and_never_in_the_middle_of_an_update() {
         let rules = HostRules {
             sentinel_command: Some("sentinel".parse().unwrap()),
@@ -483,6 +501,7 @@ mod tests {
         for phase in [
             Phase::Checking,
             Phase::Downloading,
+            Phase::ReleasingVip,
             Phase::PreparingDrain,
             Phase::Draining,
             Phase::Installing,

@@ -26,7 +26,7 @@ struct SavedMembership {
 /// The address at which clients reach a server.
 #[derive(Debug)]
 pub(super) enum ServerAddress {
-    /// A VIP, which the server releases before a drain.
+    /// A VIP, which the server releases before an installation or a drain.
     Vip(VipProbe),
     /// The URL of an endpoint. The k3s unit withdraws the server from the load balancer.
     Endpoint(String),

@@ -320,6 +320,7 @@ mod tests {
         let heard = [
             Phase::Checking,
             Phase::Downloading,
+            Phase::ReleasingVip,
             Phase::Broken,
             Phase::Finalizing,
         ];

@@ -11,6 +11,7 @@ mod executor;
 mod k3s_rollout;
 mod metrics;
 mod observed;
+mod pacing;
 mod plan_watch;
 mod reconcile;
 mod shutdown;
@@ -23,7 +24,7 @@ mod upstream_clusters;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use engine::{Error, Result};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -51,6 +52,7 @@ use self::executor::{ExecutionResult, Executor, UpdateEvent};
 use self::k3s_rollout::{RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
 use self::observed::{ManagerView, NodeView, ObservedCluster, SentNode, node_updates};
+use self::pacing::{NodeStep, Pace, PassSummary};
 use self::plan_watch::PlanWatch;
 use self::reconcile::{
     EventRecord, PendingWrites, PlanStatusWrite, SpecChange, StatusWrite, plan_writes,
@@ -66,16 +68,9 @@ use crate::{LEASE, PodContext};
 
 pub use self::executor::{drain_rules, updating_nodes};
 
-/// Time within which all changes are one pass: thousands of agents report at once after an upgrade.
-const DEBOUNCE: Duration = Duration::from_millis(500);
-/// Time to wait after writes that the API did not take.
-const RETRY: Duration = Duration::from_secs(5);
 /// A watch ends by itself after so many seconds and is begun anew: one whose server died would be
 /// silent for ever.
 const WATCH: u32 = 60;
-/// While nodes are being updated, what is awaited is looked at this often: pods say nothing when
-/// they go, and deadlines pass.
-const STEP: Duration = Duration::from_secs(1);
 /// Writes at once.
 const WRITES: usize = 16;
 
@@ -247,15 +242,15 @@ impl LeadingController {
         mut plans: Option<PlanWatch>,
         stop: &CancellationToken,
     ) {
-        let (mut pause, mut throttle) = (HEARTBEAT_INTERVAL, StatusThrottle::default());
+        let (mut pace, mut throttle) = (Pace::STARTING, StatusThrottle::default());
         let mut channels = ChannelWatch::new(&self.changed);
         let mut earlier = UpstreamClusters::new(&self.client, &self.changed);
         let mut publisher = StandingPublisher::default();
         loop {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = self.changed.notified() => tokio::time::sleep(DEBOUNCE).await,
-                () = tokio::time::sleep(pause) => {}
+                () = self.changed.notified() => tokio::time::sleep(pace.debounce).await,
+                () = tokio::time::sleep(pace.pause) => {}
             }
             if stop.is_cancelled() {
                 return;
@@ -269,12 +264,12 @@ impl LeadingController {
                 (&mut channels, &mut publisher),
                 &mut throttle,
             );
-            pause = match shutdown::finish_pass(Box::pin(pass), stop).await {
+            pace = match shutdown::finish_pass(Box::pin(pass), stop).await {
                 None => return,
-                Some(Ok(pause)) => pause,
+                Some(Ok(pace)) => pace,
                 Some(Err(e)) => {
                     tracing::warn!("{}", e.chain());
-                    RETRY
+                    Pace::AFTER_FAILURE
                 }
             };
         }
@@ -310,7 +305,7 @@ impl LeadingController {
         })
     }
 
-    /// One pass: plans, carries out and writes; returns the delay until the next one.
+    /// Runs one pass, which plans, executes and writes. Returns the delays before the next pass.
     async fn reconcile_once(
         &self,
         cluster: Option<ObservedCluster>,
@@ -318,9 +313,9 @@ impl LeadingController {
         executor: &mut Executor,
         (channels, publisher): (&mut ChannelWatch, &mut StandingPublisher),
         throttle: &mut StatusThrottle,
-    ) -> Result<Duration> {
+    ) -> Result<Pace> {
         let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
-            return Ok(HEARTBEAT_INTERVAL);
+            return Ok(Pace::STARTING);
         };
         self.silences.follow(&cluster);
         let (began, now, slots) = (
@@ -351,8 +346,23 @@ impl LeadingController {
         self.metrics.show_deadlines(&cluster, now);
         let rest = throttle.remaining_delay(Instant::now());
         let waits = !rest.is_zero() && plan.standing.take_if(|s| !s.awaited).is_some();
+        let pace = |has_pod_result| {
+            let nodes = decided.nodes.iter().map(|(name, next)| NodeStep {
+                next,
+                phase: cluster.phase_of(name),
+            });
+            let pass = PassSummary {
+                decided_at: now,
+                finished_at: Timestamp::now(),
+                acted: !decided.is_idle(),
+                has_pod_result,
+                needs_watch_sync: decided.needs_watch_sync(&cluster),
+                status_delay: waits.then_some(rest),
+            };
+            Pace::after_pass(nodes, &pass)
+        };
         if plan.is_empty() && decided.is_idle() {
-            return Ok(if waits { rest } else { HEARTBEAT_INTERVAL });
+            return Ok(pace(false));
         }
         lease.still_ours().await?;
         let acted = executor
@@ -371,11 +381,7 @@ impl LeadingController {
             ))
         })?;
         acted.failed.map_or(Ok(()), Err)?;
-        Ok(if decided.is_idle() {
-            if waits { rest } else { HEARTBEAT_INTERVAL }
-        } else {
-            STEP
-        })
+        Ok(pace(acted.has_pod_result))
     }
 
     /// Says what happened to the updates of nodes: in Events, to whom it is notified, and to

@@ -164,6 +164,13 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
         if let Some(status) = &mut status {
             let (node, made) = (name.as_deref().unwrap_or_default(), creation_timestamp);
             builds.settle_dates(node, status, made.map(|t| t.0), Timestamp::now());
+            if let Some(download) = &mut status.download {
+                builds.share_names(&mut download.skipped_packages);
+            }
+        }
+        let mut spec = object.spec.clone();
+        if let Some(download) = &mut spec.download {
+            builds.share_names(&mut download.packages);
         }
         NodeUpdate {
             metadata: ObjectMeta {
@@ -171,7 +178,7 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
                 owner_references,
                 ..ObjectMeta::default()
             },
-            spec: object.spec.clone(),
+            spec,
             status,
         }
     }

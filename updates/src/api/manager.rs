@@ -7,6 +7,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::download::DownloadSettings;
 use super::group_status::GroupStandings;
 use super::reason::{Reason, State};
 use super::schema;
@@ -15,9 +16,9 @@ use super::settings::{
     HostRules, NodeMetadata, NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
 };
 use crate::{
-    BootId, CaBundle, CrashHold, CronJobName, GroupName, IntOrPercent, K3sRelease, K3sTarget,
-    MaintenanceWindow, MarkName, NodeGroup, NodeGroups, PackageName, PatchName, PodSelector,
-    UpdateStage, UpstreamCluster, WindowDuration,
+    BannedPackages, BootId, CaBundle, CrashHold, CronJobName, GroupName, IntOrPercent, K3sRelease,
+    K3sTarget, MaintenanceWindow, MarkName, NamePattern, NodeGroup, NodeGroups, PackageName,
+    PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 /// Cluster-wide settings for automatic node updates.
@@ -61,6 +62,12 @@ pub struct UpdateManagerSpec {
     #[serde(default)]
     #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
     pub banned_patches: Vec<PatchName>,
+    /// Names of packages that are never updated, in any version, e.g. `nvidia-*`. A `*` matches any
+    /// text. An update that depends on an excluded update is skipped. Exclusions do not apply to
+    /// k3s upgrades or certificate renewals.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256), extend("x-kubernetes-list-type" = "set"))]
+    pub excluded_packages: Vec<NamePattern>,
     /// Desired k3s version: `patch` (the latest patch release of the running minor version), a
     /// release channel (`stable`, `latest`, `v1.37`), or a release, e.g. `v1.37.3+k3s1`. The
     /// operator upgrades k3s like a package, starting with the servers. If unset, the operator does
@@ -158,6 +165,10 @@ pub struct UpdateManagerSpec {
     /// Settings for the update agent on each host.
     #[serde(default)]
     pub host: HostRules,
+    /// Settings for downloading packages. A node downloads its due packages before its update
+    /// starts, and does not count toward `maxUnavailable` during the download.
+    #[serde(default)]
+    pub download: DownloadSettings,
     /// Settings for draining a node.
     #[serde(default)]
     pub drain: DrainSettings,
@@ -227,6 +238,13 @@ pub struct UpdateManagerSpec {
     pub experimental: ExperimentalFeatures,
 }
 
+impl UpdateManagerSpec {
+    /// Returns the packages that must not be installed: `bannedPackages` and `excludedPackages`.
+    pub fn blocked_packages(&self) -> BannedPackages<'_> {
+        BannedPackages::new(&self.banned_packages, &self.excluded_packages)
+    }
+}
+
 fn default_true() -> bool {
     true
 }
@@ -246,6 +264,7 @@ impl Default for UpdateManagerSpec {
             maintenance_windows: Vec::new(),
             banned_packages: Vec::new(),
             banned_patches: Vec::new(),
+            excluded_packages: Vec::new(),
             k3s_version: None,
             suspend: false,
             abort_on_suspend: false,
@@ -267,6 +286,7 @@ impl Default for UpdateManagerSpec {
             crash_bans: CrashBans::default(),
             reboot: Reboots::default(),
             host: HostRules::default(),
+            download: DownloadSettings::default(),
             drain: DrainSettings::default(),
             pre_drain_job: None,
             post_update_job: None,
@@ -371,8 +391,8 @@ pub struct ItemsStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(description = Reason::DESCRIPTION)]
     pub reason: Option<Reason>,
-    /// Number of available package updates that are not banned, including updates that are still
-    /// within the stage delay. Unset if there are none.
+    /// Number of available package updates that are not banned or excluded, including updates that
+    /// are still within the stage delay. Unset if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number_of_packages_to_update: Option<u32>,
 }

@@ -2,6 +2,7 @@
 
 mod cluster_standing;
 mod condition;
+mod download;
 mod group_status;
 mod manager;
 mod node_update;
@@ -17,6 +18,7 @@ pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, SPEC_VALID, UPDATES_ALLOWED,
     make_condition,
 };
+pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use group_status::{GroupReboots, GroupStandings, GroupStatus, GroupUpdates};
 pub use manager::{
     ItemsStatus, K3sRollout, NodeStatus, NodeSummary, UpdateManager, UpdateManagerSpec,
@@ -30,7 +32,7 @@ pub use reason::{Reason, State};
 pub use settings::{
     AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,
     HostRules, Installer, NodeMetadata, Notice, NotifySettings, PhaseTimeouts, Reboots,
-    SecurityDelays, StageDelays,
+    SecurityDelays, ServiceRestarts, StageDelays,
 };
 pub use transaction::{
     AgentProgress, Answer, MarkKind, Outcome, OverwrittenMark, Part, Phase, RebootNeed,

@@ -9,6 +9,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::download::{DownloadProgress, DownloadRequest};
 use super::schema;
 use super::settings::HostRules;
 use super::transaction::{AgentProgress, RebootNeed, UpdateBackoff, UpdateRun, UpdateTransaction};
@@ -55,6 +56,10 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRequest")]
     pub k3s: Option<K3sRequest>,
+    /// Packages to download before the next update starts. Unset while an update is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "DownloadRequest")]
+    pub download: Option<DownloadRequest>,
     /// Update that is in progress on the node. Unset if the node is idle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "UpdateTransaction")]
@@ -87,6 +92,7 @@ impl NodeUpdateSpec {
             check: check.into(),
             host: HostRules::default(),
             k3s: None,
+            download: None,
             transaction: None,
             retry: None,
             plan_backoffs: Vec::new(),
@@ -194,6 +200,11 @@ pub struct NodeUpdateStatus {
     /// Critical systemd services that have failed on the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_services: Vec<ServiceName>,
+    /// Progress of the update agent on the download in `spec.download`. Unset if no download is
+    /// requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "DownloadProgress")]
+    pub download: Option<DownloadProgress>,
     /// Progress of the update agent on the update in `spec.transaction`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AgentProgress")]
@@ -226,6 +237,7 @@ impl NodeUpdateStatus {
             certificates_expire_at: None,
             snapshots: None,
             failed_services: Vec::new(),
+            download: None,
             progress: None,
             last_update: None,
             history: Vec::new(),

@@ -124,7 +124,7 @@ words! {
         Broken,
         /// The available updates are still within the stage delay.
         WaitingForStageDelay,
-        /// All due updates are banned.
+        /// All due updates are banned or excluded.
         Banned,
         /// All due updates are held back because the host crashed with them.
         HeldAfterCrash,
@@ -138,6 +138,9 @@ words! {
         RetryLater,
         /// The host still requires a reboot after a recent reboot, so the next reboot is deferred.
         RebootStillRequired,
+        /// The host must not reboot because it might not boot again, for example because its new
+        /// kernel has no initrd.
+        RebootBlocked,
         /// Updates failed on too many nodes in an earlier stage.
         StageFailed,
         /// An earlier node group or upstream cluster is unhealthy.
@@ -151,6 +154,8 @@ words! {
         TooManyUnavailable,
         /// Another node in the same failure domain is updating or not ready.
         TopologyBusy,
+        /// The node is downloading its updates, or is waiting to download them.
+        Downloading,
         /// The node is queued behind other nodes.
         Queued,
         /// Updating the server would cause etcd to lose quorum.

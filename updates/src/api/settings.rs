@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::string_enum::choice;
 use crate::{
-    AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MarkName, NotifyTemplate,
-    PodSelector, ServiceName, UpdateStage, WebUrl, WindowDuration,
+    AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MarkName, NamePattern,
+    NotifyTemplate, PodSelector, ServiceName, UpdateStage, WebUrl, WindowDuration,
 };
 
 choice! {
@@ -178,6 +178,18 @@ choice! {
     }
 }
 
+choice! {
+    /// Policy for restarting services that still use files that an update has replaced.
+    ServiceRestarts, "service restart policy",
+    "Whether the update agent restarts outdated services." {
+        /// The update agent restarts the services that are safe to restart without a drain.
+        #[default]
+        Automatic = "automatic",
+        /// The update agent restarts no service.
+        Never = "never",
+    }
+}
+
 /// Settings for the update agent on each host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
@@ -225,6 +237,16 @@ pub struct HostRules {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub critical_services: Vec<ServiceName>,
+    /// Policy for services that still use binaries or libraries that an update has replaced. With
+    /// `automatic`, the update agent restarts these services. With `never`, the update agent only
+    /// reports them. Outdated network and storage services require a reboot with either value. This
+    /// field does not affect restarts by package scripts. Defaults to `automatic`.
+    pub service_restarts: ServiceRestarts,
+    /// systemd services that the update agent never restarts and that never cause a reboot, e.g.
+    /// `postgresql@*`. A `*` matches any text. The suffix `.service` is optional.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub excluded_services: Vec<NamePattern>,
 }
 
 impl HostRules {
@@ -311,13 +333,14 @@ impl Default for DrainSettings {
 pub struct PhaseTimeouts {
     /// Timeout for the pre-update checks of pods, alerts and etcd quorum. Defaults to `5m`.
     pub check: WindowDuration,
-    /// Timeout for downloading the updates. Defaults to `1h`.
+    /// Timeout for downloading the updates. Applies to the download before an update starts, and
+    /// again to the `Downloading` phase. Defaults to `1h`.
     pub download: WindowDuration,
     /// Timeout for draining the node, excluding `drain.drainDelay` and `drain.rebootDelay`.
     /// Defaults to `30m`.
     pub drain: WindowDuration,
-    /// Timeout for the steps before a drain: moving the VIP to another server,
-    /// `host.preDrainCommand` and `preDrainJob`. Defaults to `5m`.
+    /// Timeout for moving the VIP to another server. The same timeout applies again to the
+    /// pre-drain hooks, `host.preDrainCommand` and `preDrainJob`. Defaults to `5m`.
     pub pre_drain: WindowDuration,
     /// Maximum time that an installation may run without progress. An installation that exceeds
     /// this time counts as a crash. Defaults to `30m`.

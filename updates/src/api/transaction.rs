@@ -25,11 +25,14 @@ choice! {
         /// `timeouts.check`: given back.
         #[default]
         Checking = "Checking",
-        /// The agent resolves and downloads, or a Plan's `prepare` runs; nothing on the host is
-        /// changed. Deadline `timeouts.download`: given back.
+        /// The update agent verifies that the packages are in the cache and downloads any missing
+        /// package, or the `prepare` Job of an upgrade Plan runs. The host is not modified. The
+        /// update is aborted after `timeouts.download`.
         Downloading = "Downloading",
-        /// The agent lets the floating address move to another server. Deadline
-        /// `timeouts.preDrain`: given back.
+        /// The update agent moves the VIP to another server. The update is aborted after
+        /// `timeouts.preDrain`.
+        ReleasingVip = "ReleasingVip",
+        /// The pre-drain hooks run. The update is aborted after `timeouts.preDrain`.
         PreparingDrain = "PreparingDrain",
         /// The controller cordons the node and takes its pods off. Deadline `timeouts.drain`: given
         /// back.
@@ -134,9 +137,9 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BootId")]
     pub boot_id: Option<BootId>,
-    /// Current phase of the update. `PreparingDrain` moves the VIP and runs the pre-drain hooks.
-    /// `Broken` means that the node did not recover in time and needs attention. `Finalizing`
-    /// uncordons the node and runs the post-update hooks.
+    /// Current phase of the update. `ReleasingVip` moves the VIP to another server.
+    /// `PreparingDrain` runs the pre-drain hooks. `Broken` means that the node did not recover in
+    /// time and needs attention. `Finalizing` uncordons the node and runs the post-update hooks.
     pub phase: Phase,
     /// Time when the current phase started.
     #[schemars(schema_with = "schema::time_schema")]
@@ -374,4 +377,9 @@ pub struct RebootNeed {
     /// systemd services that still use binaries or libraries that an update has replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outdated_services: Vec<ServiceName>,
+    /// Reason why the host must not reboot, such as an unclean package database or a new kernel
+    /// without an initrd. Unset if nothing blocks a reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub blocked_by: Option<String>,
 }

@@ -319,6 +319,36 @@ fn a_ban_or_a_request_makes_nodes_look_again() {
 }
 
 #[test]
+fn excluded_packages_are_not_counted() {
+    let since = "2026-01-01T00:00:00Z";
+    let listing = packages(&[("bash=5", since), ("zfs-dkms:amd64=2", since)]);
+    let hosts = [host("h1", &[], json!({ "packages": listing }))];
+    let nodes = nodes(&hosts);
+    let count = |pattern: &str| {
+        let spec = spec(json!({ "excludedPackages": [pattern] }));
+        let wanted = desired_specs(Some(&spec), None, &nodes, None);
+        let items = node_statuses(Some(&spec), &nodes, &wanted, now())
+            .remove(0)
+            .rpm_packages;
+        (items.status, items.number_of_packages_to_update)
+    };
+    assert_eq!(count("zfs"), (State::Pending, Some(2)));
+    assert_eq!(count("*-dkms"), (State::Pending, Some(1)));
+    assert_eq!(count("*"), (State::UpToDate, None));
+}
+
+#[test]
+fn desired_spec_keeps_the_download_request() {
+    let mut hosts = [host("h1", &[], json!({}))];
+    let request = json!({ "id": "0123456789abcdef", "packages": ["bash=5"], "since": NOW });
+    hosts[0].update.as_mut().unwrap().spec.download = serde_json::from_value(request).unwrap();
+    let wanted = desired_specs(Some(&spec(json!({}))), None, &nodes(&hosts), None);
+    let before = &hosts[0].update.as_ref().unwrap().spec;
+    assert!(before.download.is_some());
+    assert_eq!(wanted["h1"].download, before.download);
+}
+
+#[test]
 fn auto_is_kept_and_what_was_asked_for_is_not() {
     let mut hosts = [host("h1", &[], json!({})), host("h2", &[], json!({}))];
     hosts[1].update.as_mut().unwrap().spec.requested_stage = "slow".parse().unwrap();

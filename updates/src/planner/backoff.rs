@@ -69,6 +69,17 @@ pub(super) fn backoff_after(
     ) {
         return before.cloned();
     }
+    Some(next_backoff(failure, before, timeouts, now))
+}
+
+/// Returns the backoff after a failure that always delays the next attempt. `before` is the
+/// previous backoff.
+pub(super) fn next_backoff(
+    failure: &UpdateFailure,
+    before: Option<&UpdateBackoff>,
+    timeouts: &PhaseTimeouts,
+    now: Timestamp,
+) -> UpdateBackoff {
     let kind = FailureKind::of(&failure.reason);
     let times = before
         .filter(|b| FailureKind::of(&b.failure.reason) == kind)
@@ -85,20 +96,18 @@ pub(super) fn backoff_after(
     // where nothing can be installed, nothing harmful can; but that it was not the time for it
     // mends nothing
     let mends = is_harm(&failure.reason) || failure.reason == Reason::UpdatesSkipped;
-    Some(
-        match before.filter(|b| is_harm(&b.failure.reason) && !mends) {
-            Some(harm) => UpdateBackoff {
-                failure: harm.failure.clone(),
-                not_before,
-                failure_count: times.max(harm.failure_count),
-            },
-            None => UpdateBackoff {
-                failure: failure.clone(),
-                not_before,
-                failure_count: times,
-            },
+    match before.filter(|b| is_harm(&b.failure.reason) && !mends) {
+        Some(harm) => UpdateBackoff {
+            failure: harm.failure.clone(),
+            not_before,
+            failure_count: times.max(harm.failure_count),
         },
-    )
+        None => UpdateBackoff {
+            failure: failure.clone(),
+            not_before,
+            failure_count: times,
+        },
+    }
 }
 
 fn after_failure(timeouts: &PhaseTimeouts) -> SignedDuration {

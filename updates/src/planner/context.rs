@@ -82,12 +82,12 @@ impl PlanContext<'_, '_> {
         Some(other.name())
     }
 
-    /// True if a server beside this node is ready.
-    pub(super) fn has_other_ready_server(&self, node: &NodeInput<'_>) -> bool {
+    /// Returns true if another server is ready and can take over the VIP. A witness cannot.
+    pub(super) fn has_other_api_server(&self, node: &NodeInput<'_>) -> bool {
         self.input
             .nodes
             .iter()
-            .any(|other| other.server && other.ready && other.name() != node.name())
+            .any(|other| other.runs_api() && other.ready && other.name() != node.name())
     }
 
     /// Reason why alerts, an operation or the quorum keep a node's update from beginning.

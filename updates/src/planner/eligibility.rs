@@ -36,9 +36,15 @@ pub(super) enum Eligibility {
     Current,
 }
 
-/// True if a node needs a reboot, and may have one by the rules of its group.
-pub(super) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+/// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
+/// reboots.
+fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
     scope.group.reboot != Reboots::Never && status.reboot.needed == Answer::Yes
+}
+
+/// Returns true if a node should reboot, and nothing on the host blocks the reboot.
+pub(super) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+    wants_reboot(status, scope) && status.reboot.blocked_by.is_none()
 }
 
 /// True if a node may be rebooted now, and nothing else.
@@ -57,6 +63,17 @@ pub(super) fn was_left_out(node: &NodeInput<'_>) -> bool {
     node.spec()
         .and_then(|spec| spec.retry.as_ref())
         .is_some_and(|retry| retry.failure.reason == Reason::UpdatesSkipped)
+}
+
+/// Returns true if the next update only reboots the node, although packages are due. A reboot does
+/// not wait for packages that the host may skip forever.
+pub(super) fn reboots_first(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> bool {
+    was_left_out(node) && may_reboot(status, scope, rules)
 }
 
 /// Checks whether an update is due on a node. Stops at the first due item, because this function
@@ -95,6 +112,9 @@ pub(super) fn eligibility_of(
             Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
         };
+    }
+    if wants_reboot(status, scope) {
+        return Eligibility::NotYet(WaitReason::for_reason(Reason::RebootBlocked));
     }
     let reason = match why {
         Some(Permission::TooNew(due)) => {
@@ -142,15 +162,27 @@ pub(super) fn will_drain(
 }
 
 /// The packages that are due on a node.
-fn due_packages<'r>(
+pub(super) fn due_packages<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
-) -> impl Iterator<Item = PackageName> {
+) -> impl Iterator<Item = &'r PackageName> {
     let due = listed_updates(status.packages.as_ref())
         .iter()
         .filter(move |item| rules.package_permission(item, scope) == Permission::Yes);
-    due.map(|item| item.name.clone())
+    due.map(|item| &item.name)
+}
+
+/// Returns the newest due live patch. Each live patch includes all earlier patches.
+pub(super) fn due_patch(
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<PatchName> {
+    let due = listed_updates(status.patches.as_ref())
+        .iter()
+        .filter(|item| rules.patch_permission(item, scope) == Permission::Yes);
+    due.map(|item| item.name).max()
 }
 
 /// All that is due on a node, as one transaction; it waits in `Checking`.
@@ -162,15 +194,9 @@ pub(super) fn due_transaction(
     now: Timestamp,
 ) -> UpdateTransaction {
     let (mut packages, mut patches) = (Vec::new(), Vec::new());
-    // a reboot does not wait for what may be left out for ever
-    let only_reboot = was_left_out(node) && may_reboot(status, scope, rules);
-    if !only_reboot {
-        packages = self::due_packages(status, scope, rules).collect();
-        let due = listed_updates(status.patches.as_ref())
-            .iter()
-            .filter(|item| rules.patch_permission(item, scope) == Permission::Yes);
-        // each has all of those before it
-        patches = due.map(|item| item.name).max().into_iter().collect();
+    if !reboots_first(node, status, scope, rules) {
+        packages = due_packages(status, scope, rules).cloned().collect();
+        patches = due_patch(status, scope, rules).into_iter().collect();
     }
     UpdateTransaction {
         drain_first: packages
@@ -240,7 +266,7 @@ fn new_transaction(
 }
 
 /// Another one for each attempt; the same one for the same decision.
-fn transaction_id(
+pub(super) fn transaction_id(
     node: &NodeInput<'_>,
     packages: &[PackageName],
     patches: &[PatchName],
@@ -342,7 +368,7 @@ fn spec_change(item: &dyn std::fmt::Display, may: Permission) -> Option<(Reason,
         Permission::WaitingForUpstream => {
             "must first be installed in earlier node groups or upstream clusters".into()
         }
-        Permission::Banned => "was banned".into(),
+        Permission::Banned => "is now banned or excluded".into(),
         Permission::OfHost => "is now managed by the host's own updater".into(),
     };
     Some((Reason::SpecChanged, format!("{item} {is}")))

@@ -128,7 +128,7 @@ impl<'a> UpdateFilter<'a> {
         };
         Self {
             spec,
-            bans: spec.banned_packages.iter().collect(),
+            bans: spec.blocked_packages(),
             patch_bans: spec.banned_patches.iter().copied().collect(),
             holds: by_node,
             approved,
@@ -174,8 +174,8 @@ impl<'a> UpdateFilter<'a> {
         ages.due_later(stage, item.since.0).map(Permission::TooNew)
     }
 
-    /// Reason why a package is refused by a ban or a missing approval. Ignores its age and
-    /// earlier groups.
+    /// Reason why a package is refused by a ban, an exclusion or a missing approval. Ignores its
+    /// age and earlier groups.
     pub(super) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
         if self.is_of_host(package) {
             return Some(Permission::OfHost);

@@ -1,5 +1,6 @@
 //! Input of the planner.
 
+use cluster::Role;
 use jiff::Timestamp;
 
 use super::quorum_hold::EtcdState;
@@ -80,6 +81,13 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
         self.spec()?.transaction.as_ref()
+    }
+
+    /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.
+    pub(super) fn runs_api(&self) -> bool {
+        let labels = self.node.labels;
+        let has_etcd = labels.contains_key("node-role.kubernetes.io/etcd");
+        self.server && (!has_etcd || Role::runs_api(labels))
     }
 
     /// Stage of the node; stable as long as it has none.

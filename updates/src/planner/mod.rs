@@ -6,6 +6,7 @@
 mod api_patch;
 mod backoff;
 mod context;
+mod download;
 mod eligibility;
 mod estimate;
 mod filter;
@@ -40,7 +41,11 @@ use crate::api::{Phase, Reason, UpdateManagerSpec};
 fn is_down(phase: Phase) -> bool {
     matches!(
         phase,
-        Phase::PreparingDrain | Phase::Draining | Phase::Installing | Phase::Rebooting
+        Phase::ReleasingVip
+            | Phase::PreparingDrain
+            | Phase::Draining
+            | Phase::Installing
+            | Phase::Rebooting
     )
 }
 

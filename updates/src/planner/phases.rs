@@ -18,7 +18,9 @@ use crate::{CronJobName, NodeRequest, PackageName, PatchName, UpdateItem, Window
 const NOTE: SignedDuration = SignedDuration::from_mins(5);
 /// Number of blocking pods that a message names.
 const NAMED: usize = 3;
-const LEFT_OUT: &str = "all package updates depend on other updates that cannot be installed yet";
+/// Failure message for skipped packages if the update agent reports no reason.
+pub(super) const LEFT_OUT: &str =
+    "all package updates depend on other updates that cannot be installed yet";
 /// The API's limit of a message, in characters.
 const LONGEST: usize = 1024;
 
@@ -157,7 +159,7 @@ fn time_limit(
         Phase::Installing if plan.is_some() => return None,
         Phase::Checking => limits.check,
         Phase::Downloading => limits.download,
-        Phase::PreparingDrain => limits.pre_drain,
+        Phase::ReleasingVip | Phase::PreparingDrain => limits.pre_drain,
         // pods have all of it
         Phase::Draining => {
             return Some(
@@ -232,7 +234,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         match self.transaction.phase {
             Phase::Checking => self.on_checking(),
             Phase::Downloading => self.on_downloading(),
-            Phase::PreparingDrain => self.handing_over(),
+            Phase::ReleasingVip => self.on_releasing_vip(),
+            Phase::PreparingDrain => self.on_preparing_drain(),
             Phase::Draining => self.on_draining(),
             Phase::Installing => self.on_installing(),
             Phase::Rebooting => self.on_rebooting(),
@@ -242,6 +245,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn on_checking(&self) -> NextStep {
+        if self.transaction.is_reboot_only()
+            && let Some(refusal) = self.refuse_reboot()
+        {
+            return refusal;
+        }
         let Some(look) = self.drain_observation() else {
             return if self.is_late() {
                 self.abort_update(Reason::PrecheckTimedOut, "the pre-update checks timed out")
@@ -270,7 +278,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
         let downloads = t.plan.as_ref().is_none_or(|run| run.has_prepare) && t.request.is_none();
         if t.is_reboot_only() || !downloads {
-            self.begin_drain(t.clone())
+            self.begin_disruption(t.clone())
         } else {
             self.move_to(t.clone(), Phase::Downloading)
         }
@@ -292,7 +300,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if self.transaction.plan.is_some() {
             return self.on_plan_job(|| match self.ctx.alert_hold() {
                 Some((reason, message)) => self.abort_update(reason, &message),
-                None => self.begin_drain(self.transaction.clone()),
+                None => self.begin_disruption(self.transaction.clone()),
             });
         }
         match self.agent_outcome() {
@@ -306,15 +314,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 }
                 let drain_first =
                     self.transaction.drain_first || self.progress.is_some_and(|p| p.drain_first);
-                let transaction = UpdateTransaction {
+                self.begin_disruption(UpdateTransaction {
                     drain_first,
                     ..self.transaction.clone()
-                };
-                if drain_first {
-                    self.begin_drain(transaction)
-                } else {
-                    self.enter_disruptive_phase(transaction, Phase::Installing)
-                }
+                })
             }
             Outcome::Failed | Outcome::Crashed => self.abort_update(
                 Reason::DownloadFailed,
@@ -327,26 +330,43 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    fn handing_over(&self) -> NextStep {
-        let gone = self.status.is_some_and(|s| !s.has_vip);
-        // the address may go by itself, the command only ends by the agent's word
-        let has_command = self.ctx.spec.host.pre_drain_command.is_some();
+    fn on_releasing_vip(&self) -> NextStep {
         match self.agent_outcome() {
-            outcome if gone && (!has_command || outcome == Outcome::Done) => self.on_handed_over(),
+            _ if self.status.is_some_and(|s| !s.has_vip) => {
+                self.continue_without_vip(self.transaction.clone())
+            }
             Outcome::Failed | Outcome::Crashed => self.abort_update(
                 Reason::PreDrainFailed,
-                &self.agent_message("cannot move the VIP or run the pre-drain command"),
+                &self.agent_message("cannot move the VIP to another server"),
             ),
             _ if self.is_late() => self.abort_update(
                 Reason::PreDrainFailed,
-                &self.agent_message("timed out moving the VIP or running the pre-drain command"),
+                &self.agent_message("timed out moving the VIP to another server"),
             ),
             _ => self.keep_waiting(),
         }
     }
 
-    /// The Job before the drain comes last: it may count on the rest.
-    fn on_handed_over(&self) -> NextStep {
+    fn on_preparing_drain(&self) -> NextStep {
+        if self.ctx.spec.host.pre_drain_command.is_none() {
+            return self.on_pre_drain_job();
+        }
+        match self.agent_outcome() {
+            Outcome::Done => self.on_pre_drain_job(),
+            Outcome::Failed | Outcome::Crashed => self.abort_update(
+                Reason::PreDrainFailed,
+                &self.agent_message("cannot run the pre-drain command"),
+            ),
+            Outcome::Running if self.is_late() => self.abort_update(
+                Reason::PreDrainFailed,
+                &self.agent_message("the pre-drain command timed out"),
+            ),
+            Outcome::Running => self.keep_waiting(),
+        }
+    }
+
+    /// The pre-drain Job runs after the pre-drain command, so the Job can rely on the command.
+    fn on_pre_drain_job(&self) -> NextStep {
         let job = self.ctx.spec.pre_drain_job.as_ref();
         match job.map_or(&JobState::Done, |_| self.job_state()) {
             JobState::Done => {
@@ -424,12 +444,15 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// Next step once the node's pods are gone, or are left where they are.
     fn after_drain(&self, transaction: UpdateTransaction) -> NextStep {
-        let next = if !transaction.is_reboot_only() && !transaction.host_modified {
-            Phase::Installing
+        if self.must_release_vip() {
+            // The VIP moved to this server during the drain, or the status was outdated in
+            // `Checking`, which does not wait for a report from the update agent.
+            self.begin_disruption(self.transaction.clone())
+        } else if transaction.is_reboot_only() || transaction.host_modified {
+            self.begin_reboot(transaction)
         } else {
-            Phase::Rebooting
-        };
-        self.enter_disruptive_phase(transaction, next)
+            self.enter_disruptive_phase(transaction, Phase::Installing)
+        }
     }
 
     fn on_undrained(&self) -> NextStep {
@@ -451,9 +474,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// The command that somebody has asked for.
     fn on_command(&self, request: &NodeRequest) -> NextStep {
         match self.agent_outcome() {
-            Outcome::Done if request.reboot => {
-                self.enter_disruptive_phase(self.transaction.clone(), Phase::Rebooting)
-            }
+            Outcome::Done if request.reboot => self.begin_reboot(self.transaction.clone()),
             Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
             Outcome::Failed | Outcome::Crashed => {
                 self.fail_command("the command failed without an error message")
@@ -483,9 +504,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Phase::Verifying,
             ),
             Outcome::Done if self.wants_reboot() && self.is_clear() => {
-                self.enter_disruptive_phase(self.transaction.clone(), Phase::Rebooting)
+                self.begin_reboot(self.transaction.clone())
             }
-            Outcome::Done if self.wants_reboot() => self.begin_drain(self.transaction.clone()),
+            Outcome::Done if self.wants_reboot() => self
+                .refuse_reboot()
+                .unwrap_or_else(|| self.begin_disruption(self.transaction.clone())),
             Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
             Outcome::Failed => self.fail_with(
                 Reason::InstallFailed,
@@ -657,21 +680,55 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         })
     }
 
-    /// Pods, and the floating address, leave the node.
-    fn begin_drain(&self, transaction: UpdateTransaction) -> NextStep {
-        let has_vip = self.node.server && self.status.is_some_and(|s| s.has_vip);
+    /// Starts the steps that lead to an installation or a reboot. The VIP moves first.
+    fn begin_disruption(&self, transaction: UpdateTransaction) -> NextStep {
+        if self.must_release_vip() {
+            self.enter_disruptive_phase(transaction, Phase::ReleasingVip)
+        } else {
+            self.continue_without_vip(transaction)
+        }
+    }
+
+    /// Returns true if the node holds the VIP, and another server can take over.
+    fn must_release_vip(&self) -> bool {
+        self.node.server
+            && self.status.is_some_and(|s| s.has_vip)
+            && self.ctx.has_other_api_server(self.node)
+    }
+
+    /// Returns the next step if the node has no VIP to release: the installation, the pre-drain
+    /// hooks or the drain.
+    fn continue_without_vip(&self, transaction: UpdateTransaction) -> NextStep {
         let spec = self.ctx.spec;
-        let has_hook = !transaction.leaves_pods()
-            && (spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some());
-        self.enter_disruptive_phase(
-            transaction,
-            match (has_vip, has_hook) {
-                // a server that is alone has nobody who could take it
-                (true, _) if self.ctx.has_other_ready_server(self.node) => Phase::PreparingDrain,
-                (false, true) => Phase::PreparingDrain,
-                _ => Phase::Draining,
-            },
-        )
+        let installs = !transaction.packages.is_empty() || !transaction.patches.is_empty();
+        let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
+        let phase = if installs && !transaction.drain_first && !transaction.host_modified {
+            Phase::Installing
+        } else if has_hook && !transaction.leaves_pods() {
+            Phase::PreparingDrain
+        } else {
+            Phase::Draining
+        };
+        self.enter_disruptive_phase(transaction, phase)
+    }
+
+    /// Reboots the host unless the host reports a blocker. A rollback does not use this function,
+    /// because a rollback boots the previous system.
+    fn begin_reboot(&self, transaction: UpdateTransaction) -> NextStep {
+        self.refuse_reboot()
+            .unwrap_or_else(|| self.enter_disruptive_phase(transaction, Phase::Rebooting))
+    }
+
+    /// Ends the update if the host must not reboot. After an installation, a blocker counts as a
+    /// failed installation, so that the same update does not reach the later stages.
+    fn refuse_reboot(&self) -> Option<NextStep> {
+        let blocker = self.status?.reboot.blocked_by.as_ref()?;
+        let reason = if self.transaction.host_modified && self.transaction.request.is_none() {
+            Reason::InstallFailed
+        } else {
+            Reason::RebootBlocked
+        };
+        Some(self.abort_update(reason, &format!("the reboot is blocked: {blocker}")))
     }
 
     /// Into a phase that takes something from the cluster. What keeps it from that may pass until
@@ -797,7 +854,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let phase = self.transaction.phase;
         matches!(
             phase,
-            Phase::Checking | Phase::Downloading | Phase::PreparingDrain | Phase::Draining
+            Phase::Checking
+                | Phase::Downloading
+                | Phase::ReleasingVip
+                | Phase::PreparingDrain
+                | Phase::Draining
         ) && !self.transaction.host_modified
     }
 
@@ -966,7 +1027,7 @@ fn wait_until(until: Timestamp) -> NextStep {
 }
 
 /// A message as long as the API takes it.
-fn shortened(message: &str) -> String {
+pub(super) fn shortened(message: &str) -> String {
     message.chars().take(LONGEST).collect()
 }
 

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 
 use super::stage_gate::FailedStage;
-use crate::api::{GroupStandings, Reason, UpdateBackoff, UpdateTransaction};
+use crate::api::{
+    DownloadRequest, GroupStandings, Reason, UpdateBackoff, UpdateFailure, UpdateTransaction,
+};
 use crate::{CrashHold, CronJobName, UpdateItem};
 
 /// Plan for all nodes: what is to be done, and why the rest waits.
@@ -68,8 +70,18 @@ impl WaitReason {
 /// One step. Each can be done twice, and is done only where a fresh read finds what was decided on.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PlanAction {
+    /// Writes `spec.download`. `None` withdraws the request.
+    SetDownload(Option<DownloadRequest>),
+    /// Ends a download that cannot lead to an update: clears `spec.download` and sets `spec.retry`
+    /// in one write.
+    FailDownload {
+        /// Failure of this download. `retry` can hold an older, more serious failure instead.
+        failure: UpdateFailure,
+        /// Backoff before the next attempt.
+        retry: UpdateBackoff,
+    },
     /// Starts the update: creates the Lease of the slot, applies `nodeMetadataBefore` to the node,
-    /// and writes the transaction.
+    /// and writes the transaction. The same write clears `spec.download`.
     Start {
         /// The slot of the lease.
         slot: u32,

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use cluster::Role;
 use jiff::{SignedDuration, Timestamp};
 
 use super::context::{FreeSlots, PlanContext};
+use super::download::{self, DownloadBudget};
 use super::eligibility::{self, Eligibility};
 use super::group_budget::GroupBudget;
 use super::input::NodeInput;
@@ -38,7 +38,7 @@ enum NodeOrder<'a> {
     Plan(&'a DuePlan),
 }
 
-/// A node that could start, if it were its turn.
+/// A node on which an update, a Plan or a request is due.
 struct UpdateCandidate<'a, 'i> {
     at: usize,
     node: &'i NodeInput<'a>,
@@ -46,9 +46,20 @@ struct UpdateCandidate<'a, 'i> {
     /// Work in the place of updates.
     order: Option<NodeOrder<'a>>,
     requested: bool,
+    /// Reason why the node cannot start now, apart from its download and its position in the queue.
+    hold: Option<WaitReason>,
+    may_download: bool,
+    /// Step that the download requires. If `may_download` is false, the step only withdraws an
+    /// obsolete request, which a start also does.
+    download_step: Option<NextStep>,
 }
 
 impl<'a> UpdateCandidate<'a, '_> {
+    /// Returns true if the node cannot start until its download has succeeded.
+    fn awaits_download(&self) -> bool {
+        self.may_download && self.download_step.is_some()
+    }
+
     fn plan(&self) -> Option<&'a DuePlan> {
         match self.order {
             Some(NodeOrder::Plan(plan)) => Some(plan),
@@ -132,30 +143,50 @@ pub(super) fn schedule_updates<'a>(
             continue;
         }
         let stage_failed = stage_gate::follows_failed_stage(&failed, node.update_stage());
-        match blocked_reason(node, standing, stage_failed, ctx, fleet, &failed_requests) {
-            Err(obstacle) => next.push(obstacle),
-            // the status that the rules go by may be older than the trouble
-            Ok((_, None))
-                if held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held) =>
-            {
-                let reason = WaitReason::for_reason(Reason::UpstreamUnhealthy);
-                next.push(NextStep::Wait(reason));
+        let work = due_work(node, standing, stage_failed, ctx, &failed_requests);
+        let (status, order) = match work {
+            Ok(work) => work,
+            Err(reason) => {
+                let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
+                next.push(download::withdraw_request(node).unwrap_or(obstacle));
+                continue;
             }
-            Ok((status, order)) => {
-                let requested = matches!(order, Some(NodeOrder::Request(_)))
-                    || is_requested(node, status, ctx.now);
-                candidates.push(UpdateCandidate {
-                    at,
-                    node,
-                    status,
-                    order,
-                    requested,
-                });
-                next.push(NextStep::Wait(WaitReason::for_reason(Reason::Queued)));
-            }
-        }
+        };
+        let requested =
+            matches!(order, Some(NodeOrder::Request(_))) || is_requested(node, status, ctx.now);
+        // The stored group status that the rules use can be older than the failure.
+        let is_wave_held = order.is_none()
+            && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
+        let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy));
+        candidates.push(UpdateCandidate {
+            at,
+            node,
+            status,
+            order,
+            requested,
+            hold: start_hold(node, requested, fleet, ctx).or(wave_hold),
+            may_download: order.is_none()
+                && !is_wave_held
+                && download::may_download(node, status, requested, ctx),
+            download_step: None,
+        });
+        next.push(NextStep::Wait(WaitReason::for_reason(Reason::Queued)));
     }
     candidates.sort_unstable_by(|a, b| a.priority_key().cmp(&b.priority_key()));
+    let mut downloads = DownloadBudget::new(ctx, starts);
+    for candidate in &mut candidates {
+        candidate.download_step = if candidate.may_download {
+            downloads.next_step(candidate.node, candidate.status, candidate.requested, ctx)
+        } else {
+            download::withdraw_request(candidate.node)
+        };
+        if let (Some(hold), Some(step)) = (&candidate.hold, next.get_mut(candidate.at)) {
+            let download_step = candidate.download_step.take();
+            *step = download_step.unwrap_or_else(|| NextStep::Wait(hold.clone()));
+        }
+    }
+    // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
+    candidates.retain(|candidate| candidate.hold.is_none());
     let mut turns = StartBudget::new(ctx, under_way);
     for (at, now) in turns.schedule_starts(&candidates, starts, ctx, slots) {
         if let Some(slot) = next.get_mut(at) {
@@ -165,7 +196,10 @@ pub(super) fn schedule_updates<'a>(
     let awaiting_drain = if ctx.spec.drain.prefer_no_schedule_taint {
         candidates
             .iter()
-            .filter(|candidate| matches!(next.get(candidate.at), Some(NextStep::Wait(_))))
+            .filter(|candidate| {
+                let step = next.get(candidate.at);
+                !matches!(step, Some(NextStep::Act(PlanAction::Start { .. })))
+            })
             .filter(|candidate| candidate.will_drain(ctx))
             .map(|candidate| candidate.node.name())
             .collect()
@@ -185,28 +219,29 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
     let nodes = ctx.input.nodes.iter().zip(eligibilities);
     nodes
         .map(|(node, eligibility)| {
-            let is_due = matches!(
-                eligibility,
-                None | Some(Eligibility::Due | Eligibility::Reboot)
-            );
+            let is_due = match eligibility {
+                None | Some(Eligibility::Due | Eligibility::Reboot) => true,
+                // A node that cannot reboot has not recovered from its update.
+                Some(Eligibility::NotYet(wait)) => wait.reason == Reason::RebootBlocked,
+                Some(Eligibility::Current) => false,
+            };
             node.spec()
                 .is_some_and(|spec| stage_gate::is_harmed(spec, is_due))
         })
         .collect()
 }
 
-/// Checks whether a node could start now: `Ok` with its status, and the order that it starts with
-/// in the place of updates; or `Err` with what it waits for.
-fn blocked_reason<'a>(
+/// Checks whether work is due on a node, regardless of maintenance windows and the health of the
+/// cluster. Returns the node's status and the order that runs instead of updates, or the reason to
+/// wait if the node has nothing to start. The reason is `None` if the node is up to date.
+fn due_work<'a>(
     node: &NodeInput<'a>,
     standing: Option<Eligibility>,
     stage_failed: bool,
     ctx: &PlanContext<'_, '_>,
-    fleet: Option<SignedDuration>,
     failed_requests: &HashSet<(Timestamp, &str)>,
-) -> Result<(&'a NodeUpdateStatus, Option<NodeOrder<'a>>), NextStep> {
-    let until = |reason, until| Err(NextStep::Wait(WaitReason::until(reason, until)));
-    let wait = |reason| until(reason, None);
+) -> Result<(&'a NodeUpdateStatus, Option<NodeOrder<'a>>), Option<WaitReason>> {
+    let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     if let Some(reason) = hold_reasons(ctx.input.spec, &node.node).into_iter().next() {
         return wait(reason);
     }
@@ -219,8 +254,8 @@ fn blocked_reason<'a>(
     let only_reboot = standing == Some(Eligibility::Reboot);
     let nothing = match standing {
         Some(Eligibility::Due | Eligibility::Reboot) => None,
-        Some(Eligibility::NotYet(why)) => Some(NextStep::Wait(why)),
-        Some(Eligibility::Current) => Some(NextStep::UpToDate),
+        Some(Eligibility::NotYet(why)) => Some(Some(why)),
+        Some(Eligibility::Current) => Some(None),
         None => return wait(Reason::NotReported),
     };
     let request = node
@@ -237,10 +272,7 @@ fn blocked_reason<'a>(
         return wait(Reason::NodeNotReady);
     }
     if let Some(request) = request {
-        return match ctx.cluster_hold(node) {
-            Some((reason, _)) => wait(reason),
-            None => Ok((status, Some(NodeOrder::Request(request)))),
-        };
+        return Ok((status, Some(NodeOrder::Request(request))));
     }
     let requested = is_requested(node, status, ctx.now);
     // a Plan does not wait until updates that failed are tried again
@@ -250,29 +282,39 @@ fn blocked_reason<'a>(
         None
     };
     if let (Some(held), None) = (&held, node.plan) {
-        return Err(NextStep::Wait(held.clone()));
+        return Err(Some(held.clone()));
     }
-    let group = ctx.rules.node_scope(node).group;
-    match group.gate {
-        _ if requested => {}
-        WindowGate::Closed(opens) => return until(Reason::WindowClosed, opens),
-        WindowGate::Open(end) => {
-            let takes = fleet.map(|fleet| estimate::of_node(node, fleet));
-            let left = end.duration_since(ctx.now);
-            if takes.is_some_and(|takes| !estimate::fits_windows(takes, left, group.windows)) {
-                return wait(Reason::WindowTooShort);
-            }
-        }
-        WindowGate::Always => {}
-    }
-    if let Some((reason, _)) = ctx.cluster_hold(node) {
-        return wait(reason);
-    }
-    // nor for what may be left out for ever
+    // A Plan also does not wait for packages that the host may skip forever.
     let in_vain = !only_reboot && eligibility::was_left_out(node);
     let first = nothing.is_some() || held.is_some() || in_vain;
     let plan = node.plan.filter(|_| first);
     Ok((status, plan.map(NodeOrder::Plan)))
+}
+
+/// Returns the reason why the maintenance windows or the health of the cluster prevent a start. A
+/// `requested` node ignores the windows. `fleet` is the estimated duration of an update if
+/// `fitWindow` is set.
+fn start_hold(
+    node: &NodeInput<'_>,
+    requested: bool,
+    fleet: Option<SignedDuration>,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<WaitReason> {
+    let group = ctx.rules.node_scope(node).group;
+    match group.gate {
+        _ if requested => {}
+        WindowGate::Closed(opens) => return Some(WaitReason::until(Reason::WindowClosed, opens)),
+        WindowGate::Open(end) => {
+            let takes = fleet.map(|fleet| estimate::of_node(node, fleet));
+            let left = end.duration_since(ctx.now);
+            if takes.is_some_and(|takes| !estimate::fits_windows(takes, left, group.windows)) {
+                return Some(WaitReason::for_reason(Reason::WindowTooShort));
+            }
+        }
+        WindowGate::Always => {}
+    }
+    let (reason, _) = ctx.cluster_hold(node)?;
+    Some(WaitReason::for_reason(reason))
 }
 
 /// Reason why updates that are due on a node are not begun with now.
@@ -329,13 +371,6 @@ fn is_open(
     request.is_good(now) && !tried && !failed.contains(&(request.at.0, request.describe().as_str()))
 }
 
-/// True if Plans come to a node before they come to agents: to a server, but not to a witness.
-fn goes_first(node: &NodeInput<'_>) -> bool {
-    let labels = node.node.labels;
-    let has_etcd = labels.contains_key("node-role.kubernetes.io/etcd");
-    node.server && (!has_etcd || Role::runs_api(labels))
-}
-
 /// Name of the Plan that is under way on a node.
 fn plan_of<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     Some(node.transaction()?.plan.as_ref()?.name.as_str())
@@ -377,7 +412,7 @@ impl<'i> StartBudget<'i> {
             plans: nodes.iter().filter_map(plan_of).collect(),
             server_plan: nodes
                 .iter()
-                .any(|node| goes_first(node) && (node.plan.is_some() || plan_of(node).is_some())),
+                .any(|node| node.runs_api() && (node.plan.is_some() || plan_of(node).is_some())),
             groups: GroupBudget::new(ctx, |node| busy(&node)),
         }
     }
@@ -388,7 +423,7 @@ impl<'i> StartBudget<'i> {
         candidate.plan().is_some_and(|plan| {
             let under_way = self.plans.iter().filter(|name| **name == plan.run.name);
             u32::try_from(under_way.count()).unwrap_or(u32::MAX) >= plan.concurrency
-                || self.server_plan && !goes_first(candidate.node)
+                || self.server_plan && !candidate.node.runs_api()
         })
     }
 
@@ -417,12 +452,18 @@ impl<'i> StartBudget<'i> {
         // address moves but once
         let stand_in = candidates
             .iter()
-            .position(|c| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none());
+            .enumerate()
+            .filter(|(_, c)| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none())
+            .min_by_key(|(_, c)| c.awaits_download())
+            .map(|(turn, _)| turn);
         let mut started = BTreeSet::new();
         let mut passed_over = None;
         for (turn, candidate) in candidates.iter().enumerate() {
             if started.len() >= self.free {
                 break;
+            }
+            if candidate.awaits_download() {
+                continue;
             }
             let turn = match stand_in.filter(|_| candidate.has_vip() && !self.server) {
                 Some(other) if !started.contains(&other) => {
@@ -431,7 +472,7 @@ impl<'i> StartBudget<'i> {
                 }
                 _ => turn,
             };
-            let Some(candidate) = candidates.get(turn) else {
+            let Some(candidate) = candidates.get(turn).filter(|c| !c.awaits_download()) else {
                 continue;
             };
             if started.contains(&turn)
@@ -475,6 +516,8 @@ impl<'i> StartBudget<'i> {
                     slot,
                     transaction: Box::new(phases::enter_phase(transaction, Phase::Checking, ctx)),
                 })
+            } else if let Some(step) = &candidate.download_step {
+                step.clone()
             } else {
                 place += 1;
                 let reason = match () {

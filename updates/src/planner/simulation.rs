@@ -8,8 +8,8 @@ use super::{
     NodeInput, PlanAction, PlanInput, UpdatePlan, WaitReason, estimate_duration, plan_updates,
 };
 use crate::api::{
-    AgentProgress, Answer, GroupStandings, NodeUpdate, Outcome, Phase, Reboots, UpdateManagerSpec,
-    UpdateManagerStatus, UpdateRun, UpdateTransaction,
+    AgentProgress, Answer, DownloadProgress, GroupStandings, NodeUpdate, Outcome, Phase, Reboots,
+    UpdateManagerSpec, UpdateManagerStatus, UpdateRun, UpdateTransaction,
 };
 use crate::{
     BootId, CrashHold, MaintenanceWindow, PackageName, PatchName, UpdateSlot, UpdateStage,
@@ -154,8 +154,11 @@ pub fn simulate_updates(
         .filter_map(estimate_duration)
         .max()
         .unwrap_or(AT_FIRST);
+    // Simulated downloads take no time, so a limit would only add rounds.
+    let mut spec = spec.clone();
+    spec.download.max_concurrent = u32::MAX;
     let mut simulation = Simulation {
-        spec,
+        spec: &spec,
         holds,
         standings,
         nodes,
@@ -171,6 +174,9 @@ pub fn simulate_updates(
     let mut more = false;
     for _ in 0..ROUNDS {
         let decided = simulation.decide_next();
+        if simulation.complete_downloads(&decided) {
+            continue;
+        }
         first.get_or_insert_with(|| decided.waiting.clone());
         if simulation.planned.len() >= NODES && decided.starts_updates() {
             more = true;
@@ -261,6 +267,25 @@ impl Simulation<'_> {
         SimulatedDecision::from_plan(plan_updates(&input, self.now))
     }
 
+    /// Applies only the download actions, and finishes all downloads. Returns true if anything
+    /// changed, in which case `decided` is outdated.
+    fn complete_downloads(&mut self, decided: &SimulatedDecision) -> bool {
+        let mut changed = false;
+        for (at, action) in &decided.acts {
+            if matches!(
+                action,
+                PlanAction::SetDownload(_) | PlanAction::FailDownload { .. }
+            ) {
+                self.apply_action(*at, action);
+                changed = true;
+            }
+        }
+        for update in self.nodes.iter_mut().filter_map(|n| n.update.as_mut()) {
+            changed |= finish_download(update);
+        }
+        changed
+    }
+
     /// Notes how the groups stand; answers whether that is anything new.
     fn observe_groups(&mut self, decided: &SimulatedDecision) -> bool {
         let is_new = self.standings != decided.standings;
@@ -299,6 +324,11 @@ impl Simulation<'_> {
             left: 0,
         };
         match action {
+            PlanAction::SetDownload(request) => update.spec.download.clone_from(request),
+            PlanAction::FailDownload { retry, .. } => {
+                update.spec.download = None;
+                update.spec.retry = Some(retry.clone());
+            }
             PlanAction::Start { slot, .. } | PlanAction::ReacquireSlot { slot } => {
                 self.locks.push(UpdateSlot {
                     number: *slot,
@@ -306,6 +336,7 @@ impl Simulation<'_> {
                     uid: node.uid.clone(),
                 });
                 if let PlanAction::Start { transaction, .. } = action {
+                    update.spec.download = None;
                     update.spec.transaction = Some(transaction.as_ref().clone());
                     self.planned
                         .push(planned_update(&node.name, update, transaction, self.now));
@@ -423,6 +454,24 @@ fn planned_update(
     }
 }
 
+/// Reports an unfinished download as successful. Returns true if there was such a download.
+pub(super) fn finish_download(update: &mut NodeUpdate) -> bool {
+    let (Some(request), Some(status)) = (&update.spec.download, &mut update.status) else {
+        return false;
+    };
+    let progress = status.download.as_ref();
+    if progress.is_some_and(|p| p.id == request.id && p.outcome != Outcome::Running) {
+        return false;
+    }
+    status.download = Some(DownloadProgress {
+        id: request.id.clone(),
+        outcome: Outcome::Done,
+        message: None,
+        skipped_packages: Vec::new(),
+    });
+    true
+}
+
 /// Does and says what an agent would; answers whether that is anything new.
 fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration) -> bool {
     let (Some(transaction), Some(status)) = (&update.spec.transaction, &mut update.status) else {
@@ -452,7 +501,7 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
         _ => {}
     }
     match transaction.phase {
-        Phase::PreparingDrain => status.has_vip = false,
+        Phase::ReleasingVip => status.has_vip = false,
         Phase::Installing => {
             if let Some(listing) = &mut status.packages {
                 listing
@@ -664,6 +713,9 @@ mod tests {
             let mut waits = 0;
             loop {
                 let decided = simulation.decide_next();
+                if simulation.complete_downloads(&decided) {
+                    continue;
+                }
                 if simulation.apply_actions(&decided) | simulation.run_hosts() {
                     continue;
                 }

@@ -153,7 +153,8 @@ fn how_long_a_decision_takes() {
         ("all are due", false),
         ("all have 200 that are too young", true),
     ] {
-        let fleet = Fleet::large(5000, 200, young);
+        let mut fleet = Fleet::large(5000, 200, young);
+        fleet.finish_downloads();
         let mut times: Vec<_> = (0..100).map(|_| fleet.time_of_a_decision()).collect();
         times.sort_unstable();
         println!(

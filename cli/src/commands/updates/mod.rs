@@ -188,9 +188,9 @@ Examples:
     /// The nodes are updated before any other waiting node. The request expires if the update
     /// cannot start within one hour.
     ///
-    /// Bans still apply, and so does the delay of the node's stage (see `smartup updates
-    /// set-stage`). A node also still waits while updates are suspended, or while a safety check
-    /// blocks the update, such as PodDisruptionBudgets or the etcd quorum check.
+    /// Bans and exclusions still apply, and so does the delay of the node's stage (see `smartup
+    /// updates set-stage`). A node also still waits while updates are suspended, or while a safety
+    /// check blocks the update, such as PodDisruptionBudgets or the etcd quorum check.
     #[command(after_help = "\
 Examples:
   # Update two nodes now

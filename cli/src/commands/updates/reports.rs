@@ -24,6 +24,8 @@ pub struct NodeReport {
     pub outdated_services: Vec<String>,
     /// Reason why it is not known whether the host needs a reboot.
     pub reboot_unknown: Option<String>,
+    /// Reason why the host must not reboot.
+    pub reboot_blocker: Option<String>,
     /// The phase of the update that is under way.
     pub phase: Option<String>,
     /// Reason why, and time until when, the node is left alone.
@@ -137,6 +139,7 @@ struct ReportReboot {
     message: Option<String>,
     #[serde(default)]
     outdated_services: Vec<String>,
+    blocked_by: Option<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -207,6 +210,7 @@ impl ReportBody {
                 .reboot
                 .message
                 .filter(|_| status.reboot.needed == "unknown"),
+            reboot_blocker: status.reboot.blocked_by,
             phase: transaction.map(|t| t.phase),
             put_off: retry.map(ReportBackoff::into_put_off),
         })

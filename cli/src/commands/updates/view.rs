@@ -113,6 +113,10 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
             let need = format!("cannot determine whether a reboot is required: {why}");
             needs.entry(need).or_default().push(node);
         }
+        if let Some(blocker) = &report.reboot_blocker {
+            let need = format!("reboots are blocked: {blocker}");
+            needs.entry(need).or_default().push(node);
+        }
     }
     let lines = needs.into_iter();
     lines
@@ -290,7 +294,7 @@ fn describe_items(items: &ItemsStatus) -> String {
 }
 
 /// Obstacle that keeps a node from being updated at present, though somebody asks for it now: not a
-/// window, its turn, or the time after a failure.
+/// window, its download, its turn, or the time after a failure.
 pub fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
     if manager.pointer("/spec/suspend") == Some(&Value::Bool(true)) {
         return Some(in_a_word(&Reason::ClusterSuspended));
@@ -312,6 +316,7 @@ pub fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
         Reason::WindowClosed,
         Reason::WindowTooShort,
         Reason::RetryLater,
+        Reason::Downloading,
         Reason::Queued,
     ];
     let holds = all

@@ -1,15 +1,16 @@
 //! The reference's steps as a playbook, in `integration/ansible/`.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use integration::paths;
 use serde_json::{Map, Value, json};
 
 use crate::by_hand::TOKEN;
 use crate::cluster::{Crew, flags, vip};
 use crate::control::Control;
+use crate::local::run;
 use crate::side::stock_rank;
 
 const FILES: [(&str, &str); 6] = [
@@ -36,19 +37,19 @@ const FILES: [(&str, &str); 6] = [
 /// Ansible, ready to be run.
 #[derive(Debug)]
 pub struct Playbook {
-    program: PathBuf,
+    binary: PathBuf,
 }
 
 impl Playbook {
     /// Ansible from the lab's cache, or from `PyPI`.
     pub fn find() -> Result<Self> {
         let folder = paths::cache()?.join("ansible");
-        let program = folder.join("bin/ansible-playbook");
-        if !program.exists() {
+        let binary = folder.join("bin/ansible-playbook");
+        if !binary.exists() {
             run(Command::new("python3").args(["-m", "venv"]).arg(&folder))?;
             run(Command::new(folder.join("bin/pip")).args(["install", "--quiet", "ansible-core"]))?;
         }
-        Ok(Self { program })
+        Ok(Self { binary })
     }
 
     /// Runs it, over new connections.
@@ -60,7 +61,7 @@ impl Playbook {
         control.run([
             "env".into(),
             sockets_here,
-            path(&self.program),
+            path(&self.binary),
             "-i".into(),
             "inventory.json".into(),
             "site.yml".into(),
@@ -111,17 +112,4 @@ fn inventory(control: &Control<'_>, crew: &Crew<'_>) -> Result<Value> {
         },
         "children": { "servers": { "hosts": servers }, "agents": { "hosts": agents } },
     }}))
-}
-
-fn run(command: &mut Command) -> Result<()> {
-    let output = command
-        .stdin(Stdio::null())
-        .output()
-        .with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(
-        output.status.success(),
-        "{command:?}: {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(())
 }

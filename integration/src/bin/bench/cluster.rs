@@ -1,22 +1,23 @@
-//! A cluster of three servers, made with smartup's own commands and timed on the way.
+//! Creates and inspects lab clusters.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use integration::clock::now;
 use integration::writes::Writes;
-use integration::{Host, Lab, LabSpec, NETWORK, k3s_flags, smartup_command, until};
+use integration::{Host, Lab, LabSpec, NETWORK, Variant, k3s_flags, until};
 
-use crate::memory;
-use crate::program::Program;
+use crate::binary::Binary;
+use crate::control::Control;
+use crate::election::etcd_timing;
 
 const READY_LIMIT: Duration = Duration::from_secs(240);
 const WRITES_LIMIT: Duration = Duration::from_secs(120);
 const PORT: u16 = 9443;
+/// A fixed timeout keeps clusters comparable. By default, smartup measures the disks to choose it.
+const ELECTION_TIMEOUT_MS: u32 = 1000;
 
 /// The floating address.
 pub fn vip() -> Ipv4Addr {
@@ -69,92 +70,25 @@ pub fn flags(host: &Host, role: &str, first: bool) -> String {
     )
 }
 
-/// Where the time of one `init` or `join` went.
-#[derive(Debug, Clone, Copy)]
-pub struct Timing {
-    /// From the command's start until systemd starts k3s.
-    pub before: Duration,
-    /// From there until k3s says that it is ready.
-    pub k3s: Duration,
-    /// From there until the node is Ready, which is k3s's doing too; Kubernetes tells whole seconds
-    /// only, rounded down.
-    pub node: Duration,
-    /// From there until the command's end.
-    pub rest: Duration,
+/// Boots Debian 12 hosts, because the baseline does not work with the keepalived of Debian 13.
+pub fn boot(hosts: u8) -> Result<Lab> {
+    let spec = LabSpec::hosts(0).and(hosts, Variant::Debian12);
+    Lab::up(&spec.without_smartup())
 }
 
-impl Timing {
-    /// What smartup adds to the unit's own start.
-    pub fn beside_unit(&self) -> Duration {
-        self.before + self.node + self.rest
-    }
-
-    /// What smartup adds to the time until the node is Ready.
-    pub fn own(&self) -> Duration {
-        self.before + self.rest
-    }
+/// Boots `hosts` hosts, and creates a cluster of three servers and any number of agent nodes.
+pub fn create(binary: &Binary, hosts: u8) -> Result<Lab> {
+    let lab = boot(hosts)?;
+    run_with_config(&lab, binary, &["apply", "--yes"])?;
+    settle(Crew::of(&lab).servers)?;
+    Ok(lab)
 }
 
-/// What was measured while the cluster was made.
-#[derive(Debug, Clone)]
-pub struct Timings {
-    /// `init` on the first server.
-    pub init: Timing,
-    /// `join` of the second and the third.
-    pub joins: [Timing; 2],
-    /// `init` again.
-    pub again: Duration,
-    /// `init --dry-run` again.
-    pub dry: Duration,
-    /// Most memory that `init` had resident, KiB.
-    pub memory: u64,
-}
-
-/// Boots three hosts and makes a cluster of them.
-pub fn make(program: &Program) -> Result<(Lab, Timings)> {
-    let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
-    for host in lab.hosts() {
-        host.write("/usr/local/bin/smartup", 0o755, &program.content)?;
-        host.run(["sync"])?; // what is not on the disk yet would come under etcd's fsync
-    }
-    let [h1, h2, h3] = ["h1", "h2", "h3"].map(|name| lab.host(name));
-    let (h1, h2, h3) = (h1?, h2?, h3?);
-    let address = vip().to_string();
-    let arguments = ["init", "--vip", &address];
-    let over = AtomicBool::new(false);
-    let (init, memory) = std::thread::scope(|scope| {
-        let memory = scope.spawn(|| {
-            let network = memory::network(Path::new(&format!("/proc/{}", h1.leader()?)))?;
-            Some(memory::peak(&network, Some("smartup"), &over).largest)
-        });
-        let init = timed(h1, &arguments, "");
-        over.store(true, Ordering::Relaxed);
-        (init, memory.join().ok().flatten().unwrap_or(0))
-    });
-    let ticket = h1.run(["smartup", "token", "create", "--role", "server"])?;
-    let join = |host| {
-        timed(
-            host,
-            &["join", "--role", "server", "--join-token-file", "-"],
-            &ticket,
-        )
-    };
-    let joins = [join(h2)?, join(h3)?];
-    settle(lab.hosts())?;
-    let again = median_of(5, || run(h1, &arguments, ""))?;
-    let dry = median_of(5, || {
-        run(h1, &[&arguments[..], &["--dry-run"]].concat(), "")
-    })?;
-    Ok((
-        lab,
-        Timings {
-            init: init?,
-            joins,
-            again,
-            dry,
-            memory,
-        },
-    ))
+/// Runs a smartup command with the cluster config of [`create`].
+pub fn run_with_config(lab: &Lab, binary: &Binary, arguments: &[&str]) -> Result<()> {
+    let control = Control::new(lab)?;
+    let file = control.cluster_file(&Crew::of(lab), &etcd_timing(ELECTION_TIMEOUT_MS))?;
+    control.run(binary.command(arguments, &file))
 }
 
 /// Waits until k3s is ready on every server.
@@ -175,38 +109,6 @@ pub fn settle(servers: &[Host]) -> Result<()> {
         )?;
     }
     Ok(())
-}
-
-fn run(host: &Host, arguments: &[&str], input: &str) -> Result<Duration> {
-    let start = now();
-    let outcome = host.exec_with(smartup_command(arguments), input.as_bytes())?;
-    let took = now().saturating_sub(start);
-    outcome
-        .checked()
-        .with_context(|| format!("{}: smartup {}", host.name(), arguments.join(" ")))?;
-    Ok(took)
-}
-
-fn timed(host: &Host, arguments: &[&str], input: &str) -> Result<Timing> {
-    let start = now();
-    let took = run(host, arguments, input)?;
-    let Range {
-        start: left,
-        end: ready,
-    } = unit_start(host, "server")?;
-    ensure!(
-        start <= left && left <= ready && ready <= start + took,
-        "{}: k3s did not start within {arguments:?}",
-        host.name()
-    );
-    let end = start + took;
-    let node = node_ready(host, host)?.clamp(ready, end);
-    Ok(Timing {
-        before: left.saturating_sub(start),
-        k3s: ready.saturating_sub(left),
-        node: node.saturating_sub(ready),
-        rest: end.saturating_sub(node),
-    })
 }
 
 /// Since when a host's node is Ready, as Kubernetes tells a server; waits until it is.

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use integration::{Lab, yaml_host};
 
+use crate::binary::Binary;
 use crate::cluster::{Crew, vip};
 use crate::memory::{self, Peak};
-use crate::program::Program;
 
 /// A home on the probe. It ends with this value.
 #[derive(Debug)]
@@ -72,8 +72,8 @@ impl<'a> Control<'a> {
     }
 
     /// Runs `smartup apply` with a cluster.yaml.
-    pub fn apply(&self, program: &Program, file: &Path) -> Result<()> {
-        self.run(program.command(&["apply", "--yes"], file))
+    pub fn apply(&self, binary: &Binary, file: &Path) -> Result<()> {
+        self.run(binary.command(&["apply", "--yes"], file))
     }
 
     /// Writes the `cluster.yaml` of these hosts; `more` are further lines at its top.

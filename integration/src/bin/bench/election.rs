@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use integration::clock::now;
-use integration::report::{Table, median, spread, yes};
+use integration::report::{Table, median, row, spread};
 use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec};
 
+use crate::binary::Binary;
 use crate::cluster::{Crew, api, await_writes, etcd_status, settle};
 use crate::control::Control;
-use crate::program::Program;
-use crate::row;
 
-/// Election timeouts in milliseconds, k3s's own first, each with the share of the first one's
-/// outage that it is to stay within. Heartbeats come ten times as often.
-const TIMINGS: [(u32, Option<f64>); 3] = [(5000, None), (1000, Some(0.35)), (500, Some(0.2))];
+/// Election timeouts in milliseconds, starting with the k3s default. The heartbeat interval is a
+/// tenth of the timeout.
+const TIMINGS: [u32; 3] = [5000, 1000, 500];
 /// Power cuts for each timing: etcd draws the time until an election by chance.
 const CUTS: usize = 10;
 /// So long writes have to go well before and after a cut.
@@ -26,12 +25,12 @@ const CALM: Duration = Duration::from_secs(2);
 pub type WriteOutages = [Vec<Duration>; 3];
 
 /// Measures each timing on a cluster of its own, and adds to `outages`.
-pub fn measure(program: &Program, outages: &mut WriteOutages) -> Result<()> {
-    for ((election, _), outages) in TIMINGS.into_iter().zip(outages) {
+pub fn measure(binary: &Binary, outages: &mut WriteOutages) -> Result<()> {
+    for (election, outages) in TIMINGS.into_iter().zip(outages) {
         let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
         let control = Control::new(&lab)?;
         let file = control.cluster_file(&Crew::of(&lab), &etcd_timing(election))?;
-        control.apply(program, &file)?;
+        control.apply(binary, &file)?;
         let writes = Writes::start(lab.probe(), lab.host("h1")?, api())?;
         for _ in 0..CUTS {
             let outage = cut_leader(&lab, &writes)?;
@@ -78,18 +77,21 @@ fn etcd_leader(lab: &Lab) -> Result<&Host> {
 /// The outages, and their medians beside that with k3s's own timing.
 pub fn table(outages: &WriteOutages) -> Table {
     let [of_k3s, ..] = outages;
-    let rows = TIMINGS.iter().zip(outages).map(|((election, aim), times)| {
+    let rows = TIMINGS.iter().zip(outages).map(|(election, times)| {
         let ratio = median(times).div_duration_f64(median(of_k3s));
         row([
             &format!("{} / {election} ms", election / 10),
             &spread(times),
             &format!("{ratio:.2}"),
-            &aim.map_or_else(String::new, |aim| format!("≤ {aim}: {}", yes(ratio <= aim))),
         ])
     });
     Table {
-        title: "No writes when etcd's leader loses its power",
-        head: row(["heartbeat / election", "measured", "of k3s's own", "aim"]),
+        title: "Power cut of the etcd leader",
+        head: row([
+            "Heartbeat / election timeout",
+            "Longest gap between writes",
+            "Ratio",
+        ]),
         rows: rows.collect(),
     }
 }

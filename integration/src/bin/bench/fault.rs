@@ -1,14 +1,13 @@
 //! What happens to the holder of the VIP, and how it ends.
 
-use std::time::Duration;
-
 use anyhow::Result;
+use clap::ValueEnum;
 use integration::Host;
 
 /// A fault of one host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Fault {
-    /// `systemctl stop keepalived`
+    /// The unit that manages the VIP is stopped.
     Stopped,
     /// The power is cut.
     Power,
@@ -42,51 +41,35 @@ impl Fault {
     /// What happens.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Stopped => "`systemctl stop keepalived`",
+            Self::Stopped => "VIP service stopped",
             Self::Power => "power cut",
-            Self::Frozen => "freeze of all processes",
-            Self::Partition => "silent partition",
-            Self::Cable => "cable pulled",
-            Self::Killed => "k3s killed (-9)",
+            Self::Frozen => "all processes frozen",
+            Self::Partition => "network partition",
+            Self::Cable => "cable unplugged",
+            Self::Killed => "k3s killed (SIGKILL)",
             Self::Hung => "k3s hung (SIGSTOP)",
-            Self::ServerHung => "API server alone hung (SIGSTOP)",
+            Self::ServerHung => "API server hung (SIGSTOP)",
         }
     }
 
     /// How it ends.
     pub fn end(self) -> &'static str {
         match self {
-            Self::Stopped => "keepalived started again",
-            Self::Power => "the holder boots again",
-            Self::Frozen => "thawed",
+            Self::Stopped => "VIP service started",
+            Self::Power => "server booted",
+            Self::Frozen => "processes thawed",
             Self::Partition => "partition healed",
             Self::Cable => "cable plugged in",
-            Self::Killed => "k3s is back",
+            Self::Killed => "k3s restarted",
             Self::Hung => "k3s resumed",
             Self::ServerHung => "API server resumed",
         }
     }
 
-    /// The aim for the outage.
-    pub fn aim(self) -> Option<Duration> {
+    /// Causes the fault. `unit` is the systemd unit that manages the VIP.
+    pub fn begin(self, host: &Host, unit: &str) -> Result<()> {
         match self {
-            Self::Stopped => Some(Duration::from_millis(200)),
-            Self::Power => Some(Duration::from_millis(500)),
-            Self::Killed => Some(Duration::from_millis(300)),
-            Self::Hung | Self::ServerHung => Some(Duration::from_secs(3)),
-            Self::Frozen | Self::Partition | Self::Cable => None,
-        }
-    }
-
-    /// Whether somebody must end it.
-    pub fn stays(self) -> bool {
-        self != Self::Killed
-    }
-
-    /// Makes it happen.
-    pub fn begin(self, host: &Host) -> Result<()> {
-        match self {
-            Self::Stopped => host.run(["systemctl", "stop", "keepalived"]).map(drop),
+            Self::Stopped => host.run(["systemctl", "stop", unit]).map(drop),
             Self::Power => host.power_cut(),
             Self::Frozen => host.freeze(),
             Self::Partition => host.partition(),
@@ -97,10 +80,10 @@ impl Fault {
         }
     }
 
-    /// Ends it.
-    pub fn finish(self, host: &Host) -> Result<()> {
+    /// Ends the fault. `unit` is the systemd unit that manages the VIP.
+    pub fn finish(self, host: &Host, unit: &str) -> Result<()> {
         match self {
-            Self::Stopped => host.run(["systemctl", "start", "keepalived"]).map(drop),
+            Self::Stopped => host.run(["systemctl", "start", unit]).map(drop),
             Self::Power => host.power_on(),
             Self::Frozen => host.thaw(),
             Self::Partition => host.heal(),

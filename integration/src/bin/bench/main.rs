@@ -1,71 +1,107 @@
-//! `bench`: what smartup costs, and how long the API is away when its holder fails, beside
-//! Kubernetes' own sample for keepalived on the same hosts. See `docs/development/performance.md`.
+//! `bench` compares smartup with an older build and with other tools on lab hosts. See
+//! `docs/development/performance.md`.
 
 mod ansible;
 mod apply;
 mod ask;
+mod binary;
+mod build_cost;
 mod by_hand;
 mod cluster;
+mod compared;
 mod control;
 mod course;
+mod cpu_time;
 mod crowd;
 mod election;
 mod failover;
+mod failover_results;
 mod fault;
+mod idle;
+mod init;
+mod kube_vip;
+mod kured;
 mod load;
+mod local;
 mod maintenance;
 mod memory;
-mod program;
+mod operator;
+mod rollout;
+mod scene;
 mod side;
 mod simulate;
 mod stability;
+mod target;
 mod upgrade;
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand, ValueEnum};
-use integration::report::{Table, gap, middle, spread, verdict, yes};
-use integration::watch::Watch;
-use integration::writes::Writes;
+use clap::{Parser, Subcommand, ValueEnum, value_parser};
+use integration::report::Table;
 
 use ansible::Playbook;
-use apply::{Applied, Runs};
-use ask::{Ask, Asked};
-use cluster::{Timing, Timings, api, vip};
-use course::Course;
-use crowd::Crowd;
-use failover::{Calm, Failover, Scene, Seen};
+use ask::Ask;
+use binary::Binary;
+use compared::{Compared, ComparedBinaries, run_all};
 use fault::Fault;
-use maintenance::Updates;
-use program::Program;
-use side::{Side, Written};
+use side::Side;
 use simulate::Simulate;
-use upgrade::Upgraded;
-
-/// How long nothing happens, to see whether the VIP stays where it is.
-const QUIET: Duration = Duration::from_secs(20);
+use target::Target;
 
 /// Benchmark smartup on lab hosts
 #[derive(Debug, Parser)]
 #[command(
     name = "bench",
-    after_help = "Examples:\n  bench --runs 1\n  bench --only apply,crowd --markdown"
+    after_help = "Examples:\n  bench --markdown\n  bench --only failover --sides baseline,smartup --repeat 3"
 )]
 struct Cli {
     /// Number of runs. Each run uses new hosts
-    #[arg(long, default_value_t = 3)]
-    runs: usize,
-    /// Run only these benchmarks (comma-separated)
-    #[arg(long, value_name = "PART", value_delimiter = ',')]
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
+    runs: u32,
+    /// Benchmarks to run (comma-separated)
+    #[arg(
+        long,
+        value_name = "PART",
+        value_delimiter = ',',
+        default_value = "build,idle,failover,rollout,crowd,election"
+    )]
     only: Vec<Part>,
-    /// Older static smartup binary to compare with in the crowd benchmark
+    /// Number of repetitions of each fault in the failover benchmark
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = value_parser!(u32).range(1..)
+    )]
+    repeat: u32,
+    /// VIP implementations to compare in the failover benchmark (comma-separated)
+    #[arg(
+        long,
+        value_name = "SIDE",
+        value_delimiter = ',',
+        default_value = "smartup,baseline,stock,kube-vip"
+    )]
+    sides: Vec<Side>,
+    /// Faults of the failover benchmark (comma-separated)
+    #[arg(
+        long,
+        value_name = "FAULT",
+        value_delimiter = ',',
+        default_value = "stopped,power,frozen,partition,cable,killed,hung,server-hung"
+    )]
+    faults: Vec<Fault>,
+    /// Older static smartup binary to compare with [default: target/bench/baseline, which the build
+    /// benchmark creates]
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
+    /// Static kured binary for the idle benchmark. Without this flag, kured is not measured
+    #[arg(long, value_name = "PATH")]
+    kured: Option<PathBuf>,
+    /// kube-vip binary for the failover benchmark. Without this flag, kube-vip is not measured
+    #[arg(long, value_name = "PATH")]
+    kube_vip: Option<PathBuf>,
     /// Print the results as Markdown
     #[arg(long)]
     markdown: bool,
@@ -81,45 +117,58 @@ enum Cmd {
     Simulate(Simulate),
 }
 
-/// What can be measured by itself.
+/// A benchmark. The benchmarks run in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// `init`, `join`, and the API downtime when the server that holds the VIP fails
+    /// CPU time of `make`, and size of the binary
+    Build,
+    /// CPU use of the health checks, and memory of the update agent
+    Idle,
+    /// API downtime when the server that holds the VIP fails
     Failover,
+    /// Rolling update of eight nodes with a slow mirror
+    Rollout,
+    /// Unchanged `apply` on 100 hosts
+    Crowd,
     /// Write downtime when the etcd leader loses power, for each etcd timing
     Election,
-    /// Number of etcd elections during one hour of writes on a busy machine. Runs only with --only
+    /// Duration of `init` and `join`
+    Init,
+    /// Number of etcd elections during one hour of writes on a busy machine
     Stability,
     /// `apply` on four hosts, compared with a manual k3s installation and with Ansible
     Apply,
-    /// `apply` on 100 hosts
-    Crowd,
     /// `upgrade` of three servers, compared with a manual `systemctl restart`
     Upgrade,
     /// The controller and `updates status` with 5,000 nodes
     Updates,
 }
 
-/// All that was measured.
-#[derive(Debug, Default)]
-struct Measured {
-    timings: Vec<Timings>,
-    results: [Results; 2],
-    elections: election::WriteOutages,
-    applied: Vec<Applied>,
-    crowds: Vec<Crowd>,
-    baseline_crowds: Vec<Crowd>,
-    stability: Vec<stability::Stability>,
-    upgrades: Vec<Upgraded>,
-    updates: Vec<Updates>,
+/// The binaries that the benchmarks run. All are read before the first benchmark, so that a wrong
+/// path fails immediately.
+#[derive(Debug)]
+struct Binaries {
+    current: Binary,
+    /// The binary from `--baseline`.
+    baseline: Option<Binary>,
+    kured: Option<Binary>,
+    kube_vip: Option<Binary>,
 }
 
-/// All that was measured on one side.
+/// The results of all runs.
 #[derive(Debug, Default)]
 struct Results {
-    failovers: BTreeMap<Fault, Vec<Failover>>,
-    quiet: Vec<Calm>,
-    busy: Vec<Calm>,
+    builds: Compared<build_cost::BuildCost>,
+    idle: Compared<idle::Idle>,
+    failovers: failover_results::FailoverResults,
+    rollouts: Compared<rollout::Rollout>,
+    crowds: Compared<crowd::Crowd>,
+    elections: election::WriteOutages,
+    inits: Vec<init::Timings>,
+    stability: Vec<stability::Stability>,
+    applied: Vec<apply::Applied>,
+    upgrades: Vec<upgrade::Upgraded>,
+    updates: Vec<maintenance::Updates>,
 }
 
 fn main() -> ExitCode {
@@ -138,527 +187,119 @@ fn main() -> ExitCode {
     }
 }
 
-impl Cli {
-    fn wants(&self, part: Part) -> bool {
-        self.only.contains(&part) || (self.only.is_empty() && part != Part::Stability)
-    }
+fn bench(cli: &Cli) -> Result<()> {
+    let binaries = Binaries {
+        current: Binary::find()?,
+        baseline: cli.baseline.as_deref().map(Binary::read).transpose()?,
+        kured: cli.kured.as_deref().map(Binary::read).transpose()?,
+        kube_vip: cli.kube_vip.as_deref().map(Binary::read).transpose()?,
+    };
+    let mut parts = Part::value_variants().to_vec();
+    parts.retain(|part| cli.only.contains(part));
+    let mut results = Results::default();
+    let steps = (0..cli.runs).flat_map(|_| parts.iter().copied());
+    let outcome = run_all(steps, |part| {
+        eprintln!("starting the benchmark {part:?}");
+        let outcome = results.measure(part, cli, &binaries);
+        eprint!("{}", results.report(&[part], cli.markdown));
+        outcome
+    });
+    print!("{}", results.report(&parts, cli.markdown));
+    outcome
 }
 
-fn bench(cli: &Cli) -> Result<()> {
-    let Cli { runs, markdown, .. } = *cli;
-    let program = Program::find()?;
-    let baseline = cli.baseline.as_deref().map(Program::read).transpose()?;
-    let playbook = Playbook::find()
-        .inspect_err(|error| eprintln!("no Ansible: {error:#}"))
-        .ok();
-    let mut measured = Measured::default();
-    for run in 1..=runs {
-        eprintln!("run {run} of {runs}");
-        for part in Part::value_variants()
-            .iter()
-            .filter(|part| cli.wants(**part))
-        {
-            let ended = match part {
-                Part::Failover => fail_over(&program, &mut measured),
-                Part::Election => election::measure(&program, &mut measured.elections),
-                Part::Apply => apply::measure(&program, playbook.as_ref())
-                    .map(|applied| measured.applied.push(applied)),
-                Part::Crowd => measure_crowds(&program, baseline.as_ref(), &mut measured),
-                Part::Stability => {
-                    stability::measure(&program).map(|hour| measured.stability.push(hour))
-                }
-                Part::Upgrade => {
-                    upgrade::measure(&program).map(|upgraded| measured.upgrades.push(upgraded))
-                }
-                Part::Updates => {
-                    maintenance::measure(&program).map(|updates| measured.updates.push(updates))
-                }
-            };
-            // What was measured before is not lost with this one.
-            if let Err(error) = ended {
-                print_tables(&program, &measured, markdown)?;
-                return Err(error.context(format!("run {run} of {runs}")));
+impl Results {
+    fn measure(&mut self, part: Part, cli: &Cli, binaries: &Binaries) -> Result<()> {
+        let current = &binaries.current;
+        // The build benchmark can have created this binary since the start.
+        let built_baseline = Binary::find_baseline()?;
+        let builds = ComparedBinaries {
+            baseline: binaries.baseline.as_ref().or(built_baseline.as_ref()),
+            current,
+        };
+        match part {
+            Part::Build => build_cost::measure(&mut self.builds)?,
+            Part::Idle => self.idle.measure(builds, |binary| {
+                idle::measure(binary, binaries.kured.as_ref())
+            })?,
+            Part::Failover => failover::measure(
+                builds,
+                binaries.kube_vip.as_ref(),
+                &cli.sides,
+                &cli.faults,
+                cli.repeat,
+                &mut self.failovers,
+            )?,
+            Part::Rollout => self.rollouts.measure(builds, rollout::measure)?,
+            Part::Crowd => self.crowds.measure(builds, crowd::measure)?,
+            Part::Election => election::measure(current, &mut self.elections)?,
+            Part::Init => self.inits.push(init::measure(current)?),
+            Part::Stability => self.stability.push(stability::measure(current)?),
+            Part::Apply => {
+                let playbook = Playbook::find()
+                    .inspect_err(|error| eprintln!("warning: skipping Ansible: {error:#}"))
+                    .ok();
+                self.applied
+                    .push(apply::measure(current, playbook.as_ref())?);
             }
+            Part::Upgrade => self.upgrades.push(upgrade::measure(current)?),
+            Part::Updates => self.updates.push(maintenance::measure(current)?),
+        }
+        Ok(())
+    }
+
+    /// Returns the target table, followed by the tables of `parts`. Omits empty tables.
+    fn report(&self, parts: &[Part], markdown: bool) -> String {
+        let targets: Vec<Target> = parts.iter().flat_map(|part| self.targets(*part)).collect();
+        let texts: Vec<String> = std::iter::once(target::table(&targets))
+            .chain(parts.iter().flat_map(|part| self.tables(*part)))
+            .filter(|table| !table.rows.is_empty())
+            .map(|table| table.text(markdown))
+            .collect();
+        texts.join("\n")
+    }
+
+    fn targets(&self, part: Part) -> Vec<Target> {
+        match part {
+            Part::Build => build_cost::targets(&self.builds),
+            Part::Idle => idle::targets(&self.idle),
+            Part::Failover => failover_results::targets(&self.failovers),
+            Part::Rollout => rollout::targets(&self.rollouts),
+            Part::Crowd => crowd::targets(&self.crowds),
+            _ => Vec::new(),
         }
     }
-    print_tables(&program, &measured, markdown)
-}
 
-fn measure_crowds(
-    program: &Program,
-    baseline: Option<&Program>,
-    measured: &mut Measured,
-) -> Result<()> {
-    measured.crowds.push(crowd::measure(program)?);
-    measured
-        .baseline_crowds
-        .extend(baseline.map(crowd::measure).transpose()?);
-    Ok(())
-}
-
-fn fail_over(program: &Program, measured: &mut Measured) -> Result<()> {
-    let (lab, timing) = cluster::make(program)?;
-    eprintln!("three hosts are a cluster: {timing:.2?}");
-    measured.timings.push(timing);
-    let asked = Asked::start(&lab, lab.host("h1")?, api())?;
-    let writes = Writes::start(lab.probe(), lab.host("h1")?, api())?;
-    let watch = Watch::start(lab.hosts(), IpAddr::V4(vip()));
-    let written = Written::of(&lab)?;
-    for (side, results) in Side::ALL.into_iter().zip(&mut measured.results) {
-        written.put(&lab, side)?;
-        measure(
-            &Scene {
-                lab: &lab,
-                asked: &asked,
-                writes: &writes,
-                watch: &watch,
-                side,
-            },
-            results,
-        )?;
-    }
-    Ok(())
-}
-
-fn print_tables(program: &Program, measured: &Measured, markdown: bool) -> Result<()> {
-    let Measured {
-        timings,
-        results,
-        elections,
-        applied,
-        crowds,
-        baseline_crowds,
-        stability,
-        upgrades,
-        updates,
-    } = measured;
-    let mut tables = Vec::new();
-    if !timings.is_empty() {
-        tables.extend([
-            program_table(program, timings)?,
-            time_table(timings),
-            outage_table(results),
-            calm_table(results),
-        ]);
-    }
-    if !elections.iter().any(Vec::is_empty) {
-        tables.push(election::table(elections));
-    }
-    if !stability.is_empty() {
-        tables.push(stability::table(stability));
-    }
-    if !applied.is_empty() {
-        tables.push(apply_table(applied));
-    }
-    if !crowds.is_empty() {
-        tables.push(crowd::table(crowds, baseline_crowds));
-    }
-    if !upgrades.is_empty() {
-        tables.push(upgrade_table(upgrades));
-    }
-    if !updates.is_empty() {
-        tables.push(updates_table(updates));
-    }
-    let texts: Vec<String> = tables.iter().map(|table| table.text(markdown)).collect();
-    print!("{}", texts.join("\n"));
-    Ok(())
-}
-
-fn measure(scene: &Scene<'_>, results: &mut Results) -> Result<()> {
-    let side = scene.side.name();
-    results.quiet.push(scene.wait(QUIET, 0)?);
-    results.busy.push(scene.wait(QUIET, load::busy_threads())?);
-    for fault in Fault::ALL {
-        let seen = scene.fail(fault)?;
-        eprintln!(
-            "{side}: {}: {}; {}: {}",
-            fault.name(),
-            seen.fault,
-            fault.end(),
-            seen.end
-        );
-        results.failovers.entry(fault).or_default().push(seen);
-    }
-    Ok(())
-}
-
-fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
-    cells.map(str::to_owned).to_vec()
-}
-
-fn program_table(program: &Program, timings: &[Timings]) -> Result<Table> {
-    let megabytes = |bytes: usize| format!("{}.{} MB", bytes / 1_000_000, bytes / 100_000 % 10);
-    let start = middle(&program.starts()?);
-    let memory = timings
-        .iter()
-        .map(|timing| timing.memory)
-        .max()
-        .unwrap_or_default();
-    Ok(Table {
-        title: "The program",
-        head: row(["what", "measured"]),
-        rows: vec![
-            row([
-                "size of the static binary",
-                &megabytes(program.content.len()),
-            ]),
-            row(["the same as xz", &megabytes(program.compressed()?)]),
-            row([
-                "start to end of `smartup --version`",
-                &format!("{:.1} ms", start * 1000.0),
-            ]),
-            row(["most memory resident in `init`", &mebibytes(memory)]),
-        ],
-    })
-}
-
-fn time_table(timings: &[Timings]) -> Table {
-    let collect = |of: fn(&Timings) -> Duration| timings.iter().map(of).collect::<Vec<_>>();
-    let line = |what: &str, times: Vec<Duration>, aim: Option<u64>| {
-        vec![
-            what.to_owned(),
-            spread(&times),
-            verdict(&times, aim.map(Duration::from_millis)),
-        ]
-    };
-    let first =
-        |of: fn(&Timing) -> Duration| timings.iter().map(|t| of(&t.init)).collect::<Vec<_>>();
-    let joins = |of: fn(&Timing) -> Duration| {
-        timings
-            .iter()
-            .flat_map(|t| &t.joins)
-            .map(of)
-            .collect::<Vec<_>>()
-    };
-    Table {
-        title: "Time",
-        head: row(["what", "measured", "aim"]),
-        rows: vec![
-            line("`init`: until k3s is started", first(|t| t.before), None),
-            line("`init`: k3s's unit, start to READY", first(|t| t.k3s), None),
-            line("`init`: k3s, READY to node Ready", first(|t| t.node), None),
-            line("`init`: from there to the end", first(|t| t.rest), None),
-            line(
-                "`init`: on top of k3s's unit",
-                first(Timing::beside_unit),
-                None,
-            ),
-            line(
-                "`init`: on top of the node being Ready",
-                first(Timing::own),
-                Some(2000),
-            ),
-            line("`join`: until k3s is started", joins(|t| t.before), None),
-            line("`join`: k3s's unit, start to READY", joins(|t| t.k3s), None),
-            line("`join`: k3s, READY to node Ready", joins(|t| t.node), None),
-            line("`join`: from there to the end", joins(|t| t.rest), None),
-            line(
-                "`join`: on top of k3s's unit",
-                joins(Timing::beside_unit),
-                None,
-            ),
-            line(
-                "`join`: on top of the node being Ready",
-                joins(Timing::own),
-                None,
-            ),
-            line(
-                "`init` again, nothing to change",
-                collect(|t| t.again),
-                Some(300),
-            ),
-            line(
-                "`init --dry-run`, nothing to change",
-                collect(|t| t.dry),
-                None,
-            ),
-        ],
+    fn tables(&self, part: Part) -> Vec<Table> {
+        match part {
+            Part::Build => vec![build_cost::table(&self.builds)],
+            Part::Idle => vec![idle::table(&self.idle)],
+            Part::Failover => failover_results::tables(&self.failovers),
+            Part::Rollout => vec![rollout::table(&self.rollouts)],
+            Part::Crowd => vec![crowd::table(&self.crowds)],
+            Part::Stability => vec![stability::table(&self.stability)],
+            Part::Election if !self.elections.iter().any(Vec::is_empty) => {
+                vec![election::table(&self.elections)]
+            }
+            Part::Init if !self.inits.is_empty() => init::tables(&self.inits),
+            Part::Apply if !self.applied.is_empty() => vec![apply::table(&self.applied)],
+            Part::Upgrade if !self.upgrades.is_empty() => vec![upgrade::table(&self.upgrades)],
+            Part::Updates if !self.updates.is_empty() => vec![maintenance::table(&self.updates)],
+            _ => Vec::new(),
+        }
     }
 }
 
-fn apply_table(applied: &[Applied]) -> Table {
-    let ours: Vec<&Runs> = applied.iter().map(|a| &a.ours).collect();
-    let ansible: Vec<&Runs> = applied.iter().filter_map(|a| a.ansible.as_ref()).collect();
-    let courses = |of: fn(&Course) -> Duration| {
-        let floor: Vec<_> = applied.iter().map(|a| of(&a.floor)).collect();
-        [
-            floor,
-            ansible.iter().map(|r| of(&r.first)).collect(),
-            ours.iter().map(|r| of(&r.first)).collect(),
-        ]
-    };
-    let line = |what: &str, of: fn(&Course) -> Duration, aim: Option<u64>| {
-        let [floor, ansible, ours] = courses(of);
-        row([
-            what,
-            &spread(&floor),
-            &measured(&ansible),
-            &spread(&ours),
-            &verdict(&ours, aim.map(Duration::from_millis)),
-        ])
-    };
-    let ratios: Vec<f64> = applied
-        .iter()
-        .map(|a| a.ours.first.api.as_secs_f64() / a.floor.api.as_secs_f64())
-        .collect();
-    let ratio = middle(&ratios);
-    let again = |runs: &[&Runs]| runs.iter().map(|r| r.again).collect::<Vec<_>>();
-    let memory = |runs: &[&Runs], of: fn(&Runs) -> u64| {
-        runs.iter()
-            .map(|r| of(r))
-            .max()
-            .map_or_else(not_measured, mebibytes)
-    };
-    Table {
-        title: "Three servers and an agent from one place",
-        head: row(["what", "k3s by hand", "Ansible", "`smartup apply`", "aim"]),
-        rows: vec![
-            line(
-                "until the API of all three servers is ready",
-                |c| c.api,
-                None,
-            ),
-            row([
-                "… compared with k3s by hand",
-                "1",
-                "",
-                &format!("{ratio:.2}"),
-                &format!("≤ 0.55: {}", yes(ratio <= 0.55)),
-            ]),
-            line("until all four nodes are Ready", |c| c.nodes, None),
-            line("until the command's end", |c| c.end, None),
-            line(
-                "… of that, no unit of k3s was starting",
-                |c| c.beside_units,
-                Some(1500),
-            ),
-            line("… nor was a node on its way to Ready", |c| c.own, None),
-            row([
-                "again, nothing to change",
-                "",
-                &measured(&again(&ansible)),
-                &spread(&again(&ours)),
-                &verdict(&again(&ours), Some(Duration::from_millis(600))),
-            ]),
-            row([
-                "memory of the control side, largest process",
-                "",
-                &memory(&ansible, |r| r.memory.largest),
-                &memory(&ours, |r| r.memory.largest),
-                "",
-            ]),
-            row([
-                "… of all its processes together",
-                "",
-                &memory(&ansible, |r| r.memory.together),
-                &memory(&ours, |r| r.memory.together),
-                "",
-            ]),
-        ],
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn upgrade_table(upgrades: &[Upgraded]) -> Table {
-    let times = |of: fn(&Upgraded) -> Duration| upgrades.iter().map(of).collect::<Vec<_>>();
-    let ratios: Vec<f64> = upgrades
-        .iter()
-        .map(|u| u.ours.as_secs_f64() / u.by_hand.as_secs_f64())
-        .collect();
-    let ratio = middle(&ratios);
-    Table {
-        title: "Another k3s on three servers",
-        head: row(["longest time without a write", "measured", "aim"]),
-        rows: vec![
-            row([
-                "`systemctl restart` by hand, etcd as k3s has it",
-                &gap(&times(|u| u.by_hand)),
-                "",
-            ]),
-            row(["`smartup upgrade`", &gap(&times(|u| u.ours)), ""]),
-            row([
-                "… compared with that by hand",
-                &format!("{ratio:.2}"),
-                &format!("≤ 0.3: {}", yes(ratio <= 0.3)),
-            ]),
-        ],
-    }
-}
-
-fn updates_table(updates: &[Updates]) -> Table {
-    let line = |what: &str, of: fn(&Updates) -> Duration, aim: Option<u64>| {
-        let times: Vec<_> = updates.iter().map(of).collect();
-        row([
-            what,
-            &spread(&times),
-            &verdict(&times, aim.map(Duration::from_secs)),
-        ])
-    };
-    let most = |of: fn(&Updates) -> usize| updates.iter().map(of).max().unwrap_or_default();
-    let memory = updates.iter().map(|u| u.memory).max().unwrap_or_default();
-    let bytes = most(|u| u.simulated.bytes);
-    let requests: Vec<f64> = updates.iter().map(|u| u.requests).collect();
-    Table {
-        title: "Smart updates of five thousand nodes",
-        head: row(["what", "measured", "aim"]),
-        rows: vec![
-            line(
-                "from the last node until each has its NodeUpdate",
-                |u| u.simulated.made,
-                None,
-            ),
-            line(
-                "all agents report at once: until the API has taken all",
-                |u| u.simulated.reported,
-                None,
-            ),
-            line(
-                "… from there until the UpdateManager has it",
-                |u| u.simulated.settled,
-                Some(10),
-            ),
-            row([
-                "… writes of the UpdateManager in both",
-                &most(|u| u.simulated.writes).to_string(),
-                "",
-            ]),
-            row([
-                "the UpdateManager's size",
-                &format!("{} KiB", bytes / 1024),
-                &format!("≤ 1536 KiB (etcd): {}", yes(bytes <= 1536 * 1024)),
-            ]),
-            line(
-                "a changed window: until the status of all nodes has it",
-                |u| u.simulated.window,
-                Some(10),
-            ),
-            line(
-                "a ban: until all nodes are notified to check for updates",
-                |u| u.simulated.ban,
-                None,
-            ),
-            line(
-                "a node's label: until the status has it",
-                |u| u.simulated.suspended,
-                Some(10),
-            ),
-            line("`updates status`", |u| u.status, Some(2)),
-            row([
-                "most memory resident in a controller",
-                &mebibytes(memory),
-                &format!("≤ 150 MB: {}", yes(memory * 1024 <= 150_000_000)),
-            ]),
-            row([
-                "requests of both controllers in an idle minute",
-                &format!("{:.0}", middle(&requests)),
-                "",
-            ]),
-        ],
-    }
-}
-
-fn measured(times: &[Duration]) -> String {
-    if times.is_empty() {
-        not_measured()
-    } else {
-        spread(times)
-    }
-}
-
-fn not_measured() -> String {
-    "not measured".to_owned()
-}
-
-fn mebibytes(kibibytes: u64) -> String {
-    format!("{}.{} MiB", kibibytes / 1024, kibibytes % 1024 * 10 / 1024)
-}
-
-fn outage_table([stock, ours]: &[Results; 2]) -> Table {
-    let cells = |results: &Results, fault: Fault, of: fn(&Failover) -> &Seen| {
-        let seen: Vec<_> = results
-            .failovers
-            .get(&fault)
-            .into_iter()
-            .flatten()
-            .map(of)
-            .collect();
-        let outages: Vec<Duration> = seen.iter().map(|seen| seen.outage).collect();
-        let no_writes: Vec<Duration> = seen.iter().map(|seen| seen.no_writes).collect();
-        let shared: Vec<Duration> = seen.iter().map(|seen| seen.shared).collect();
-        (outages, gap(&no_writes), gap(&shared))
-    };
-    let mut rows = Vec::new();
-    for fault in Fault::ALL {
-        let mut line = |name: String, aim, of: fn(&Failover) -> &Seen| {
-            let (stock, stock_writes, stock_shared) = cells(stock, fault, of);
-            let (ours, our_writes, ours_shared) = cells(ours, fault, of);
-            rows.push(vec![
-                name,
-                gap(&stock),
-                gap(&ours),
-                verdict(&ours, aim),
-                stock_writes,
-                our_writes,
-                stock_shared,
-                ours_shared,
-            ]);
-        };
-        line(fault.name().to_owned(), fault.aim(), |seen| &seen.fault);
-        line(format!("… {}", fault.end()), None, |seen| &seen.end);
-    }
-    Table {
-        title: "The API's outage when the holder fails",
-        head: row([
-            "what happens to the holder",
-            "stock",
-            "smartup",
-            "aim",
-            "no writes, stock",
-            "no writes, smartup",
-            "two holders, stock",
-            "two holders, smartup",
-        ]),
-        rows,
-    }
-}
-
-fn calm_table(results: &[Results; 2]) -> Table {
-    let line = |what: String, of: fn(&Results) -> &Vec<Calm>| {
-        let cell = |results: &Results| {
-            let outages: Vec<Duration> = of(results).iter().map(|calm| calm.outage).collect();
-            (
-                of(results)
-                    .iter()
-                    .map(|calm| calm.moves)
-                    .sum::<usize>()
-                    .to_string(),
-                gap(&outages),
-            )
-        };
-        let ([stock, ours], mut cells) = (results.each_ref().map(cell), vec![what]);
-        cells.extend([stock.0, ours.0, stock.1, ours.1]);
-        cells
-    };
-    let seconds = QUIET.as_secs();
-    Table {
-        title: "False failovers",
-        head: row([
-            "while nothing happens",
-            "moves of the VIP, stock",
-            "smartup",
-            "longest gap, stock",
-            "smartup",
-        ]),
-        rows: vec![
-            line(format!("{seconds} s in each run, machine as it is"), |r| {
-                &r.quiet
-            }),
-            line(
-                format!(
-                    "{seconds} s in each run, {} busy threads",
-                    load::busy_threads()
-                ),
-                |r| &r.busy,
-            ),
-        ],
+    #[test]
+    fn the_defaults_select_six_benchmarks_and_all_sides() {
+        let mut cli = Cli::try_parse_from(["bench"]).unwrap();
+        assert_eq!(cli.only, Part::value_variants()[..6]);
+        cli.sides.sort();
+        assert_eq!(cli.sides, Side::ALL);
+        assert_eq!(cli.faults, Fault::ALL);
     }
 }

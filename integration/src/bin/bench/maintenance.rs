@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
+use integration::report::{Table, mebibytes, middle, row, spread};
 use integration::{Host, Lab, LabSpec, smartup_command};
 
+use crate::binary::Binary;
 use crate::cluster::{api, median_of, settle, vip};
-use crate::program::Program;
 use crate::simulate::Simulated;
 
 /// How many nodes there are beside the server's own.
@@ -55,10 +56,10 @@ pub struct Updates {
 }
 
 /// Boots a host, makes it a server, and gives it so many nodes.
-pub fn measure(program: &Program) -> Result<Updates> {
+pub fn measure(binary: &Binary) -> Result<Updates> {
     let lab = Lab::up(&LabSpec::hosts(1).without_smartup())?;
     let host = lab.host("h1")?;
-    host.write("/usr/local/bin/smartup", 0o755, &program.content)?;
+    host.write("/usr/local/bin/smartup", 0o755, &binary.content)?;
     host.write("/etc/audit.yaml", 0o600, AUDIT)?;
     host.run(smartup_command(
         &[&["init", "--vip", &vip().to_string()], &ARGUMENTS[..]].concat(),
@@ -152,4 +153,52 @@ fn memory(host: &Host) -> Result<u64> {
         .with_context(|| said.clone())?;
     ensure!(peaks.len() == 2, "not two controllers: {peaks:?}");
     peaks.into_iter().max().context("no controller")
+}
+
+/// Returns a table with one row for each measurement.
+pub fn table(updates: &[Updates]) -> Table {
+    let line = |name: &str, of: fn(&Updates) -> Duration| {
+        let times: Vec<_> = updates.iter().map(of).collect();
+        row([name, &spread(&times)])
+    };
+    let most = |of: fn(&Updates) -> usize| updates.iter().map(of).max().unwrap_or_default();
+    let memory = updates.iter().map(|u| u.memory).max().unwrap_or_default();
+    let requests: Vec<f64> = updates.iter().map(|u| u.requests).collect();
+    Table {
+        title: "The operator with 5,000 nodes",
+        head: row(["Measurement", "Result"]),
+        rows: vec![
+            line(
+                "All NodeUpdates exist after the last Node is created",
+                |u| u.simulated.made,
+            ),
+            line("The API accepts simultaneous reports from all nodes", |u| {
+                u.simulated.reported
+            }),
+            line("The UpdateManager then shows all reports", |u| {
+                u.simulated.settled
+            }),
+            row([
+                "UpdateManager writes during the previous two rows",
+                &most(|u| u.simulated.writes).to_string(),
+            ]),
+            row([
+                "UpdateManager size",
+                &format!("{} KiB", most(|u| u.simulated.bytes) / 1024),
+            ]),
+            line("The status reflects a changed maintenance window", |u| {
+                u.simulated.window
+            }),
+            line("A ban reaches all NodeUpdates", |u| u.simulated.ban),
+            line("The status reflects a changed node label", |u| {
+                u.simulated.suspended
+            }),
+            line("`updates status`", |u| u.status),
+            row(["Peak memory of a controller", &mebibytes(memory)]),
+            row([
+                "API requests of both controllers per idle minute",
+                &format!("{:.0}", middle(&requests)),
+            ]),
+        ],
+    }
 }

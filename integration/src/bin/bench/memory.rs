@@ -1,9 +1,13 @@
 //! How much memory processes have, seen from the machine's side: looking from within would cost the
 //! time that is measured.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use integration::report::mebibytes;
 
 const TICK: Duration = Duration::from_millis(50);
 
@@ -14,6 +18,44 @@ pub struct Peak {
     pub largest: u64,
     /// In all together at a time, what they share counted once.
     pub together: u64,
+}
+
+/// The resident memory of a process, in KiB.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Resident {
+    total: u32,
+    anonymous: u32,
+    /// Pages of mapped files, such as the binary.
+    file: u32,
+}
+
+impl Resident {
+    /// Parses the content of `/proc/PID/status`.
+    pub fn parse(status: &str) -> Result<Self> {
+        let field = |name: &str| {
+            value(status, name)
+                .and_then(|size| u32::try_from(size).ok())
+                .with_context(|| format!("the process status has no valid line {name:?}"))
+        };
+        Ok(Self {
+            total: field("VmRSS:")?,
+            anonymous: field("RssAnon:")?,
+            file: field("RssFile:")?,
+        })
+    }
+
+    /// Returns the total in MiB.
+    pub fn mebibytes(self) -> f64 {
+        f64::from(self.total) / 1024.0
+    }
+}
+
+impl fmt::Display for Resident {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [total, anonymous, file] =
+            [self.total, self.anonymous, self.file].map(|size| mebibytes(size.into()));
+        write!(f, "{total} ({anonymous} anonymous, {file} file-backed)")
+    }
 }
 
 /// Looks at the processes of a network (`net:[…]`), or at those of one name there, until it is
@@ -75,6 +117,18 @@ fn value(text: &str, line: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn resident_memory_requires_all_three_fields() {
+        let status = "VmRSS:\t 3072 kB\nRssAnon:\t 1024 kB\nRssFile:\t 2048 kB\n";
+        let expected = Resident {
+            total: 3072,
+            anonymous: 1024,
+            file: 2048,
+        };
+        assert_eq!(Resident::parse(status).unwrap(), expected);
+        assert!(Resident::parse("VmRSS:\t 3072 kB\n").is_err());
+    }
 
     #[test]
     fn the_peak_is_found_in_a_status() {

@@ -1,75 +1,136 @@
-//! The two configurations of keepalived that are compared on the same hosts.
+//! The implementations of the VIP that the failover benchmark compares.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, ensure};
+use clap::ValueEnum;
 use integration::{Host, Lab};
 
-use crate::cluster::vip;
+use crate::binary::Binary;
+use crate::cluster::{self, vip};
+use crate::compared::ComparedBinaries;
+use crate::kube_vip;
 
 const CONFIG: &str = "/etc/keepalived/keepalived.conf";
 const CHECK: &str = "/etc/keepalived/check_apiserver.sh";
 const DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/10-smartup.conf";
+/// Prints the VRRP state that keepalived entered last.
+const VRRP_STATE: &str = "journalctl --boot --unit keepalived --output cat --lines 200 \
+    | sed -n 's/.*Entering \\([A-Z]*\\) STATE.*/\\1/p' | tail -n 1";
 
-/// Whose configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// An implementation of the VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Side {
-    /// The sample for keepalived in Kubernetes' own guide to highly available control planes.
+    /// The sample keepalived configuration from the Kubernetes high availability guide
     Stock,
-    /// What `smartup init` and `smartup join` write.
-    Ours,
+    /// The baseline binary of smartup
+    Baseline,
+    /// The current build of smartup
+    Smartup,
+    /// kube-vip in ARP mode. Requires --kube-vip
+    KubeVip,
 }
 
 impl Side {
-    /// Both, in the order of the table's columns.
-    pub const ALL: [Self; 2] = [Self::Stock, Self::Ours];
+    /// All sides, in the order of the table columns.
+    pub const ALL: [Self; 4] = [Self::Stock, Self::Baseline, Self::Smartup, Self::KubeVip];
 
-    /// The column's name.
+    /// Returns the label for tables.
     pub fn name(self) -> &'static str {
         match self {
             Self::Stock => "stock",
-            Self::Ours => "smartup",
+            Self::Baseline => "baseline",
+            Self::Smartup => "smartup",
+            Self::KubeVip => "kube-vip",
         }
     }
-}
 
-/// What smartup wrote on each host.
-#[derive(Debug)]
-pub struct Written(Vec<[String; 3]>);
-
-impl Written {
-    /// Reads it, before anything is put in its place.
-    pub fn of(lab: &Lab) -> Result<Self> {
-        let read = |host: &Host| -> Result<_> {
-            Ok([host.read(CONFIG)?, host.read(CHECK)?, host.read(DROP_IN)?])
-        };
-        Ok(Self(lab.hosts().iter().map(read).collect::<Result<_>>()?))
+    /// Returns the systemd unit that manages the VIP.
+    pub fn unit(self) -> &'static str {
+        match self {
+            Self::Stock | Self::Baseline | Self::Smartup => "keepalived",
+            Self::KubeVip => kube_vip::UNIT,
+        }
     }
 
-    /// Puts a side's configuration in place on all hosts and starts keepalived with it, h1 first.
-    pub fn put(&self, lab: &Lab, side: Side) -> Result<()> {
-        for host in lab.hosts() {
-            host.run(["systemctl", "stop", "keepalived"])?;
-        }
-        for (number, (host, [config, check, drop_in])) in
-            lab.hosts().iter().zip(&self.0).enumerate()
-        {
-            match side {
-                Side::Ours => {
-                    host.write(CONFIG, 0o644, config)?;
-                    host.write(CHECK, 0o755, check)?;
-                    host.write(DROP_IN, 0o644, drop_in)?;
-                }
-                Side::Stock => {
-                    host.write(CONFIG, 0o644, stock_config(number == 0))?;
-                    host.write(CHECK, 0o755, STOCK_CHECK)?;
-                    host.run(["rm", "-f", DROP_IN])?;
-                }
-            }
-            host.run(["systemctl", "daemon-reload"])?;
-            host.run(["systemctl", "start", "keepalived"])
-                .with_context(|| format!("the {} side", side.name()))?;
+    /// Fails unless the server `holder` will keep the VIP, and the other servers could take over.
+    pub fn check_steady(self, servers: &[Host], holder: &str) -> Result<()> {
+        ensure!(
+            self != Self::Stock || holder == "h1",
+            "h1 has the highest priority, but {holder} holds the VIP"
+        );
+        for server in servers {
+            let (state, expected) = match self {
+                Self::KubeVip => (
+                    server.run(["systemctl", "is-active", self.unit()])?,
+                    "active",
+                ),
+                _ if server.name() == holder => (server.sh(VRRP_STATE)?, "MASTER"),
+                _ => (server.sh(VRRP_STATE)?, "BACKUP"),
+            };
+            ensure!(
+                state.trim() == expected,
+                "{} on {} has the state {state:?} instead of {expected}",
+                self.unit(),
+                server.name()
+            );
         }
         Ok(())
     }
+}
+
+/// A side, with the binaries that the side requires.
+#[derive(Debug)]
+pub struct Setup<'a> {
+    /// The implementation of the VIP.
+    pub side: Side,
+    smartup: &'a Binary,
+    /// Set only for [`Side::KubeVip`].
+    kube_vip: Option<&'a Binary>,
+}
+
+impl<'a> Setup<'a> {
+    /// Returns `None` if a required binary is not available.
+    pub fn of(
+        side: Side,
+        builds: ComparedBinaries<'a>,
+        kube_vip: Option<&'a Binary>,
+    ) -> Option<Self> {
+        let (smartup, kube_vip) = match side {
+            Side::Stock | Side::Smartup => (builds.current, None),
+            Side::Baseline => (builds.baseline?, None),
+            Side::KubeVip => (builds.current, Some(kube_vip?)),
+        };
+        Some(Self {
+            side,
+            smartup,
+            kube_vip,
+        })
+    }
+
+    /// Creates a cluster of three servers with smartup, and replaces the VIP setup if necessary.
+    pub fn create_cluster(&self) -> Result<Lab> {
+        let lab = cluster::create(self.smartup, 3)?;
+        if matches!(self.side, Side::Baseline | Side::Smartup) {
+            return Ok(lab);
+        }
+        for server in lab.hosts() {
+            server.run(["systemctl", "disable", "--now", "keepalived"])?;
+        }
+        for (index, server) in lab.hosts().iter().enumerate() {
+            match self.kube_vip {
+                Some(binary) => kube_vip::start(server, binary)?,
+                None => start_stock(server, index == 0)?,
+            }
+        }
+        Ok(lab)
+    }
+}
+
+fn start_stock(server: &Host, first: bool) -> Result<()> {
+    server.write(CONFIG, 0o644, stock_config(first))?;
+    server.write(CHECK, 0o755, STOCK_CHECK)?;
+    server.run(["rm", "-f", DROP_IN])?;
+    server.sh("systemctl daemon-reload; systemctl enable --now keepalived")?;
+    Ok(())
 }
 
 /// Version 2, an advert each second, a check each 3 s that fails ten times before it counts, and

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use integration::clock::now;
-use integration::report::{Table, gap, yes};
+use integration::report::{Table, gap, row};
 use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec};
 use serde_json::Value;
 
+use crate::binary::Binary;
 use crate::cluster::{Crew, api, etcd_status, settle};
 use crate::control::Control;
 use crate::load::{busy_threads, keep_busy};
-use crate::program::Program;
-use crate::row;
 
 const MINUTES: usize = 60;
 
@@ -32,10 +31,10 @@ pub struct Stability {
 }
 
 /// Makes a cluster of three servers, and watches it for an hour.
-pub fn measure(program: &Program) -> Result<Stability> {
+pub fn measure(binary: &Binary) -> Result<Stability> {
     let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
     let control = Control::new(&lab)?;
-    control.apply(program, &control.cluster_file(&Crew::of(&lab), "")?)?;
+    control.apply(binary, &control.cluster_file(&Crew::of(&lab), "")?)?;
     settle(lab.hosts())?;
     let server = lab.host("h1")?;
     let election_ms = election_timeout(server)?;
@@ -87,18 +86,16 @@ pub fn table(hours: &[Stability]) -> Table {
             &hour.late_writes.to_string(),
             &gap(&[hour.longest_pause]),
             &hour.elections.to_string(),
-            &format!("none: {}", yes(hour.elections == 0)),
         ])
     });
     Table {
         title: "An hour of writes, two busy threads for each core",
         head: row([
-            "election timeout",
-            "writes",
-            "not acknowledged in time",
-            "longest pause",
-            "elections",
-            "aim",
+            "Election timeout",
+            "Writes",
+            "Not acknowledged in time",
+            "Longest pause",
+            "Elections",
         ]),
         rows: rows.collect(),
     }

@@ -130,6 +130,7 @@ impl World {
             uptime: self.uptime,
             boot: &boot,
             transaction: self.transaction.as_ref(),
+            download: None,
             rules: &self.rules,
             update: TaskUnitSnapshot {
                 task: self.task.as_ref(),
@@ -369,6 +370,8 @@ proptest! {
 /// What is decided about one order in one phase.
 struct Asked {
     transaction: UpdateTransaction,
+    /// If set, the node has this request instead of the transaction.
+    download: Option<DownloadRequest>,
     task: Option<HostTask>,
     journal: Option<TaskLog>,
     unit: TaskUnitState,
@@ -381,12 +384,14 @@ struct Asked {
     stopped_services: Vec<String>,
     listing_stale: bool,
     gate: Option<(HostTask, TaskLog)>,
+    check_unit: TaskUnitState,
 }
 
 impl Asked {
     fn of(phase: Phase) -> Self {
         Self {
             transaction: transaction(phase),
+            download: None,
             task: None,
             journal: None,
             unit: TaskUnitState::Gone,
@@ -399,6 +404,7 @@ impl Asked {
             stopped_services: vec![],
             listing_stale: false,
             gate: None,
+            check_unit: TaskUnitState::Gone,
         }
     }
 
@@ -444,13 +450,14 @@ impl Asked {
             now: at(minutes),
             uptime: uptime(minutes),
             boot: &boot,
-            transaction: Some(&self.transaction),
+            transaction: self.download.is_none().then_some(&self.transaction),
+            download: self.download.as_ref(),
             rules: &self.rules,
             update: self.update(),
             look: TaskUnitSnapshot {
                 task: gate.map(|(o, _)| o),
                 journal: gate.map(|(_, j)| j),
-                unit: TaskUnitState::Gone,
+                unit: self.check_unit,
                 sign: None,
                 damaged: false,
             },
@@ -935,7 +942,7 @@ fn an_update_is_over_when_what_it_installed_is_not_listed_any_more() {
 fn the_floating_address_is_given_away_and_taken_back() {
     let mut asked = Asked {
         floating: FloatingAddress::Here,
-        ..Asked::of(Phase::PreparingDrain)
+        ..Asked::of(Phase::ReleasingVip)
     };
     assert_eq!(asked.next(1).act, Some(HostAction::ReleaseVip));
     (asked.floating, asked.vip_released) = (FloatingAddress::Lost, true);
@@ -949,7 +956,11 @@ fn the_floating_address_is_given_away_and_taken_back() {
         asked.transaction.phase = *phase;
         let stays = matches!(
             phase,
-            Phase::PreparingDrain | Phase::Draining | Phase::Installing | Phase::Rebooting
+            Phase::ReleasingVip
+                | Phase::PreparingDrain
+                | Phase::Draining
+                | Phase::Installing
+                | Phase::Rebooting
         );
         assert_eq!(
             asked.next(1).act == Some(HostAction::RejoinVrrp),
@@ -1003,4 +1014,157 @@ fn packages_that_a_crash_left_half_installed_are_mended_before_the_node_is_well(
         ),
         None
     );
+}
+
+#[test]
+fn a_sole_server_keeps_the_vip_and_runs_the_pre_drain_command() {
+    let mut asked = Asked {
+        floating: FloatingAddress::Here,
+        ..Asked::of(Phase::PreparingDrain)
+    };
+    assert_eq!((asked.next(1).act, asked.said(1).0), (None, Outcome::Done));
+    asked.rules.pre_drain_command = Some("noout".parse().unwrap());
+    assert!(matches!(
+        asked.next(1).act,
+        Some(HostAction::StartTask {
+            action: TaskKind::Gate { .. },
+            ..
+        })
+    ));
+    // Releasing the VIP runs no command.
+    (asked.transaction.phase, asked.floating) = (Phase::ReleasingVip, FloatingAddress::Elsewhere);
+    assert_eq!((asked.next(1).act, asked.said(1).0), (None, Outcome::Done));
+}
+
+#[test]
+fn a_refused_reboot_fails_at_once_and_is_not_awaited() {
+    let mut asked = Asked::of(Phase::Rebooting)
+        .task(TaskKind::Reboot {
+            command: None,
+            rolls_back: false,
+        })
+        .ended(Some(TaskResult::Refused("no initrd".into())));
+    for minutes in [1, 20] {
+        let (outcome, message) = asked.said(minutes);
+        assert_eq!((asked.next(minutes).act, outcome), (None, Outcome::Failed));
+        assert!(message.contains("no initrd"), "{message}");
+    }
+    asked.transaction.phase = Phase::Verifying;
+    let (outcome, message) = asked.said(1);
+    assert_eq!(outcome, Outcome::Done);
+    assert!(message.contains("no initrd"), "{message}");
+}
+
+fn download_request() -> DownloadRequest {
+    DownloadRequest {
+        id: "fedcba9876543210".parse().unwrap(),
+        packages: transaction(Phase::Checking).packages,
+        since: Time(at(0)),
+    }
+}
+
+fn download_task() -> TaskKind {
+    TaskKind::Download {
+        packages: download_request().packages.into_iter().collect(),
+    }
+}
+
+fn start_download() -> HostAction {
+    HostAction::StartTask {
+        unit: TaskUnit::Update,
+        action: download_task(),
+        progress_timeout: None,
+    }
+}
+
+/// Returns a node with a download request whose task has been written.
+fn downloading_ahead(unit: TaskUnitState) -> Asked {
+    let mut asked = Asked::of(Phase::Checking).task(download_task());
+    let task = asked.task.as_mut().unwrap();
+    (task.transaction, task.phase) = (Some(download_request().id), None);
+    (asked.download, asked.unit) = (Some(download_request()), unit);
+    asked
+}
+
+fn download_step(asked: &Asked) -> (Option<HostAction>, Outcome) {
+    let step = asked.next(2);
+    assert_eq!(step.say, None);
+    let progress = download_progress(asked.download.as_ref().unwrap(), &asked.update());
+    (step.act, progress.outcome)
+}
+
+#[test]
+fn the_task_files_alone_determine_the_state_of_a_download() {
+    use TaskUnitState::{Failed, Gone, Runs};
+
+    let start = (Some(start_download()), Outcome::Running);
+    let mut new = downloading_ahead(Gone);
+    assert_eq!(download_step(&new), start, "the unit was never started");
+    new.task = None;
+    assert_eq!(download_step(&new), start);
+    assert_eq!(
+        download_step(&downloading_ahead(Runs).ended(None)),
+        (None, Outcome::Running),
+        "a restarted agent follows the running download"
+    );
+    assert_eq!(
+        download_step(&downloading_ahead(Failed).ended(None)),
+        start,
+        "an interrupted download starts again"
+    );
+    assert_eq!(
+        download_step(&downloading_ahead(Failed)),
+        (None, Outcome::Failed)
+    );
+
+    let failed = downloading_ahead(Gone).ended(Some(TaskResult::Failed("no space".into())));
+    assert_eq!(download_step(&failed), (None, Outcome::Failed));
+    let progress = download_progress(&download_request(), &failed.update());
+    assert_eq!(progress.message.as_deref(), Some("no space"));
+
+    let skipped: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
+    let mut done = downloading_ahead(Gone).ended(Some(TaskResult::Done(TaskOutput::Downloaded {
+        left_out: skipped.clone(),
+        drain_first: false,
+    })));
+    assert_eq!(download_step(&done), (None, Outcome::Done));
+    let progress = download_progress(&download_request(), &done.update());
+    assert_eq!(progress.skipped_packages, skipped);
+    done.download.as_mut().unwrap().id = "0000000000000001".parse().unwrap();
+    assert_eq!(download_step(&done), start, "the request is new");
+    (done.download, done.transaction.phase) = (None, Phase::Downloading);
+    assert_eq!(
+        done.next(2).act,
+        Some(start_download()),
+        "the transaction verifies the cache"
+    );
+}
+
+#[test]
+fn a_download_waits_for_a_check_and_for_an_installation() {
+    let mut asked = Asked {
+        download: Some(download_request()),
+        unit: TaskUnitState::Runs,
+        ..Asked::of(Phase::Installing).task(install()).ended(None)
+    };
+    assert_eq!(download_step(&asked), (None, Outcome::Running));
+    assert_eq!(asked.next(40).act, Some(HostAction::Stop(TaskUnit::Update)));
+    (asked.unit, asked.check_unit) = (TaskUnitState::Gone, TaskUnitState::Runs);
+    assert_eq!(download_step(&asked), (None, Outcome::Running));
+    asked.check_unit = TaskUnitState::Gone;
+    assert_eq!(asked.next(2).act, Some(start_download()));
+}
+
+#[test]
+fn a_download_with_another_id_is_stopped() {
+    let stop = Some(HostAction::Stop(TaskUnit::Update));
+    let mut asked = downloading_ahead(TaskUnitState::Runs).ended(None);
+    asked.download.as_mut().unwrap().id = "0000000000000001".parse().unwrap();
+    assert_eq!(asked.next(2).act, stop);
+    asked.download = None;
+    assert_eq!(asked.next(2).act, stop, "a transaction has started");
+    let mut world = World::new(false);
+    (world.transaction, world.task) = (None, asked.task);
+    world.program = Program::Begun;
+    assert_eq!(world.next().act, stop, "the request was withdrawn");
 }

@@ -1,7 +1,7 @@
 //! Events that tell people about an update of a node.
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{Notice, Phase, Reason, UpdateFailure, UpdateTransaction};
+use updates::api::{NodeUpdateSpec, Notice, Phase, Reason, UpdateFailure, UpdateTransaction};
 use updates::planner::{CrashAttribution, JobState};
 
 /// Something that happened to a node's update.
@@ -108,6 +108,34 @@ pub(super) fn update_failed(
         text,
         (!asked_for).then_some(Notice::Failed),
     ))
+}
+
+/// Returns the event for the failure of the download that `before` requests. The host is unchanged,
+/// so the update counts as deferred. Returns `None` if the previous attempt also skipped all
+/// packages, because such attempts can repeat indefinitely.
+pub(super) fn download_failed(
+    node: &str,
+    before: &NodeUpdateSpec,
+    failure: &UpdateFailure,
+) -> Option<UpdateEvent> {
+    let request = before.download.as_ref()?;
+    let is_skipped = |failure: &UpdateFailure| failure.reason == Reason::UpdatesSkipped;
+    let previous = before.retry.as_ref().map(|retry| &retry.failure);
+    if is_skipped(failure) && previous.is_some_and(is_skipped) {
+        return None;
+    }
+    Some(UpdateEvent {
+        node: node.to_owned(),
+        transaction: request.id.to_string(),
+        reason: "UpdateDeferred",
+        note: format!(
+            "update deferred ({}): {}: {}",
+            cluster::pluralize(request.packages.len(), "package"),
+            failure.reason,
+            failure.message
+        ),
+        tells: Some(Notice::Failed),
+    })
 }
 
 /// Event for a node whose drain was given up in this phase change, and which goes on all the same.

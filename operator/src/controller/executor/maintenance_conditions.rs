@@ -40,7 +40,7 @@ impl MaintenanceConditions {
                 planned: awaits_drain,
                 ..Self::default()
             },
-            Some(Phase::Checking | Phase::Downloading) => Self {
+            Some(Phase::Checking | Phase::Downloading | Phase::ReleasingVip) => Self {
                 planned: true,
                 ..Self::default()
             },
@@ -147,6 +147,10 @@ mod tests {
         assert!(names(None, none).is_empty());
         assert_eq!(
             names(Some(Phase::Downloading), none),
+            ["MaintenancePlanned"]
+        );
+        assert_eq!(
+            names(Some(Phase::ReleasingVip), none),
             ["MaintenancePlanned"]
         );
         assert_eq!(

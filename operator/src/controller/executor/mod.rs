@@ -33,8 +33,8 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::task::JoinSet;
 use updates::api::{
-    DrainSettings, GroupStandings, NodeUpdateSpec, NotifySettings, Phase, Reason, UpdateBackoff,
-    UpdateFailure, UpdateManagerSpec, UpdateTransaction,
+    DownloadRequest, DrainSettings, GroupStandings, NodeUpdateSpec, NotifySettings, Phase, Reason,
+    UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, FailedStage, JobObservation,
@@ -67,6 +67,9 @@ pub use self::slot_leases::updating_nodes;
 
 /// Time for which what was found out about others holds.
 const CACHE_TTL: Duration = Duration::from_secs(5);
+/// The cache lifetime of an etcd state that is unknown or has an unhealthy member. The next
+/// server's update waits for that state to change.
+const UNHEALTHY_ETCD_TTL: Duration = Duration::from_secs(1);
 /// So long a controller that ends waits for its notifications. The kubelet gives it 10 s in all.
 const LAST: Duration = Duration::from_secs(4);
 /// Nodes at once.
@@ -81,8 +84,11 @@ pub(super) struct Executor {
     clients: ClusterClients,
     drain_observations: BTreeMap<String, DrainObservation>,
     job_observations: BTreeMap<String, JobObservation>,
+    /// The transaction and the phase to which the observations of each node belong.
+    observed_phases: BTreeMap<String, (TransactionId, Phase)>,
     quiet: StallDetector,
     drains: BTreeMap<String, (TransactionId, DrainSession)>,
+    /// The cached state of etcd, with its expiry.
     etcd: Option<(Instant, EtcdState)>,
     alerts: Option<(Instant, AlertState)>,
     operations: OperationWatch,
@@ -162,6 +168,17 @@ impl NodeDecisions {
                 .values()
                 .any(|next| matches!(next, NextStep::Act(_)))
     }
+
+    /// Returns true if the planner would repeat one of these decisions while a watch lags. Bans are
+    /// written without a check of the state on which the planner decided. A finished upgrade Plan
+    /// is due again until the watch of the Nodes reports the Plan's label.
+    pub(super) fn needs_watch_sync(&self, cluster: &ObservedCluster) -> bool {
+        self.attribution.is_some()
+            || self.nodes.iter().any(|(name, next)| {
+                matches!(next, NextStep::Act(PlanAction::Finish { .. }))
+                    && transaction_of(cluster, name).is_some_and(|t| t.plan.is_some())
+            })
+    }
 }
 
 /// Result of carrying out decisions.
@@ -175,6 +192,8 @@ pub(super) struct ExecutionResult {
     pub(super) banned: Option<String>,
     /// Items whose bans have run out.
     pub(super) unbanned: Vec<UpdateItem>,
+    /// True if a check of pods or a drain has a result that the planner has not seen yet.
+    pub(super) has_pod_result: bool,
     /// The first failure.
     pub(super) failed: Option<Error>,
 }
@@ -291,7 +310,11 @@ fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
     transaction_of(cluster, name).is_some_and(|t| {
         matches!(
             t.phase,
-            Phase::Checking | Phase::Downloading | Phase::PreparingDrain | Phase::Draining
+            Phase::Checking
+                | Phase::Downloading
+                | Phase::ReleasingVip
+                | Phase::PreparingDrain
+                | Phase::Draining
         )
     })
 }
@@ -303,6 +326,7 @@ impl Executor {
             clients: clients.clone(),
             drain_observations: BTreeMap::new(),
             job_observations: BTreeMap::new(),
+            observed_phases: BTreeMap::new(),
             quiet: StallDetector::default(),
             drains: BTreeMap::new(),
             etcd: None,
@@ -320,10 +344,7 @@ impl Executor {
         slots: &[UpdateSlot],
         now: Timestamp,
     ) -> NodeDecisions {
-        self.drain_observations
-            .retain(|name, _| transaction_of(cluster, name).is_some());
-        self.job_observations
-            .retain(|name, _| transaction_of(cluster, name).is_some());
+        self.forget_earlier_phases(cluster);
         self.drains.retain(|name, (id, _)| {
             transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.phase == Phase::Draining)
         });
@@ -353,13 +374,15 @@ impl Executor {
         self.etcd = self
             .etcd
             .take()
-            .filter(|(at, _)| servers && at.elapsed() < CACHE_TTL);
+            .filter(|(expiry, _)| servers && Instant::now() < *expiry);
         if servers && self.etcd.is_none() {
             let nodes = cluster
                 .nodes
                 .iter()
                 .map(|(name, node)| (name.as_str(), node.as_ref()));
-            self.etcd = Some((Instant::now(), etcd::etcd_state(&self.clients, nodes).await));
+            let started = Instant::now();
+            let state = etcd::etcd_state(&self.clients, nodes).await;
+            self.etcd = Some((etcd_expiry(&state, started, Instant::now()), state));
         }
         // asked each time: it has to be later than the server's own slot
         let operation = if servers {
@@ -387,6 +410,22 @@ impl Executor {
             .as_ref()
             .map_or(&AlertState::Quiet, |(_, alerts)| alerts);
         self.plan_nodes(cluster, slots, (etcd, operation.as_deref(), alerts), now)
+    }
+
+    /// Discards the observations of each node whose update has left the observed phase. The planner
+    /// compares timestamps, but the API stores the start of a phase in whole seconds, and several
+    /// phases can start within one second. The Job of one phase would then count for the next.
+    fn forget_earlier_phases(&mut self, cluster: &ObservedCluster) {
+        let phases = cluster.updates.iter().filter_map(|(name, update)| {
+            let transaction = update.spec.transaction.as_ref()?;
+            Some((name.clone(), (transaction.id.clone(), transaction.phase)))
+        });
+        let before = std::mem::replace(&mut self.observed_phases, phases.collect());
+        let current = &self.observed_phases;
+        let is_unchanged =
+            |name: &String| current.contains_key(name) && current.get(name) == before.get(name);
+        self.drain_observations.retain(|name, _| is_unchanged(name));
+        self.job_observations.retain(|name, _| is_unchanged(name));
     }
 
     /// The operation of smartup's that is under way on the cluster.
@@ -525,8 +564,15 @@ impl Executor {
             beat();
             let happening = acted.keep_failure(result).flatten();
             acted.happenings.extend(happening);
-            self.drain_observations
-                .extend(look.map(|look| (node.clone(), look)));
+            if let Some(look) = look {
+                let is_drained = look.left == 0;
+                let before = self.drain_observations.insert(node.clone(), look);
+                // A repeated result does not count, so that an ignored result causes no busy loop.
+                acted.has_pod_result |= match decided.nodes.get(&node) {
+                    Some(NextStep::Act(PlanAction::ObservePods)) => before.is_none(),
+                    _ => is_drained && before.is_none_or(|before| before.left > 0),
+                };
+            }
             self.job_observations
                 .extend(job.map(|job| (node.clone(), job)));
             self.drains.extend(drain.map(|drain| (node, drain)));
@@ -607,6 +653,21 @@ impl Executor {
                 self.pending_notifications.len()
             );
         }
+    }
+}
+
+/// Returns the expiry of an etcd state from a query that ran from `started` until `finished`. An
+/// unreachable member delays the query, so the short lifetime counts from the end of the query.
+fn etcd_expiry(state: &EtcdState, started: Instant, finished: Instant) -> Instant {
+    let is_healthy = match state {
+        EtcdState::Unknown => false,
+        EtcdState::Elsewhere => true,
+        EtcdState::Voters(voters) => voters.iter().all(|voter| voter.healthy),
+    };
+    if is_healthy {
+        started + CACHE_TTL
+    } else {
+        finished + UNHEALTHY_ETCD_TTL
     }
 }
 
@@ -717,14 +778,55 @@ impl NodeTransition<'_> {
     ) -> Result<Option<UpdateEvent>> {
         let marks = MarkChanges::default().with_marks(&self.spec.node_metadata_before);
         let refused = api_writes::mark_node(client, self.node, &marks).await?;
-        let done = api_writes::write_spec(
-            client,
-            self.node,
-            &self.spec_with(Some(transaction.clone())),
-        )
-        .await?;
+        let after = NodeUpdateSpec {
+            download: None,
+            ..self.spec_with(Some(transaction.clone()))
+        };
+        let done = api_writes::write_spec(client, self.node, &after).await?;
         Ok((done == WriteResult::Written)
             .then(|| events::update_started(self.node.node, transaction).with_refusal(refused)))
+    }
+
+    /// Requests a download from the update agent. `None` withdraws the request.
+    async fn set_download(
+        &self,
+        client: &kube::Client,
+        request: Option<&DownloadRequest>,
+    ) -> Result<Option<UpdateEvent>> {
+        let after = NodeUpdateSpec {
+            download: request.cloned(),
+            ..self.node.spec.clone()
+        };
+        let done = api_writes::write_spec(client, self.node, &after).await?;
+        if let (Some(request), WriteResult::Written) = (request, done) {
+            tracing::info!(
+                node = self.node.node,
+                download = %request.id,
+                packages = request.packages.len(),
+                "requested a download"
+            );
+        }
+        Ok(None)
+    }
+
+    /// Withdraws a failed download and sets the backoff, in one write.
+    async fn fail_download(
+        &self,
+        client: &kube::Client,
+        failure: &UpdateFailure,
+        retry: &UpdateBackoff,
+    ) -> Result<Option<UpdateEvent>> {
+        let before = self.node.spec;
+        let after = NodeUpdateSpec {
+            download: None,
+            retry: Some(retry.clone()),
+            ..before.clone()
+        };
+        let done = api_writes::write_spec(client, self.node, &after).await?;
+        if done == WriteResult::Stale {
+            return Ok(None);
+        }
+        Ok(events::download_failed(self.node.node, before, failure))
     }
 
     async fn carry_out(
@@ -781,6 +883,12 @@ impl NodeTransition<'_> {
             }
             (PlanAction::Start { transaction, .. }, _) => {
                 self.start_update(client, transaction).await
+            }
+            (PlanAction::SetDownload(request), _) => {
+                self.set_download(client, request.as_ref()).await
+            }
+            (PlanAction::FailDownload { failure, retry }, _) => {
+                self.fail_download(client, failure, retry).await
             }
             (PlanAction::Cordon, _) => k3s::cordon_node(client, &node, uid, CORDONED_FOR)
                 .await

@@ -2,8 +2,9 @@ use std::cell::Cell;
 
 use fake_api::{FakeApi, status};
 use serde_json::{Value, json};
+use updates::api::Notice;
 use updates::names;
-use updates::planner::NodeCordon;
+use updates::planner::{EtcdVoter, JobState, NodeCordon};
 
 use super::super::observed::NodeView;
 use super::*;
@@ -377,6 +378,7 @@ async fn prometheus_is_asked_until_the_node_is_touched_and_at_the_end() {
     for (phase, asks) in [
         ("Checking", 1),
         ("Downloading", 1),
+        ("ReleasingVip", 0),
         ("PreparingDrain", 0),
         ("Draining", 0),
         ("Installing", 0),
@@ -462,5 +464,137 @@ async fn the_taint_follows_the_decision() {
             .collect();
         assert_eq!(json!(found), keys);
         assert_eq!(taints("h2"), Value::Null);
+    }
+}
+
+const DOWNLOAD_ID: &str = "fedcba9876543210";
+
+fn request_download() -> PlanAction {
+    let request = json!({ "id": DOWNLOAD_ID, "packages": ["bash-5-1.noarch"], "since": now() });
+    PlanAction::SetDownload(Some(serde_json::from_value(request).unwrap()))
+}
+
+fn fail_download(reason: Reason) -> PlanAction {
+    let failure = UpdateFailure {
+        reason,
+        message: "details".into(),
+        at: Time(now()),
+    };
+    let retry = UpdateBackoff {
+        failure: failure.clone(),
+        not_before: Time(now() + SignedDuration::from_hours(4)),
+        failure_count: 1,
+    };
+    PlanAction::FailDownload { failure, retry }
+}
+
+/// Executes an action for h1, and then refreshes the `NodeUpdate` in `cluster` as the watch would.
+async fn act(
+    executor: &mut Executor,
+    api: &FakeApi,
+    cluster: &mut ObservedCluster,
+    action: PlanAction,
+) -> ExecutionResult {
+    let decided = decided([("h1".to_owned(), action)]);
+    let acted = executor
+        .execute_decisions(cluster, &[], &decided, now(), || ())
+        .await;
+    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    let update = serde_json::from_value(api.get(&update_path("h1")).unwrap()).unwrap();
+    cluster.updates.insert("h1".into(), Arc::new(update));
+    acted
+}
+
+#[tokio::test]
+async fn a_download_takes_no_slot_and_is_cleared_by_a_withdrawal_or_a_start() {
+    for last in [PlanAction::SetDownload(None), start(0)] {
+        let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));
+        let mut executor = carry(&api);
+        let acted = act(&mut executor, &api, &mut cluster, request_download()).await;
+        assert!(acted.happenings.is_empty());
+        assert!(cluster.updates["h1"].spec.download.is_some());
+        assert!(!api.paths().iter().any(|path| path.starts_with(LEASES)));
+        act(&mut executor, &api, &mut cluster, last).await;
+        assert_eq!(cluster.updates["h1"].spec.download, None);
+    }
+}
+
+#[tokio::test]
+async fn a_failed_download_sets_the_backoff_and_repeated_skips_are_reported_once() {
+    let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));
+    let mut executor = carry(&api);
+    for (reason, is_reported) in [
+        (Reason::DownloadFailed, true),
+        (Reason::DownloadFailed, true),
+        (Reason::UpdatesSkipped, true),
+        (Reason::UpdatesSkipped, false),
+        (Reason::DownloadFailed, true),
+    ] {
+        act(&mut executor, &api, &mut cluster, request_download()).await;
+        let action = fail_download(reason.clone());
+        let acted = act(&mut executor, &api, &mut cluster, action).await;
+        let spec = &cluster.updates["h1"].spec;
+        assert_eq!(spec.download, None);
+        assert_eq!(spec.retry.as_ref().unwrap().failure.reason, reason);
+        let event = acted.happenings.first();
+        assert_eq!(
+            event.map(|e| (e.reason, e.transaction.as_str(), e.tells)),
+            is_reported.then_some(("UpdateDeferred", DOWNLOAD_ID, Some(Notice::Failed))),
+            "{reason}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_the_first_result_of_a_pod_check_or_a_drain_counts_as_new() {
+    for (phase, action) in [
+        ("Checking", PlanAction::ObservePods),
+        ("Draining", PlanAction::Evict),
+    ] {
+        let (api, mut cluster) = cluster(&[("h1", Some(transaction(phase)))], &json!({}));
+        let mut executor = carry(&api);
+        for is_new in [true, false] {
+            let acted = act(&mut executor, &api, &mut cluster, action.clone()).await;
+            assert_eq!(acted.has_pod_result, is_new, "{phase}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_finished_job_does_not_count_for_a_phase_that_starts_in_the_same_second() {
+    let (api, mut cluster) = cluster(&[("h1", Some(transaction("Downloading")))], &json!({}));
+    let mut executor = carry(&api);
+    executor.decide_next(&cluster, &[], now()).await;
+    let job = JobObservation {
+        at: now(),
+        state: JobState::Done,
+    };
+    executor.job_observations.insert("h1".into(), job);
+    executor.decide_next(&cluster, &[], now()).await;
+    assert_eq!(executor.job_observations.len(), 1);
+
+    let installs = PlanAction::SetTransaction(Box::new(transaction("Installing")));
+    act(&mut executor, &api, &mut cluster, installs).await;
+    executor.decide_next(&cluster, &[], now()).await;
+    assert!(executor.job_observations.is_empty());
+}
+
+#[test]
+fn an_unhealthy_etcd_is_queried_again_sooner() {
+    let started = Instant::now();
+    let finished = started + Duration::from_secs(2);
+    let voters = |healthy| {
+        EtcdState::Voters(vec![EtcdVoter {
+            node: "h1".into(),
+            healthy,
+        }])
+    };
+    for (state, expiry) in [
+        (voters(true), started + CACHE_TTL),
+        (EtcdState::Elsewhere, started + CACHE_TTL),
+        (voters(false), finished + UNHEALTHY_ETCD_TTL),
+        (EtcdState::Unknown, finished + UNHEALTHY_ETCD_TTL),
+    ] {
+        assert_eq!(etcd_expiry(&state, started, finished), expiry, "{state:?}");
     }
 }

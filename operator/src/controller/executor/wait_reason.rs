@@ -1,7 +1,7 @@
 //! The reason why a node is not updated, as its standing says.
 
 use updates::api::{ItemsStatus, NodeStatus, Phase, Reason, State, UpdateTransaction};
-use updates::planner::NextStep;
+use updates::planner::{NextStep, PlanAction};
 
 /// Puts the reason beside what is due. A node that needs nothing but a reboot counts as pending
 /// with its packages.
@@ -12,9 +12,14 @@ pub(in super::super) fn explain_wait(
 ) {
     let reason = match (transaction, next) {
         (Some(t), _) if t.phase == Phase::Broken => Reason::Broken,
+        (None, NextStep::Act(PlanAction::SetDownload(Some(_)))) => Reason::Downloading,
+        (
+            None,
+            NextStep::UpToDate
+            | NextStep::Act(PlanAction::SetDownload(None) | PlanAction::FailDownload { .. }),
+        ) => return,
         (Some(_), _) | (None, NextStep::Act(_)) => Reason::Updating,
         (None, NextStep::Wait(wait)) => wait.reason.clone(),
-        (None, NextStep::UpToDate) => return,
     };
     let only_reboot = !is_pending(&status.rpm_packages) && !is_pending(&status.ready_kernel);
     if only_reboot && status.rpm_packages.status == State::UpToDate && says_due(&reason) {
@@ -110,6 +115,15 @@ mod tests {
             json!(["Suspended", null]),
             "the reason for that stays"
         );
+        let request = json!({ "id": "0123456789abcdef", "packages": ["curl=1"], "since": "2026-11-21T12:00:00Z" });
+        let request = serde_json::from_value(request).unwrap();
+        for (request, reason) in [(Some(request), json!("Downloading")), (None, Value::Null)] {
+            let next = NextStep::Act(PlanAction::SetDownload(request));
+            assert_eq!(
+                said(status("Pending", "UpToDate"), &next, None)[0],
+                json!(["Pending", reason])
+            );
+        }
         let under_way = |phase| {
             said(
                 status("Pending", "Pending"),

@@ -180,6 +180,9 @@ fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
         let errors: Vec<_> = packages.chain(patches).collect();
         return Some(shorten_list(&errors, NAMES, "; "));
     }
+    if *reason == Reason::RebootBlocked {
+        return update.status.as_ref()?.reboot.blocked_by.clone();
+    }
     let backoff = update.spec.retry.as_ref()?;
     let again = in_utc(backoff.not_before.0);
     Some(format!(

@@ -1,5 +1,8 @@
 //! Cases one by one, as small as they can be.
 
+mod disruption;
+mod downloads;
+
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
@@ -7,9 +10,10 @@ use serde_json::{Value, json};
 
 use super::fleet::short;
 use crate::api::{CrashBans, GroupStandings, NodeUpdate, UpdateManagerSpec};
+use crate::planner::simulation::finish_download;
 use crate::planner::{
     AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
-    NodeInput, PlanInput, PodBlocker, SlotLease, plan_updates,
+    NodeInput, PlanAction, PlanInput, PodBlocker, SlotLease, UpdatePlan, plan_updates,
 };
 use crate::upgrade_plan::{DuePlan, PlanRun};
 use crate::{CrashHold, NodeRequest, node_status};
@@ -18,8 +22,11 @@ fn now() -> Timestamp {
     "2026-11-21T12:00:00Z".parse().unwrap()
 }
 
+#[derive(Clone)]
 struct Host {
     name: &'static str,
+    labels: BTreeMap<String, String>,
+    run_requested: Option<Timestamp>,
     update: NodeUpdate,
     ready: bool,
     server: bool,
@@ -49,6 +56,8 @@ fn host(name: &'static str, status: &Value) -> Host {
     let update = serde_json::from_value(update).unwrap();
     Host {
         name,
+        labels: BTreeMap::new(),
+        run_requested: None,
         update,
         ready: true,
         server: false,
@@ -105,7 +114,7 @@ impl Host {
     }
 }
 
-/// Returns the planner's decision as text.
+/// Returns the planner's decision as text, after all downloads have finished.
 fn decided(spec: &Value, hosts: &[Host]) -> String {
     decided_during(&AlertState::Quiet, None, spec, hosts)
 }
@@ -123,18 +132,59 @@ fn decided_during(
         spec.crash_bans = CrashBans::REFERENCE;
     }
     let before = holds.as_deref().cloned().unwrap_or_default();
-    let labels = BTreeMap::new();
+    let hosts = with_finished_downloads(&spec, &before, hosts);
+    with_plan(alerts, &before, &spec, &hosts, |plan| {
+        describe_plan(plan, holds)
+    })
+}
+
+/// Returns copies of `hosts` in which each idle host has downloaded its due packages.
+fn with_finished_downloads(
+    spec: &UpdateManagerSpec,
+    holds: &[CrashHold],
+    hosts: &[Host],
+) -> Vec<Host> {
+    let mut spec = spec.clone();
+    spec.download.max_concurrent = u32::MAX;
+    // The downloads happened before any update started.
+    let mut idle = hosts.to_vec();
+    for host in &mut idle {
+        host.update.spec.transaction = None;
+    }
+    let steps: Vec<_> = with_plan(&AlertState::Quiet, holds, &spec, &idle, |plan| {
+        plan.nodes.into_iter().map(|(_, next)| next).collect()
+    });
+    let mut hosts = hosts.to_vec();
+    for (host, next) in hosts.iter_mut().zip(steps) {
+        if let NextStep::Act(PlanAction::SetDownload(request)) = next
+            && host.update.spec.transaction.is_none()
+        {
+            host.update.spec.download = request;
+            finish_download(&mut host.update);
+        }
+    }
+    hosts
+}
+
+/// Runs the planner once, and passes the result to `read`.
+fn with_plan<T>(
+    alerts: &AlertState,
+    holds: &[CrashHold],
+    spec: &UpdateManagerSpec,
+    hosts: &[Host],
+    read: impl FnOnce(UpdatePlan<'_>) -> T,
+) -> T {
     let nodes = hosts.iter().map(|h| NodeInput {
         node: node_status::StatusInput {
             name: h.name,
-            labels: &labels,
+            labels: &h.labels,
             update: Some(&h.update),
         },
         uid: "u",
         ready: h.ready,
         server: h.server,
         cordon: h.cordon,
-        run_requested: None,
+        run_requested: h.run_requested,
         look: h.look.as_ref(),
         job: h.job.as_ref(),
         request: h.request.as_ref(),
@@ -158,8 +208,8 @@ fn decided_during(
     let standings = GroupStandings::default();
     let decision = plan_updates(
         &PlanInput {
-            spec: Some(&spec),
-            holds: &before,
+            spec: Some(spec),
+            holds,
             standings: &standings,
             cluster_reports: &[],
             nodes: &nodes,
@@ -170,6 +220,11 @@ fn decided_during(
         },
         now(),
     );
+    read(decision)
+}
+
+/// Returns a decision as text, and stores its new crash holds in `holds`.
+fn describe_plan(decision: UpdatePlan<'_>, holds: Option<&mut Vec<CrashHold>>) -> String {
     let next = |next: &NextStep| match next {
         NextStep::Act(action) => short(action),
         NextStep::Wait(wait) => wait.reason.to_string(),

@@ -5,11 +5,12 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::api::{
-    AgentProgress, Answer, Approval, AvailableUpdate, CrashBans, DrainSettings, GroupStandings,
-    HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, UpdateListing,
-    UpdateManagerSpec, UpdateRun, UpdateTransaction,
+    AgentProgress, Answer, Approval, AvailableUpdate, CrashBans, DownloadProgress, DownloadRequest,
+    DrainSettings, GroupStandings, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase,
+    Reason, Reboots, UpdateListing, UpdateManagerSpec, UpdateRun, UpdateTransaction,
 };
 use crate::node_status::{self, desired_specs};
+use crate::planner::simulation::finish_download;
 use crate::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, EtcdVoter, JobObservation, JobState,
     NextStep, NodeCordon, NodeInput, PlanAction, PlanInput, PodBlocker, SlotLease, UpdatePlan,
@@ -76,6 +77,8 @@ struct Host {
     needs_reboot: bool,
     /// No reboot is a cure.
     stubborn: bool,
+    /// True if the host reports that a reboot is unsafe.
+    reboot_blocked: bool,
     /// This one's installation was begun.
     begun: Option<TransactionId>,
     /// In the middle of this one's installation it crashed.
@@ -107,6 +110,19 @@ fn is_put_off(host: &Host, plan: &DuePlan, now: Timestamp) -> bool {
     spec.into_iter()
         .flat_map(|spec| &spec.plan_backoffs)
         .any(|known| known.plan == plan.run.name && known.backoff.not_before.0 > now)
+}
+
+/// Returns the host's download request, with the progress on that request.
+fn download_of(host: &Host) -> Option<(&DownloadRequest, Option<&DownloadProgress>)> {
+    let update = host.update.as_ref()?;
+    let request = update.spec.download.as_ref()?;
+    let progress = update.status.as_ref().and_then(|s| s.download.as_ref());
+    Some((request, progress.filter(|p| p.id == request.id)))
+}
+
+fn is_downloading(host: &Host) -> bool {
+    download_of(host)
+        .is_some_and(|(_, progress)| progress.is_none_or(|p| p.outcome == Outcome::Running))
 }
 
 /// A version of a package.
@@ -265,8 +281,27 @@ impl Fleet {
         fleet
     }
 
-    /// Of one decision: who starts, how many wait for what.
-    pub fn decided(&self) -> String {
+    /// Finishes the download of every node that may download, regardless of `maxConcurrent`.
+    pub fn finish_downloads(&mut self) {
+        let settings = self.spec.download;
+        self.spec.download.max_concurrent = u32::MAX;
+        let steps: Vec<_> = self.with_input(|input| {
+            let nodes = plan_updates(input, self.now).nodes;
+            nodes.into_iter().map(|(_, next)| next).collect()
+        });
+        self.spec.download = settings;
+        for (host, next) in self.hosts.values_mut().zip(steps) {
+            if let NextStep::Act(PlanAction::SetDownload(request)) = next {
+                let update = host.update.as_mut().unwrap();
+                update.spec.download = request;
+                finish_download(update);
+            }
+        }
+    }
+
+    /// Summarizes the decision after all downloads: the starts, and the number of nodes per reason.
+    pub fn decided(&mut self) -> String {
+        self.finish_downloads();
         self.with_input(|input| {
             let mut waits = BTreeMap::<String, usize>::new();
             let mut said = Vec::new();
@@ -350,6 +385,7 @@ impl Fleet {
             boot: 1,
             needs_reboot: false,
             stubborn: false,
+            reboot_blocked: false,
             begun: None,
             died: None,
             born: self.now,
@@ -530,6 +566,11 @@ impl Fleet {
                     .filter(|(host, _)| all || **host == name);
                 asked.for_each(|(_, host)| host.request = Some(request.clone()));
             }
+            34 => {
+                self.spec.download.max_concurrent = self.dice.pick(&[1, 2, 3]).unwrap();
+                self.spec.download.outside_window = self.dice.one_in(2);
+            }
+            35 => self.hosts.get_mut(&name).unwrap().reboot_blocked = self.dice.one_in(3),
             _ => {}
         }
         if self.kind.manual && self.dice.one_in(20) {
@@ -569,6 +610,7 @@ impl Fleet {
             host.labels.remove(crate::names::SUSPEND_LABEL);
             host.ready = true;
             host.stubborn = false;
+            host.reboot_blocked = false;
         }
     }
 
@@ -681,7 +723,7 @@ impl Fleet {
                 .as_ref()
                 .is_some_and(|u| u.spec.transaction.is_some())
         });
-        let pause = if busy {
+        let pause = if busy || self.hosts.values().any(is_downloading) {
             1 + self.dice.roll(3)
         } else {
             10 + self.dice.roll(60 * 20)
@@ -819,6 +861,11 @@ impl Fleet {
         let host = self.hosts.get_mut(name).unwrap();
         let spec = &mut host.update.as_mut().unwrap().spec;
         match action {
+            PlanAction::SetDownload(request) => spec.download = request,
+            PlanAction::FailDownload { retry, .. } => {
+                spec.download = None;
+                spec.retry = Some(retry);
+            }
             PlanAction::Start { slot, transaction } => {
                 assert!(
                     self.locks
@@ -829,6 +876,7 @@ impl Fleet {
                 // died in between
                 if !self.dice.one_in(10) {
                     host.look = None;
+                    spec.download = None;
                     spec.transaction = Some(*transaction);
                 }
             }
@@ -912,7 +960,31 @@ impl Fleet {
         }
         host.mute_until = None;
         self.report(name);
+        self.download(name);
         self.work(name);
+    }
+
+    /// Advances the host's download, which can be slow, fail, or skip packages.
+    fn download(&mut self, name: &str) {
+        let host = self.hosts.get_mut(name).unwrap();
+        if !is_downloading(host) {
+            return;
+        }
+        let update = host.update.as_mut().unwrap();
+        let request = update.spec.download.as_ref().unwrap();
+        let skipped = left_out(&host.installed, &self.repository, &request.packages);
+        let (outcome, skipped_packages) = match self.dice.roll(20) {
+            0 if !self.peace => (Outcome::Failed, Vec::new()),
+            1 if !self.peace => (Outcome::Done, request.packages.clone()),
+            2..=9 if !self.peace => (Outcome::Running, Vec::new()),
+            _ => (Outcome::Done, skipped),
+        };
+        update.status.as_mut().unwrap().download = Some(DownloadProgress {
+            id: request.id.clone(),
+            outcome,
+            message: None,
+            skipped_packages,
+        });
     }
 
     fn report(&mut self, name: &str) {
@@ -952,6 +1024,7 @@ impl Fleet {
             .settle_dates(name, status, Some(host.born), self.now);
         status.boot_id = Some(boot);
         status.has_vip = self.vip.as_deref() == Some(name);
+        status.reboot.blocked_by = host.reboot_blocked.then(|| "no initrd".to_owned());
         status.reboot.needed = if host.needs_reboot {
             Answer::Yes
         } else {
@@ -1023,8 +1096,10 @@ impl Fleet {
                     left_out(&host.installed, &self.repository, &transaction.packages);
                 progress.outcome = Outcome::Done;
             }
-            Phase::Verifying | Phase::Broken => progress.outcome = Outcome::Done,
-            Phase::PreparingDrain => {
+            Phase::PreparingDrain | Phase::Verifying | Phase::Broken => {
+                progress.outcome = Outcome::Done;
+            }
+            Phase::ReleasingVip => {
                 self.vip = dice.pick(&servers).or(self.vip.take());
                 progress.outcome = Outcome::Done;
             }
@@ -1116,7 +1191,9 @@ impl Fleet {
                 .any(|(n, uid)| n == name && self.hosts[n].uid == *uid)
         };
         let mut starts = Vec::new();
+        let withdrawing = WaitReason::for_reason(Reason::Downloading);
         let mut waits = Vec::new();
+        self.check_downloads(decision);
         let held = |server: bool| {
             self.locks.values().filter(move |(n, uid)| {
                 self.hosts
@@ -1148,7 +1225,11 @@ impl Fleet {
         let down = |phase: Phase| {
             matches!(
                 phase,
-                Phase::PreparingDrain | Phase::Draining | Phase::Installing | Phase::Rebooting
+                Phase::ReleasingVip
+                    | Phase::PreparingDrain
+                    | Phase::Draining
+                    | Phase::Installing
+                    | Phase::Rebooting
             )
         };
         let servers_down: Vec<_> = self
@@ -1198,6 +1279,11 @@ impl Fleet {
                             .find(|p| self.spec.banned_packages.contains(p));
                         assert_eq!(banned, None, "banned in the meantime\n{}", self.shown());
                         assert!(!(self.spec.suspend && self.spec.abort_on_suspend));
+                        assert!(
+                            !status.is_some_and(|s| s.has_vip) || !self.has_other_server(name),
+                            "{name} installs while it holds the VIP\n{}",
+                            self.shown()
+                        );
                     }
                     if matches!(
                         to.phase,
@@ -1214,6 +1300,7 @@ impl Fleet {
                             host.cordon != NodeCordon::No,
                             "rebooted with its pods on it"
                         );
+                        assert_eq!(status.and_then(|s| s.reboot.blocked_by.as_ref()), None);
                     }
                 }
                 NextStep::Act(PlanAction::Uncordon) => {
@@ -1221,6 +1308,10 @@ impl Fleet {
                 }
                 NextStep::Act(PlanAction::Finish { .. }) => {
                     assert_ne!(host.cordon, NodeCordon::Ours, "left cordoned");
+                }
+                // A node keeps its position in the queue while its download is withdrawn.
+                NextStep::Act(PlanAction::SetDownload(None)) => {
+                    waits.push((*name, host, &withdrawing));
                 }
                 NextStep::Act(_) => {}
                 NextStep::Wait(wait) => waits.push((*name, host, wait)),
@@ -1262,6 +1353,44 @@ impl Fleet {
         } else {
             self.check_order(&starts, &waits);
         }
+    }
+
+    /// Checks that downloads respect the limit and the windows, and precede every installation.
+    fn check_downloads(&self, decision: &UpdatePlan<'_>) {
+        let gate = window_gate(&self.spec.maintenance_windows, self.now);
+        let (mut running, mut requests) = (0, 0);
+        for (name, next) in &decision.nodes {
+            let host = &self.hosts[*name];
+            let is_request = matches!(next, NextStep::Act(PlanAction::SetDownload(Some(_))));
+            running += u32::from(is_request || is_downloading(host));
+            requests += u32::from(is_request);
+            let spec = &host.update.as_ref().unwrap().spec;
+            assert!(spec.transaction.is_none() || (spec.download.is_none() && !is_request));
+            if let NextStep::Act(PlanAction::Start { transaction, .. }) = next
+                && !transaction.packages.is_empty()
+            {
+                let (request, progress) = download_of(host).expect("no download");
+                let progress = progress.expect("the download has not started");
+                assert_eq!(request.packages, transaction.packages);
+                assert_eq!(progress.outcome, Outcome::Done);
+                assert!(progress.skipped_packages.len() < request.packages.len());
+            }
+        }
+        if requests > 0 {
+            let settings = self.spec.download;
+            assert!(
+                running <= settings.max_concurrent,
+                "too many downloads\n{}",
+                self.shown()
+            );
+            assert!(settings.outside_window || !matches!(gate, WindowGate::Closed(_)));
+        }
+    }
+
+    /// Returns true if a ready server other than `name` exists.
+    fn has_other_server(&self, name: &str) -> bool {
+        let mut hosts = self.hosts.iter();
+        hosts.any(|(other, host)| host.server && host.ready && other != name)
     }
 
     /// Whoever starts shares its rack with nobody who is away, and its wave with all who are
@@ -1619,6 +1748,15 @@ pub fn short(action: &PlanAction) -> String {
         ),
         PlanAction::Finish { retry } => {
             format!("ends {:?}", retry.as_ref().map(|r| &r.failure.reason))
+        }
+        PlanAction::SetDownload(Some(request)) => {
+            let packages: Vec<_> = request.packages.iter().map(PackageName::name).collect();
+            format!("downloads {}", packages.join(" "))
+        }
+        PlanAction::SetDownload(None) => "withdraws its download".into(),
+        PlanAction::FailDownload { failure, retry } => {
+            let delay = retry.not_before.0.duration_since(failure.at.0);
+            format!("backs off for {delay:#} after {}", failure.reason)
         }
         other => format!("{other:?}"),
     }

@@ -1,6 +1,6 @@
 use serde_json::json;
 
-use super::super::reports::PutOff;
+use super::super::reports::{PutOff, read_reports};
 use super::*;
 
 fn now() -> Zoned {
@@ -20,6 +20,7 @@ fn report(minutes: i64, errors: &[&str]) -> NodeReport {
         missing_fixes: Vec::new(),
         outdated_services: Vec::new(),
         reboot_unknown: None,
+        reboot_blocker: None,
         phase: None,
         put_off: None,
     }
@@ -276,6 +277,26 @@ fn what_hosts_need_besides_is_said_once_for_all_of_them() {
     On b: cannot determine whether a reboot is required: the host has no kernel of its own
     On a, c: restart the services that still use outdated files, or reboot: auditd.service, cron.service
     ");
+}
+
+#[test]
+fn reboot_blocker_is_read_from_the_status_and_shown() {
+    let reboot = json!({ "needed": "yes", "blockedBy": "kernel 6.2 has no initrd" });
+    let status = json!({ "reportedAt": "2026-11-21T10:00:00Z", "reboot": reboot });
+    let update = json!({ "metadata": { "name": "a" }, "status": status });
+    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+    assert_eq!(
+        describe_host_needs(&reports),
+        ["On a: reboots are blocked: kernel 6.2 has no initrd"]
+    );
+}
+
+#[test]
+fn download_is_no_obstacle_to_a_requested_update() {
+    let packages = json!({ "status": "Pending", "reason": "Downloading" });
+    let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
+    let manager = json!({ "status": { "nodes": nodes } });
+    assert_eq!(current_obstacle(&manager, "a"), None);
 }
 
 #[test]

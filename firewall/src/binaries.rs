@@ -1,4 +1,4 @@
-//! Locates and runs the firewall programs.
+//! Locates and runs the firewall binaries.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +12,8 @@ pub(crate) const NFT: &str = "/usr/sbin/nft";
 const DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/usr/local/sbin"];
 const NFT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the path of a program, or `None` if the program is not installed.
-pub(crate) fn find_program(name: &str) -> Option<String> {
+/// Returns the path of a binary, or `None` if the binary is not installed.
+pub(crate) fn find_binary(name: &str) -> Option<String> {
     DIRECTORIES
         .iter()
         .map(|directory| format!("{directory}/{name}"))
@@ -56,9 +56,9 @@ pub(crate) async fn list_table(table: &str) -> Result<Option<String>> {
 }
 
 /// Returns the error for a command that did not exit with 0.
-pub(crate) fn command_error(program: &str, args: &[&str], output: &CommandOutput) -> Error {
+pub(crate) fn command_error(binary: &str, args: &[&str], output: &CommandOutput) -> Error {
     Error::failed(format!(
-        "`{program} {}` failed: {}",
+        "`{binary} {}` failed: {}",
         args.join(" "),
         output.last_lines(3)
     ))

@@ -1,4 +1,4 @@
-//! The program itself: its size, its start, its memory.
+//! The binaries that the benchmarks run.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -8,29 +8,52 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The static release binary.
+/// The target that `make` builds for.
+pub const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
+
+/// Returns the path of the binary that `make` builds in the Cargo directory `target`.
+pub fn release_binary(target: &Path) -> PathBuf {
+    target.join(TARGET_TRIPLE).join("release/smartup")
+}
+
+/// Returns the path at which the build benchmark keeps the baseline binary.
+pub fn baseline_path() -> Result<PathBuf> {
+    Ok(target_directory()?.join("bench/baseline"))
+}
+
+fn target_directory() -> Result<PathBuf> {
+    let own = std::env::current_exe().context("cannot determine the path of this binary")?;
+    own.ancestors()
+        .nth(2)
+        .map(Path::to_owned)
+        .context("this binary is not in a target directory")
+}
+
+/// A static binary.
 #[derive(Debug)]
-pub struct Program {
+pub struct Binary {
     path: PathBuf,
     /// All of it.
     pub content: Vec<u8>,
 }
 
-impl Program {
-    /// What `make` built, beside the folder that we were built into.
+impl Binary {
+    /// Reads the smartup binary that `make` built.
     pub fn find() -> Result<Self> {
-        let own = std::env::current_exe().context("cannot determine the path of this binary")?;
-        let target = own
-            .ancestors()
-            .nth(2)
-            .context("this binary is not in a target directory")?;
-        Self::read(&target.join("x86_64-unknown-linux-gnu/release/smartup"))
+        Self::read(&release_binary(&target_directory()?))
+            .context("the release binary is missing; hint: run `make`")
     }
 
-    /// The program at this path.
+    /// Reads the baseline binary of the last build benchmark, if that file exists.
+    pub fn find_baseline() -> Result<Option<Self>> {
+        let path = baseline_path()?;
+        path.exists().then(|| Self::read(&path)).transpose()
+    }
+
+    /// The binary at this path.
     pub fn read(path: &Path) -> Result<Self> {
-        let content = std::fs::read(path)
-            .with_context(|| format!("cannot read {}; hint: make", path.display()))?;
+        let content =
+            std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         let path = std::path::absolute(path)?;
         Ok(Self { path, content })
     }

@@ -1,0 +1,135 @@
+//! Checks the local API server once per second, over persistent connections.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use k3s::ApiProbe;
+use tokio::time::{Interval, MissedTickBehavior};
+
+use super::state::{Health, Observation};
+
+/// The interval between checks of the API server.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time limit for one request to the API server, as in keepalived's check script.
+const API_TIMEOUT: Duration = Duration::from_millis(800);
+/// The time after which the monitor connects again. An open connection would hide an API server
+/// that no longer accepts new connections.
+const CONNECTION_TTL: Duration = Duration::from_secs(60);
+/// The liveness check without etcd. `/readyz` cannot replace this check: newer Kubernetes releases
+/// have a second etcd check there, and older releases log each request that excludes that check.
+const LIVENESS_PATH: &str = "/livez?exclude=etcd";
+
+/// Tracks the health of one API server.
+pub(super) struct ApiMonitor {
+    url: String,
+    kubeconfig: PathBuf,
+    unready_timeout: Duration,
+    health: Health,
+    ticks: Interval,
+    /// The client of the last check, with its creation time.
+    client: Option<(ApiProbe, Instant)>,
+    /// The reason why the last check could not use the kubeconfig.
+    kubeconfig_error: Option<String>,
+}
+
+impl ApiMonitor {
+    /// Returns a monitor for the API server at `url`, which starts in the state `health`. See
+    /// [`Health::after`] for `unready_timeout`.
+    pub(super) fn new(
+        url: String,
+        kubeconfig: PathBuf,
+        unready_timeout: Duration,
+        health: Health,
+    ) -> Self {
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            url,
+            kubeconfig,
+            unready_timeout,
+            health,
+            ticks,
+            client: None,
+            kubeconfig_error: None,
+        }
+    }
+
+    /// Waits until a check is due, checks the API server, and returns the new state. The first check
+    /// is due immediately. An unusable kubeconfig counts as [`Observation::Down`].
+    pub(super) async fn next_check(&mut self) -> Health {
+        self.ticks.tick().await;
+        let observation = self.observe().await;
+        let before = self.health.accepts_traffic();
+        let now = Instant::now();
+        self.health = self.health.after(observation, now, self.unready_timeout);
+        match (before, self.health.accepts_traffic(), observation) {
+            (false, true, _) => tracing::info!("the API server at {} is ready", self.url),
+            (true, false, Observation::Down) => {
+                tracing::warn!("the API server at {} is not responding", self.url);
+            }
+            (true, false, _) => tracing::warn!("the API server at {} is not ready", self.url),
+            _ => {}
+        }
+        self.health
+    }
+
+    /// Returns false if the last check could not use the kubeconfig.
+    pub(super) fn has_credentials(&self) -> bool {
+        self.kubeconfig_error.is_none()
+    }
+
+    async fn observe(&mut self) -> Observation {
+        let Some((client, created)) = self.take_client().await else {
+            return Observation::Down;
+        };
+        // In sequence, the two timeouts would almost double the time to detect a hang.
+        let (is_ready, is_live) =
+            tokio::join!(client.answers("/readyz"), client.answers(LIVENESS_PATH));
+        let observation = match (is_ready, is_live) {
+            (true, _) => Observation::Ready,
+            (false, true) => Observation::Unready,
+            // Drop the client, because a restart of k3s can renew the certificates.
+            (false, false) => return Observation::Down,
+        };
+        self.client = Some((client, created));
+        observation
+    }
+
+    /// Returns the client of the last check, or a new client. The kubeconfig does not exist before
+    /// the first start of k3s.
+    async fn take_client(&mut self) -> Option<(ApiProbe, Instant)> {
+        if let Some((client, created)) = self.client.take()
+            && created.elapsed() < CONNECTION_TTL
+        {
+            return Some((client, created));
+        }
+        let client = ApiProbe::persistent(&self.kubeconfig, self.url.clone(), API_TIMEOUT).await;
+        let error = client.as_ref().err().map(engine::Error::chain);
+        if error != self.kubeconfig_error
+            && let Some(error) = &error
+        {
+            tracing::warn!("cannot check the API server: {error}");
+        }
+        self.kubeconfig_error = error;
+        Some((client.ok()?, Instant::now()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_kubeconfig_counts_as_down() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut monitor = ApiMonitor::new(
+            "https://127.0.0.1:9443".into(),
+            directory.path().join("missing"),
+            Duration::from_secs(60),
+            Health::Healthy,
+        );
+        assert!(monitor.next_check().await.accepts_traffic());
+        assert_eq!(monitor.next_check().await, Health::Unhealthy);
+        assert!(!monitor.has_credentials());
+    }
+}

@@ -1,0 +1,201 @@
+//! Reports the health of the local API server to keepalived.
+//!
+//! keepalived tracks the verdict file. While the daemon keeps filling the heartbeat file,
+//! keepalived's backstop script sends no requests. Otherwise, the script writes the verdict.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+
+use cluster::{ApiHost, TcpPort};
+use engine::{Context as _, Result};
+use keepalived::Verdict;
+
+use super::monitor::ApiMonitor;
+use super::state::{Health, VIP_UNREADY_TIMEOUT};
+use crate::error_log::ErrorLog;
+
+/// Checks the API server, and updates keepalived's files. Logs errors, and never returns.
+///
+/// The address and the credentials are those of the backstop script, so that both reach the same
+/// verdict. Unlike `k3s.yaml`, the kubeconfig in the data directory is not edited by users.
+pub(crate) async fn report_to_keepalived(node_ip: IpAddr, port: TcpPort) {
+    let loopback = match node_ip {
+        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+    };
+    let mut files = VerdictFiles {
+        verdict: keepalived::paths::VERDICT.into(),
+        heartbeat: keepalived::paths::HEARTBEAT.into(),
+        has_decided: false,
+    };
+    let mut monitor = ApiMonitor::new(
+        ApiHost::Ip(loopback).url(port),
+        k3s::paths::data().join("server/cred/admin.kubeconfig"),
+        VIP_UNREADY_TIMEOUT,
+        files.initial_health(),
+    );
+    let mut errors = ErrorLog::default();
+    loop {
+        let health = monitor.next_check().await;
+        // Without credentials, the result does not describe the API server. The backstop takes over.
+        if monitor.has_credentials() {
+            errors.record(files.publish(health).err());
+        }
+    }
+}
+
+/// The files that the daemon shares with keepalived and its backstop script.
+struct VerdictFiles {
+    verdict: PathBuf,
+    heartbeat: PathBuf,
+    /// True after this process has reached its first verdict.
+    has_decided: bool,
+}
+
+impl VerdictFiles {
+    /// Returns the state that keepalived has, so that a restart of the daemon never moves the VIP.
+    fn initial_health(&self) -> Health {
+        if Verdict::read(&self.verdict) == Verdict::Unhealthy {
+            Health::Unhealthy
+        } else {
+            Health::Healthy
+        }
+    }
+
+    /// Writes the verdict, and then the heartbeat.
+    ///
+    /// A suspect server stays unhealthy if the backstop wrote that verdict while this process was
+    /// stalled. There is no heartbeat before the first definite verdict, so that a daemon in a crash
+    /// loop cannot suppress the backstop.
+    fn publish(&mut self, health: Health) -> Result<()> {
+        let verdict = match health {
+            Health::Healthy => Verdict::Healthy,
+            Health::Suspect { .. } if Verdict::read(&self.verdict) != Verdict::Unhealthy => {
+                Verdict::Unready
+            }
+            Health::Suspect { .. } | Health::Unhealthy => Verdict::Unhealthy,
+        };
+        write_if_different(&self.verdict, verdict.content())?;
+        self.has_decided |= !matches!(health, Health::Suspect { .. });
+        if self.has_decided {
+            write_if_different(&self.heartbeat, "alive\n")?;
+        }
+        Ok(())
+    }
+}
+
+/// Skips an unchanged file, because each write wakes keepalived. A missing directory is not an
+/// error, because keepalived's unit creates the directory when keepalived starts.
+fn write_if_different(path: &Path, content: &str) -> Result<()> {
+    if fs::read(path).is_ok_and(|current| current == content.as_bytes()) {
+        return Ok(());
+    }
+    match fs::write(path, content) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        outcome => outcome.context(format!("cannot write {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Instant, SystemTime};
+
+    use super::*;
+
+    fn files_in(directory: &Path) -> VerdictFiles {
+        VerdictFiles {
+            verdict: directory.join("verdict"),
+            heartbeat: directory.join("heartbeat"),
+            has_decided: false,
+        }
+    }
+
+    fn suspect() -> Health {
+        Health::Suspect {
+            since: Instant::now(),
+            was_down: true,
+        }
+    }
+
+    fn read(path: &Path) -> String {
+        fs::read_to_string(path).unwrap()
+    }
+
+    #[test]
+    fn a_restarted_daemon_continues_with_the_last_verdict() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = files_in(directory.path());
+        assert_eq!(files.initial_health(), Health::Healthy);
+        for (text, expected) in [
+            ("", Health::Healthy),
+            ("0\n", Health::Healthy),
+            ("1\n", Health::Healthy),
+            ("2\n", Health::Unhealthy),
+        ] {
+            fs::write(&files.verdict, text).unwrap();
+            assert_eq!(files.initial_health(), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn the_verdict_follows_the_health_and_the_heartbeat_is_refilled() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = files_in(directory.path());
+        for (health, expected) in [
+            (Health::Healthy, "0\n"),
+            (suspect(), "1\n"),
+            (Health::Unhealthy, "2\n"),
+            (Health::Healthy, "0\n"),
+        ] {
+            files.publish(health).unwrap();
+            assert_eq!(read(&files.verdict), expected, "{health:?}");
+            assert!(!read(&files.heartbeat).is_empty(), "{health:?}");
+            fs::write(&files.heartbeat, "").unwrap();
+        }
+    }
+
+    #[test]
+    fn only_a_successful_check_overrides_the_backstop() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = files_in(directory.path());
+        files.publish(Health::Healthy).unwrap();
+        fs::write(&files.verdict, "2\n").unwrap();
+        files.publish(suspect()).unwrap();
+        assert_eq!(read(&files.verdict), "2\n");
+        files.publish(Health::Healthy).unwrap();
+        assert_eq!(read(&files.verdict), "0\n");
+    }
+
+    #[test]
+    fn an_unchanged_verdict_is_not_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = files_in(directory.path());
+        files.publish(Health::Healthy).unwrap();
+        let file = fs::File::open(&files.verdict).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        files.publish(Health::Healthy).unwrap();
+        let modified = file.metadata().unwrap().modified().unwrap();
+        assert_eq!(modified, SystemTime::UNIX_EPOCH);
+    }
+
+    #[test]
+    fn there_is_no_heartbeat_without_a_verdict() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = files_in(directory.path());
+        files.publish(suspect()).unwrap();
+        fs::remove_file(&files.verdict).unwrap();
+        fs::create_dir(&files.verdict).unwrap();
+        assert!(files.publish(Health::Healthy).is_err());
+        assert!(!files.heartbeat.exists());
+    }
+
+    #[test]
+    fn a_missing_directory_is_not_created() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = directory.path().join("missing");
+        files_in(&missing).publish(Health::Unhealthy).unwrap();
+        assert!(!missing.exists());
+    }
+}

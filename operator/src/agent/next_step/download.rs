@@ -1,0 +1,92 @@
+//! Decisions about downloads, both ahead of an update and in the phase `Downloading`.
+
+use updates::api::{DownloadProgress, DownloadRequest, Outcome};
+use updates::{PackageName, TransactionId};
+
+use super::{
+    HostAction, Observed, TaskState, TaskUnitSnapshot, TaskUnitState, other_work, start_failure,
+};
+use crate::agent::task::{TaskKind, TaskOutput, TaskResult, TaskUnit, shorten_text};
+
+/// The state of the download for a request or a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum DownloadState<'a> {
+    /// The download has not started, or was interrupted. The controller limits the total time.
+    Due,
+    Running,
+    /// The download succeeded, and skipped these packages.
+    Done(&'a [PackageName]),
+    Failed(String),
+}
+
+/// Returns the state of the download with this ID. A task with another ID does not count.
+pub(super) fn download_state<'a>(
+    id: &TransactionId,
+    update: &TaskUnitSnapshot<'a>,
+) -> DownloadState<'a> {
+    let Some((_, state)) = update.state().filter(|(task, _)| {
+        matches!(task.action, TaskKind::Download { .. }) && task.transaction.as_ref() == Some(id)
+    }) else {
+        return DownloadState::Due;
+    };
+    match state {
+        TaskState::Runs => DownloadState::Running,
+        TaskState::Ended(TaskResult::Done(TaskOutput::Downloaded { left_out, .. })) => {
+            DownloadState::Done(left_out)
+        }
+        TaskState::Ended(TaskResult::Done(_)) => DownloadState::Done(&[]),
+        TaskState::Ended(TaskResult::Failed(why) | TaskResult::Refused(why)) => {
+            DownloadState::Failed(why.clone())
+        }
+        TaskState::NotBegun if update.unit == TaskUnitState::Failed => {
+            DownloadState::Failed(start_failure())
+        }
+        TaskState::NotBegun | TaskState::Died => DownloadState::Due,
+    }
+}
+
+/// Returns true if a download is running that belongs to neither the transaction nor the request.
+pub(super) fn has_abandoned_download(case: &Observed<'_>) -> bool {
+    let wanted = match case.transaction {
+        Some(transaction) => Some(&transaction.id),
+        None => case.download.map(|request| &request.id),
+    };
+    case.update
+        .running_download()
+        .is_some_and(|task| task.transaction.as_ref() != wanted)
+}
+
+/// Returns the action for a download request on a node without a transaction.
+pub(super) fn download_ahead(case: &Observed<'_>, request: &DownloadRequest) -> Option<HostAction> {
+    if download_state(&request.id, &case.update) != DownloadState::Due {
+        return None;
+    }
+    match other_work(case) {
+        Some(work) => work.action,
+        None => Some(HostAction::StartTask {
+            unit: TaskUnit::Update,
+            action: TaskKind::Download {
+                packages: request.packages.iter().cloned().collect(),
+            },
+            progress_timeout: None,
+        }),
+    }
+}
+
+/// Derives `status.download` from the task files, so that a restarted agent reports the same value.
+pub(in crate::agent) fn download_progress(
+    request: &DownloadRequest,
+    update: &TaskUnitSnapshot<'_>,
+) -> DownloadProgress {
+    let (outcome, message, skipped_packages) = match download_state(&request.id, update) {
+        DownloadState::Due | DownloadState::Running => (Outcome::Running, None, Vec::new()),
+        DownloadState::Done(skipped) => (Outcome::Done, None, skipped.to_vec()),
+        DownloadState::Failed(why) => (Outcome::Failed, Some(shorten_text(&why)), Vec::new()),
+    };
+    DownloadProgress {
+        id: request.id.clone(),
+        outcome,
+        message,
+        skipped_packages,
+    }
+}

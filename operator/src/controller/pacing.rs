@@ -1,0 +1,223 @@
+//! The delays between two reconcile passes. Pure.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use updates::api::{Phase, Reason};
+use updates::planner::{NextStep, PlanAction};
+
+use crate::health_server::HEARTBEAT_INTERVAL;
+
+/// A pass plans for all nodes, so a larger cluster collects more changes for one pass.
+const DEBOUNCE_PER_NODE: Duration = Duration::from_millis(1);
+/// The debounce of a large cluster, in which thousands of update agents can report at once.
+const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
+/// The interval between two rounds of a drain. The controller does not watch pods.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval for all other state without a watch, such as Jobs and the health of etcd.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed pass.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The delays before the next pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Pace {
+    /// The time until the next pass if no watched object changes.
+    pub(super) pause: Duration,
+    /// The time from a change of a watched object until the next pass.
+    pub(super) debounce: Duration,
+}
+
+/// The state of one node in a pass.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NodeStep<'a> {
+    pub(super) next: &'a NextStep,
+    /// The phase of the node's update. `None` if no update is in progress.
+    pub(super) phase: Option<Phase>,
+}
+
+/// The facts about a successful pass that concern no single node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PassSummary {
+    /// The time for which the planner decided.
+    pub(super) decided_at: Timestamp,
+    /// The time at which the pass finished.
+    pub(super) finished_at: Timestamp,
+    /// True if the planner decided on any action.
+    pub(super) acted: bool,
+    /// True if a check of pods or a drain has a result that the planner has not seen yet.
+    pub(super) has_pod_result: bool,
+    /// True if the planner would repeat an action of this pass while one of the watches lags.
+    pub(super) needs_watch_sync: bool,
+    /// The time until the throttle permits a postponed write of the status.
+    pub(super) status_delay: Option<Duration>,
+}
+
+impl Pace {
+    /// The pace until all watches have listed their objects.
+    pub(super) const STARTING: Self = Self {
+        pause: HEARTBEAT_INTERVAL,
+        debounce: MAX_DEBOUNCE,
+    };
+
+    /// The pace after a failed pass. The long debounce prevents a busy loop if the pass changes a
+    /// watched object before each failure.
+    pub(super) const AFTER_FAILURE: Self = Self {
+        pause: RETRY_DELAY,
+        debounce: MAX_DEBOUNCE,
+    };
+
+    /// Returns the pace after a successful pass over `nodes`. The pause is at most
+    /// [`HEARTBEAT_INTERVAL`].
+    pub(super) fn after_pass<'a>(
+        nodes: impl ExactSizeIterator<Item = NodeStep<'a>>,
+        pass: &PassSummary,
+    ) -> Self {
+        let debounce = if pass.needs_watch_sync {
+            MAX_DEBOUNCE
+        } else {
+            let count = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+            DEBOUNCE_PER_NODE.saturating_mul(count).min(MAX_DEBOUNCE)
+        };
+        let pause = nodes
+            .flat_map(|node| [poll_interval(node), remaining_wait(node.next, pass)])
+            .chain([
+                pass.has_pod_result.then_some(Duration::ZERO),
+                pass.acted.then_some(POLL_INTERVAL),
+                pass.status_delay,
+            ])
+            .flatten()
+            .fold(HEARTBEAT_INTERVAL, Duration::min);
+        Self { pause, debounce }
+    }
+}
+
+/// Returns the interval for a node that waits for a change that no watch reports.
+fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
+    match node.next {
+        NextStep::Act(PlanAction::Evict) => Some(DRAIN_INTERVAL),
+        NextStep::Wait(wait) => {
+            let is_held = matches!(
+                wait.reason,
+                Reason::QuorumAtRisk | Reason::QuorumUnknown | Reason::OperationInProgress
+            );
+            // In Finalizing, `until` is the deadline of the phase, not the end of `settleTime`.
+            (is_held || node.phase == Some(Phase::Finalizing)).then_some(POLL_INTERVAL)
+        }
+        NextStep::Act(_) | NextStep::UpToDate => None,
+    }
+}
+
+/// Returns the time until a node's wait expires. An expiry that the planner has already seen does
+/// not count, because another pass would come to the same decision.
+fn remaining_wait(next: &NextStep, pass: &PassSummary) -> Option<Duration> {
+    let NextStep::Wait(wait) = next else {
+        return None;
+    };
+    let until = wait.until.filter(|until| *until > pass.decided_at)?;
+    Some(Duration::try_from(until.duration_since(pass.finished_at)).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::SignedDuration;
+    use updates::planner::WaitReason;
+
+    use super::*;
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::UNIX_EPOCH + SignedDuration::from_secs(1_000_000 + seconds)
+    }
+
+    fn idle() -> PassSummary {
+        PassSummary {
+            decided_at: at(0),
+            finished_at: at(2),
+            acted: false,
+            has_pod_result: false,
+            needs_watch_sync: false,
+            status_delay: None,
+        }
+    }
+
+    fn wait(reason: Reason, until: Option<i64>) -> NextStep {
+        NextStep::Wait(WaitReason {
+            reason,
+            until: until.map(at),
+            place: None,
+        })
+    }
+
+    fn pace(steps: &[NextStep], phase: Option<Phase>, pass: &PassSummary) -> Pace {
+        Pace::after_pass(steps.iter().map(|next| NodeStep { next, phase }), pass)
+    }
+
+    #[test]
+    fn the_debounce_grows_with_the_cluster() {
+        let debounce = |nodes: usize, pass: &PassSummary| {
+            pace(&vec![NextStep::UpToDate; nodes], None, pass).debounce
+        };
+        assert_eq!(debounce(8, &idle()), Duration::from_millis(8));
+        assert_eq!(debounce(5000, &idle()), MAX_DEBOUNCE);
+        let unsynced = PassSummary {
+            needs_watch_sync: true,
+            ..idle()
+        };
+        assert_eq!(debounce(8, &unsynced), MAX_DEBOUNCE);
+    }
+
+    #[test]
+    fn only_state_without_a_watch_is_polled() {
+        for (reason, phase, pause) in [
+            (Reason::Queued, None, HEARTBEAT_INTERVAL),
+            (Reason::QuorumAtRisk, None, POLL_INTERVAL),
+            (Reason::QuorumUnknown, None, POLL_INTERVAL),
+            (Reason::OperationInProgress, None, POLL_INTERVAL),
+            (Reason::Updating, Some(Phase::Verifying), HEARTBEAT_INTERVAL),
+            (Reason::Updating, Some(Phase::Finalizing), POLL_INTERVAL),
+        ] {
+            let steps = [wait(reason, Some(600))];
+            assert_eq!(pace(&steps, phase, &idle()).pause, pause, "{steps:?}");
+        }
+    }
+
+    #[test]
+    fn actions_shorten_the_pause() {
+        let pause = |action, has_pod_result| {
+            let pass = PassSummary {
+                acted: true,
+                has_pod_result,
+                ..idle()
+            };
+            pace(&[NextStep::Act(action)], None, &pass).pause
+        };
+        assert_eq!(pause(PlanAction::RunPlanJob, false), POLL_INTERVAL);
+        assert_eq!(pause(PlanAction::Evict, false), DRAIN_INTERVAL);
+        assert_eq!(pause(PlanAction::Evict, true), Duration::ZERO);
+        assert_eq!(pause(PlanAction::ObservePods, true), Duration::ZERO);
+        assert_eq!(pause(PlanAction::ObservePods, false), POLL_INTERVAL);
+    }
+
+    #[test]
+    fn the_earliest_future_expiry_ends_the_pause() {
+        let pause = |expiries: &[i64]| {
+            let steps: Vec<_> = expiries
+                .iter()
+                .map(|until| wait(Reason::WindowClosed, Some(*until)))
+                .collect();
+            pace(&steps, None, &idle()).pause
+        };
+        assert_eq!(pause(&[30, 12, -5]), Duration::from_secs(10));
+        assert_eq!(pause(&[-5, 0]), HEARTBEAT_INTERVAL);
+        assert_eq!(pause(&[1]), Duration::ZERO, "expired during the pass");
+    }
+
+    #[test]
+    fn a_postponed_status_is_written_when_the_throttle_permits() {
+        let pass = PassSummary {
+            status_delay: Some(Duration::from_secs(6)),
+            ..idle()
+        };
+        assert_eq!(pace(&[], None, &pass).pause, Duration::from_secs(6));
+    }
+}

@@ -1,0 +1,80 @@
+//! Checks that the package cache has room for a download.
+
+use engine::{Context as _, Error, Result};
+use rustix::fs::statvfs;
+
+use crate::HostAccess;
+use crate::boot_space::whole_mebibytes;
+
+/// The directory below which all supported package managers store their downloads by default.
+const CACHE: &str = "/var/cache";
+/// The space that must remain free after a download, in bytes. The installation needs room to
+/// unpack the packages, and etcd and the kubelet often share the file system.
+const RESERVE: u64 = 512 << 20;
+
+/// Checks that the file system of the cache has room for `download` bytes and the reserve.
+///
+/// # Errors
+/// Returns `Refused` if the space is insufficient, and `Failed` if the free space is unknown.
+pub(crate) fn check_cache_space(host: &HostAccess, download: u64) -> Result<()> {
+    let space = statvfs(host.host_path(CACHE))
+        .context(format!("cannot determine the free space in {CACHE}"))?;
+    require_space(space.f_bavail.saturating_mul(space.f_frsize), download)
+}
+
+fn require_space(free: u64, download: u64) -> Result<()> {
+    if free >= download.saturating_add(RESERVE) {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "insufficient space in {CACHE} to download the packages ({} MiB free, {} MiB required for \
+         the download and {} MiB as a reserve)",
+        free >> 20,
+        whole_mebibytes(download),
+        whole_mebibytes(RESERVE)
+    ))
+    .hint(format!(
+        "free up space on the file system that contains {CACHE}"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use engine::ErrorKind;
+
+    use super::*;
+    use crate::host_access::tests::scripted;
+    use crate::{ImageUpdater, PackageManager, PackageTransaction};
+
+    #[test]
+    fn a_download_must_leave_the_reserve_free() {
+        let check = |free, download| require_space(free, download).map_err(|e| e.kind);
+        assert_eq!(check(RESERVE + 100, 100), Ok(()));
+        assert_eq!(check(RESERVE + 99, 100), Err(ErrorKind::Refused));
+        assert_eq!(check(RESERVE - 1, 0), Err(ErrorKind::Refused));
+        assert_eq!(check(RESERVE, u64::MAX), Err(ErrorKind::Refused));
+    }
+
+    #[tokio::test]
+    async fn apt_counts_every_file_and_images_skip_the_check() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("var/cache")).unwrap();
+        // Each file has 2^60 bytes.
+        let script = "for arch in amd64 i386; do \
+             echo \"'http://mirror/x.deb' libc6_2_$arch.deb 1152921504606846976 MD5Sum:0\"; done";
+        let host = scripted(root.path(), &[("apt-get", script)]);
+        let transaction = PackageTransaction::default();
+        let error = PackageManager::Apt
+            .check_download_space(&host, &transaction)
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
+        assert!(error.what.contains("2199023255552 MiB"), "{error}");
+        PackageManager::Image(ImageUpdater::Bootc)
+            .check_download_space(&host, &transaction)
+            .await
+            .unwrap();
+    }
+}

@@ -1,0 +1,63 @@
+//! The download that precedes an update. A download needs no update slot and is not part of the
+//! transaction, so no node waits for the download of another node.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::schema;
+use super::transaction::Outcome;
+use crate::{PackageName, TransactionId};
+
+/// Settings for downloading packages before an update starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DownloadSettings {
+    /// Maximum number of nodes that download packages at the same time. Defaults to 3.
+    #[schemars(range(min = 1, max = 1000))]
+    pub max_concurrent: u32,
+    /// If true, nodes also download due packages while no maintenance window is open. The
+    /// installation still waits for a window. Defaults to false.
+    pub outside_window: bool,
+}
+
+impl Default for DownloadSettings {
+    fn default() -> Self {
+        Self {
+            max_concurrent: 3,
+            outside_window: false,
+        }
+    }
+}
+
+/// Request to download packages without installing them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DownloadRequest {
+    /// Unique ID of this download attempt.
+    pub id: TransactionId,
+    /// Package versions to download.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packages: Vec<PackageName>,
+    /// Time when the controller requested the download.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Time,
+}
+
+/// Progress of the update agent on a download request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DownloadProgress {
+    /// ID of the download attempt that this progress belongs to.
+    pub id: TransactionId,
+    /// Result of the download so far: `Running`, `Done` or `Failed`.
+    pub outcome: Outcome,
+    /// Human-readable reason why the download failed or why packages were skipped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub message: Option<String>,
+    /// Packages that were not downloaded because they depend on builds outside the request, or
+    /// because the host rejected them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped_packages: Vec<PackageName>,
+}

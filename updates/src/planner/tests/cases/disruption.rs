@@ -1,0 +1,189 @@
+//! The steps before an installation or a reboot: the VIP, the hooks and reboot blockers.
+
+use super::*;
+
+/// Returns a server that is updating the package `a`.
+fn updating_server(phase: &str, has_vip: bool, transaction: &Value) -> Host {
+    Host {
+        server: true,
+        ..host("s1", &json!({ "hasVip": has_vip })).under_way(phase, &["a"], transaction)
+    }
+}
+
+/// Returns an idle server with these node roles.
+fn other_server(roles: &[&str]) -> Host {
+    let label = |role: &&str| (format!("node-role.kubernetes.io/{role}"), "true".to_owned());
+    Host {
+        server: true,
+        labels: roles.iter().map(label).collect(),
+        ..host("s2", &lacks(&[]))
+    }
+}
+
+/// Returns the next step of `s1` in a cluster with another API server.
+fn step_with_peer(spec: &Value, s1: Host) -> String {
+    let steps = decided(spec, &[s1, other_server(&["etcd", "control-plane"])]);
+    steps.strip_suffix("; s2 rests").unwrap().to_owned()
+}
+
+fn with_hook() -> Value {
+    json!({ "host": { "preDrainCommand": "pause" } })
+}
+
+/// Returns `host` cordoned and without pods.
+fn emptied(host: Host) -> Host {
+    let look = DrainObservation {
+        at: now(),
+        blockers: Vec::new(),
+        left: 0,
+    };
+    Host {
+        cordon: NodeCordon::Ours,
+        look: Some(look),
+        ..host
+    }
+}
+
+fn blocked_host() -> Host {
+    let reboot = json!({ "needed": "yes", "blockedBy": "no initrd" });
+    host("h1", &json!({ "reboot": reboot }))
+}
+
+#[test]
+fn server_releases_the_vip_before_any_installation() {
+    let step = |phase: &str, has_vip, transaction: Value| {
+        let s1 = updating_server(phase, has_vip, &transaction).says("Done", &json!({}));
+        step_with_peer(&json!({}), emptied(s1))
+    };
+    let drain_first = || json!({ "drainFirst": true });
+    let releases = "s1 goes to ReleasingVip None";
+    assert_eq!(step("Downloading", true, json!({})), releases);
+    assert_eq!(step("Downloading", true, drain_first()), releases);
+    assert_eq!(step("Draining", true, drain_first()), releases);
+    assert_eq!(step("ReleasingVip", true, json!({})), "s1 Updating");
+    let installs = "s1 goes to Installing None";
+    assert_eq!(step("Downloading", false, json!({})), installs);
+    assert_eq!(step("ReleasingVip", false, json!({})), installs);
+    let drains = "s1 goes to Draining None";
+    assert_eq!(step("ReleasingVip", false, drain_first()), drains);
+    let modified = json!({ "hostModified": true });
+    assert_eq!(step("ReleasingVip", false, modified), drains);
+}
+
+#[test]
+fn drained_server_releases_the_vip_before_a_reboot() {
+    let step = |has_vip: bool| {
+        let mut s1 = host("s1", &json!({ "hasVip": has_vip }));
+        s1.server = true;
+        let s1 = s1.under_way("Draining", &[], &json!({}));
+        step_with_peer(&json!({}), emptied(s1))
+    };
+    assert_eq!(step(true), "s1 goes to ReleasingVip None");
+    assert_eq!(step(false), "s1 goes to Rebooting None");
+}
+
+#[test]
+fn update_is_aborted_if_the_vip_does_not_move() {
+    let late = updating_server("ReleasingVip", true, &json!({ "deadline": now() }));
+    let failed = updating_server("ReleasingVip", true, &json!({})).says("Failed", &json!({}));
+    for s1 in [late, failed] {
+        assert_eq!(
+            step_with_peer(&json!({}), s1),
+            "s1 goes to Finalizing Some(PreDrainFailed)"
+        );
+    }
+}
+
+#[test]
+fn hooks_run_after_the_vip_has_moved_and_only_before_a_drain() {
+    let step = |drain_first: bool| {
+        let transaction = json!({ "drainFirst": drain_first });
+        step_with_peer(
+            &with_hook(),
+            updating_server("ReleasingVip", false, &transaction),
+        )
+    };
+    assert_eq!(step(true), "s1 goes to PreparingDrain None");
+    assert_eq!(step(false), "s1 goes to Installing None");
+}
+
+#[test]
+fn sole_server_keeps_the_vip_and_runs_the_hooks() {
+    let step = |phase: &str, outcome: &str| {
+        let s1 = updating_server(phase, true, &json!({ "drainFirst": true }));
+        decided(&with_hook(), &[emptied(s1.says(outcome, &json!({})))])
+    };
+    assert_eq!(
+        step("Downloading", "Done"),
+        "s1 goes to PreparingDrain None"
+    );
+    assert_eq!(step("PreparingDrain", "Running"), "s1 Updating");
+    assert_eq!(
+        step("PreparingDrain", "Failed"),
+        "s1 goes to Finalizing Some(PreDrainFailed)"
+    );
+    assert_eq!(step("PreparingDrain", "Done"), "s1 goes to Draining None");
+    assert_eq!(step("Draining", "Running"), "s1 goes to Installing None");
+}
+
+#[test]
+fn witness_cannot_take_over_the_vip() {
+    let s1 = updating_server("Downloading", true, &json!({})).says("Done", &json!({}));
+    assert_eq!(
+        decided(&json!({}), &[s1, other_server(&["etcd"])]),
+        "s1 goes to Installing None; s2 rests"
+    );
+}
+
+#[test]
+fn blocker_prevents_a_reboot_but_not_an_installation() {
+    assert_eq!(decided(&json!({}), &[blocked_host()]), "h1 RebootBlocked");
+    let never = json!({ "reboot": "never" });
+    assert_eq!(decided(&never, &[blocked_host()]), "h1 rests");
+    let mut status = lacks(&["a"]);
+    status["reboot"] = json!({ "needed": "yes", "blockedBy": "no initrd" });
+    assert_eq!(
+        decided(&json!({}), &[host("h1", &status)]),
+        r#"h1 starts in 0: ["a-1-1.noarch"]"#
+    );
+}
+
+#[test]
+fn every_path_to_a_reboot_checks_the_blocker() {
+    let step = |phase: &str, packages: &[&str], transaction: Value| {
+        let h1 = blocked_host().under_way(phase, packages, &transaction);
+        decided(&json!({}), &[emptied(h1.says("Done", &json!({})))])
+    };
+    let aborted = "h1 goes to Finalizing Some(RebootBlocked)";
+    assert_eq!(step("Checking", &[], json!({})), aborted);
+    assert_eq!(step("Draining", &[], json!({})), aborted);
+    let failed = "h1 goes to Verifying Some(InstallFailed)";
+    for (phase, drain_first) in [
+        ("Installing", true),
+        ("Installing", false),
+        ("Draining", false),
+    ] {
+        let transaction = json!({ "hostModified": true, "drainFirst": drain_first });
+        assert_eq!(step(phase, &["a"], transaction), failed);
+    }
+    let request = json!({ "at": now(), "command": "clean", "reboot": true });
+    let transaction = json!({ "hostModified": true, "request": request });
+    assert_eq!(
+        step("Installing", &[], transaction),
+        "h1 goes to Verifying Some(RebootBlocked)"
+    );
+}
+
+#[test]
+fn update_that_blocked_a_reboot_does_not_reach_later_stages() {
+    let mut h1 = blocked_host();
+    let failure = json!({ "reason": "InstallFailed", "message": "m", "at": now() });
+    let retry = json!({ "failure": failure, "notBefore": now(), "failureCount": 1 });
+    h1.update.spec.retry = serde_json::from_value(retry).unwrap();
+    let mut h2 = host("h2", &lacks(&["a"]));
+    h2.update.spec.stage = crate::UpdateStage::Slow;
+    assert_eq!(
+        decided(&json!({}), &[h1, h2]),
+        "h1 RebootBlocked; h2 StageFailed"
+    );
+}

@@ -1,0 +1,337 @@
+//! Downloads ahead of an update, and excluded packages.
+
+use super::*;
+
+const DOWNLOAD_ID: &str = "00000000000000d1";
+const STARTS: &str = r#"h1 starts in 0: ["a-1-1.noarch"]"#;
+
+/// Returns the decision as text, with the downloads as the hosts report them.
+fn next_steps(spec: &Value, hosts: &[Host]) -> String {
+    next_steps_during(&AlertState::Quiet, spec, hosts)
+}
+
+fn next_steps_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
+    let spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
+    with_plan(alerts, &[], &spec, hosts, |plan| describe_plan(plan, None))
+}
+
+/// Returns a host on which the package `a` is due.
+fn due(name: &'static str) -> Host {
+    host(name, &lacks(&["a"]))
+}
+
+/// Returns a spec whose maintenance window opens in two hours.
+fn closed_window(outside_window: bool) -> Value {
+    json!({
+        "maintenanceWindows": [{ "schedule": "0 14 * * *", "duration": "1h" }],
+        "download": { "outsideWindow": outside_window },
+    })
+}
+
+fn names(packages: &[&str]) -> Vec<String> {
+    packages.iter().map(|name| package(name)).collect()
+}
+
+impl Host {
+    /// Adds a download request that is `minutes` old.
+    fn downloading(mut self, packages: &[&str], minutes: i64) -> Self {
+        let since = now() - SignedDuration::from_mins(minutes);
+        let request = json!({ "id": DOWNLOAD_ID, "packages": names(packages), "since": since });
+        self.update.spec.download = serde_json::from_value(request).unwrap();
+        self
+    }
+
+    fn with_download_result(mut self, outcome: &str, skipped: &[&str]) -> Self {
+        let progress =
+            json!({ "id": DOWNLOAD_ID, "outcome": outcome, "skippedPackages": names(skipped) });
+        self.update.status.as_mut().unwrap().download = serde_json::from_value(progress).unwrap();
+        self
+    }
+
+    /// Adds a successful download of the package `a`.
+    fn downloaded(self) -> Self {
+        self.downloading(&["a"], 5)
+            .with_download_result("Done", &[])
+    }
+
+    /// Adds an expired backoff after two failures.
+    fn after_failures(mut self, reason: &str) -> Self {
+        let at = now() - SignedDuration::from_hours(9);
+        let failure = json!({ "reason": reason, "message": "m", "at": at });
+        let retry = json!({ "failure": failure, "notBefore": at, "failureCount": 2 });
+        self.update.spec.retry = serde_json::from_value(retry).unwrap();
+        self
+    }
+}
+
+#[test]
+fn update_starts_only_after_a_current_download() {
+    let step = |h1: Host| next_steps(&json!({}), &[h1]);
+    let requested = |minutes| due("h1").downloading(&["a"], minutes);
+    assert_eq!(step(due("h1")), "h1 downloads a");
+    assert_eq!(step(requested(59)), "h1 Downloading");
+    let running = requested(5).with_download_result("Running", &[]);
+    assert_eq!(step(running), "h1 Downloading");
+    assert_eq!(step(due("h1").downloaded()), STARTS);
+
+    let expired = requested(24 * 60 + 1).with_download_result("Done", &[]);
+    assert_eq!(step(expired), "h1 downloads a");
+    let more_due = host("h1", &lacks(&["a", "b"])).downloaded();
+    assert_eq!(step(more_due), "h1 downloads a b");
+    let mut earlier_result = due("h1").downloaded();
+    let request = earlier_result.update.spec.download.as_mut().unwrap();
+    request.id = "00000000000000d2".parse().unwrap();
+    assert_eq!(step(earlier_result), "h1 Downloading");
+}
+
+#[test]
+fn failed_download_backs_off_without_a_slot() {
+    let step = |h1: Host| next_steps(&json!({}), &[h1]);
+    let requested = |minutes| due("h1").downloading(&["a"], minutes);
+    let failed = || requested(5).with_download_result("Failed", &[]);
+    let first = "h1 backs off for 4h after DownloadFailed";
+    assert_eq!(step(failed()), first);
+    assert_eq!(step(requested(60)), first);
+    let third = "h1 backs off for 16h after DownloadFailed";
+    assert_eq!(step(failed().after_failures("DownloadFailed")), third);
+    assert_eq!(step(failed().after_failures("Crashed")), third);
+    assert_eq!(
+        next_steps(&closed_window(true), &[failed()]),
+        "h1 backs off for 2h after DownloadFailed"
+    );
+}
+
+#[test]
+fn update_that_can_install_nothing_does_not_start() {
+    let step = |status: &Value, packages: &[&str]| {
+        let h1 = host("h1", status)
+            .downloading(packages, 5)
+            .with_download_result("Done", &["a"])
+            .after_failures("UpdatesSkipped");
+        next_steps(&json!({}), &[h1])
+    };
+    assert_eq!(
+        step(&lacks(&["a"]), &["a"]),
+        "h1 backs off for 4h after UpdatesSkipped"
+    );
+    assert_eq!(
+        step(&lacks(&["a", "b"]), &["a", "b"]),
+        r#"h1 starts in 0: ["a-1-1.noarch", "b-1-1.noarch"]"#
+    );
+    let mut with_patch = lacks(&["a"]);
+    let patch = json!({ "name": "1-2-r3", "since": "2026-11-01T00:00:00Z" });
+    with_patch["patches"] = json!({ "checkedAt": now(), "available": [patch] });
+    assert_eq!(
+        step(&with_patch, &["a"]),
+        r#"h1 starts in 0: ["a-1-1.noarch", "1-2-r3"]"#
+    );
+}
+
+#[test]
+fn server_downloads_k3s_after_the_update_of_another_server() {
+    const RELEASE: &str = "k3s=1.37.3+k3s1";
+    let step = |other_is_server: bool, outcome: Option<&str>| {
+        let mut status = lacks(&["a"]);
+        status["packages"]["available"][0]["name"] = json!(RELEASE);
+        let mut s1 = host("s1", &status);
+        s1.server = true;
+        if let Some(outcome) = outcome {
+            s1 = s1.downloading(&[], 5).with_download_result(outcome, &[]);
+            s1.update.spec.download.as_mut().unwrap().packages = vec![RELEASE.parse().unwrap()];
+        }
+        let mut other = due("s2").under_way("Installing", &["a"], &json!({}));
+        other.server = other_is_server;
+        let steps = next_steps(&json!({}), &[s1, other]);
+        steps.split_once("; ").unwrap().0.to_owned()
+    };
+    assert_eq!(step(true, None), "s1 Queued");
+    assert_eq!(step(true, Some("Running")), "s1 Downloading");
+    assert_eq!(step(true, Some("Failed")), "s1 withdraws its download");
+    assert_eq!(step(false, None), "s1 downloads k3s");
+    assert_eq!(
+        step(false, Some("Failed")),
+        "s1 backs off for 4h after DownloadFailed"
+    );
+}
+
+#[test]
+fn requested_update_downloads_first_and_starts_despite_a_failure() {
+    let step = |h1: Host| {
+        let run_requested = Some(now());
+        next_steps(
+            &closed_window(false),
+            &[Host {
+                run_requested,
+                ..h1
+            }],
+        )
+    };
+    let ended = |outcome: &str, skipped: &[&str]| {
+        due("h1")
+            .downloading(&["a"], 5)
+            .with_download_result(outcome, skipped)
+    };
+    assert_eq!(step(due("h1")), "h1 downloads a");
+    assert_eq!(step(ended("Running", &[])), "h1 Downloading");
+    assert_eq!(step(ended("Failed", &[])), STARTS);
+    assert_eq!(step(ended("Done", &["a"])), STARTS);
+}
+
+#[test]
+fn closed_window_allows_a_download_only_with_outside_window() {
+    let step = |outside_window, h1: Host| next_steps(&closed_window(outside_window), &[h1]);
+    let running = || due("h1").downloading(&["a"], 5);
+    assert_eq!(step(false, due("h1")), "h1 WindowClosed");
+    assert_eq!(step(false, running()), "h1 withdraws its download");
+    assert_eq!(step(true, due("h1")), "h1 downloads a");
+    assert_eq!(step(true, running()), "h1 Downloading");
+    assert_eq!(step(true, due("h1").downloaded()), "h1 WindowClosed");
+}
+
+#[test]
+fn max_concurrent_limits_downloads_in_the_order_of_priority() {
+    let spec = json!({ "download": { "maxConcurrent": 1 } });
+    let step = |h1: Host, h2: Host| next_steps(&spec, &[h1, h2]);
+    let running = |name| due(name).downloading(&["a"], 5);
+    let obsolete = |name| due(name).downloading(&["old"], 5);
+    let requested = Host {
+        run_requested: Some(now()),
+        ..due("h2")
+    };
+    assert_eq!(step(due("h1"), due("h2")), "h1 downloads a; h2 Downloading");
+    assert_eq!(step(due("h1"), requested), "h1 Downloading; h2 downloads a");
+    assert_eq!(
+        step(due("h1"), running("h2")),
+        "h1 Downloading; h2 Downloading"
+    );
+    assert_eq!(
+        step(due("h1"), obsolete("h2")),
+        "h1 Downloading; h2 downloads a"
+    );
+    assert_eq!(
+        step(obsolete("h1"), running("h2")),
+        "h1 withdraws its download; h2 Downloading"
+    );
+    assert_eq!(
+        step(due("h1").downloaded(), due("h2")),
+        format!("{STARTS}; h2 downloads a")
+    );
+}
+
+#[test]
+fn downloads_and_updates_do_not_wait_for_each_other() {
+    let installing = due("h1").under_way("Installing", &["a"], &json!({ "hostModified": true }));
+    assert_eq!(
+        next_steps(&json!({}), &[installing, due("h2")]),
+        "h1 Updating; h2 downloads a"
+    );
+    let slow = due("h0").downloading(&["a"], 5);
+    assert_eq!(
+        next_steps(&json!({}), &[slow, due("h1").downloaded()]),
+        format!("h0 Downloading; {STARTS}")
+    );
+    let spec = json!({ "blockingAlerts": { "prometheusUrl": "http://prometheus:9090" } });
+    let firing = AlertState::Firing(vec!["Smoke".into()]);
+    assert_eq!(
+        next_steps_during(&firing, &spec, &[due("h1").downloaded(), due("h2")]),
+        "h1 AlertsFiring; h2 downloads a"
+    );
+}
+
+#[test]
+fn no_download_starts_while_a_crash_is_attributed() {
+    let crashed = due("h1")
+        .under_way("Installing", &["a"], &json!({ "hostModified": true }))
+        .says("Crashed", &json!({ "part": "packages" }));
+    assert_eq!(
+        next_steps(&json!({}), &[crashed, due("h2")]),
+        "h1 Updating; h2 Downloading; learns: bans []"
+    );
+}
+
+#[test]
+fn obsolete_request_is_withdrawn_but_does_not_delay_a_start() {
+    let withdrawn = "h1 withdraws its download";
+    let suspended = json!({ "suspend": true });
+    assert_eq!(next_steps(&suspended, &[due("h1").downloaded()]), withdrawn);
+    let current = host("h1", &lacks(&[])).downloaded();
+    assert_eq!(next_steps(&json!({}), &[current]), withdrawn);
+    let reboot = json!({ "reboot": { "needed": "yes" } });
+    let hosts = ["h1", "h2"].map(|name| host(name, &reboot).downloaded());
+    assert_eq!(
+        next_steps(&json!({}), &hosts),
+        "h1 starts in 0: []; h2 withdraws its download"
+    );
+}
+
+#[test]
+fn vip_holder_waits_for_a_server_that_still_downloads() {
+    let server = |host: Host| Host {
+        server: true,
+        ..host
+    };
+    let mut status = lacks(&["a"]);
+    status["hasVip"] = json!(true);
+    let mut hosts = vec![
+        server(host("s1", &status).downloaded()),
+        server(due("s2").downloading(&["a"], 5)),
+    ];
+    assert_eq!(
+        next_steps(&json!({}), &hosts),
+        "s1 HoldsVirtualIP; s2 Downloading"
+    );
+    hosts.push(server(due("s3").downloaded()));
+    assert_eq!(
+        next_steps(&json!({}), &hosts),
+        r#"s1 HoldsVirtualIP; s2 Downloading; s3 starts in 0: ["a-1-1.noarch"]"#
+    );
+}
+
+#[test]
+fn pods_avoid_a_node_that_downloads_before_its_drain() {
+    let spec = json!({ "drain": { "preferNoScheduleTaint": true } });
+    let h1 = host("h1", &lacks(&["frr"]));
+    let h2 = host("h2", &lacks(&["frr"])).downloading(&["frr"], 5);
+    assert_eq!(
+        next_steps(&spec, &[h1, h2]),
+        "h1 downloads frr, avoided by pods; h2 Downloading, avoided by pods"
+    );
+}
+
+#[test]
+fn excluded_packages_are_neither_downloaded_nor_installed() {
+    let excluding = |pattern: &str| json!({ "excludedPackages": [pattern] });
+    let hosts = [host("h1", &lacks(&["a", "nvidia-driver"]))];
+    assert_eq!(next_steps(&excluding("nvidia-*"), &hosts), "h1 downloads a");
+    assert_eq!(decided(&excluding("nvidia-*"), &hosts), STARTS);
+    assert_eq!(decided(&excluding("*"), &hosts), "h1 Banned");
+    assert_eq!(
+        next_steps(&excluding("nvidia"), &hosts),
+        "h1 downloads a nvidia-driver"
+    );
+
+    let names = [
+        "k3s=1.37.3+k3s1",
+        "k3s-certificates=2027.03.01",
+        "k3s-selinux-1.6-1.noarch",
+    ];
+    let available = names.map(|name| json!({ "name": name, "since": "2026-11-01T00:00:00Z" }));
+    let status = json!({ "packages": { "checkedAt": now(), "available": available } });
+    assert_eq!(
+        next_steps(&excluding("k3s*"), &[host("h1", &status)]),
+        "h1 downloads k3s k3s-certificates"
+    );
+}
+
+#[test]
+fn exclusion_aborts_an_update_only_before_the_host_is_modified() {
+    let step = |phase: &str| {
+        let more = json!({ "hostModified": phase == "Installing" });
+        let h1 = due("h1").under_way(phase, &["a"], &more);
+        next_steps(&json!({ "excludedPackages": ["a*"] }), &[h1])
+    };
+    for phase in ["Downloading", "ReleasingVip", "Draining"] {
+        assert_eq!(step(phase), "h1 goes to Finalizing Some(SpecChanged)");
+    }
+    assert_eq!(step("Installing"), "h1 Updating");
+}
