@@ -6,7 +6,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all test lint unit core e2e e2e-list e2e-setup e2e-durations arm64 demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint unit core e2e e2e-list e2e-setup e2e-durations arm64 macos demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -23,6 +23,7 @@ test: lint unit core
 lint:
 	cargo fmt --all --check
 	.ci/check-features
+	.ci/check-layout
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --workspace --test '*' -- -D warnings
 
@@ -37,11 +38,11 @@ core: lab
 # With SMARTUP_LAB_K3S, only the tests that support a real k3s run.
 PROFILE ?= $(if $(SMARTUP_LAB_K3S),real-k3s,e2e)
 E2E_TESTS = --profile $(PROFILE) --run-ignored all --lib --bins --test e2e --test ssh --test core_suite
-# An unfiltered run ends with `make arm64`. Of several shards, only the first does.
+# An unfiltered run ends with `make macos arm64`. Of several shards, only the first does.
 E2E_SUBSET = $(FILTER)$(EXPR)$(SMARTUP_LAB_K3S)$(filter-out 1/%,$(SHARD))
 e2e: e2e-setup
 	cargo nextest run $(E2E_TESTS) $(if $(SHARD),--partition slice:$(SHARD)) $(if $(EXPR),--filterset '$(EXPR)') $(FILTER)
-	$(if $(E2E_SUBSET),,$(MAKE) arm64)
+	$(if $(E2E_SUBSET),,$(MAKE) macos arm64)
 
 e2e-list: $(TOOLS)/cargo-nextest
 	cargo nextest list $(E2E_TESTS) --message-format oneline | cut -d ' ' -f 2
@@ -59,6 +60,10 @@ e2e-durations:
 arm64: lab-binaries
 	integration/setup arm64
 	.ci/arm64
+
+# Type-checks the macOS client.
+macos:
+	.ci/check-macos
 
 demo: lab
 	@integration/demo $(if $(KEEP),--keep)
@@ -87,28 +92,30 @@ bench: lab $(BINARY)
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
 
-# ARGS="--seed 7 --minutes 60 --faults power,cut"
+# Runs the soak test. ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
 soak: lab
 	integration/prepare-lab debian13 images kubernetes kine
 	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
 
-# MINUTES=10 TARGET=cluster: hostile input for the parsers; all of them unless one is named
+# Fuzzes the parsers. MINUTES=10 sets the duration per target. TARGET=cluster selects a single target instead
+# of all targets.
 fuzz:
 	fuzz/run $(or $(MINUTES),10) $(TARGET)
 
 deny: $(TOOLS)/cargo-deny
 	$< check bans licenses sources
 
-# known holes in dependencies, where their database can be fetched
+# Checks the dependencies for known vulnerabilities, if the advisory database is reachable.
 advisories: $(TOOLS)/cargo-deny
 	@if timeout 60 $< fetch db; then $< --offline check advisories; \
-	else echo "KNOWN HOLES WERE NOT LOOKED FOR: their database cannot be fetched from here" >&2; fi
+	else echo "warning: vulnerability check skipped: cannot fetch the advisory database" >&2; fi
 
 $(TOOLS)/%:
 	.ci/install-tool $*
 
-# SIGNING_KEY=FILE ARCHES="x86_64 aarch64" IMAGE=REF: what is published, in target/dist
+# Builds the release artifacts in target/dist. Optional variables: SIGNING_KEY=FILE ARCHES="x86_64 aarch64"
+# IMAGE=REF
 dist: $(TOOLS)/nfpm
 	cargo install --quiet --locked --root target/tools cargo-auditable@0.7.7 cargo-cyclonedx@0.5.10
 	.ci/dist

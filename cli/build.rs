@@ -7,12 +7,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The workspace, relative to this crate.
+/// The path of the Cargo workspace root, relative to this crate.
 const ROOT: &str = "..";
-/// The crates that are not part of the binary.
+/// The test crates of the workspace. The build ID excludes their sources, because these crates are
+/// not part of the binary.
 const TEST_CRATES: [&str; 2] = ["fuzz", "integration"];
 
-/// The parameters of the 64-bit FNV-1a hash. The ID distinguishes builds, and is no security measure.
+/// The initial value of the 64-bit FNV-1a hash that computes the build ID. The ID distinguishes
+/// builds, and is not a security measure.
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# One repository that does not answer makes apt give up all others on the same host, on whatever port they are: "Could not resolve".
+# If one repository is unreachable, apt skips the repositories on other ports of that host: "Could not resolve".
 #
-# Mirrors and caches of several distributions or vendors often share a host, each on a port of its own. When one of them is down, apt-get
-# update fetches nothing from the others either: it says that it cannot resolve the host's name, also where that is an address, and goes on
-# with the old lists; the exit code is 0. Which ones are left out depends on the order of the sources. Whoever looks for the dead one by
-# apt's messages finds all of them. Seen with apt 2.6.1, from Debian 12.
+# Mirrors and caches of several distributions or vendors often share a host and use different ports. If one
+# repository is down, apt-get update also fetches nothing from the others. apt reports that the host name
+# cannot be resolved, even if the host is an IP address, keeps the old package lists, and exits with 0. The
+# order of the sources determines which repositories are skipped. The messages report all of these
+# repositories as failed, so the messages do not identify the unreachable repository. Seen with apt 2.6.1,
+# from Debian 12.
 #
 # Seen:
 #   alone: Hit or Get
@@ -21,13 +23,13 @@ for deb in debs/*.deb; do dpkg-deb -x "$deb" root; done
 mkdir -p repo state/lists/partial cache/archives/partial etc/apt.conf.d etc/preferences.d
 : > repo/Packages
 : > state/status
-# a port that answers, and one where nobody listens
+# Prepare one port with an HTTP server, and one closed port.
 python3 -u -m http.server --bind 127.0.0.1 --directory repo 0 > served 2> /dev/null &
 until port=$(grep -o 'port [0-9]*' served); do :; done
 port=${port#port }
 dead=$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
 
-# $@ ports, in the order of the sources: what apt says of the one that answers
+# Runs apt-get update with a source for each port in $@, in that order. Prints the result for the open port.
 update() {
     for each; do echo "deb [trusted=yes] http://127.0.0.1:$each/ ./"; done > etc/sources.list
     rm -f state/lists/* 2> /dev/null || true

@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
-# A learner that etcd refused is dialled by every member after its next start, some ten times a second, until the log is cut.
+# After a restart, every etcd member dials each refused learner about ten times per second until log compaction.
 #
-# etcd takes one learner at a time. Whoever lets two servers join at once has the second one ask again and again, as k3s does each second.
-# Each refusal leaves an entry in the log. Since 3.7 a member that is started again reads these entries without checking them (3.6.17 checks,
-# and dials nobody), and then tries to reach the address of each refused learner as a peer of its own. It belongs to no member, or to the one
-# that was let in later, which answers each time with "ignored streaming request; ID mismatch". Three refused tries and a restart of all
-# members cost a third of a processor on each of them, and elections on small machines. The members' list does not show them. It ends with
-# a start after the next 10,000 entries, when a snapshot has replaced the log. So ask for a learner only while the list has none.
+# etcd accepts one learner at a time. If two servers join at once, the second server repeats its request. k3s
+# retries every second. Each refusal leaves an entry in the Raft log. Since 3.7, a restarted member replays
+# these entries without validation, and then dials the address of each refused learner as a peer. (3.6.17
+# validates the entries and does not dial.) The address belongs to no member, or to the member that was
+# admitted later, which rejects each request with "ignored streaming request; ID mismatch". Three refusals and
+# a restart of all members cost a third of a CPU core on each member, and cause elections on small machines.
+# The member list does not show the refused learners. The dialing stops at the first restart after another
+# 10,000 entries, when a snapshot has replaced the log. As a workaround, add a learner only if the member list
+# contains no learner.
 #
 # Seen with etcd 3.7.4:
 #   second learner: etcdserver: too many learner members in cluster

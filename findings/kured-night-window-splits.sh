@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
-# A night window for Fridays, 22:00 to 02:00, is open early on Friday and shut early on Saturday: kured, and Plans of system-upgrade-controller.
+# In kured and system-upgrade-controller, Friday 22:00 to 02:00 includes early Friday but not early Saturday.
 #
-# `--reboot-days=fri --start-time=22:00 --end-time=02:00` of kured reads like one night, from Friday evening to Saturday morning. It is two pieces of
-# the same calendar day: 00:00 to 02:00 in the night before, and 22:00 to 24:00. So reboots begin a night early, and what was to happen after
-# midnight waits for a week. The `window` of a Plan (upgrade.cattle.io/v1: days, startTime, endTime) is decided by the same package. Cron
-# expressions with a duration, as brupop and others have them, mean the one night. For that night name both days and two windows, or keep the
-# window on one side of midnight.
+# kured's `--reboot-days=fri --start-time=22:00 --end-time=02:00` looks like a single night, from Friday
+# evening to Saturday morning. The window is actually two periods of the same calendar day: 00:00 to 02:00,
+# and 22:00 to 24:00. Reboots therefore start a night early, and reboots that were expected after midnight
+# wait for a week. system-upgrade-controller evaluates the `window` of a Plan (upgrade.cattle.io/v1: days,
+# startTime, endTime) with the same package. In contrast, a cron expression with a duration, as in brupop and
+# other tools, covers the single night. As a workaround, specify both days with two windows, or do not let the
+# window cross midnight.
 #
-# Seen with github.com/kubereboot/kured v1.13.1, which system-upgrade-controller 0.16 has:
+# Seen with github.com/kubereboot/kured v1.13.1, which system-upgrade-controller 0.16 uses:
 #   Friday 01:00: open
 #   Friday 12:00: shut
 #   Friday 23:00: open

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# The Rust crate ssh-key 0.6.7 cannot read one in 256 of OpenSSH's ECDSA P-256 keys; 0.7.0 reads them all.
+# The Rust crate ssh-key 0.6.7 cannot parse 1 in 256 ECDSA P-256 keys from OpenSSH. 0.7.0 parses all keys.
 #
-# OpenSSH (9.2 here) writes the secret number without leading zeros, so it takes 31 bytes instead of 32 when its first byte is 0. ssh-key 0.6.7
-# wants 32. Each program that uses it (russh up to 0.65 had a pre-release of 0.7 that does the same) refuses such a key, with and without a
-# passphrase, while `ssh` logs in with it. Who meets it sees a key that "is invalid", or a passphrase that is "wrong", on one machine in
-# 256 of a fleet whose keys are made alike.
+# OpenSSH (9.2 here) writes the private scalar without leading zeros, so the scalar has 31 bytes instead of 32
+# if the first byte is 0. ssh-key 0.6.7 requires 32 bytes. Every application that uses the crate rejects such
+# a key, with or without a passphrase, although `ssh` accepts the key. russh up to 0.65 used a pre-release of
+# 0.7 with the same bug. The symptom is a key that "is invalid" or a passphrase that is "wrong", on 1 in 256
+# machines of a fleet whose keys are generated in the same way.
 #
 # Seen:
 #   ssh-key 0.6.7: a key of 32 bytes: read
@@ -15,7 +16,7 @@ folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 cd "$folder"
 
-# $1 a length in bytes, two hexadecimal digits: makes keys until the number of one has it
+# Generates keys until the private scalar has the length $1, in bytes as two hexadecimal digits.
 key() {
     until [ -f "$1" ] && grep -v -- ----- "$1" | base64 -d | od -An -v -tx1 | tr -d ' \n' | grep -q "000000$1"; do
         rm -f "$1" "$1.pub"

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# `zypper --xmlout list-patches --category security` lists patches of every category; without --xmlout, only security patches.
+# `zypper --xmlout list-patches --category security` ignores the category and lists all patches.
 #
-# zypper(8) says that --category lists "only patches with this category", and --severity the same of severities. In the table they do. In XML
-# (--xmlout, for programs) both are ignored without a word: whoever counts or installs "the security patches" by that list has bug fixes and
-# optional patches among them. Each <update> has its category as an attribute, so that a program can choose for itself. Seen with zypper
-# 1.14.42 (here, from Debian 12) and 1.14.101 (Debian's newest).
+# According to zypper(8), --category lists "only patches with this category", and --severity filters by
+# severity. Both filters work in the table output. The XML output (--xmlout) silently ignores both filters. A
+# tool that counts or installs security patches from that list also gets bug fixes and optional patches. Each
+# <update> element has a category attribute, so a tool can filter the list itself. Seen with zypper 1.14.42
+# (used here, from Debian 12) and 1.14.101 (the newest version in Debian).
 #
 # Seen:
 #   table, --category security: LAB-2026-1 security
@@ -17,13 +18,13 @@ folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 cd "$folder"
 
-# zypper, createrepo_c, and all that they need
+# Download and unpack zypper, createrepo_c and all their dependencies.
 mkdir debs root repo
 relations=(--recurse --no-recommends --no-suggests --no-conflicts --no-breaks --no-replaces --no-enhances)
 apt-cache depends "${relations[@]}" zypper=1.14.42-2 libsolv-tools createrepo-c | grep '^[a-z0-9]' | sort -u > names
 (cd debs && xargs -a ../names apt-get -q download > /dev/null 2>&1)
 for deb in debs/*.deb; do dpkg-deb -x "$deb" root; done
-# libzypp looks for it in /usr/bin, and else for its older name in all of PATH
+# libzypp searches /usr/bin for repo2solv, and then searches PATH for the older name repo2solv.sh.
 ln -s repo2solv root/usr/bin/repo2solv.sh
 export LC_ALL=C RPM_CONFIGDIR="$folder/root/usr/lib/rpm" PATH="$folder/root/usr/bin:$PATH" LD_LIBRARY_PATH="$folder/root/usr/lib/$(uname -m)-linux-gnu"
 

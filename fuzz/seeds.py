@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Seeds and a dictionary for a fuzz target: fuzz/seeds.py TARGET
+"""Generates the seed corpus and the dictionary for a fuzz target. Usage: fuzz/seeds.py TARGET
 
-They are the texts in the tests and fixtures of the folders that the target names, one file in fuzz/corpus/TARGET for each of its parsers
-(the first byte says which); libFuzzer goes on from those that reach something new. fuzz/corpus/TARGET.dict has the words of their code.
+The seeds are the string literals in the tests, and the fixtures, of the directories that the target uses. fuzz/corpus/TARGET gets one file per seed and parser,
+whose first byte selects the parser. libFuzzer keeps the seeds that add coverage. fuzz/corpus/TARGET.dict lists the strings and field names in the code.
 """
 import hashlib
 import json
@@ -28,7 +28,7 @@ def texts(code):
 
 
 def objects(code):
-    """What stands in json!(…), if it is JSON once its expressions are texts."""
+    """Yields the body of each json!(…) that is valid JSON after its Rust expressions are replaced with strings."""
     for start in (match.end() for match in re.finditer(r"json!\(", code)):
         depth, end = 1, start
         while depth and end < len(code):
@@ -46,10 +46,10 @@ def main(target):
     source = (FUZZ / "targets" / f"{target}.rs").read_text()
     parsers = sorted(set(re.findall(r"b'([a-z])'", source)))
     crates = {FUZZ.parent / name for name in re.findall(r"\b(\w+)::", source)}
-    folders = {crate for crate in crates if (crate / "Cargo.toml").exists() and crate != FUZZ}
-    folders |= {(FUZZ / "targets" / path).parent for path in re.findall(r'#\[path = "(.*)"\]', source)}
+    directories = {crate for crate in crates if (crate / "Cargo.toml").exists() and crate != FUZZ}
+    directories |= {(FUZZ / "targets" / path).parent for path in re.findall(r'#\[path = "(.*)"\]', source)}
     seeds, words = set(), set()
-    for path in (path for folder in folders for path in folder.rglob("*")):
+    for path in (path for directory in directories for path in directory.rglob("*")):
         if path.suffix == ".rs":
             code, _, tests = path.read_text().partition("#[cfg(test)]")
             if path.name == "tests.rs":

@@ -1,4 +1,5 @@
-# A tag v1.2.3 becomes a release, signed, with its image and chart: docs/development/releases.md
+# Publishes a signed release, the operator image and the Helm chart for a tag such as v1.2.3. See
+# docs/development/releases.md.
 name: release
 on:
   push:
@@ -12,10 +13,10 @@ jobs:
     outputs:
       registry: ${{ steps.names.outputs.registry }}
     steps:
-      - name: Nothing is published unsigned
+      - name: Check that the signing key is set
         env: {HAS_KEY: "${{ secrets.RELEASE_KEY != '' }}"}
-        run: test "$HAS_KEY" = true || { echo "there is no secret RELEASE_KEY" >&2; exit 1; }
-      # names of images have no capitals
+        run: test "$HAS_KEY" = true || { echo "the secret RELEASE_KEY is not set" >&2; exit 1; }
+      # Image names must be lowercase.
       - id: names
         run: echo "registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_OUTPUT"
 
@@ -28,7 +29,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
         with: {go-version: stable, cache: false}
-      - name: The tag is the version
+      - name: Check that the tag matches the crate version
         run: test "v$(cargo pkgid --locked -p smartup | sed 's/.*[@#]//')" = "$GITHUB_REF_NAME"
       - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu
       - run: rustup target add aarch64-unknown-linux-gnu
@@ -38,7 +39,19 @@ jobs:
       - uses: actions/upload-artifact@v5
         with: {name: dist, path: target/dist, if-no-files-found: error}
 
-  # each on a processor of its kind, which also shows that the program runs there
+  # The publish job packs this client with the Linux binaries.
+  macos:
+    needs: [prepare]
+    runs-on: macos-15
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo build --locked --release --target aarch64-apple-darwin -p smartup
+      - run: cp target/aarch64-apple-darwin/release/smartup .
+      - run: ./smartup config example > cluster.yaml && ./smartup config validate -f cluster.yaml
+      - uses: actions/upload-artifact@v5
+        with: {name: macos-client, path: smartup, if-no-files-found: error}
+
+  # Each image is built on a runner of the same architecture, which also verifies that the binary runs there.
   image:
     needs: [prepare, build]
     env:
@@ -56,7 +69,7 @@ jobs:
       - run: tar --extract --strip-components 1 --file smartup-*-${{ matrix.arch }}.tar.gz
       - run: ./smartup config example > cluster.yaml && ./smartup config validate -f cluster.yaml
       - run: echo "${{ github.token }}" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-      - name: Push the operator's image
+      - name: Push the operator image
         run: |
           ./smartup image save image.tar
           loaded=$(docker load --quiet --input image.tar | sed 's/^Loaded image: //')
@@ -64,7 +77,7 @@ jobs:
           docker push "$IMAGE-${{ matrix.arch }}"
 
   publish:
-    needs: [prepare, image]
+    needs: [prepare, image, macos]
     env:
       IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     runs-on: ubuntu-24.04
@@ -73,7 +86,10 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v6
         with: {name: dist, path: dist}
-      - name: Sign
+      - uses: actions/download-artifact@v6
+        with: {name: macos-client, path: macos-client}
+      - run: deploy/package/pack-macos macos-client/smartup dist
+      - name: Sign the release artifacts
         env: {RELEASE_KEY: "${{ secrets.RELEASE_KEY }}"}
         run: |
           key=$(mktemp)
@@ -83,7 +99,7 @@ jobs:
       - run: echo "${{ github.token }}" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
       - run: docker buildx imagetools create --tag "$IMAGE" "$IMAGE-x86_64" "$IMAGE-aarch64"
       - run: helm push dist/smartup-operator-*.tgz "oci://${IMAGE%/*}/charts"
-      - name: Publish
+      - name: Publish the release
         env: {GH_TOKEN: "${{ github.token }}"}
         run: |
           version=${GITHUB_REF_NAME#v}

@@ -1,4 +1,4 @@
-# The documentation of main, on GitHub Pages
+# Publishes the documentation of the main branch to GitHub Pages.
 name: site
 on:
   push:

@@ -1,13 +1,14 @@
-//! Exit codes, and how a failure is printed.
+//! Exit codes and error output.
 
 use std::process::ExitCode;
 
 use engine::Error;
 
-/// `--dry-run --exit-code` found changes.
+/// The exit code if `--dry-run --exit-code` found changes.
 pub const CHANGES: u8 = 3;
 
-/// Exit code of a command that went well: [`CHANGES`] if `--exit-code` was given and there are any.
+/// Returns the exit code of a successful command: [`CHANGES`] if `--exit-code` was given and there
+/// are changes, and 0 otherwise.
 pub fn success_code(exit_code: bool, changes: bool) -> ExitCode {
     if exit_code && changes {
         ExitCode::from(CHANGES)
@@ -16,16 +17,17 @@ pub fn success_code(exit_code: bool, changes: bool) -> ExitCode {
     }
 }
 
-/// Exit code of a report: whether all that it tells of is well, for scripts.
-pub fn report_code(good: bool) -> ExitCode {
-    if good {
+/// Returns the exit code of a report for use in scripts: 0 if the report found no problems, and 1
+/// otherwise.
+pub fn report_code(passed: bool) -> ExitCode {
+    if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     }
 }
 
-/// Prints a failure and answers its exit code.
+/// Prints an error to stderr and returns the exit code for the error.
 pub fn report_error(error: &Error) -> ExitCode {
     anstream::eprintln!("{}", error_text(error));
     ExitCode::from(error.kind.exit_code())
@@ -35,7 +37,7 @@ fn error_text(error: &Error) -> String {
     let style = anstyle::Style::new()
         .bold()
         .fg_color(Some(anstyle::AnsiColor::Red.into()));
-    let mut lines = vec![format!("{style}error:{style:#} {}", error.what)];
+    let mut lines = vec![format!("{style}error:{style:#} {}", error.message)];
     let causes = error.causes();
     lines.extend(causes.iter().map(|cause| format!("  cause: {cause}")));
     lines.extend(error.hint.iter().map(|hint| format!("hint: {hint}")));
@@ -49,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_why_and_what_to_do() {
+    fn an_error_shows_message_cause_and_hint() {
         let e = Error::refused("cannot read /etc/x")
             .because(std::io::Error::other("permission denied"))
             .hint("run the command as root");

@@ -1,33 +1,39 @@
-//! Runs jobs on this host.
+//! Runs jobs on this host, and shows their progress. SIGINT and SIGTERM stop a job after its
+//! current step.
 
-use engine::{EventReporter, Result};
+use control::hosts::local::LocalRunner;
+use engine::Result;
 use lifecycle::job::{Job, JobContext, execute};
-use tokio_util::sync::CancellationToken;
 
 use crate::output::{OutputArgs, ProgressDisplay};
 use crate::signals::stop_on_signal;
 
-/// Runs a job and shows its progress. SIGINT and SIGTERM stop the job after the current step.
-pub async fn run<J: Job>(job: J, output: &OutputArgs, verbose: u8) -> Result<J::Output> {
-    let progress = ProgressDisplay::start(output.events, verbose > 0, false);
-    let result = run_with(job, progress.reporter()).await;
-    progress.finish().await;
-    result
+/// A [`LocalRunner`] that starts a new progress display for each job.
+pub struct JobRunner<'a> {
+    output: &'a OutputArgs,
+    verbose: u8,
 }
 
-/// Like [`run`], but sends the events to `reporter`.
-pub async fn run_with<J: Job>(job: J, reporter: EventReporter) -> Result<J::Output> {
-    execute(
-        job,
-        None,
-        &mut JobContext::local(reporter, stop_on_signal()?),
-    )
-    .await
+impl<'a> JobRunner<'a> {
+    /// Creates a runner for jobs on this host. `verbose` is the number of `-v` flags.
+    pub fn new(output: &'a OutputArgs, verbose: u8) -> Self {
+        Self { output, verbose }
+    }
 }
 
-/// Runs a job without progress output and without a signal handler, so that a later prompt can
-/// still be interrupted.
-pub async fn query<J: Job>(job: J) -> Result<J::Output> {
-    let mut context = JobContext::local(EventReporter::default(), CancellationToken::new());
-    execute(job, None, &mut context).await
+impl LocalRunner for JobRunner<'_> {
+    async fn run<J: Job>(&self, job: J) -> Result<J::Output> {
+        let progress = ProgressDisplay::start(self.output.events, self.verbose > 0, false);
+        let result = progress.run(job).await;
+        progress.finish().await;
+        result
+    }
+}
+
+/// A progress display is also a [`LocalRunner`], which shows all of its jobs in that one display.
+impl LocalRunner for ProgressDisplay {
+    async fn run<J: Job>(&self, job: J) -> Result<J::Output> {
+        let mut context = JobContext::local(self.reporter(), stop_on_signal()?);
+        execute(job, None, &mut context).await
+    }
 }

@@ -1,21 +1,25 @@
-//! Signals that end a command.
+//! Handles the signals that stop a command.
 
 use std::sync::OnceLock;
 
 use engine::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
-/// Ctrl-C and SIGTERM let the step under way end.
+/// Returns a token that is canceled on SIGINT (Ctrl-C) or SIGTERM, so that the current step can
+/// finish before the command stops.
 ///
 /// # Errors
-/// When the signals cannot be caught.
+/// Fails if the signal handlers cannot be installed.
 pub fn stop_on_signal() -> Result<CancellationToken> {
     use tokio::signal::unix::{SignalKind, signal};
     let stop = CancellationToken::new();
-    let of = |kind| {
+    let listen = |kind| {
         signal(kind).map_err(|e| Error::failed("cannot install the signal handlers").because(e))
     };
-    let (mut int, mut term) = (of(SignalKind::interrupt())?, of(SignalKind::terminate())?);
+    let (mut int, mut term) = (
+        listen(SignalKind::interrupt())?,
+        listen(SignalKind::terminate())?,
+    );
     let token = stop.clone();
     tokio::spawn(async move {
         tokio::select! { _ = int.recv() => {}, _ = term.recv() => {} }
@@ -24,8 +28,8 @@ pub fn stop_on_signal() -> Result<CancellationToken> {
     Ok(stop)
 }
 
-/// The first Ctrl-C lets the steps under way end, the second leaves at once. One signal is for all
-/// runs of this process.
+/// Returns the process-wide stop token. The first Ctrl-C cancels the token and lets the current
+/// steps finish. The second Ctrl-C exits immediately with code 130.
 pub fn stop_twice() -> Result<CancellationToken> {
     static STOP: OnceLock<CancellationToken> = OnceLock::new();
     if let Some(stop) = STOP.get() {

@@ -1,4 +1,4 @@
-//! For whom something is encrypted with age.
+//! Public keys of age recipients.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::InvalidInput;
 use crate::names::string_serde;
 
-/// The public key of somebody for whom something is encrypted with age: `age1…`, as `age-keygen`
-/// prints it.
+/// The public key of an age recipient, in the format that `age-keygen` prints: `age1…`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct AgeRecipient([u8; 32]);
@@ -19,12 +18,12 @@ pub struct AgeRecipient([u8; 32]);
 impl AgeRecipient {
     const PREFIX: Hrp = Hrp::parse_unchecked("age");
 
-    /// From the X25519 key itself.
+    /// Creates an age recipient from a raw X25519 public key.
     pub fn from_public_key(key: [u8; 32]) -> Self {
         Self(key)
     }
 
-    /// The X25519 key.
+    /// Returns the raw X25519 public key of the recipient.
     pub fn public_key(&self) -> &[u8; 32] {
         &self.0
     }
@@ -39,12 +38,13 @@ impl FromStr for AgeRecipient {
             .filter(|parsed| parsed.hrp() == Self::PREFIX)
             .and_then(|parsed| parsed.byte_iter().collect::<Vec<u8>>().try_into().ok());
         key.map(Self).ok_or_else(|| {
-            let why = "must be an age public key (age1...), as printed by age-keygen";
-            // somebody may have taken the secret key
+            let reason = "must be an age public key (age1...), as printed by age-keygen";
+            // The user may have passed the private key by mistake, so the error must not print the
+            // value.
             if text.to_ascii_lowercase().starts_with("age-secret") {
-                InvalidInput::invalid_secret("recipient", why)
+                InvalidInput::invalid_secret("recipient", reason)
             } else {
-                InvalidInput::new("recipient", text, why)
+                InvalidInput::new("recipient", text, reason)
             }
         })
     }
@@ -63,18 +63,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comes_back_as_it_went_and_is_no_secret_key() {
+    fn a_public_key_round_trips_and_a_private_key_is_rejected() {
         let text = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
         assert_eq!(text.parse::<AgeRecipient>().unwrap().to_string(), text);
         let secret = "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
-        for wrong in [
+        for invalid in [
             "",
             "age1x",
             &text.replace("dwz", "dwy"),
             "ssh-ed25519 AAAA",
             secret,
         ] {
-            let e = wrong.parse::<AgeRecipient>().unwrap_err().to_string();
+            let e = invalid.parse::<AgeRecipient>().unwrap_err().to_string();
             assert!(e.contains("age-keygen") && !e.contains("DCJ590"), "{e}");
         }
     }

@@ -1,4 +1,4 @@
-//! Names of the checks that are made before anything is changed.
+//! Names and descriptions of the preflight checks.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::InvalidInput;
 use crate::nearest_word;
 
-/// A check that is made before anything is changed on a host, as `--ignore` and `ignore:` name it;
-/// [`Self::description`] says what is looked at.
+/// A preflight check, which runs before smartup changes a host.
+///
+/// The flag `--ignore` and the config key `ignore` refer to checks by name. [`Self::description`]
+/// describes each check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "`description` describes each")]
@@ -49,7 +51,7 @@ pub enum PreflightCheck {
 }
 
 impl PreflightCheck {
-    /// All, as they are reported.
+    /// All preflight checks, in reporting order.
     pub const ALL: [Self; 32] = [
         Self::Root,
         Self::Systemd,
@@ -85,7 +87,8 @@ impl PreflightCheck {
         Self::VrrpMatch,
     ];
 
-    /// Name of the check, as users write it.
+    /// Returns the kebab-case name by which users refer to the preflight check, for example
+    /// `default-route`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Root => "root",
@@ -123,8 +126,8 @@ impl PreflightCheck {
         }
     }
 
-    /// Returns the Markdown for `docs/reference/checks.md`: the requirement that the check verifies,
-    /// and the result if the requirement is not met.
+    /// Returns the two Markdown table cells of the preflight check for `docs/reference/checks.md`:
+    /// the requirement that the check verifies, and the result if the requirement is not met.
     pub fn description(self) -> (&'static str, &'static str) {
         match self {
             Self::Root => ("Checks that smartup runs as root", "Fails"),
@@ -286,11 +289,11 @@ impl FromStr for PreflightCheck {
             .find(|check| check.name() == s)
             .ok_or_else(|| {
                 let names = Self::ALL.map(Self::name);
-                let known = nearest_word(s, names).map_or_else(
+                let hint = nearest_word(s, names).map_or_else(
                     || format!("must be one of {}", names.join(", ")),
-                    |near| format!("did you mean '{near}'?"),
+                    |suggestion| format!("did you mean '{suggestion}'?"),
                 );
-                InvalidInput::new("check", s, known)
+                InvalidInput::new("check", s, hint)
             })
     }
 }
@@ -300,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_are_read() {
+    fn check_names_parse_and_typos_get_a_suggestion() {
         for check in PreflightCheck::ALL {
             assert_eq!(check.name().parse(), Ok(check));
             assert_eq!(serde_json::to_value(check).unwrap(), check.name());
@@ -312,7 +315,7 @@ mod tests {
         assert!(
             "".parse::<PreflightCheck>()
                 .unwrap_err()
-                .why
+                .reason
                 .contains("must be one of root, systemd")
         );
     }

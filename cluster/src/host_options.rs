@@ -1,4 +1,4 @@
-//! Options of a host, whether they come from cluster.yaml or from the command line.
+//! The options of a host, from cluster.yaml or from the command line.
 
 use std::net::IpAddr;
 
@@ -9,50 +9,58 @@ use crate::{
     FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, TcpPort,
 };
 
-/// Options of a host that reach its setup as they were given. None of them is a secret.
+/// The options that smartup passes unchanged to the setup of a host. The options contain no
+/// secrets.
 ///
-/// On the wire they stand among the other keys of the setup job (`serde(flatten)`): their names
-/// stay, and unknown keys cannot be denied here.
+/// The fields are serialized inline in the setup job (`serde(flatten)`). The field names must
+/// therefore remain stable, and this type cannot deny unknown fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostOptions {
-    /// Server or agent.
+    /// The k3s role of the host: server or agent. A witness counts as a server.
     pub role: Role,
-    /// True for a server that runs etcd alone.
+    /// True for a witness, which is a server that runs only etcd.
     pub witness: bool,
-    /// True if k3s as its own installer has left it is taken over.
+    /// True if smartup adopts an installation that the k3s install script created.
     pub adopts: bool,
-    /// The VIP or the endpoint.
+    /// The address of the cluster's Kubernetes API: a VIP, or an endpoint such as a load balancer.
     pub api: ApiAddress,
     /// A DNS name of the VIP, for the API certificate and for kubeconfigs.
     pub dns_name: Option<DnsName>,
-    /// The API's port; None = as before, or the default.
+    /// The port on which the servers serve the Kubernetes API. `None` keeps the previous port, or
+    /// selects the default (9443) on a new host.
     pub port: Option<TcpPort>,
-    /// The interface of the node and of the VIP. If `None`, the host selects the interface.
+    /// The network interface for the node's address and for the VIP. If `None`, smartup detects the
+    /// interface on the host.
     pub interface: Option<InterfaceName>,
-    /// The node's own address; None = as before, or the interface's.
+    /// The IP address of the node. `None` keeps the previous address, or selects the address of the
+    /// interface on a new host.
     pub node_ip: Option<IpAddr>,
-    /// Container runtime; None = as before, or containerd.
+    /// The container runtime. `None` keeps the previous runtime, or selects containerd on a new
+    /// host.
     pub runtime: Option<ContainerRuntime>,
-    /// Source of the k3s binary.
+    /// The source of the host's k3s binary: a release to download, a file, or the binary that is
+    /// already installed.
     pub k3s: K3sSource,
     /// The firewall mode. `None` keeps the previous mode, or selects `auto` on a new host.
     pub firewall: Option<FirewallMode>,
-    /// Additional ports to open.
+    /// The additional ports to open in the host's firewall, from `firewall.allow` in cluster.yaml.
     pub firewall_allow: Vec<AllowedPort>,
-    /// The CNI plugin that the manifests of the cluster or the join token name.
+    /// The CNI plugin whose ports the host must open, as named by the manifests of the cluster or
+    /// by the join token. `None` if neither names a plugin.
     pub cni: Option<Cni>,
-    /// The user's k3s settings.
+    /// The k3s settings that the user specified for the host, in cluster.yaml or with `--k3s-arg`.
     pub k3s_config: K3sConfig,
-    /// True if a new cluster encrypts Secrets in etcd; None = as k3s's flags say it, or yes. A host
-    /// that joins does as the cluster does.
+    /// True if a new cluster encrypts Secrets in etcd. If `None`, the k3s flags decide, and
+    /// encryption is enabled by default. A joining host uses the setting of the cluster.
     pub secrets_encryption: Option<bool>,
-    /// Recipients for whom a server encrypts the tokens that it keeps with snapshots; none = it
-    /// does not.
+    /// The age recipients for which a server encrypts the tokens that are saved with snapshots. If
+    /// the list is empty, the tokens are not encrypted.
     pub snapshot_recipients: Vec<AgeRecipient>,
 }
 
 impl HostOptions {
-    /// Options of a host of which nothing more is said.
+    /// Returns host options with the given role and API address, and with defaults for all other
+    /// fields.
     pub fn new(role: Role, api: ApiAddress) -> Self {
         Self {
             role,
@@ -97,7 +105,8 @@ impl HostOptions {
         }
     }
 
-    /// Returns true for a server that runs the API of a cluster with a VIP.
+    /// Returns true if the host runs keepalived, which is the case for a server that is not a
+    /// witness in a cluster with a VIP.
     pub fn runs_keepalived(&self) -> bool {
         self.role == Role::Server && !self.witness && self.api.vip().is_some()
     }

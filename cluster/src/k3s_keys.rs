@@ -5,7 +5,8 @@
 
 use std::net::IpAddr;
 
-/// The settings from which the firewall rules of every node are derived.
+/// The keys of the cluster-wide k3s settings from which the firewall rules of every node are
+/// derived.
 pub const NETWORK: [&str; 4] = [
     "cluster-cidr",
     "service-cidr",
@@ -13,7 +14,8 @@ pub const NETWORK: [&str; 4] = [
     "embedded-registry",
 ];
 
-/// Returns the long spelling of a key, for example `token` for `t`.
+/// Returns the long spelling of a k3s setting's key, for example `token` for `t`. Returns any other
+/// key unchanged.
 pub fn canonical(key: &str) -> &str {
     match key {
         "c" => "config",
@@ -27,7 +29,8 @@ pub fn canonical(key: &str) -> &str {
     }
 }
 
-/// Returns true if k3s collects all values of the key instead of using only the last value.
+/// Returns true if the k3s setting `key` is a list: k3s collects all values of the key instead of
+/// using only the last value.
 pub fn is_list(key: &str) -> bool {
     splits_at_commas(key)
         || key.ends_with("-arg")
@@ -41,8 +44,9 @@ pub fn is_list(key: &str) -> bool {
         )
 }
 
-/// Returns true for a list with one entry per IP family. smartup replaces such a list as a whole,
-/// because an additional entry of the same family can stop k3s.
+/// Returns true if the k3s setting `key` is a list with one entry per IP family, such as
+/// `cluster-cidr`. smartup replaces such a list as a whole, because an additional entry of the same
+/// family can stop k3s.
 pub fn is_address_list(key: &str) -> bool {
     matches!(
         canonical(key),
@@ -50,7 +54,8 @@ pub fn is_address_list(key: &str) -> bool {
     )
 }
 
-/// Returns true if k3s reads the item `a,b` of this list as two items.
+/// Returns true if k3s splits the values of the list setting `key` at commas, so that `a,b` is two
+/// items.
 pub fn splits_at_commas(key: &str) -> bool {
     is_address_list(key) || matches!(key, "disable" | "tls-san")
 }
@@ -90,13 +95,15 @@ const VARIABLES: [(&str, &str); 31] = [
     ("K3S_VPN_AUTH_FILE", "vpn-auth-file"),
 ];
 
-/// Returns the key of the setting that an environment variable sets.
+/// Returns the key of the k3s setting that the environment variable `name` sets, or `None` if the
+/// variable is not a k3s setting.
 pub fn key_of_variable(name: &str) -> Option<&'static str> {
     let (_, key) = VARIABLES.iter().find(|(variable, _)| *variable == name)?;
     Some(key)
 }
 
-/// Returns the environment variable through which a user passes a secret setting to k3s.
+/// Returns the environment variable through which a user passes the secret setting `key` to k3s.
+/// Returns `None` unless `key` is an etcd S3 credential or `vpn-auth`.
 pub fn secret_variable(key: &str) -> Option<&'static str> {
     if !matches!(
         key,
@@ -108,7 +115,8 @@ pub fn secret_variable(key: &str) -> Option<&'static str> {
     Some(variable)
 }
 
-/// Returns true if the value of the key must not appear in output or in cluster.yaml.
+/// Returns true if the value of the k3s setting `key` is a secret, which must not appear in output
+/// or in cluster.yaml.
 pub fn is_secret(key: &str) -> bool {
     secret_variable(key).is_some()
         || matches!(
@@ -117,7 +125,8 @@ pub fn is_secret(key: &str) -> bool {
         )
 }
 
-/// Returns advice for a key that smartup manages, and that cluster.yaml therefore must not set.
+/// Returns advice for the user if smartup manages the k3s setting `key`, which cluster.yaml
+/// therefore must not set. Returns `None` for all other settings.
 pub fn owned(key: &str) -> Option<&'static str> {
     Some(match canonical(key) {
         "server" | "cluster-init" => {
@@ -144,8 +153,9 @@ pub fn owned(key: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns the reason why smartup cannot work with a setting, whatever its source. An empty value
-/// and `false` are always accepted. The reason never contains the value.
+/// Returns the reason why smartup cannot work with the k3s setting `key` set to `value`, or `None`
+/// if the setting is supported. An empty value and `false` are always supported. The reason never
+/// contains the value.
 pub fn unsupported(key: &str, value: &str) -> Option<&'static str> {
     if matches!(value, "" | "false") {
         return None;
@@ -178,7 +188,8 @@ pub fn unsupported(key: &str, value: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns true if the key describes one host, so that other hosts must not inherit its value.
+/// Returns true if the k3s setting `key` is specific to one host, such as `node-ip`, so that other
+/// hosts must not inherit its value.
 pub fn is_per_host(key: &str) -> bool {
     matches!(
         canonical(key),

@@ -1,92 +1,93 @@
-//! The parts of a cluster: validated types and their rules. Pure, no I/O.
+//! Validated types that describe a cluster, and the parser for cluster.yaml. This crate performs no
+//! I/O.
 
-mod address;
 mod age_recipient;
-mod api_address;
 mod check;
-mod etcd_timing;
+mod cluster_name;
 pub mod file;
-mod firewall;
 mod host_options;
-mod image_archive;
+mod join_credentials;
+pub mod json;
 mod k3s;
-mod k3s_config;
 pub mod k3s_keys;
-mod k3s_source;
 mod names;
-mod nearest;
+mod network;
 mod node_attributes;
 mod node_service;
 mod payload;
-mod plural;
-mod ports;
 mod role;
 mod secret;
-mod shorten_list;
 mod snapshot_schedule;
 mod ssh;
-mod ticket;
+mod text;
 mod timeout;
-mod vrrp;
 
-pub use address::{Subnet, Vip};
 pub use age_recipient::AgeRecipient;
-pub use api_address::{ApiAddress, ApiHost, DnsName, Endpoint, HEALTH_PORT};
 pub use check::PreflightCheck;
-pub use etcd_timing::{EtcdTiming, ServerLatency};
+pub use cluster_name::ClusterName;
 pub use file::{ClusterSpec, HostSpec, RegistriesConfig};
-pub use firewall::{AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings};
 pub use host_options::HostOptions;
-pub use image_archive::ImageArchive;
-pub use k3s::{K3sArg, K3sMirror, K3sVersion};
-pub use k3s_config::{K3sConfig, K3sValue, check_setting};
-pub use k3s_source::K3sSource;
-pub use names::{ClusterName, InterfaceName, NodeName, TcpPort};
-pub use nearest::nearest_word;
+pub use join_credentials::JoinCredentials;
+pub use k3s::config::{K3sConfig, K3sValue};
+pub use k3s::etcd_timing::{EtcdTiming, ServerLatency};
+pub use k3s::image_archive::ImageArchive;
+pub use k3s::options::{K3sArg, K3sMirror};
+pub use k3s::release_reference::ReleaseReference;
+pub use k3s::source::K3sSource;
+pub use k3s::validation::check_setting;
+pub use k3s::version::K3sVersion;
+pub use names::{InterfaceName, NodeName, TcpPort};
+pub use network::address::{Subnet, Vip};
+pub use network::api_address::{ApiAddress, ApiHost, DnsName, Endpoint, HEALTH_PORT};
+pub use network::firewall::{AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings};
+pub use network::ports::{PortProtocol, PortRange, PortSpec};
+pub use network::vrrp::{AdvertInterval, RouterId, VrrpPriority, VrrpSettings, VrrpVersion};
 pub use node_attributes::{LabelKey, LabelValue, NodeAttributes, Taint, TaintEffect};
 pub use node_service::NodeService;
 pub use payload::{
     ADDON_PREFIX, EnvValue, EnvVariable, FileSpec, HostFile, HostPayload, Manifest, ManifestSpec,
     SecretText, addon_name, check_manifest, check_variable,
 };
-pub use plural::pluralize;
-pub use ports::{PortProtocol, PortRange, PortSpec};
 pub use role::{ContainerRuntime, RequestedRole, Role};
 pub use secret::{AuthPass, JoinToken};
-pub use shorten_list::shorten_list;
-pub use snapshot_schedule::{SnapshotSchedule, SnapshotStore, StoreUrl};
+pub use snapshot_schedule::{BackupTarget, BackupUrl, SnapshotSchedule};
 pub use ssh::{HostKeyFingerprint, JumpHost, SshHost, SshUser};
-pub use ticket::JoinTicket;
+pub use text::nearest::nearest_word;
+pub use text::plural::pluralize;
+pub use text::shorten_list::shorten_list;
 pub use timeout::Timeout;
-pub use vrrp::{AdvertInterval, RouterId, VrrpPriority, VrrpSettings, VrrpVersion};
 
-/// An input that cannot become the type it was meant for.
+/// The error for an input value that fails parsing or validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid {what} {value}: {why}")]
+#[error("invalid {subject} {value}: {reason}")]
 pub struct InvalidInput {
-    /// Name of the input, in the words of the command line: `VIP`, `port`.
-    pub what: &'static str,
-    /// The value in quotes; for a secret only its name.
+    /// The name of the invalid input in the error message, for example `VIP` or `port`.
+    pub subject: &'static str,
+    /// The invalid value in quotes, or `(redacted)` for a secret.
     pub value: String,
-    /// Reason why it cannot be.
-    pub why: String,
+    /// The reason why the value is invalid.
+    pub reason: String,
 }
 
 impl InvalidInput {
-    /// A `value` that is not a secret, and why it cannot be.
-    pub fn new(what: &'static str, value: impl std::fmt::Display, why: impl Into<String>) -> Self {
+    /// Creates a validation error that prints `value`, which therefore must not be a secret.
+    pub fn new(
+        subject: &'static str,
+        value: impl std::fmt::Display,
+        reason: impl Into<String>,
+    ) -> Self {
         Self {
-            what,
+            subject,
             value: format!("'{value}'"),
-            why: why.into(),
+            reason: reason.into(),
         }
     }
 
-    pub(crate) fn invalid_secret(what: &'static str, why: impl Into<String>) -> Self {
+    pub(crate) fn invalid_secret(subject: &'static str, reason: impl Into<String>) -> Self {
         Self {
-            what,
+            subject,
             value: "(redacted)".into(),
-            why: why.into(),
+            reason: reason.into(),
         }
     }
 }

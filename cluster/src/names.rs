@@ -1,4 +1,4 @@
-//! Names of interfaces and hosts, and ports.
+//! Validated names of network interfaces and nodes, and TCP port numbers.
 
 use std::fmt;
 use std::num::NonZeroU16;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ApiAddress, InvalidInput};
+use crate::InvalidInput;
 
 macro_rules! string_serde {
     ($t:ty) => {
@@ -25,15 +25,18 @@ macro_rules! string_serde {
 }
 pub(crate) use string_serde;
 
-/// The name of a network interface: 1 to 15 bytes, no white space, no `/`, not `.` or `..` (the
-/// kernel's `dev_valid_name`), and no `:` or `"`, which keepalived and labels would take apart.
+/// The name of a network interface.
+///
+/// As in the kernel's `dev_valid_name`, a name has 1 to 15 bytes, contains no whitespace or `/`,
+/// and is not `.` or `..`. Characters such as `:` and `"` are also rejected, because they have a
+/// special meaning in the keepalived config and in address labels.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InterfaceName(String);
 
-/// Prefixes of the interfaces that containers, virtual machines and tunnels bring along.
-const NOT_THE_HOSTS: [&str; 19] = [
-    "lo",
+/// The name prefixes of interfaces that belong to containers, virtual machines or tunnels.
+const VIRTUAL_INTERFACE_PREFIXES: [&str; 19] = [
+    "loop",
     "cni",
     "flannel",
     "veth",
@@ -55,15 +58,23 @@ const NOT_THE_HOSTS: [&str; 19] = [
 ];
 
 impl InterfaceName {
-    /// Name of the interface.
+    /// Returns the interface name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// True if the name says that it belongs to containers or a tunnel: no VIP goes there by
-    /// default.
+    /// Returns true if the name indicates a loopback, container, virtual machine or tunnel
+    /// interface. smartup does not select such an interface for the VIP by default.
     pub fn is_container_or_tunnel(&self) -> bool {
-        NOT_THE_HOSTS.iter().any(|p| self.0.starts_with(p))
+        // `lo` and `lo1` are loopback interfaces, but `lom0` is an onboard network port.
+        let is_loopback = self
+            .0
+            .strip_prefix("lo")
+            .is_some_and(|rest| !rest.starts_with(char::is_alphabetic));
+        is_loopback
+            || VIRTUAL_INTERFACE_PREFIXES
+                .iter()
+                .any(|p| self.0.starts_with(p))
     }
 }
 
@@ -105,10 +116,11 @@ string_serde!(InterfaceName);
 pub struct TcpPort(NonZeroU16);
 
 impl TcpPort {
-    /// The API's port in the reference (7.4.1: 9443); upstream's is 6443.
+    /// smartup's default port for the Kubernetes API, 9443, as in section 7.4.1 of Virtuozzo's
+    /// manual. Upstream k3s uses 6443.
     pub const API: TcpPort = TcpPort(NonZeroU16::new(9443).unwrap());
 
-    /// The number.
+    /// Returns the port as a number from 1 to 65535.
     pub fn get(self) -> u16 {
         self.0.get()
     }
@@ -137,7 +149,7 @@ impl FromStr for TcpPort {
 pub struct NodeName(String);
 
 impl NodeName {
-    /// The name.
+    /// Returns the node name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -186,7 +198,8 @@ pub(crate) fn is_dns_subdomain(name: &str) -> bool {
             .all(|label| label.len() <= 63 && is_dns_label(label))
 }
 
-/// True if it has the form of a part of a DNS name, in lower case; of whatever length.
+/// Returns true if `label` has the syntax of a lowercase DNS label. Does not check the maximum
+/// length.
 pub(crate) fn is_dns_label(label: &str) -> bool {
     !label.is_empty()
         && !label.starts_with('-')
@@ -197,47 +210,6 @@ pub(crate) fn is_dns_label(label: &str) -> bool {
 }
 
 string_serde!(NodeName);
-
-/// The name of a cluster: a DNS label (RFC 1123).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterName(String);
-
-impl ClusterName {
-    /// Returns the name for a generated config: `cluster-` and the host of `api`, truncated to 63
-    /// characters.
-    pub fn for_api(api: &ApiAddress) -> Self {
-        let mut name = format!("cluster-{}", api.host()).replace(['.', ':'], "-");
-        // Hosts consist of ASCII characters, so every index is a character boundary.
-        name.truncate(63);
-        Self(name.trim_end_matches('-').to_owned())
-    }
-
-    /// Returns the name.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for ClusterName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl FromStr for ClusterName {
-    type Err = InvalidInput;
-    fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        if s.len() <= 63 && is_dns_label(s) {
-            return Ok(Self(s.to_owned()));
-        }
-        Err(InvalidInput::new(
-            "cluster name",
-            s,
-            "must be a DNS label: at most 63 lowercase letters, digits and '-', starting and \
-             ending with a letter or a digit",
-        ))
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -294,16 +266,6 @@ mod tests {
     }
 
     #[test]
-    fn a_long_endpoint_gives_a_valid_cluster_name() {
-        let label = "a".repeat(54);
-        let api = ApiAddress::Endpoint(format!("{label}.example.org:6443").parse().unwrap());
-        assert_eq!(
-            format!("cluster-{label}").parse(),
-            Ok(ClusterName::for_api(&api))
-        );
-    }
-
-    #[test]
     fn hostnames() {
         assert_eq!(
             "Node1.Example.local".parse::<NodeName>().unwrap().as_str(),
@@ -319,6 +281,14 @@ mod tests {
             "ä",
         ] {
             assert!(bad.parse::<NodeName>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_onboard_port_is_not_a_loopback_interface() {
+        for (name, expected) in [("lom0", false), ("lo1", true), ("loopback0", true)] {
+            let interface: InterfaceName = name.parse().unwrap();
+            assert_eq!(interface.is_container_or_tunnel(), expected, "{name}");
         }
     }
 }

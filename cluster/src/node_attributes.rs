@@ -1,4 +1,4 @@
-//! Labels and taints of nodes, with Kubernetes' own rules for them.
+//! Node labels and taints, validated by the rules of Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,49 +9,53 @@ use serde::{Deserialize, Serialize};
 use crate::InvalidInput;
 use crate::names::{is_dns_label, string_serde};
 
-/// Labels and taints that a cluster's file gives a node.
+/// The labels and taints that cluster.yaml specifies for a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeAttributes {
-    /// Labels by their keys.
+    /// The node labels, by key.
     pub labels: BTreeMap<LabelKey, LabelValue>,
-    /// Taints.
+    /// The node taints.
     pub taints: BTreeSet<Taint>,
 }
 
 impl NodeAttributes {
-    /// True if there are neither labels nor taints.
+    /// Returns true if there are no labels and no taints.
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.taints.is_empty()
     }
 
-    /// These, and those of `other`, which goes before: for labels with the same key, and taints
-    /// with the same key and effect.
+    /// Returns these labels and taints merged with `other`. `other` takes precedence for labels
+    /// with the same key, and for taints with the same key and effect.
     #[must_use]
     pub fn overridden_by(&self, other: &Self) -> Self {
-        let mut all = self.clone();
-        all.labels.extend(other.labels.clone());
-        all.taints
+        let mut merged = self.clone();
+        merged.labels.extend(other.labels.clone());
+        merged
+            .taints
             .retain(|taint| !other.taints.iter().any(|o| o.is_same_kind(taint)));
-        all.taints.extend(other.taints.iter().cloned());
-        all
+        merged.taints.extend(other.taints.iter().cloned());
+        merged
     }
 }
 
-/// Key of a label or a taint: `disk`, `example.com/disk`.
+/// The key of a label or a taint, for example `disk` or `example.com/disk`.
 ///
-/// A name of at most 63 letters, digits, `-`, `_` and `.`, which begins and ends with a letter or
-/// digit; before it may stand a DNS name and a slash (Kubernetes' `IsQualifiedName`).
+/// The name consists of at most 63 letters, digits, `-`, `_` and `.`, and starts and ends with a
+/// letter or a digit. An optional prefix consists of a DNS name and a slash (`IsQualifiedName` in
+/// Kubernetes).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabelKey(String);
 
-/// Value of a label or a taint: empty, or as the name of a [`LabelKey`].
+/// The value of a label or a taint. The value is empty, or follows the rules for the name part of a
+/// [`LabelKey`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabelValue(String);
 
-/// Keys that the kubelet or k3s sets by itself, and would set again.
+/// The keys of the node labels that the kubelet or k3s manages. Users cannot set these labels,
+/// because those components would overwrite the value.
 const SET_BY_KUBERNETES: [&str; 7] = [
     "kubernetes.io/hostname",
     "kubernetes.io/arch",
@@ -111,10 +115,10 @@ impl FromStr for LabelValue {
 }
 
 impl LabelKey {
-    /// The key, unless Kubernetes or k3s sets that label by itself.
+    /// Returns the label key if users can set the label.
     ///
     /// # Errors
-    /// When it does.
+    /// Fails if the kubelet or k3s manages the label.
     pub fn require_settable(self) -> Result<Self, InvalidInput> {
         if SET_BY_KUBERNETES.contains(&self.as_str()) {
             return Err(InvalidInput::new(
@@ -127,21 +131,21 @@ impl LabelKey {
     }
 }
 
-/// Effect of a taint on pods that do not tolerate it.
+/// The effect of a taint on pods that do not tolerate the taint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaintEffect {
-    /// None are placed there any more.
+    /// No new pods are scheduled on the node.
     NoSchedule,
-    /// Such pods are placed there only where there is no other place.
+    /// New pods are scheduled on the node only if no other node is suitable.
     PreferNoSchedule,
-    /// Those that are there are evicted, too.
+    /// No new pods are scheduled on the node, and running pods are evicted.
     NoExecute,
 }
 
 impl TaintEffect {
     const ALL: [Self; 3] = [Self::NoSchedule, Self::PreferNoSchedule, Self::NoExecute];
 
-    /// Effect as Kubernetes writes it.
+    /// Returns the name of the taint effect in the Kubernetes API, for example `NoSchedule`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NoSchedule => "NoSchedule",
@@ -151,20 +155,21 @@ impl TaintEffect {
     }
 }
 
-/// A taint, as kubectl writes it: `dedicated=db:NoSchedule`, or `gpu:NoExecute` without a value.
+/// A node taint in kubectl syntax: `dedicated=db:NoSchedule`, or `gpu:NoExecute` without a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Taint {
     /// Key of the taint.
     pub key: LabelKey,
-    /// Value of the taint; often empty.
+    /// Value of the taint, which can be empty.
     pub value: LabelValue,
-    /// Effect on pods that do not tolerate it.
+    /// The effect of the taint on pods that do not tolerate the taint.
     pub effect: TaintEffect,
 }
 
 impl Taint {
-    /// True if a node can have only one of the two: they have the same key and effect.
+    /// Returns true if both taints have the same key and effect. A node cannot have two such
+    /// taints.
     pub fn is_same_kind(&self, other: &Self) -> bool {
         (&self.key, self.effect) == (&other.key, other.effect)
     }
@@ -187,7 +192,7 @@ impl FromStr for Taint {
     }
 }
 
-/// Error for a text that does not have the form of a taint.
+/// Returns the error for a string that does not have the syntax of a taint.
 fn malformed_taint(s: &str) -> InvalidInput {
     InvalidInput::new(
         "taint",
@@ -217,7 +222,7 @@ impl fmt::Display for Taint {
 macro_rules! text {
     ($($t:ty),*) => {$(
         impl $t {
-            /// Text as it was written.
+            /// Returns the label key or label value as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -239,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_are_those_of_kubernetes() {
+    fn label_keys_and_values_follow_kubernetes_rules() {
         for good in [
             "disk",
             "example.com/disk",
@@ -277,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn taints_come_back_as_they_were_written() {
+    fn valid_taints_round_trip() {
         for text in [
             "dedicated=db:NoSchedule",
             "gpu:NoExecute",
@@ -297,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hosts_own_go_before_those_for_all() {
+    fn host_attributes_override_shared_attributes() {
         let attributes = |labels: &[(&str, &str)], taints: &[&str]| NodeAttributes {
             labels: labels
                 .iter()

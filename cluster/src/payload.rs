@@ -15,7 +15,8 @@ use crate::{InvalidInput, k3s_keys};
 /// with the manifests that k3s packages.
 pub const ADDON_PREFIX: &str = "smartup-";
 
-/// The maximum length of a DNS label (RFC 1123), in characters.
+/// The maximum length of the name of a k3s Addon, in characters, which is the limit for a DNS label
+/// (RFC 1123).
 const MAX_ADDON_NAME: usize = 63;
 
 /// Text that can contain a secret. `Debug` does not print the text.
@@ -29,86 +30,92 @@ impl fmt::Debug for SecretText {
     }
 }
 
-/// The value of an entry of `env` in cluster.yaml.
+/// The value of an environment variable for k3s under `env` in cluster.yaml: literal text, or a
+/// local file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnvValue {
-    /// The value itself.
+    /// A value of an environment variable that cluster.yaml contains literally.
     Text(SecretText),
-    /// A local file that contains the value.
+    /// The path of a local file that contains the value of the environment variable.
     File(PathBuf),
 }
 
-/// An entry of `files` in cluster.yaml.
+/// An entry of `files` in cluster.yaml, which describes a local file that smartup copies to hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSpec {
-    /// The local file.
+    /// The path of the local file that smartup copies to the host.
     pub source: PathBuf,
-    /// The absolute path on the host.
+    /// The absolute destination path of the file on the host.
     pub path: PathBuf,
-    /// `USER:GROUP`, as names or numeric IDs. Defaults to `root:root`.
+    /// The owner of the file on the host, in the form `USER:GROUP` with names or numeric IDs.
+    /// Defaults to `root:root`.
     pub owner: String,
-    /// The permission bits. Defaults to `0o644`.
+    /// The permission bits of the file on the host. Defaults to `0o644`.
     pub mode: u32,
-    /// If true, diffs hide the content. Defaults to false.
+    /// If true, diffs hide the content of the file. Defaults to false.
     pub secret: bool,
 }
 
-/// An entry of `manifests` in cluster.yaml.
+/// An entry of `manifests` in cluster.yaml, which names a local Kubernetes manifest for k3s to
+/// apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManifestSpec {
-    /// The local file.
+    /// The path of the local file that contains the Kubernetes manifest.
     pub source: PathBuf,
-    /// The name of the Addon, from [`addon_name`].
+    /// The name of the k3s Addon for the manifest, which [`addon_name`] derives from the file name.
     pub addon: String,
 }
 
 /// An environment variable for k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvVariable {
-    /// The value.
+    /// The value of the environment variable for k3s.
     pub value: SecretText,
-    /// True if the value was read from a file. Diffs hide such a value.
+    /// True if the value of the environment variable was read from a file. Diffs hide such a value.
     pub secret: bool,
 }
 
-/// A file for a host.
+/// A file that smartup writes on a host, with its path, content, owner and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostFile {
-    /// The absolute path on the host.
+    /// The absolute destination path of the file on the host.
     pub path: PathBuf,
-    /// The content.
+    /// The text that smartup writes to the file on the host.
     pub content: SecretText,
-    /// `USER:GROUP`, as names or numeric IDs.
+    /// The owner of the file on the host, in the form `USER:GROUP` with names or numeric IDs.
     pub owner: String,
-    /// The permission bits.
+    /// The permission bits of the file on the host, for example `0o644`.
     pub mode: u32,
-    /// If true, diffs hide the content.
+    /// If true, diffs hide the content of the file.
     pub secret: bool,
 }
 
 /// A manifest that k3s applies as an Addon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The name of the Addon, from [`addon_name`].
+    /// The name of the k3s Addon for the manifest, which [`addon_name`] derives from the file name.
     pub addon: String,
-    /// The YAML documents.
+    /// The text of the Kubernetes manifest: one or more YAML documents.
     pub content: SecretText,
 }
 
-/// The variables, files and manifests of one host, with their content.
+/// The environment variables, files and manifests that smartup delivers to one host, with their
+/// content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostPayload {
     /// Environment variables for k3s, by name.
     pub env: BTreeMap<String, EnvVariable>,
-    /// Files for the host.
+    /// The files from `files` in cluster.yaml that smartup writes on the host.
     pub files: Vec<HostFile>,
-    /// Manifests. Only servers that run the API receive manifests.
+    /// The Kubernetes manifests that k3s applies as Addons. Only servers that run the API receive
+    /// manifests.
     pub manifests: Vec<Manifest>,
 }
 
 impl HostPayload {
-    /// Returns the values of the variables by name. The result can contain secrets.
+    /// Returns the values of the environment variables for k3s, by name. The result can contain
+    /// secrets.
     pub fn env_values(&self) -> BTreeMap<String, String> {
         self.env
             .iter()
@@ -117,14 +124,15 @@ impl HostPayload {
     }
 }
 
-/// Checks an entry of `env`. To check only the name, pass an empty value.
+/// Validates an environment variable for k3s from `env` in cluster.yaml. To check only the name,
+/// pass an empty value.
 ///
 /// # Errors
 /// Fails if the name is not a POSIX variable name, if the value has a line break, or if the
 /// variable sets a k3s setting that smartup manages or cannot work with. The error never contains
 /// the value.
 pub fn check_variable(name: &str, value: &str) -> Result<(), InvalidInput> {
-    let why = if !is_variable_name(name) {
+    let reason = if !is_variable_name(name) {
         Some("the name must consist of letters, digits and '_', and must not start with a digit")
     } else if name == "K3S_EXTRA_FLAGS" {
         Some("smartup manages this variable; put k3s settings in `k3s.config` instead")
@@ -134,8 +142,8 @@ pub fn check_variable(name: &str, value: &str) -> Result<(), InvalidInput> {
         k3s_keys::key_of_variable(name)
             .and_then(|key| k3s_keys::owned(key).or_else(|| k3s_keys::unsupported(key, value)))
     };
-    why.map_or(Ok(()), |why| {
-        Err(InvalidInput::new("environment variable", name, why))
+    reason.map_or(Ok(()), |reason| {
+        Err(InvalidInput::new("environment variable", name, reason))
     })
 }
 
@@ -161,17 +169,18 @@ pub fn addon_name(source: &Path) -> Result<String, InvalidInput> {
         .filter(|word| !word.is_empty())
         .collect();
     let name = format!("{ADDON_PREFIX}{}", words.join("-").to_ascii_lowercase());
-    let why = if words.is_empty() {
+    let reason = if words.is_empty() {
         "the file name must contain an ASCII letter or a digit".to_owned()
     } else if name.len() > MAX_ADDON_NAME {
         format!("the Addon name {name} exceeds {MAX_ADDON_NAME} characters; shorten the file name")
     } else {
         return Ok(name);
     };
-    Err(InvalidInput::new("manifest", source.display(), why))
+    Err(InvalidInput::new("manifest", source.display(), reason))
 }
 
-/// The fields that every Kubernetes object must have.
+/// The `apiVersion` and `kind` fields of a document in a manifest, which every Kubernetes object
+/// must have.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct TypeMeta {
@@ -179,16 +188,16 @@ struct TypeMeta {
     kind: Option<String>,
 }
 
-/// Checks the text of a manifest. Empty documents are skipped and not counted.
+/// Validates the YAML text of a Kubernetes manifest. Empty documents are skipped and not counted.
 ///
 /// # Errors
 /// Fails for invalid YAML, and for a document without `apiVersion` or `kind`. Also fails for a file
 /// without any document, because k3s would delete all objects of the Addon.
 pub fn check_manifest(text: &str) -> Result<(), InvalidInput> {
-    let invalid = |place: String, why: String| InvalidInput {
-        what: "manifest",
-        value: place,
-        why,
+    let invalid = |location: String, reason: String| InvalidInput {
+        subject: "manifest",
+        value: location,
+        reason,
     };
     // Bundles of CRDs exceed the default limits of the parser. Kubernetes accepts duplicate keys.
     let options = serde_saphyr::options! {
@@ -205,12 +214,12 @@ pub fn check_manifest(text: &str) -> Result<(), InvalidInput> {
     let documents: Vec<TypeMeta> = serde_saphyr::from_multiple_with_options(text, options)
         .map_err(|error| {
             let line = error.location().map_or(1, |at| at.line().max(1));
-            let why = UserMessageFormatter.format_message(&error).to_string();
-            invalid(format!("at line {line}"), why)
+            let reason = UserMessageFormatter.format_message(&error).to_string();
+            invalid(format!("at line {line}"), reason)
         })?;
     if documents.is_empty() {
-        let why = "must contain at least one Kubernetes object";
-        return Err(invalid("file".to_owned(), why.to_owned()));
+        let reason = "must contain at least one Kubernetes object";
+        return Err(invalid("file".to_owned(), reason.to_owned()));
     }
     for (index, document) in documents.iter().enumerate() {
         for (key, value) in [

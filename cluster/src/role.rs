@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
 
-/// Role of a host in the cluster, in k3s's words.
+/// The k3s role of a host: server or agent. A witness counts as a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Runs the control plane and etcd.
+    /// A server, which runs the control plane and etcd.
     Server,
-    /// Runs pods only.
+    /// An agent node, which runs only workloads.
     Agent,
 }
 
 impl Role {
-    /// `server` or `agent`.
+    /// Returns the name of the k3s role: `server` or `agent`.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Server => "server",
@@ -27,13 +27,16 @@ impl Role {
         }
     }
 
-    /// The same as a cluster's file has it: a server that runs etcd alone is a `witness`.
-    pub fn in_file(self, witness: bool) -> &'static str {
+    /// Returns the name of the role in cluster.yaml: `server`, `agent`, or `witness` for a server
+    /// that runs only etcd.
+    pub fn config_name(self, witness: bool) -> &'static str {
         if witness { "witness" } else { self.as_str() }
     }
 
-    /// Role of the node that has these labels. k3s gives servers the first; the second is that of
-    /// old versions; a server with `--disable-apiserver` has the last one only.
+    /// Returns the role of a node, based on its `node-role.kubernetes.io` labels.
+    ///
+    /// k3s labels servers with `control-plane`, and old versions use `master`. A server with
+    /// `--disable-apiserver` has only the label `etcd`.
     pub fn of_node(labels: &BTreeMap<String, String>) -> Self {
         if Self::runs_api(labels) || labels.contains_key("node-role.kubernetes.io/etcd") {
             Self::Server
@@ -42,7 +45,8 @@ impl Role {
         }
     }
 
-    /// True if the node that has these labels is a server that runs the API; a witness does not.
+    /// Returns true if the labels identify a server that runs the Kubernetes API. Returns false for
+    /// a witness.
     pub fn runs_api(labels: &BTreeMap<String, String>) -> bool {
         ["control-plane", "master"]
             .iter()
@@ -67,21 +71,22 @@ impl FromStr for Role {
     }
 }
 
-/// Role that somebody asks for. A witness is a server whose etcd has a vote, and that runs nothing
-/// else of the control plane: with it, two others make a cluster that bears the loss of any of the
-/// three.
+/// The role that a user requests for a host.
+///
+/// A witness is a server that is a voting member of etcd and runs no other control plane component.
+/// Two servers and a witness tolerate the failure of any one of the three hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestedRole {
-    /// A server with all that servers run.
+    /// A server that runs etcd and the complete control plane.
     Server,
-    /// An agent.
+    /// An agent node, which runs only workloads.
     Agent,
-    /// A server with etcd alone.
+    /// A server that runs only etcd.
     Witness,
 }
 
 impl RequestedRole {
-    /// The same in k3s's words.
+    /// Returns the corresponding k3s role. For k3s, a witness is a server.
     pub fn k3s_role(self) -> Role {
         match self {
             Self::Server | Self::Witness => Role::Server,
@@ -106,14 +111,14 @@ impl FromStr for RequestedRole {
     }
 }
 
-/// Container runtime of a host.
+/// The container runtime that k3s uses on a host: containerd or Docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ContainerRuntime {
-    /// k3s's own.
+    /// The containerd that is embedded in k3s.
     #[default]
     Containerd,
-    /// The host's docker, as in the reference.
+    /// The Docker Engine of the host, as in Virtuozzo's manual.
     Docker,
 }
 

@@ -1,30 +1,46 @@
-//! The join token and the VRRP password.
+//! The k3s token and the VRRP password.
 
 use secrecy::{ExposeSecret, SecretString};
 use sha2::{Digest, Sha256};
 
 use crate::InvalidInput;
 
-/// k3s's join token: a bare secret, or `K10<sha256 of the CA bundle>::<user>:<secret>`, which pins
-/// the CA. In the place of user and secret there may be a bootstrap token.
+/// A k3s token, with which a node joins a cluster.
 ///
-/// The secret of the user `server` is enough to become one, and so to have all keys of the cluster;
-/// that of `node`, and a bootstrap token, let in agents only (docs.k3s.io/cli/token).
+/// The short format is only a password. The secure format
+/// `K10<sha256 of the CA bundle>::<user>:<password>` also pins the CA. A bootstrap token can
+/// replace the user and the password.
 ///
-/// Debug prints nothing of it, and there is no Display: it leaves only through
-/// [`JoinToken::expose`].
+/// The password of the user `server` lets a host join as a server, and therefore gives access to
+/// all keys of the cluster. The password of the user `node` and bootstrap tokens admit only agent
+/// nodes (docs.k3s.io/cli/token).
+///
+/// `Debug` redacts the token, and the type does not implement `Display`. Use [`JoinToken::expose`]
+/// to read the value.
+///
+/// # Examples
+/// ```
+/// use cluster::JoinToken;
+///
+/// let ca_hash = "ab".repeat(32);
+/// let token = JoinToken::parse(&format!("K10{ca_hash}::server:s3cret"))?;
+/// assert_eq!(token.ca_hash(), Some(ca_hash));
+/// assert_eq!(token.password(), "s3cret");
+/// assert!(!format!("{token:?}").contains("s3cret"));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone)]
 pub struct JoinToken(SecretString);
 
 impl JoinToken {
-    /// Takes what a file holds: one line, surrounding white space ignored.
+    /// Parses the content of a token file, which is a single line. Ignores surrounding whitespace.
     ///
     /// # Errors
-    /// When it is empty (k3s would start a cluster of its own), has white space, quotes or control
-    /// characters within (which an environment file would take apart), or begins like the long form
-    /// without being one.
+    /// Fails if the token is empty, because k3s would then start a new cluster. Fails if the token
+    /// contains whitespace, quotes, control characters or other characters that are unsafe in an
+    /// environment file. Fails if the token is an incomplete token in the secure format.
     pub fn parse(text: &str) -> Result<Self, InvalidInput> {
-        let bad = |why: &str| Err(InvalidInput::invalid_secret("token", why));
+        let bad = |reason: &str| Err(InvalidInput::invalid_secret("token", reason));
         let text = text.trim();
         if text.is_empty() {
             return bad("must not be empty");
@@ -55,34 +71,37 @@ impl JoinToken {
         Ok(token)
     }
 
-    /// A new secret of 128 bits, as 32 hexadecimal digits.
+    /// Generates a random 128-bit token, encoded as 32 hexadecimal digits.
     ///
     /// # Errors
-    /// When the system has no randomness to give.
+    /// Fails if the random number generator of the operating system is unavailable.
     pub fn generate() -> Result<Self, getrandom::Error> {
         let mut bytes = [0_u8; 16];
         getrandom::fill(&mut bytes)?;
         Ok(Self(encode_hex(&bytes).into()))
     }
 
-    /// The token itself. Goes into files of mode 0600 and requests, nowhere else.
+    /// Returns the k3s token in plain text. Use the value only in requests and in files with
+    /// mode 0600.
     pub fn expose(&self) -> &str {
         self.0.expose_secret()
     }
 
-    /// The CA's hash that the long form pins, in lower case.
+    /// Returns the CA hash of a token in the secure format, in lowercase. Returns `None` for a
+    /// token in the short format.
     pub fn ca_hash(&self) -> Option<String> {
         let (hash, rest) = self.expose().strip_prefix("K10")?.split_once("::")?;
         let has_password = rest
             .split_once(':')
             .is_some_and(|(user, secret)| !user.is_empty() && !secret.is_empty());
-        let whole = hash.len() == 64
+        let is_valid = hash.len() == 64
             && hash.bytes().all(|b| b.is_ascii_hexdigit())
             && (has_password || bootstrap_id(rest).is_some());
-        whole.then(|| hash.to_ascii_lowercase())
+        is_valid.then(|| hash.to_ascii_lowercase())
     }
 
-    /// The part that k3s checks: a password, or a whole bootstrap token.
+    /// Returns the part of the token that k3s authenticates: the password, or the complete
+    /// bootstrap token.
     pub fn password(&self) -> &str {
         let credentials = match self.ca_hash() {
             Some(_) => self.expose().split_once("::").map_or("", |(_, rest)| rest),
@@ -94,38 +113,40 @@ impl JoinToken {
         }
     }
 
-    /// Id of a bootstrap token, which is no secret; None for any other token.
+    /// Returns the ID of a bootstrap token, or `None` for any other token. The ID is not a secret.
     pub fn bootstrap_id(&self) -> Option<&str> {
         bootstrap_id(self.password())
     }
 
-    /// The agents' secret of the cluster whose CA this token pins, in the long form.
+    /// Returns an agent token with the password `secret`. If this token pins a CA, the agent token
+    /// uses the secure format and pins the same CA.
     ///
     /// # Errors
-    /// As [`JoinToken::parse`].
-    pub fn with_agent_secret(&self, secret: &str) -> Result<Self, InvalidInput> {
+    /// Fails if [`JoinToken::parse`] rejects the resulting token.
+    pub fn to_agent_token(&self, secret: &str) -> Result<Self, InvalidInput> {
         match self.ca_hash() {
             Some(hash) => Self::parse(&format!("K10{hash}::node:{secret}")),
             None => Self::parse(secret),
         }
     }
 
-    /// Compares `ca_bundle` (what `/cacerts` answers, byte for byte) is what the token pins; None
-    /// for a bare secret.
+    /// Returns whether `ca_bundle` matches the CA hash in the token, or `None` for a token in the
+    /// short format. `ca_bundle` must be the exact response body of `/cacerts`.
     pub fn matches_ca(&self, ca_bundle: &[u8]) -> Option<bool> {
         self.ca_hash()
             .map(|pinned| pinned == encode_hex(&Sha256::digest(ca_bundle)))
     }
 }
 
-/// Id of a text that is a bootstrap token: six letters or digits, a dot, and sixteen more
+/// Returns the token ID if `text` is a bootstrap token, which consists of 6 letters or digits, a
+/// dot, and 16 letters or digits
 /// (kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens).
 fn bootstrap_id(text: &str) -> Option<&str> {
     let (id, secret) = text.split_once('.')?;
     (is_bootstrap_part(id, 6) && is_bootstrap_part(secret, 16)).then_some(id)
 }
 
-/// True if this part of a bootstrap token is `length` lower-case letters and digits.
+/// Returns true if `part` consists of exactly `length` lowercase letters and digits.
 fn is_bootstrap_part(part: &str, length: usize) -> bool {
     part.len() == length
         && part
@@ -142,19 +163,32 @@ fn encode_hex(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// VRRP version 2's password: at most 8 characters, since keepalived cuts what is longer, and it
-/// travels in clear.
+/// The password for VRRP version 2, which is sent in plain text. The password has at most 8
+/// characters, because keepalived truncates longer passwords.
+///
+/// # Examples
+/// ```
+/// use cluster::AuthPass;
+///
+/// assert_eq!(AuthPass::parse("s3cret")?.expose(), "s3cret");
+///
+/// // The error does not contain the rejected password.
+/// let error = AuthPass::parse("longer-than-8-characters").unwrap_err();
+/// assert_eq!(error.value, "(redacted)");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone)]
 pub struct AuthPass(SecretString);
 
 impl AuthPass {
-    /// Takes what a file holds: one line, surrounding white space ignored.
+    /// Parses the content of a VRRP password file, which is a single line. Ignores surrounding
+    /// whitespace.
     ///
     /// # Errors
-    /// When it is empty, longer than 8 characters, or holds what keepalived's configuration would
-    /// take apart.
+    /// Fails if the password is empty, is longer than 8 characters, or contains a character that is
+    /// unsafe in the keepalived config.
     pub fn parse(text: &str) -> Result<Self, InvalidInput> {
-        let bad = |why: &str| Err(InvalidInput::invalid_secret("VRRP password", why));
+        let bad = |reason: &str| Err(InvalidInput::invalid_secret("VRRP password", reason));
         let text = text.trim();
         if text.is_empty() {
             return bad("must not be empty");
@@ -172,7 +206,7 @@ impl AuthPass {
         Ok(Self(text.to_owned().into()))
     }
 
-    /// The password itself.
+    /// Returns the VRRP password in plain text.
     pub fn expose(&self) -> &str {
         self.0.expose_secret()
     }
@@ -185,7 +219,7 @@ mod tests {
     const HASH: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn the_long_form_pins_the_ca() {
+    fn the_secure_token_format_pins_the_ca() {
         let t = JoinToken::parse(&format!("K10{HASH}::server:s3cret\n")).unwrap();
         assert_eq!(t.ca_hash().unwrap(), HASH);
         assert_eq!(t.password(), "s3cret");
@@ -210,12 +244,12 @@ mod tests {
         assert_eq!(bare.bootstrap_id(), Some("abcdef"));
         let password = JoinToken::parse("abcdef.0123456789abcdeX").unwrap();
         assert_eq!(password.bootstrap_id(), None);
-        let agents = t.with_agent_secret("s3cret").unwrap();
-        assert_eq!(agents.expose(), format!("K10{HASH}::node:s3cret"));
+        let agent_token = t.to_agent_token("s3cret").unwrap();
+        assert_eq!(agent_token.expose(), format!("K10{HASH}::node:s3cret"));
     }
 
     #[test]
-    fn refuses_what_would_break_quietly() {
+    fn rejects_malformed_tokens_and_passwords() {
         for bad in [
             "",
             "  \n",
@@ -238,15 +272,15 @@ mod tests {
     }
 
     #[test]
-    fn does_not_show_itself() {
-        let shown = format!(
+    fn debug_output_and_errors_redact_secrets() {
+        let debug = format!(
             "{:?} {:?}",
             JoinToken::parse("mysecret").unwrap(),
             AuthPass::parse("mypasswd").unwrap()
         );
         assert!(
-            !shown.contains("mysecret") && !shown.contains("mypasswd"),
-            "{shown}"
+            !debug.contains("mysecret") && !debug.contains("mypasswd"),
+            "{debug}"
         );
         let e = JoinToken::parse("my secret").unwrap_err().to_string();
         assert!(!e.contains("my secret"), "{e}");

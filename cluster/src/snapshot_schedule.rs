@@ -1,4 +1,4 @@
-//! Snapshots of etcd that are kept away from the servers: how often, how many, and where.
+//! The interval, retention and targets of scheduled etcd backups.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,114 +11,119 @@ use serde::{Deserialize, Serialize};
 use crate::names::string_serde;
 use crate::{AgeRecipient, HostKeyFingerprint, InvalidInput, SshHost, SshUser, TcpPort, Timeout};
 
-/// Schedule of the snapshots that leave the cluster.
+/// The schedule for uploading etcd snapshots to backup targets outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SnapshotSchedule {
-    /// Interval from one snapshot to the next.
+    /// The interval between scheduled uploads of an etcd snapshot.
     pub every: Timeout,
-    /// Number of snapshots that each store keeps; the oldest go.
+    /// The number of snapshots to retain in each backup target. The oldest snapshots are deleted
+    /// first.
     pub keep: u16,
-    /// For whom they are encrypted: at least one.
+    /// The age recipients for which the snapshots are encrypted. Never empty.
     pub recipients: Vec<AgeRecipient>,
-    /// Places where they are kept: at least one.
-    pub targets: Vec<SnapshotStore>,
+    /// The backup targets that receive the snapshots. Never empty.
+    pub targets: Vec<BackupTarget>,
 }
 
 impl SnapshotSchedule {
-    /// Interval where none is said: k3s's own snapshots, which stay on the servers, are as often.
-    pub const EVERY: Timeout = Timeout::HALF_A_DAY;
-    /// Number where none is said: two weeks.
-    pub const KEEP: u16 = 28;
-    /// Path of the schedule on a server, as JSON.
+    /// The default snapshot interval, 12 hours. k3s uses the same interval for its local snapshots.
+    pub const DEFAULT_INTERVAL: Timeout = Timeout::TWELVE_HOURS;
+    /// The default number of snapshots to retain, which covers two weeks at the default interval.
+    pub const DEFAULT_RETENTION: u16 = 28;
+    /// The path of the JSON file that contains the snapshot schedule on a server.
     pub const PATH: &str = "/etc/smartup/snapshots.json";
-    /// Path where a server notes the time (RFC 3339) up to which all stores have snapshots, for the
-    /// operator's agent to report.
+    /// The path of the file in which a server records the time (RFC 3339) up to which all backup
+    /// targets have snapshots. The update agent reports this time.
     pub const NEWEST_PATH: &str = "/run/smartup-snapshot.newest";
 
-    /// True if a whole interval has passed since the snapshot after `newest` was due, in whole
-    /// seconds. One that is as far in the future does not count as a snapshot.
+    /// Returns true if `newest`, the time of the latest snapshot, is more than two intervals before
+    /// `now`, in whole seconds. A time that is equally far in the future is not trusted, and also
+    /// counts as overdue.
     pub fn is_overdue(newest: Timestamp, every: Duration, now: Timestamp) -> bool {
         now.duration_since(newest).as_secs().unsigned_abs() > every.as_secs().saturating_mul(2)
     }
 }
 
-/// Place where snapshots are kept, and how to get in.
+/// The location and the credentials of a backup target for etcd snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SnapshotStore {
-    /// The place.
-    pub url: StoreUrl,
-    /// File with the private key for SSH, or with `ACCESS_KEY_ID:SECRET_ACCESS_KEY` for S3.
+pub struct BackupTarget {
+    /// The URL of the backup target: an S3 bucket, or a directory on an SSH server.
+    pub url: BackupUrl,
+    /// The path of the file that contains the credentials for the backup target: an SSH private
+    /// key, or `ACCESS_KEY_ID:SECRET_ACCESS_KEY` for S3.
     pub key_file: PathBuf,
-    /// The only key that a host may show; for SSH.
+    /// The fingerprint of the only host key that is accepted from the SSH server. `None` for S3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_key: Option<HostKeyFingerprint>,
-    /// Region of the bucket; for S3. None = `us-east-1`, which stores without regions take.
+    /// The region of the S3 bucket. Defaults to `us-east-1`, which S3 services without regions
+    /// accept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
 }
 
-/// URL of a store.
+/// The URL of a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum StoreUrl {
-    /// `s3://ENDPOINT/BUCKET/PREFIX`, or `s3+http://…` where the store has no TLS.
+pub enum BackupUrl {
+    /// An S3 bucket: `s3://ENDPOINT/BUCKET/PREFIX`, or `s3+http://…` for an endpoint without TLS.
     S3 {
-        /// False for `s3+http`.
+        /// True if the endpoint uses TLS. False for the scheme `s3+http`.
         tls: bool,
-        /// Host of the endpoint, with its port if it has one.
+        /// The host of the S3 endpoint, with an optional port.
         endpoint: String,
-        /// Name of the bucket.
+        /// The name of the S3 bucket that stores the snapshots.
         bucket: String,
-        /// Prefix of the names of objects; without slashes at its ends, or empty.
+        /// The prefix of the object names in the S3 bucket, without leading or trailing slashes.
+        /// Can be empty.
         prefix: String,
     },
-    /// `ssh://USER@HOST:PORT/DIRECTORY`.
+    /// A directory on an SSH server: `ssh://USER@HOST:PORT/DIRECTORY`.
     Ssh {
-        /// User there.
+        /// The user that logs in to the SSH server of the backup target.
         user: SshUser,
-        /// Host.
+        /// The hostname or IP address of the SSH server that stores the backups.
         host: SshHost,
-        /// SSH port; None = 22.
+        /// The port of the SSH server that stores the backups. `None` selects port 22.
         port: Option<TcpPort>,
-        /// Absolute path of a folder there.
-        folder: String,
+        /// The absolute path of the backup directory on the SSH server.
+        directory: String,
     },
 }
 
-impl FromStr for StoreUrl {
+impl FromStr for BackupUrl {
     type Err = InvalidInput;
 
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let bad = |why: &str| InvalidInput::new("backup target", s, why);
+        let bad = |reason: &str| InvalidInput::new("backup target", s, reason);
         let (scheme, rest) = s.split_once("://").unwrap_or_default();
-        let (place, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         if path.chars().any(char::is_control) || path.split('/').any(|part| part == "..") {
             return Err(bad("the path must not contain '..' or control characters"));
         }
         match scheme {
             "s3" | "s3+http" => {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-                if !is_url_part(place, ".-:[]") || !is_url_part(bucket, ".-_") {
+                if !is_url_part(authority, ".-:[]") || !is_url_part(bucket, ".-_") {
                     return Err(bad("must have the form s3://ENDPOINT/BUCKET/PREFIX"));
                 }
                 Ok(Self::S3 {
                     tls: scheme == "s3",
-                    endpoint: place.to_owned(),
+                    endpoint: authority.to_owned(),
                     bucket: bucket.to_owned(),
                     prefix: prefix.trim_matches('/').to_owned(),
                 })
             }
             "ssh" => {
-                let jump: crate::JumpHost = place.parse()?;
+                let jump: crate::JumpHost = authority.parse()?;
                 let user = jump.user.filter(|_| !path.is_empty());
                 Ok(Self::Ssh {
                     user: user
                         .ok_or_else(|| bad("must have the form ssh://USER@HOST/DIRECTORY"))?,
                     host: jump.host,
                     port: jump.port,
-                    folder: format!("/{}", path.trim_end_matches('/')),
+                    directory: format!("/{}", path.trim_end_matches('/')),
                 })
             }
             _ => Err(bad(
@@ -128,15 +133,16 @@ impl FromStr for StoreUrl {
     }
 }
 
-/// True if the text is not empty, and has only letters, digits and characters of `more`.
-fn is_url_part(text: &str, more: &str) -> bool {
+/// Returns true if `text` is not empty and contains only letters, digits and characters from
+/// `extra_chars`.
+fn is_url_part(text: &str, extra_chars: &str) -> bool {
     !text.is_empty()
         && text
             .chars()
-            .all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+            .all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }
 
-impl fmt::Display for StoreUrl {
+impl fmt::Display for BackupUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::S3 {
@@ -153,27 +159,27 @@ impl fmt::Display for StoreUrl {
                 user,
                 host,
                 port,
-                folder,
+                directory,
             } => {
-                let place = crate::JumpHost {
+                let authority = crate::JumpHost {
                     user: Some(user.clone()),
                     host: host.clone(),
                     port: *port,
                 };
-                write!(f, "ssh://{place}{folder}")
+                write!(f, "ssh://{authority}{directory}")
             }
         }
     }
 }
 
-string_serde!(StoreUrl);
+string_serde!(BackupUrl);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn urls_come_back_as_they_went() {
+    fn backup_urls_round_trip() {
         for url in [
             "s3://s3.example.com/backups/office/k3s",
             "s3+http://10.0.0.9:9000/backups",
@@ -181,13 +187,13 @@ mod tests {
             "ssh://backup@nas:2222/srv/my snapshots",
             "ssh://backup@[fd00::9]:22/srv",
         ] {
-            let parsed: StoreUrl = url.parse().unwrap();
+            let parsed: BackupUrl = url.parse().unwrap();
             assert_eq!(parsed.to_string(), url);
         }
     }
 
     #[test]
-    fn what_is_no_store_is_refused() {
+    fn rejects_invalid_backup_urls() {
         for url in [
             "",
             "/srv/snapshots",
@@ -200,7 +206,7 @@ mod tests {
             "ssh://backup@-oProxyCommand=x/srv",
             "ssh://backup@nas/srv\nx",
         ] {
-            assert!(url.parse::<StoreUrl>().is_err(), "{url}");
+            assert!(url.parse::<BackupUrl>().is_err(), "{url}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Hosts, users, jump hosts and fingerprints, as ssh knows them.
+//! SSH hosts, users, jump hosts and host key fingerprints.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,21 +11,21 @@ use serde::{Deserialize, Serialize};
 use crate::names::string_serde;
 use crate::{InvalidInput, TcpPort};
 
-/// Host as ssh is told it: a name, an address, or an alias in `~/.ssh/config`.
+/// An SSH destination: a hostname, an IP address, or an alias from `~/.ssh/config`.
 ///
-/// Without what a shell or an option parser would take apart: such names have been used to run
-/// commands (CVE-2017-1000117, CVE-2023-51385).
+/// Parsing rejects characters that a shell or an option parser would interpret, because attackers
+/// have used such hostnames to run commands (CVE-2017-1000117, CVE-2023-51385).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshHost(String);
 
 impl SshHost {
-    /// Text as it was written, an IPv6 address without brackets.
+    /// Returns the SSH destination as a string. An IPv6 address has no brackets.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The address, where it is one.
+    /// Returns the IP address, or `None` if the destination is a hostname or an alias.
     pub fn addr(&self) -> Option<IpAddr> {
         self.0.parse().ok()
     }
@@ -34,7 +34,7 @@ impl SshHost {
 impl FromStr for SshHost {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let bad = |why: &str| Err(InvalidInput::new("host", s, why));
+        let bad = |reason: &str| Err(InvalidInput::new("host", s, reason));
         let name = s
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
@@ -42,7 +42,7 @@ impl FromStr for SshHost {
         if name.is_empty() {
             return bad("must not be empty");
         }
-        let address = name
+        let is_ipv6 = name
             .split_once('%')
             .map_or(name, |(address, _zone)| address)
             .parse::<Ipv6Addr>()
@@ -50,14 +50,14 @@ impl FromStr for SshHost {
         if name.contains('@') {
             return bad("must not include a user name; set ssh.user instead");
         }
-        if name.contains(':') && !address {
+        if name.contains(':') && !is_ipv6 {
             return bad(
                 "must not contain ':' unless the host is an IPv6 address; set the port with \
                  ssh.port",
             );
         }
         if name.contains("://")
-            || !address && name.contains(['%', ':', '[', ']'])
+            || !is_ipv6 && name.contains(['%', ':', '[', ']'])
             || !is_plain_word(name)
         {
             return bad("must be a hostname or an IP address");
@@ -66,13 +66,13 @@ impl FromStr for SshHost {
     }
 }
 
-/// The user that ssh logs in as.
+/// The name of an SSH user.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshUser(String);
 
 impl SshUser {
-    /// Text as it was written.
+    /// Returns the user name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -92,7 +92,7 @@ impl FromStr for SshUser {
     }
 }
 
-/// True if neither a shell nor an option parser would take it for more than a word.
+/// Returns true if `word` has no special meaning to a shell or an option parser.
 fn is_plain_word(word: &str) -> bool {
     !word.starts_with('-')
         && !word
@@ -100,15 +100,15 @@ fn is_plain_word(word: &str) -> bool {
             .any(|c| c.is_whitespace() || c.is_control() || "'\"`\\$;&<>|(){}*?!#,/~^=".contains(c))
 }
 
-/// A host on the way to another one: `[USER@]HOST[:PORT]`, as ssh's `ProxyJump` has it.
+/// An SSH jump host, in the syntax of OpenSSH's `ProxyJump`: `[USER@]HOST[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct JumpHost {
-    /// The user there.
+    /// The user on the jump host, if specified.
     pub user: Option<SshUser>,
-    /// The host.
+    /// The hostname, IP address or alias of the jump host.
     pub host: SshHost,
-    /// SSH port.
+    /// The SSH port of the jump host, if specified.
     pub port: Option<TcpPort>,
 }
 
@@ -119,7 +119,7 @@ impl FromStr for JumpHost {
             Some((user, rest)) => (Some(user.parse()?), rest),
             None => (None, s),
         };
-        // the colons of a bare IPv6 address are no port's
+        // A colon in an IPv6 address without brackets is not a port separator.
         let (host, port) = match rest.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
                 (host, Some(port.parse()?))
@@ -147,14 +147,14 @@ impl fmt::Display for JumpHost {
     }
 }
 
-/// The SHA-256 of a host's public key, as `ssh-keygen -l` prints it: `SHA256:` and base64 without
-/// padding.
+/// The SHA-256 fingerprint of an SSH host key, in the format of `ssh-keygen -l`: `SHA256:` followed
+/// by base64 without padding.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HostKeyFingerprint(String);
 
 impl HostKeyFingerprint {
-    /// Fingerprint as `ssh-keygen -l` prints it.
+    /// Returns the fingerprint in the format of `ssh-keygen -l`.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn jumps_come_back() {
+    fn valid_jump_hosts_round_trip() {
         for ok in [
             "bastion",
             "admin@bastion",

@@ -1,4 +1,4 @@
-//! Time limits, as users write them.
+//! Parses timeouts from user input.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,22 +9,24 @@ use serde::{Deserialize, Serialize};
 use crate::InvalidInput;
 use crate::names::string_serde;
 
-/// Time limit: `90s`, `10m`, `1h30m`; never nothing, and a week at most.
+/// A duration from user input, such as `90s`, `10m` or `1h30m`, for a timeout or an interval. The
+/// value is greater than zero and at most one week.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Timeout(Duration);
 
 impl Timeout {
-    /// 10 minutes: how long a host may take to be ready, its downloads and images included.
+    /// The default timeout for a host to become ready, including downloads and image pulls: 10
+    /// minutes.
     pub const READY: Self = Self(Duration::from_secs(600));
 
-    /// 12 hours.
-    pub(crate) const HALF_A_DAY: Self = Self(Duration::from_secs(12 * 3600));
+    pub(crate) const TWELVE_HOURS: Self = Self(Duration::from_secs(12 * 3600));
 
-    /// A week. Nobody waits for longer, and clocks can count it.
-    const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
+    /// The maximum timeout, one week. Longer timeouts are not useful, and the limit prevents
+    /// overflows in clock arithmetic.
+    const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-    /// The value as a duration.
+    /// Returns the timeout as a `Duration`.
     pub fn get(self) -> Duration {
         self.0
     }
@@ -33,12 +35,12 @@ impl Timeout {
 impl FromStr for Timeout {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let bad = |why: &str| InvalidInput::new("duration", s, why);
+        let bad = |reason: &str| InvalidInput::new("duration", s, reason);
         let parsed: jiff::SignedDuration = s
             .parse()
             .map_err(|_| bad("must be a number with a unit, such as 90s, 10m or 1h30m"))?;
         match Duration::try_from(parsed) {
-            Ok(d) if d > Self::LONGEST => Err(bad("must be at most 168h (one week)")),
+            Ok(d) if d > Self::MAX_DURATION => Err(bad("must be at most 168h (one week)")),
             Ok(d) if !d.is_zero() => Ok(Self(d)),
             _ => Err(bad("must be greater than zero")),
         }

@@ -67,12 +67,12 @@ impl fmt::Display for RouterId {
     }
 }
 
-/// A server's VRRP priority, 1 to 254 (255 is for who owns the address, which nobody does).
+/// The VRRP priority of a healthy server, from 2 to 254.
 ///
-/// It only settles who wins when several servers start at the same moment: nobody takes the VIP
-/// from a healthy holder. Derived from the host part of the node's address, so servers of one /24
-/// differ without asking each other; equal ones are settled by the higher address (RFC 5798,
-/// 6.4.3).
+/// Priority 1 is reserved for a server that is not ready, and 255 for the address owner. The
+/// priority matters only if several servers claim the VIP at the same time, because no server
+/// preempts another. The value is derived from the host part of the node address. If two values are
+/// equal, the higher address wins (RFC 5798, section 6.4.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VrrpPriority(u8);
 
@@ -83,7 +83,7 @@ impl VrrpPriority {
             IpAddr::V4(a) => u16::from_be_bytes([a.octets()[2], a.octets()[3]]),
             IpAddr::V6(a) => a.segments()[7],
         };
-        let [_, low] = (host % 254 + 1).to_be_bytes();
+        let [_, low] = (host % 253 + 2).to_be_bytes();
         Self(low)
     }
 
@@ -251,6 +251,7 @@ mod tests {
         );
         let p = |s: &str| VrrpPriority::for_node(s.parse().unwrap()).get();
         assert!(p("10.0.0.11") != p("10.0.0.12") && p("10.0.0.11") != p("10.0.0.13"));
+        assert!((0..=255).all(|host| p(&format!("10.0.0.{host}")) > 1));
     }
 
     #[test]
@@ -295,7 +296,7 @@ mod tests {
         #[test]
         fn priorities_and_ids_are_in_range(a: u32, b: u128) {
             for ip in [IpAddr::V4(a.into()), IpAddr::V6(b.into())] {
-                assert!((1..=254).contains(&VrrpPriority::for_node(ip).get()));
+                assert!((2..=254).contains(&VrrpPriority::for_node(ip).get()));
                 assert_ne!(RouterId::for_vip(ip).get(), 0);
             }
         }

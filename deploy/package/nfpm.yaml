@@ -13,7 +13,7 @@ description: |
 license: Apache-2.0
 contents:
   - {src: smartup, dst: /usr/bin/smartup}
-  # kubectl smartup
+  # The symlink provides the kubectl plugin `kubectl smartup`.
   - {src: smartup, dst: /usr/bin/kubectl-smartup, type: symlink}
   - {src: share, dst: /usr/share/smartup, type: tree}
   - {src: smart-updates, dst: /usr/share/smart-updates, type: tree}

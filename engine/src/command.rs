@@ -1,42 +1,44 @@
-//! Running commands on this host.
+//! Runs commands on this host.
 
 use std::ffi::OsStr;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::AsyncRead;
 use tokio::process::Command;
 
+use crate::command_log::log_command;
 use crate::{Context as _, Error, OutputTail, Result};
 
 /// The environment variable that contains the sudo password for SSH hosts.
 pub const SUDO_PASSWORD_VARIABLE: &str = "SMARTUP_SUDO_PASSWORD";
 
-/// Returns a command for `program` that does not inherit [`SUDO_PASSWORD_VARIABLE`].
-pub fn child_command(program: &str) -> Command {
-    let mut command = Command::new(program);
+/// Returns a command for `binary` that does not inherit [`SUDO_PASSWORD_VARIABLE`].
+pub fn child_command(binary: &str) -> Command {
+    let mut command = Command::new(binary);
     command.env_remove(SUDO_PASSWORD_VARIABLE);
     command
 }
 
-/// Exit code and output of a command.
+/// The exit code and the output of a command that ran on this host.
 #[derive(Debug, Clone)]
 pub struct CommandOutput {
-    /// Exit code; None when a signal ended it.
+    /// The exit code, or `None` if a signal terminated the process.
     pub code: Option<i32>,
-    /// Standard output.
+    /// The text that the command wrote to standard output.
     pub stdout: String,
-    /// Standard error.
+    /// The text that the command wrote to standard error.
     pub stderr: String,
 }
 
 impl CommandOutput {
-    /// True if it exited with 0.
+    /// Returns true if the command exited with 0.
     pub fn success(&self) -> bool {
         self.code == Some(0)
     }
 
-    /// The last lines of what it said, for an error message.
+    /// Returns the last `lines` non-empty lines of stderr for an error message. Uses stdout if
+    /// stderr is blank.
     pub fn last_lines(&self, lines: usize) -> String {
         let text = if self.stderr.trim().is_empty() {
             &self.stdout
@@ -48,39 +50,40 @@ impl CommandOutput {
     }
 }
 
-/// Size up to which a program's output is read by other code, in bytes: several times that of all
-/// that pacman's repositories have.
+/// The maximum size in bytes of command output that is parsed. The value is several times the size
+/// of a listing of all pacman repositories.
 pub const MAX_OUTPUT: usize = 64 << 20;
 
-/// Size of the end that is kept of what a user's program says, in bytes.
-const HOOK_OUTPUT: usize = 256 << 10;
+/// The number of trailing bytes that are kept from each output stream of a hook.
+const MAX_HOOK_OUTPUT: usize = 256 << 10;
 
-/// Runs a command to its end, in the C locale, without standard input.
+/// Runs a command to completion in the C locale, without standard input. A non-zero exit code is
+/// not an error.
 ///
 /// # Errors
-/// When it cannot be started, takes longer than `timeout` (it is then killed), or writes more than
-/// [`MAX_OUTPUT`]. An exit code is not an error here.
+/// Fails if the command cannot be started, or writes more than [`MAX_OUTPUT`] bytes to one stream.
+/// Kills the command and fails if the command exceeds `timeout`.
 pub async fn run_command<A: AsRef<OsStr>>(
-    program: &str,
+    binary: &str,
     args: &[A],
     timeout: Duration,
 ) -> Result<CommandOutput> {
-    let (code, [mut stdout, mut stderr]) = run(program, args, timeout, MAX_OUTPUT).await?;
+    let (code, [mut stdout, mut stderr]) = run(binary, args, timeout, MAX_OUTPUT).await?;
     Ok(CommandOutput {
         code,
-        stdout: stdout.whole_text(program)?,
-        stderr: stderr.whole_text(program)?,
+        stdout: stdout.complete_text(binary)?,
+        stderr: stderr.complete_text(binary)?,
     })
 }
 
-/// Runs a user's program as [`run_command`] does. It may write as much as it likes; the last
-/// 256 KiB are kept.
+/// Runs a user-provided hook like [`run_command`], but without an output limit. Keeps the last 256
+/// KiB of each output stream.
 ///
 /// # Errors
-/// When it cannot be started, or takes longer than `timeout`.
-pub async fn run_hook(program: &str, timeout: Duration) -> Result<CommandOutput> {
+/// Fails if the hook cannot be started, or exceeds `timeout`.
+pub async fn run_hook(binary: &str, timeout: Duration) -> Result<CommandOutput> {
     let (code, [mut stdout, mut stderr]) =
-        run(program, &[] as &[&str], timeout, HOOK_OUTPUT).await?;
+        run(binary, &[] as &[&str], timeout, MAX_HOOK_OUTPUT).await?;
     Ok(CommandOutput {
         code,
         stdout: stdout.text(),
@@ -88,13 +91,15 @@ pub async fn run_hook(program: &str, timeout: Duration) -> Result<CommandOutput>
     })
 }
 
-/// The exit code, and the last `limit` bytes of standard output and of standard error.
+/// Runs a command. Returns the exit code, and the last `limit` bytes of stdout and of stderr.
 async fn run<A: AsRef<OsStr>>(
     binary: &str,
     args: &[A],
     timeout: Duration,
     limit: usize,
 ) -> Result<(Option<i32>, [OutputTail; 2])> {
+    log_command(binary, args);
+    let started = Instant::now();
     let mut child = child_command(binary)
         .args(args)
         .env("LC_ALL", "C.UTF-8")
@@ -108,31 +113,34 @@ async fn run<A: AsRef<OsStr>>(
     let mut tails = [OutputTail::new(limit), OutputTail::new(limit)];
     let [stdout, stderr] = &mut tails;
     let (from_stdout, from_stderr) = (child.stdout.take(), child.stderr.take());
-    let ended = async {
+    let completion = async {
         tokio::try_join!(
             child.wait(),
             read_pipe(from_stdout, stdout),
             read_pipe(from_stderr, stderr),
         )
     };
-    match tokio::time::timeout(timeout, ended).await {
+    match tokio::time::timeout(timeout, completion).await {
         Err(_) => Err(Error::failed(format!(
             "{binary} timed out after {}s",
             timeout.as_secs()
         ))),
-        Ok(ended) => {
-            let (status, (), ()) = ended.context(format!("cannot read the output of {binary}"))?;
-            Ok((status.code(), tails))
+        Ok(completion) => {
+            let (status, (), ()) =
+                completion.context(format!("cannot read the output of {binary}"))?;
+            let (code, duration) = (status.code(), started.elapsed());
+            tracing::debug!(command = binary, code, ?duration, "command finished");
+            Ok((code, tails))
         }
     }
 }
 
 async fn read_pipe(
-    from: Option<impl AsyncRead + Unpin>,
+    pipe: Option<impl AsyncRead + Unpin>,
     tail: &mut OutputTail,
 ) -> std::io::Result<()> {
-    match from {
-        Some(from) => tail.read_from(from, |_| ()).await,
+    match pipe {
+        Some(pipe) => tail.read_from(pipe, |_| ()).await,
         None => Ok(()),
     }
 }
@@ -151,9 +159,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hook_may_say_more_than_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("hook");
+    async fn keeps_the_tail_of_long_hook_output() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("hook");
         let script = "#!/bin/sh\nhead -c 3000000 /dev/zero\necho; echo last\nexit 3\n";
         std::fs::write(&path, script).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -162,6 +170,6 @@ mod tests {
             .unwrap();
         assert_eq!(out.code, Some(3));
         assert_eq!(out.last_lines(1), "last");
-        assert_eq!(out.stdout.len(), HOOK_OUTPUT);
+        assert_eq!(out.stdout.len(), MAX_HOOK_OUTPUT);
     }
 }

@@ -1,21 +1,21 @@
-//! The error type of all that works on hosts.
+//! The error type of all operations on hosts.
 
 use std::fmt::Display;
 
-/// Kind of a failure, which decides the exit code.
+/// The category of a failure, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ErrorKind {
-    /// Something did not work (exit code 1).
+    /// The operation failed (exit code 1).
     Failed,
-    /// The input cannot be (exit code 2).
+    /// The input is invalid (exit code 2).
     Invalid,
-    /// The action is possible, but would do harm (exit code 4).
+    /// The operation is possible, but was refused as unsafe (exit code 4).
     Refused,
 }
 
 impl ErrorKind {
-    /// The exit code of a command that ends so: 1 failed, 2 invalid input, 4 refused for safety.
+    /// Returns the process exit code: 1 for a failure, 2 for invalid input, and 4 for a refusal.
     pub fn exit_code(self) -> u8 {
         match self {
             Self::Failed => 1,
@@ -25,7 +25,7 @@ impl ErrorKind {
     }
 }
 
-/// A cause of failure that callers act on.
+/// A machine-readable cause of an error, which lets callers handle specific failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorReason {
@@ -43,32 +43,45 @@ pub enum ErrorReason {
     UpgradeRolledBack,
 }
 
-/// Failure, with its reason and what to do about it.
+/// An error with a message, optional causes and an optional hint for the user.
+///
+/// # Examples
+/// ```
+/// use engine::Error;
+///
+/// let error = Error::refused("cannot listen on port 6443")
+///     .because("address in use")
+///     .hint("stop the other service");
+/// assert_eq!(error.kind.exit_code(), 4);
+/// assert_eq!(error.chain(), "cannot listen on port 6443: address in use");
+/// assert_eq!(error.hint.as_deref(), Some("stop the other service"));
+/// ```
 #[derive(Debug, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct Error {
-    /// Kind of the failure.
+    /// The category of the failure, which determines the exit code.
     pub kind: ErrorKind,
-    /// Message: what failed and why, without secrets.
-    pub what: String,
-    /// Advice on what to do.
+    /// The message that describes the failure and its reason. Must not contain secrets.
+    pub message: String,
+    /// Advice for the user on how to resolve the error, if any.
     pub hint: Option<String>,
-    /// The cause, if callers act on it.
+    /// The machine-readable cause of the error, or `None` if callers do not need to distinguish
+    /// this failure.
     pub reason: Option<ErrorReason>,
     host_unchanged: bool,
     #[source]
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
-/// A result with this crate's error.
+/// A `Result` whose error type defaults to this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Something did not work.
-    pub fn failed(what: impl Into<String>) -> Self {
+    /// Creates an error of kind [`ErrorKind::Failed`], for an operation that failed.
+    pub fn failed(message: impl Into<String>) -> Self {
         Self {
             kind: ErrorKind::Failed,
-            what: what.into(),
+            message: message.into(),
             hint: None,
             reason: None,
             host_unchanged: false,
@@ -76,42 +89,44 @@ impl Error {
         }
     }
 
-    /// The input cannot be.
-    pub fn invalid(what: impl Into<String>) -> Self {
+    /// Creates an error of kind [`ErrorKind::Invalid`], for invalid input.
+    pub fn invalid(message: impl Into<String>) -> Self {
         Self {
             kind: ErrorKind::Invalid,
-            ..Self::failed(what)
+            ..Self::failed(message)
         }
     }
 
-    /// An error for what would do harm.
-    pub fn refused(what: impl Into<String>) -> Self {
+    /// Creates an error of kind [`ErrorKind::Refused`], for an unsafe operation.
+    pub fn refused(message: impl Into<String>) -> Self {
         Self {
             kind: ErrorKind::Refused,
-            ..Self::failed(what)
+            ..Self::failed(message)
         }
     }
 
-    /// Says what to do.
+    /// Sets the advice for the user on how to resolve the error.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Sets the cause that callers act on.
+    /// Sets the machine-readable [`ErrorReason`] of the error, which lets callers handle this
+    /// failure.
     #[must_use]
     pub fn with_reason(mut self, reason: ErrorReason) -> Self {
         self.reason = Some(reason);
         self
     }
 
-    /// Returns true if the error has this cause.
+    /// Returns true if the machine-readable [`ErrorReason`] of the error equals `reason`.
     pub fn is(&self, reason: ErrorReason) -> bool {
         self.reason == Some(reason)
     }
 
-    /// Records that the operation failed before it changed the host. The kind is not affected.
+    /// Marks the error as having occurred before the operation changed the host. The error kind is
+    /// not affected.
     #[must_use]
     pub fn before_any_change(mut self) -> Self {
         self.host_unchanged = true;
@@ -123,7 +138,8 @@ impl Error {
         self.host_unchanged || self.kind == ErrorKind::Refused
     }
 
-    /// Sets the sources from their messages, outermost first. See [`Self::causes`].
+    /// Builds the chain of source errors from their messages, outermost first. See
+    /// [`Self::causes`].
     #[must_use]
     pub fn with_causes(self, causes: Vec<String>) -> Self {
         let innermost_first = causes.into_iter().rev().map(Self::failed);
@@ -133,7 +149,7 @@ impl Error {
         }
     }
 
-    /// Returns the messages of all sources, outermost first.
+    /// Returns the messages of all source errors, outermost first.
     pub fn causes(&self) -> Vec<String> {
         std::iter::successors(std::error::Error::source(self), |&cause| cause.source())
             .map(ToString::to_string)
@@ -143,35 +159,37 @@ impl Error {
     /// Prefixes the message with the name of the host on which the error occurred.
     #[must_use]
     pub fn on_host(mut self, host: impl Display) -> Self {
-        self.what = format!("{host}: {}", self.what);
+        self.message = format!("{host}: {}", self.message);
         self
     }
 
-    /// Keeps the error that led to this one.
+    /// Sets the source error that caused this error.
     #[must_use]
     pub fn because(mut self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         self.source = Some(source.into());
         self
     }
 
-    /// An error of kind Failed that says where this one came up; its advice is kept.
+    /// Wraps this error in an error of kind [`ErrorKind::Failed`] with the message `context`.
+    /// Preserves the hint.
     #[must_use]
-    pub fn within(self, place: impl Into<String>) -> Self {
+    pub fn within(self, context: impl Into<String>) -> Self {
         let hint = self.hint.clone();
         Self {
             hint,
-            ..Self::failed(place).because(self)
+            ..Self::failed(context).because(self)
         }
     }
 
-    /// The message with all its causes, `: ` between them.
+    /// Returns the error message and the messages of all source errors, separated by `: `.
     pub fn chain(&self) -> String {
         let mut messages = self.causes();
-        messages.insert(0, self.what.clone());
+        messages.insert(0, self.message.clone());
         messages.join(": ")
     }
 
-    /// The message with its causes and its advice, for places that show one text: a status, a list.
+    /// Returns the message, the causes and the hint as a single string, for example for a status
+    /// field or a list.
     pub fn chain_with_hint(&self) -> String {
         match &self.hint {
             Some(hint) => format!("{} (hint: {hint})", self.chain()),
@@ -181,10 +199,10 @@ impl Error {
 }
 
 impl Clone for Error {
-    /// The copy keeps the messages of the sources, but not their types.
+    /// Copies the error. The copy keeps the messages of the sources, but not their types.
     fn clone(&self) -> Self {
         let copy = Self {
-            what: self.what.clone(),
+            message: self.message.clone(),
             hint: self.hint.clone(),
             source: None,
             ..*self
@@ -200,7 +218,7 @@ impl From<cluster::InvalidInput> for Error {
 }
 
 impl From<templates::RenderError> for Error {
-    /// Only a mistake of smartup's own can be the reason.
+    /// Reports an internal error, because only a bug in smartup can cause a template to fail.
     fn from(e: templates::RenderError) -> Self {
         Self::failed(
             "internal error: cannot generate a configuration file (please report this bug)",
@@ -209,17 +227,17 @@ impl From<templates::RenderError> for Error {
     }
 }
 
-/// Says what was being done when an error came up.
+/// An extension trait for `Result` that adds a description of the failed operation to the error.
 pub trait Context<T> {
-    /// Turns any error into [`Error`] of kind Failed.
-    fn context(self, what: impl Display) -> Result<T>;
+    /// Wraps any error in an [`Error`] of kind [`ErrorKind::Failed`] with the given message.
+    fn context(self, message: impl Display) -> Result<T>;
 }
 
 impl<T, E: Into<Box<dyn std::error::Error + Send + Sync>>> Context<T>
     for std::result::Result<T, E>
 {
-    fn context(self, what: impl Display) -> Result<T> {
-        self.map_err(|e| Error::failed(what.to_string()).because(e))
+    fn context(self, message: impl Display) -> Result<T> {
+        self.map_err(|e| Error::failed(message.to_string()).because(e))
     }
 }
 
@@ -232,7 +250,7 @@ mod tests {
         let inner =
             Error::failed("cannot write /etc/x").because(std::io::Error::other("disk full"));
         let copy = Error::refused("setup failed").because(inner).clone();
-        assert_eq!(copy.what, "setup failed");
+        assert_eq!(copy.message, "setup failed");
         assert_eq!(copy.causes(), ["cannot write /etc/x", "disk full"]);
         assert_eq!(copy.chain(), "setup failed: cannot write /etc/x: disk full");
         assert_eq!(copy.kind, ErrorKind::Refused);

@@ -1,22 +1,23 @@
-//! Events of a run, and whoever hears of them.
+//! Progress events of a run, and the reporter that delivers the events.
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// One thing that differs from how it should be, or that was changed.
+/// A single pending or applied change that brings the host to the desired state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateChange {
-    /// In a few words: `write /etc/keepalived/keepalived.conf`.
+    /// A short description of the change to the host, for example
+    /// `write /etc/keepalived/keepalived.conf`.
     pub description: String,
-    /// The difference as a unified diff, secrets masked.
+    /// The change as a unified diff with secrets masked, or `None` if no diff is available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diff: Option<String>,
 }
 
 impl StateChange {
-    /// A change without a diff.
+    /// Creates a [`StateChange`] with a description and no diff.
     pub fn new(description: impl Into<String>) -> Self {
         Self {
             description: description.into(),
@@ -25,62 +26,63 @@ impl StateChange {
     }
 }
 
-/// Result of a step.
+/// The result of running a step on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepOutcome {
-    /// All was as it should be.
+    /// The host already had the desired state.
     Unchanged,
-    /// The host was changed.
+    /// The step changed the host.
     Changed,
-    /// A dry run found that it would be changed.
+    /// A dry run found that the step would change the host.
     WouldChange,
     /// The step failed.
     Failed,
 }
 
-/// Event of a run, reported as it happens; one JSON line each with `--events json`.
+/// An event that is reported during a run. `--events json` prints each event as one line of JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum RunEvent {
-    /// A step begins.
+    /// A step has started.
     StepStarted {
-        /// The step's name.
+        /// The name of the step that has started.
         step: String,
-        /// Place of the step, from 1.
+        /// The position of the step in the run, starting at 1.
         index: usize,
-        /// Number of steps.
+        /// The total number of steps in the run.
         total: usize,
     },
-    /// A step says what it waits for; shown until the next event.
+    /// A step is waiting for a condition. The message is shown until the next event.
     Waiting {
-        /// The step's name.
+        /// The name of the step that is waiting.
         step: String,
-        /// Text for the user: what is awaited, and what is missing.
+        /// A description of the unmet condition for the user.
         message: String,
     },
-    /// A step has ended.
+    /// A step has finished.
     StepDone {
-        /// The step's name.
+        /// The name of the step that has finished.
         step: String,
-        /// Result of the step.
+        /// The result of the finished step: unchanged, changed, would change, or failed.
         outcome: StepOutcome,
-        /// Differences that were, or would be, removed.
+        /// The changes that the step applied, or would apply in a dry run.
         changes: Vec<StateChange>,
-        /// Duration in milliseconds.
+        /// The duration of the step in milliseconds.
         duration_ms: u64,
     },
-    /// Something the user should know that stops nothing.
+    /// A warning for the user that does not stop the run.
     Warning {
-        /// Text of the warning.
+        /// The text of the warning for the user.
         message: String,
-        /// Advice on what to do.
+        /// Advice on how to resolve the warning.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         hint: Option<String>,
     },
 }
 
-/// Receiver of events; without one they go nowhere.
+/// A handle that delivers the progress events of a run to a callback. The default reporter discards
+/// all events.
 #[derive(Clone, Default)]
 pub struct EventReporter(Option<Arc<dyn Fn(RunEvent) + Send + Sync>>);
 
@@ -95,20 +97,20 @@ impl fmt::Debug for EventReporter {
 }
 
 impl EventReporter {
-    /// Hands events to `receive`, which must not block, and for which a reader that has gone away
-    /// is no reason to stop.
+    /// Creates a reporter that passes each event to `receive`. The callback must not block, and
+    /// must not stop the run if its reader has disconnected.
     pub fn new(receive: impl Fn(RunEvent) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(receive)))
     }
 
-    /// Reports one event.
+    /// Passes a progress event to the reporter's callback, if there is one.
     pub fn report(&self, event: RunEvent) {
         if let Some(receive) = &self.0 {
             receive(event);
         }
     }
 
-    /// Reports a warning.
+    /// Reports a warning event with an optional hint. The warning does not stop the run.
     pub fn warn(&self, message: impl Into<String>, hint: Option<String>) {
         self.report(RunEvent::Warning {
             message: message.into(),

@@ -2,13 +2,13 @@
 
 use cluster::PortProtocol;
 
-use crate::routes::{Family, parse_routes};
+use crate::network::routes::{Family, parse_routes};
 
 /// Parses the text as interfaces, as routes and as a socket table.
 pub fn read_network(text: &str) {
-    let _ = crate::facts::parse_links(text);
+    let _ = crate::os::facts::parse_links(text);
     let _ = parse_routes(text, Family::V4);
     let _ = parse_routes(text, Family::V6);
-    crate::listeners::parse_listeners(text, PortProtocol::Tcp);
-    crate::listeners::parse_listeners(text, PortProtocol::Udp);
+    crate::network::listeners::parse_listeners(text, PortProtocol::Tcp);
+    crate::network::listeners::parse_listeners(text, PortProtocol::Udp);
 }

@@ -1,4 +1,4 @@
-//! The host that steps work on.
+//! The local host on which steps run.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,44 +10,45 @@ use crate::{
     Error, EventReporter, HostFacts, HostOption, Journal, Result, RunEvent, SeLinux, Systemd,
 };
 
-/// Pauses between the probes of a wait: each twice the one before, from the first to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(25);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+/// The initial delay between two probes of a wait. The delay doubles up to `MAX_PROBE_DELAY`.
+const INITIAL_PROBE_DELAY: Duration = Duration::from_millis(25);
+const MAX_PROBE_DELAY: Duration = Duration::from_millis(200);
 
-/// The host that steps work on, and what they need to do so.
+/// The local host on which steps run, with the resources that steps need.
 #[derive(Debug)]
 pub struct Host {
-    /// Journal of what smartup changed here.
+    /// The journal of the changes that smartup made to this host.
     pub journal: Journal,
-    /// systemd over D-Bus.
+    /// The D-Bus connection to systemd.
     pub systemd: Systemd,
-    /// Facts about the host when the run began.
+    /// The facts about the host at the start of the run.
     pub facts: HostFacts,
-    /// Receiver of events.
+    /// The reporter for progress events.
     pub reporter: EventReporter,
-    /// Set when the user wants to stop: the step under way ends, nothing new starts.
+    /// A cancellation token that is canceled when the user interrupts the run. The current step
+    /// finishes or stops waiting, and no further step starts.
     pub stop: CancellationToken,
-    /// Time at which waiting ends.
+    /// The time at which all waits of this run time out.
     pub deadline: Instant,
 }
 
 impl Host {
-    /// Folder of what smartup must not forget.
+    /// The directory of smartup's persistent state.
     pub const STATE: &'static str = "/var/lib/smartup";
-    /// Folder of the programs that were sent here, each as `NAME-SHA256`. Not in `/tmp`, which may
-    /// be mounted noexec; only root can get at it.
-    pub const PROGRAMS: &'static str = "/var/lib/smartup/bin";
+    /// The directory of the binaries that were uploaded to this host, each named `NAME-SHA256`.
+    /// Only root can access the directory. `/tmp` is unsuitable because it may be mounted `noexec`.
+    pub const BIN_DIR: &'static str = "/var/lib/smartup/bin";
 
-    /// The file there that a download goes to before it is installed.
+    /// The name of the file in [`Self::STATE`] that holds a download before installation.
     pub const DOWNLOAD: &'static str = "download";
 
-    /// The folder there in which the operator's agent keeps what it must not forget.
+    /// The name of the directory in [`Self::STATE`] that holds the update agent's persistent state.
     pub const UPDATES: &'static str = "updates";
 
-    /// Looks at the host and connects to systemd. Changes nothing.
+    /// Opens the journal, connects to systemd and gathers the host facts. Does not change the host.
     ///
     /// # Errors
-    /// When the system bus does not answer, `ip` cannot be run, or the journal cannot be read.
+    /// Fails if the system bus is unreachable, `ip` cannot be run, or the journal cannot be read.
     pub async fn open(
         reporter: EventReporter,
         stop: CancellationToken,
@@ -63,12 +64,13 @@ impl Host {
         })
     }
 
-    /// True if SELinux enforces, so that contexts of written files must be restored.
+    /// Returns the SELinux mode. Unless SELinux is disabled, the security contexts of written files
+    /// must be restored.
     pub fn selinux(&self) -> SeLinux {
         self.facts.selinux
     }
 
-    /// Says what a step waits for.
+    /// Reports the condition that a step is waiting for.
     pub fn report_waiting(&self, step: &str, message: impl Into<String>) {
         self.reporter.report(RunEvent::Waiting {
             step: step.to_owned(),
@@ -76,23 +78,23 @@ impl Host {
         });
     }
 
-    /// Asks `probe` again and again, with a backoff up to 200 ms, until it answers, and says on the
-    /// way what is missing.
+    /// Polls `probe` with a backoff of up to 200 ms until the probe returns a value. Reports the
+    /// unmet condition whenever the condition changes.
     ///
     /// # Errors
-    /// What `probe` fails with; or, at the deadline, what was missing last; or that the user
-    /// stopped it.
+    /// Fails if `probe` fails, the deadline passes, or the user interrupts the run. The error for a
+    /// timeout or an interruption includes the last unmet condition.
     pub async fn wait_for<T, F>(&self, step: &str, awaited: &str, mut probe: F) -> Result<T>
     where
         F: AsyncFnMut() -> Result<ProbeResult<T>>,
     {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut last_status = String::new();
-        let mut pause = FIRST_PAUSE;
+        let mut delay = INITIAL_PROBE_DELAY;
         loop {
             let missing = match probe().await? {
                 ProbeResult::Done(value) => return Ok(value),
-                ProbeResult::Missing(what) => what,
+                ProbeResult::Missing(condition) => condition,
             };
             if missing != last_status {
                 self.report_waiting(step, missing.clone());
@@ -107,15 +109,15 @@ impl Host {
             if Instant::now() >= self.deadline {
                 return Err(Error::failed(format!(
                     "timed out after {}s waiting for {awaited}: {last_status}",
-                    began.elapsed().as_secs()
+                    started.elapsed().as_secs()
                 ))
                 .hint(format!(
                     "run the same command again to keep waiting, or increase {}",
                     HostOption::Timeout
                 )));
             }
-            tokio::time::sleep(pause).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            tokio::time::sleep(delay).await;
+            delay = MAX_PROBE_DELAY.min(delay * 2);
         }
     }
 }

@@ -12,7 +12,8 @@ pub fn use_cluster_file_syntax() {
     CLUSTER_FILE_SYNTAX.store(true, Ordering::Relaxed);
 }
 
-/// Returns the command that applies a changed [`HostOption`] to a host.
+/// Returns the name of the command that applies a changed [`HostOption`] to a host, for use in a
+/// hint.
 pub fn setup_command() -> &'static str {
     match Syntax::current() {
         Syntax::Flag => "`smartup init` or `smartup join`",
@@ -20,7 +21,8 @@ pub fn setup_command() -> &'static str {
     }
 }
 
-/// Returns the target flag for a command that a hint suggests for this host.
+/// Returns the flag that selects the target of a command that a hint suggests: `--local`, or
+/// `-f FILE` if hints use the cluster.yaml syntax.
 pub fn target_flag() -> &'static str {
     match Syntax::current() {
         Syntax::Flag => "--local",
@@ -48,39 +50,39 @@ impl Syntax {
 /// `--node-ip`, or as a key followed by "in cluster.yaml".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostOption {
-    /// The load balancer or DNS name that replaces the VIP.
+    /// The `--endpoint` option: the load balancer or DNS name that replaces the VIP.
     Endpoint,
-    /// The firewall mode.
+    /// The `--firewall` option: the firewall mode of the host.
     Firewall,
-    /// The preflight checks that may fail.
+    /// The `--ignore` option: the preflight checks whose failures do not stop the run.
     Ignore,
-    /// The interface of the VIP and the pod network.
+    /// The `--interface` option: the network interface of the VIP and the pod network.
     Interface,
-    /// An additional flag for k3s.
+    /// The `--k3s-arg` option: an additional flag for k3s.
     K3sArg,
-    /// The mirror for k3s releases.
+    /// The `--k3s-mirror` option: the mirror from which k3s releases are downloaded.
     K3sMirror,
-    /// The path of a k3s binary to install.
+    /// The `--k3s-binary` option: the path of a k3s binary to install.
     K3sPath,
-    /// The k3s release to download.
+    /// The `--k3s-version` option: the k3s release to download.
     K3sVersion,
-    /// The IP address of the node.
+    /// The `--node-ip` option: the IP address of the node.
     NodeIp,
-    /// The port of the API.
+    /// The `--port` option: the port of the Kubernetes API.
     Port,
-    /// The container runtime.
+    /// The `--runtime` option: the container runtime of the host.
     Runtime,
-    /// The time to wait for the host to become ready.
+    /// The `--timeout` option: the maximum time to wait for the host to become ready.
     Timeout,
-    /// The path of the server token.
+    /// The `--token-file` option: the path of the file that contains the server token.
     TokenFile,
-    /// Enables unicast VRRP.
+    /// The `--unicast-peer` option, which enables unicast VRRP.
     Unicast,
 }
 
 impl HostOption {
-    /// Returns the option with a value, for example `--ignore disk`. Separate the values of a list
-    /// with commas.
+    /// Formats the option with a value for a hint, as a flag such as `--ignore disk` or as a
+    /// cluster.yaml key. Separate the values of a list with commas.
     pub fn with_value(self, value: &str) -> String {
         self.render(Syntax::current(), Some(value))
     }

@@ -1,84 +1,75 @@
-//! The engine on a host: steps, plan, runner, journal, and the host's own things as typed steps.
+//! The engine that configures a host: steps, plans, the runner, the journal, and typed steps for
+//! files, packages, units and kernel settings.
 //!
-//! A [`Step`] has a name and `check → apply → check again`. A [`StepPlan`] is an ordered list of
-//! steps; running it twice changes nothing the second time, and a crash anywhere is mended by
-//! running it again. Every change is first written to the [`Journal`], so that [`undo`] can take
-//! back exactly what was done.
+//! A [`Step`] has a name and runs as `check → apply → check again`. A [`StepPlan`] is an ordered
+//! list of steps. Plans are idempotent, so running a plan again recovers from a crash at any point.
+//! Every change is first recorded in the [`Journal`], so that [`undo_all`] can revert exactly the
+//! recorded changes.
 
-mod addresses;
-mod audit_log;
-mod checksum;
 mod command;
-mod drift;
+mod command_log;
 mod error;
 mod event;
-mod facts;
-mod files;
+mod fs;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod history;
 mod host;
 mod host_option;
-mod host_root;
-mod image_host;
-mod install;
-mod journal;
-mod kernel;
-mod listeners;
 mod lock;
+mod network;
+mod os;
 mod output_tail;
-mod overlap;
-mod packages;
-mod placement;
+pub mod platform;
 mod preflight;
-mod remove_tree;
-mod restore_file;
-mod routes;
-mod selinux;
+mod retry;
 mod step;
-mod symlink;
 mod systemd;
-mod transient;
-mod undo;
-mod undo_timer;
-mod unit_command;
 mod wait;
 
-pub use addresses::{has_address, has_address_at};
-pub use audit_log::{audit_changes, log_run};
-pub use checksum::encode_hex;
 pub use command::{
     CommandOutput, MAX_OUTPUT, SUDO_PASSWORD_VARIABLE, child_command, run_command, run_hook,
 };
-pub use drift::{FileDrift, WrittenFile, written_files};
+pub use command_log::{log_command, redact_script};
 pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
 pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};
-pub use facts::{HostFacts, NetworkLink, SeLinux};
-pub use files::{
-    Edit, FileContent, FileStep, folder_entries, read_optional, remove_empty_folder, remove_file,
-    replace_file, write_atomically,
+pub use fs::checksum::encode_hex;
+pub use fs::drift::{FileDrift, WrittenFile, written_files};
+pub use fs::file_state::FileState;
+pub use fs::file_step::{Edit, FileContent, FileStep};
+pub use fs::files::{
+    directory_entries, read_optional, remove_empty_directory, remove_file, replace_file,
+    write_atomically,
 };
+pub use fs::install::{back_up_file, backup_path, has_content, hash, install_file, same_content};
+pub use fs::remove_tree::remove_tree;
+pub use fs::restore_file::RestoreFileStep;
+pub use fs::symlink::SymlinkStep;
+pub use history::audit_log::{audit_changes, log_run};
+pub use history::journal::{Journal, JournalEntry, UndoRecord};
+pub use history::undo::{UndoOptions, undo_all};
+pub use history::undo_timer::UndoTimer;
+pub use history::undone_change::{UndoOutcome, UndoneChange};
 pub use host::Host;
 pub use host_option::{HostOption, setup_command, target_flag, use_cluster_file_syntax};
-pub use host_root::resolve_in;
-pub use image_host::ImageTool;
-pub use install::{has_content, hash, install_file, keep_copy, kept_path, same_content};
-pub use journal::{FileState, Journal, JournalEntry, UndoRecord};
-pub use kernel::{ModulesStep, SysctlStep, is_built_in, read_sysctl, swap_sysctl_separators};
-pub use listeners::{Listener, listeners};
 pub use lock::HostLock;
+pub use network::addresses::{has_address, has_address_at};
+pub use network::listeners::{Listener, listeners};
+pub use network::overlap::check_network_overlap;
+pub use network::routes::Route;
+pub use os::checks::host_checks;
+pub use os::facts::{HostFacts, NetworkLink, SeLinux};
+pub use os::host_root::resolve_in;
+pub use os::image_host::ImageTool;
+pub use os::kernel::{ModulesStep, SysctlStep, is_built_in, read_sysctl, swap_sysctl_separators};
+pub use os::package_step::PackageStep;
+pub use os::packages::PackageInstaller;
 pub use output_tail::OutputTail;
-pub use overlap::check_network_overlap;
-pub use packages::{PackageInstaller, PackageStep};
-pub use preflight::{CheckVerdict, PreflightFinding, PreflightReport, host_checks};
-pub use remove_tree::remove_tree;
-pub use restore_file::RestoreFileStep;
-pub use routes::Route;
+pub use preflight::{CheckVerdict, PreflightFinding, PreflightReport};
+pub use retry::{RetryPolicy, exponential_delay};
 pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plans};
-pub use symlink::SymlinkStep;
-pub use systemd::{
-    OnChange, ReloadUnitStep, Systemd, UnitState, UnitStep, UnitUptime, last_lines, mark_changed,
-};
-pub use undo::{UndoOptions, UndoOutcome, UndoneChange, undo_all};
-pub use undo_timer::UndoTimer;
-pub use unit_command::UnitCommand;
+pub use systemd::marker::mark_changed;
+pub use systemd::steps::{OnChange, ReloadUnitStep, UnitStep};
+pub use systemd::unit_command::UnitCommand;
+pub use systemd::{Systemd, UnitState, UnitUptime, last_lines};
 pub use wait::ProbeResult;

@@ -1,4 +1,4 @@
-//! The lock that keeps two runs on one host apart.
+//! The lock that prevents concurrent runs on one host.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -8,19 +8,20 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::{Context as _, Error, Result};
 
-/// One run at a time on a host. The kernel gives it back when the process ends, however it ends, so
-/// it is never stale.
+/// An exclusive lock that allows only one run at a time on a host. The lock never becomes stale,
+/// because the kernel releases the lock when the process exits for any reason.
 #[derive(Debug)]
 pub struct HostLock(#[expect(dead_code, reason = "held, not read")] File);
 
 impl HostLock {
-    /// Path of the lock: on a tmpfs, so that a dry run leaves nothing behind.
+    /// The path of the lock file. The file is on a tmpfs, so a dry run makes no persistent change.
     pub const PATH: &'static str = "/run/smartup.lock";
 
-    /// Takes the lock, or fails at once.
+    /// Acquires the exclusive host lock on the file at `path`, without blocking.
     ///
     /// # Errors
-    /// Refused when another run holds it; failed when the file cannot be opened.
+    /// Fails with `Refused` if another run holds the lock. Fails with `Failed` if the file cannot
+    /// be opened or locked.
     pub fn acquire(path: &Path) -> Result<Self> {
         let file = File::options()
             .create(true)
@@ -49,7 +50,7 @@ mod tests {
     use crate::ErrorKind;
 
     #[test]
-    fn the_second_is_refused_until_the_first_ends() {
+    fn refuses_a_second_lock_until_the_first_is_released() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let first = HostLock::acquire(&path).unwrap();

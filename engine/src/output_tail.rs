@@ -1,4 +1,4 @@
-//! Output of programs, kept with a bound.
+//! A bounded buffer for command output.
 
 use std::collections::VecDeque;
 
@@ -6,64 +6,65 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{Error, Result};
 
-/// The last bytes of what a program writes: one that writes without end fills no memory.
+/// A buffer that keeps only the last bytes of a command's output, so that endless output cannot
+/// exhaust memory.
 #[derive(Debug)]
 pub struct OutputTail {
     bytes: VecDeque<u8>,
     limit: usize,
-    /// True once something was dropped.
-    cut: bool,
+    /// True if earlier output was discarded because the buffer exceeded its size limit.
+    truncated: bool,
 }
 
 impl OutputTail {
-    /// An empty tail with room for `limit` bytes.
+    /// Creates an empty buffer that keeps at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self {
             bytes: VecDeque::new(),
             limit,
-            cut: false,
+            truncated: false,
         }
     }
 
-    /// Takes what was written next.
+    /// Appends output, and discards the oldest bytes that exceed the limit.
     pub fn push(&mut self, written: &[u8]) {
         self.bytes.extend(written);
         let surplus = self.bytes.len().saturating_sub(self.limit);
         self.bytes.drain(..surplus);
-        self.cut |= surplus > 0;
+        self.truncated |= surplus > 0;
     }
 
-    /// Reads `from` to its end; `heard` sees each piece.
+    /// Reads `reader` to the end into the buffer, and passes each chunk to `on_chunk`.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if a read fails.
     pub async fn read_from(
         &mut self,
-        mut from: impl AsyncRead + Unpin,
-        mut heard: impl FnMut(&[u8]),
+        mut reader: impl AsyncRead + Unpin,
+        mut on_chunk: impl FnMut(&[u8]),
     ) -> std::io::Result<()> {
         let mut buffer = vec![0; 8192];
         loop {
-            let n = from.read(&mut buffer).await?;
+            let n = reader.read(&mut buffer).await?;
             if n == 0 {
                 return Ok(());
             }
-            heard(&buffer[..n]);
+            on_chunk(&buffer[..n]);
             self.push(&buffer[..n]);
         }
     }
 
-    /// The tail as text; what is not UTF-8 is replaced.
+    /// Returns the buffered output as text. Replaces invalid UTF-8 sequences.
     pub fn text(&mut self) -> String {
         String::from_utf8_lossy(self.bytes.make_contiguous()).into_owned()
     }
 
-    /// All that `command` has written, for a reader who needs its beginning, too.
+    /// Returns the complete output as text. `command` names the command in the error message.
     ///
     /// # Errors
-    /// When there was no room for it.
-    pub fn whole_text(&mut self, command: &str) -> Result<String> {
-        if self.cut {
+    /// Fails if the output exceeded the limit and was truncated.
+    pub fn complete_text(&mut self, command: &str) -> Result<String> {
+        if self.truncated {
             return Err(Error::failed(format!(
                 "the output of {command} exceeds {} MiB",
                 self.limit >> 20
@@ -79,13 +80,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_kept_and_a_missing_beginning_is_known() {
+    fn keeps_the_tail_and_detects_truncation() {
         let mut tail = OutputTail::new(4);
         tail.push(b"abcd");
-        assert_eq!(tail.whole_text("x").unwrap(), "abcd");
+        assert_eq!(tail.complete_text("x").unwrap(), "abcd");
         tail.push(b"ef");
         assert_eq!(tail.text(), "cdef");
-        assert!(tail.whole_text("x").is_err());
+        assert!(tail.complete_text("x").is_err());
         tail.push(b"0123456789");
         assert_eq!(tail.text(), "6789");
     }

@@ -6,17 +6,27 @@ use async_trait::async_trait;
 
 use crate::{Context as _, Error, Host, Result, RunEvent, StateChange, StepOutcome, audit_changes};
 
-/// State of the host, compared with what a step wants.
+/// The result of comparing the host with the desired state of a step.
+///
+/// # Examples
+/// ```
+/// use engine::{StateChange, StepState};
+///
+/// assert_eq!(StepState::from_changes(Vec::new()), StepState::InSync);
+///
+/// let changes = vec![StateChange::new("create /etc/example")];
+/// assert_eq!(StepState::from_changes(changes), StepState::drifted("create /etc/example"));
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepState {
-    /// The host is as it should be.
+    /// The host already has the desired state.
     InSync,
-    /// Differences that apply would remove; never empty.
+    /// The host needs the listed changes to reach the desired state. The list is never empty.
     Drifted(Vec<StateChange>),
 }
 
 impl StepState {
-    /// Right when nothing differs.
+    /// Returns `InSync` if `changes` is empty, and `Drifted` otherwise.
     pub fn from_changes(changes: Vec<StateChange>) -> Self {
         if changes.is_empty() {
             Self::InSync
@@ -25,115 +35,121 @@ impl StepState {
         }
     }
 
-    /// Differs in one thing.
-    pub fn drifted(what: impl Into<String>) -> Self {
-        Self::Drifted(vec![StateChange::new(what)])
+    /// Returns `Drifted` with a single change.
+    pub fn drifted(description: impl Into<String>) -> Self {
+        Self::Drifted(vec![StateChange::new(description)])
     }
 }
 
-/// One thing that a host should be like.
+/// An idempotent unit of configuration that checks and applies one part of a host's desired state.
 #[async_trait(?Send)]
 pub trait Step {
-    /// A short name, unique within a plan: `file /etc/sysctl.d/90-smartup.conf`.
+    /// Returns a short name that is unique within a plan, for example
+    /// `file /etc/sysctl.d/90-smartup.conf`.
     fn name(&self) -> String;
 
-    /// Compares the host with how it should be. Changes nothing, and works as well where earlier
-    /// steps have not been applied (a dry run).
+    /// Compares the host with the desired state, without changing anything. The check must also
+    /// work in a dry run, in which earlier steps have not been applied.
     async fn check(&self, host: &Host) -> Result<StepState>;
 
-    /// Makes it so: writes to the journal first, then changes. Must be safe to run again after a
-    /// crash in its middle.
+    /// Changes the host to the desired state. Writes a journal entry before each change.
+    ///
+    /// The method must be safe to run again after a crash.
     async fn apply(&self, host: &Host) -> Result<()>;
 
-    /// Returns the unit that is restarted or reloaded if this step changes anything.
+    /// Returns the systemd unit that is restarted or reloaded if this step changes anything, or
+    /// `None` if there is no such unit.
     fn affected_unit(&self) -> Option<&str> {
         None
     }
 
-    /// Largest number of times that the step is applied, if the check after it is not satisfied.
-    /// What was there a moment ago may be away just then, as the API is while the VIP moves. A step
-    /// that only waits may have more chances: each waits anew, for as long as the step waits.
+    /// Returns the maximum number of times that the step is applied while the subsequent check
+    /// reports drift. The default is 2.
+    ///
+    /// The check can fail transiently, for example if the API is unavailable while the VIP moves. A
+    /// step that only waits can allow more attempts. Each attempt starts the step's wait again.
     fn max_attempts(&self) -> usize {
         2
     }
 }
 
-/// Steps in their order.
+/// An ordered list of steps.
 #[derive(Default)]
 pub struct StepPlan(pub Vec<Box<dyn Step>>);
 
 impl StepPlan {
-    /// Adds a step at the end.
+    /// Adds a step at the end of the plan.
     pub fn push(&mut self, step: impl Step + 'static) {
         self.0.push(Box::new(step));
     }
 
-    /// Adds all steps of another plan at the end.
+    /// Adds all steps of `other` at the end of this plan.
     pub fn append(&mut self, other: StepPlan) {
         self.0.extend(other.0);
     }
 }
 
-/// Mode of a run: whether it changes the host.
+/// The mode that determines whether a run changes the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunMode {
-    /// Check alone.
+    /// Only checks each step, and does not change the host.
     DryRun,
-    /// Check, apply, check again.
+    /// Checks each step, applies the step if needed, and verifies the result.
     Apply,
 }
 
-/// Numbers of changed and unchanged steps of a run.
+/// The numbers of changed and unchanged steps of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunSummary {
-    /// Steps that found all as it should be.
+    /// The number of steps that found the host in the desired state.
     pub unchanged: usize,
-    /// Steps that changed something, or would have.
+    /// The number of steps that changed the host, or would change the host in a dry run.
     pub changed: usize,
 }
 
-/// A run of steps, in one go or in several parts between which the caller does something else.
+/// A run of steps. The caller can split the run into several plans and do other work between the
+/// plans.
 pub struct StepRun<'a> {
     host: &'a Host,
     mode: RunMode,
     total: usize,
-    begun: usize,
+    started_steps: usize,
     summary: RunSummary,
 }
 
 impl<'a> StepRun<'a> {
-    /// Begins a run of `total` steps.
+    /// Starts a run of `total` steps.
     pub fn new(host: &'a Host, mode: RunMode, total: usize) -> Self {
         Self {
             host,
             mode,
             total,
-            begun: 0,
+            started_steps: 0,
             summary: RunSummary::default(),
         }
     }
 
-    /// Goes on where another run stopped, after `done`.
+    /// Resumes an earlier run, whose completed steps are summarized in `done`.
     pub fn resume_after(done: RunSummary, host: &'a Host, mode: RunMode, total: usize) -> Self {
         Self {
             host,
             mode,
             total,
-            begun: done.changed + done.unchanged,
+            started_steps: done.changed + done.unchanged,
             summary: done,
         }
     }
 
-    /// Summary of what has been done so far.
+    /// Returns the summary of the steps that have completed so far.
     pub fn summary(&self) -> RunSummary {
         self.summary
     }
 
-    /// Runs a part from its beginning to its end, or to the first failure.
+    /// Runs the steps of `plan` in order, and stops at the first failure.
     ///
     /// # Errors
-    /// What the failing step says, named; or that a step's own second check was not satisfied; or
-    /// that the user stopped it.
+    /// Fails if a step fails, or if a step still reports drift after being applied. The error names
+    /// the step. Also fails if the user interrupts the run.
     pub async fn run_part(&mut self, plan: &StepPlan) -> Result<()> {
         for step in &plan.0 {
             self.run_step(step.as_ref()).await?;
@@ -146,21 +162,21 @@ impl<'a> StepRun<'a> {
         if host.stop.is_cancelled() {
             return Err(Error::failed(format!(
                 "interrupted after {} of {total} steps",
-                self.begun
+                self.started_steps
             ))
             .hint("run the same command again to resume"));
         }
-        self.begun += 1;
+        self.started_steps += 1;
         let name = step.name();
         host.reporter.report(RunEvent::StepStarted {
             step: name.clone(),
-            index: self.begun,
+            index: self.started_steps,
             total,
         });
-        let began = Instant::now();
-        let done = run_step(step, host, self.mode).await;
-        let duration_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let (outcome, changes) = match &done {
+        let start_time = Instant::now();
+        let result = run_step(step, host, self.mode).await;
+        let duration_ms = u64::try_from(start_time.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let (outcome, changes) = match &result {
             Ok((outcome, changes)) => (*outcome, changes.clone()),
             Err(_) => (StepOutcome::Failed, Vec::new()),
         };
@@ -170,7 +186,7 @@ impl<'a> StepRun<'a> {
             changes,
             duration_ms,
         });
-        match done {
+        match result {
             Ok((StepOutcome::Unchanged, _)) => self.summary.unchanged += 1,
             Ok(_) => self.summary.changed += 1,
             Err(e) => {
@@ -200,28 +216,28 @@ async fn run_step(
         return Ok((StepOutcome::WouldChange, changes));
     }
     audit_changes();
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     for _ in 0..step.max_attempts() {
         step.apply(host).await?;
         match step.check(host).await? {
             StepState::InSync => return Ok((StepOutcome::Changed, changes)),
-            StepState::Drifted(again) => left = again,
+            StepState::Drifted(drift) => remaining = drift,
         }
     }
-    let left: Vec<_> = left.into_iter().map(|c| c.description).collect();
+    let remaining: Vec<_> = remaining.into_iter().map(|c| c.description).collect();
     Err(Error::failed(format!(
         "the changes were applied but did not take effect: {}",
-        left.join("; ")
+        remaining.join("; ")
     ))
     .hint(
         "check whether a configuration management tool or another process reverts the changes. \
          Then run the command again",
     ))
 }
-/// Carries out plans, one after the other, as one run.
+/// Applies the plans in order as a single run.
 ///
 /// # Errors
-/// As [`StepRun::run_part`].
+/// Fails under the same conditions as [`StepRun::run_part`].
 pub async fn run_plans(host: &Host, plans: &[&StepPlan]) -> Result<()> {
     let mut run = StepRun::new(host, RunMode::Apply, plans.iter().map(|p| p.0.len()).sum());
     for plan in plans {

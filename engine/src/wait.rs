@@ -1,17 +1,17 @@
-//! The answer of a probe to a wait.
+//! The result type for polling a condition.
 
-/// Result of a probe for something that is awaited.
+/// The result of one check of an awaited condition.
 #[derive(Debug)]
 pub enum ProbeResult<T> {
-    /// The awaited thing is there.
+    /// The condition is met. Contains the value that the wait returns.
     Done(T),
-    /// The awaited thing is missing, for this reason.
+    /// The condition is not met yet. Contains the reason.
     Missing(String),
 }
 
 impl<T> ProbeResult<T> {
-    /// Still missing.
-    pub fn still_missing(what: impl Into<String>) -> Self {
-        Self::Missing(what.into())
+    /// Returns the result for a condition that is not met yet, with the given reason.
+    pub fn still_missing(reason: impl Into<String>) -> Self {
+        Self::Missing(reason.into())
     }
 }

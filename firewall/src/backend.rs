@@ -3,10 +3,14 @@
 use std::fmt;
 
 use cluster::FirewallMode;
-use engine::{Error, Host, HostOption, Result};
+use engine::{Error, Host, Result};
 
 use crate::firewalld::UNIT;
-use crate::{mask, offline, ufw};
+use crate::hints::suggest_no_firewall;
+use crate::{firewalld::offline, mask, ufw};
+
+/// The name of the step that adds the firewall rules, with both firewalld and ufw.
+pub(crate) const RULES_STEP: &str = "firewall rules";
 
 /// A host firewall that smartup can configure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,15 +50,15 @@ impl Backend {
 /// The state of firewalld on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FirewalldStatus {
-    /// The package is not installed.
+    /// The firewalld package is not installed.
     Absent,
-    /// The unit is active or starting.
+    /// The firewalld unit is active or starting.
     Running,
-    /// The unit is stopped, and starts at the next boot.
+    /// The firewalld unit is stopped but enabled, so firewalld starts at the next boot.
     Stopped,
-    /// The unit is stopped, and does not start at the next boot.
+    /// The firewalld unit is stopped and disabled, so firewalld does not start at the next boot.
     Disabled,
-    /// The administrator masked the unit.
+    /// The administrator masked the firewalld unit. A mask that smartup created does not count.
     Masked,
 }
 
@@ -79,29 +83,12 @@ impl FirewalldStatus {
     }
 }
 
-/// Returns the refusal for [`FirewalldStatus::Masked`].
+/// Returns the `Refused` error for a host on which the administrator masked firewalld
+/// ([`FirewalldStatus::Masked`]).
 pub(crate) fn masked_error() -> Error {
     let error = Error::refused(format!("cannot start firewalld: {UNIT} is masked"))
         .hint(format!("run `systemctl unmask {UNIT}`"));
     suggest_no_firewall(error)
-}
-
-/// Adds the mode `auto` to the hint of an error that prevents smartup from starting firewalld.
-pub(crate) fn suggest_no_firewall(error: Error) -> Error {
-    let alternative = format!(
-        "use {} to continue without firewalld",
-        mode_option(FirewallMode::Auto)
-    );
-    let hint = match &error.hint {
-        Some(hint) => format!("{hint}; alternatively, {alternative}"),
-        None => alternative,
-    };
-    error.hint(hint)
-}
-
-/// Returns the flag or the cluster.yaml key that selects `mode`.
-pub(crate) fn mode_option(mode: FirewallMode) -> String {
-    HostOption::Firewall.with_value(&mode.to_string())
 }
 
 #[cfg(test)]

@@ -8,11 +8,13 @@ use engine::{CommandOutput, Error, Result, run_command};
 /// The path of `nft` on all supported distributions. The node filter's unit names this path, also
 /// before the package is installed.
 pub(crate) const NFT: &str = "/usr/sbin/nft";
-/// A user's `PATH` may lack these directories.
+/// The directories that are searched for firewall binaries. A user's `PATH` may lack these
+/// directories.
 const DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/usr/local/sbin"];
 const NFT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the path of a binary, or `None` if the binary is not installed.
+/// Returns the path of a firewall binary in the standard system directories, or `None` if the
+/// binary is not installed there. Ignores `PATH`.
 pub(crate) fn find_binary(name: &str) -> Option<String> {
     DIRECTORIES
         .iter()
@@ -20,7 +22,7 @@ pub(crate) fn find_binary(name: &str) -> Option<String> {
         .find(|path| Path::new(path).exists())
 }
 
-/// True if [`NFT`] exists.
+/// Returns true if the binary [`NFT`] exists.
 pub(crate) fn has_nft() -> bool {
     Path::new(NFT).exists()
 }
@@ -38,7 +40,8 @@ pub(crate) async fn run_nft(args: &[&str]) -> Result<String> {
     }
 }
 
-/// Returns the listing of a table of the family `inet`, or `None` if the kernel has no such table.
+/// Returns the output of `nft list table` for an nftables table of the family `inet`, or `None` if
+/// the kernel has no such table.
 ///
 /// # Errors
 /// Fails if `nft` is missing, or cannot read the ruleset.

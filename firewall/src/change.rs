@@ -1,47 +1,52 @@
-//! Changes to the firewall, as the journal has them.
+//! The journal records for changes to the firewall.
 
 use engine::{Context as _, FileState, Host, Result, UndoRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::FirewallRule;
 
-/// The name under which this crate's entries are in the journal ([`UndoRecord::Other`]).
-pub const BY: &str = "firewall";
+/// The component name that identifies the journal entries of this crate ([`UndoRecord::Other`]).
+pub const JOURNAL_COMPONENT: &str = "firewall";
 
-/// Change to the firewall that is to be taken back.
+/// A firewall change that the journal records, so that `smartup reset` can revert the change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub(crate) enum FirewallChange {
-    /// A rule was added to a zone.
+    /// A rule was added to a firewalld zone.
     Add {
         zone: String,
         rule: FirewallRule,
-        /// Configuration where the rule was missing.
+        /// True if the rule was added to the runtime configuration.
         runtime: bool,
         permanent: bool,
         /// True if the rule came from `firewall.allow` or from a CNI plugin.
         optional: bool,
-        /// See [`ChangeHistory::generation`].
+        /// The number of firewall rules that smartup had removed before adding this rule. The
+        /// number distinguishes repeated additions in the journal. See
+        /// [`ChangeHistory::generation`].
         generation: usize,
     },
     /// A rule was added to ufw.
     Ufw {
-        /// The arguments of `ufw`, separated by spaces.
+        /// The arguments of the `ufw` command that added the rule, separated by spaces.
         command: String,
-        /// The rule that required the command.
+        /// The required firewall rule that the `ufw` command implements.
         rule: FirewallRule,
         /// True if the rule came from `firewall.allow` or from a CNI plugin.
         optional: bool,
-        /// See [`ChangeHistory::generation`].
+        /// The number of firewall rules that smartup had removed before adding this rule. The
+        /// number distinguishes repeated additions in the journal. See
+        /// [`ChangeHistory::generation`].
         generation: usize,
     },
-    /// The rule of an earlier addition was removed, because the rule was no longer required.
+    /// A firewall rule that smartup had added was removed, because the rule was no longer required.
+    /// `addition` is the change that added the rule.
     Removed { addition: Box<FirewallChange> },
-    /// The node filter was installed.
+    /// The node filter was installed, so a reset must delete the filter's nftables table.
     NodeFilter,
-    /// The unit was masked until ssh is let in.
+    /// The firewalld unit was masked, so that firewalld cannot start before SSH is allowed.
     Mask,
-    /// A zone's files are about to be written by firewalld.
+    /// firewalld is about to write the files of a zone. Contains the previous state of the files.
     Zone(ZoneFiles),
 }
 
@@ -50,15 +55,16 @@ impl FirewallChange {
         let data = serde_json::to_value(self)
             .context("cannot add a firewall change to smartup's change record")?;
         Ok(UndoRecord::Other {
-            component: BY.to_owned(),
+            component: JOURNAL_COMPONENT.to_owned(),
             data,
         })
     }
 
-    /// This crate's own among the journal's entries.
+    /// Decodes a firewall change from a journal record. Returns `None` for a record of another
+    /// component.
     pub fn from_record(undo: &UndoRecord) -> Option<Self> {
         match undo {
-            UndoRecord::Other { component, data } if component == BY => {
+            UndoRecord::Other { component, data } if component == JOURNAL_COMPONENT => {
                 Self::deserialize(data).ok()
             }
             _ => None,
@@ -78,8 +84,9 @@ impl ChangeHistory {
         Self(changes.collect())
     }
 
-    /// Returns the number of removals. The journal drops duplicate entries, so an addition records
-    /// this number to differ from an earlier addition of the same rule.
+    /// Returns the number of firewall rule removals in the journal. The journal drops duplicate
+    /// entries, so an addition records this number to differ from an earlier addition of the same
+    /// rule.
     pub fn generation(&self) -> usize {
         self.0
             .iter()
@@ -87,7 +94,7 @@ impl ChangeHistory {
             .count()
     }
 
-    /// True if smartup has already removed the rule that `change` added.
+    /// Returns true if smartup has already removed the rule that `change` added.
     pub fn was_removed(&self, change: &FirewallChange) -> bool {
         self.0.iter().any(
             |other| matches!(other, FirewallChange::Removed { addition } if **addition == *change),
@@ -95,7 +102,8 @@ impl ChangeHistory {
     }
 }
 
-/// A zone's files before it was changed; None = there was none, and firewalld's own holds.
+/// The files of a firewalld zone before smartup changed the zone. `None` means that the file did
+/// not exist. Without a zone file, the defaults of firewalld apply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ZoneFiles {
     pub zone: String,

@@ -57,7 +57,7 @@ mod tests {
     use cluster::Role;
 
     use super::*;
-    use crate::rule::tests::allowing;
+    use crate::requirements::tests::allowing;
 
     #[test]
     fn reachable_ports_without_a_rule_close() {

@@ -1,14 +1,14 @@
-//! Parsers of what firewalls and sshd print, for the fuzz targets.
+//! The fuzzing entry point for the parsers of firewall and sshd output.
 
+use crate::firewalld::zone_file::xml_tags;
 use crate::other_firewalls::{iptables_filters, nft_filters};
 use crate::settings::parse_network;
 use crate::ssh::configured_ports;
+use crate::ufw::command::AddedRules;
 use crate::ufw::is_yes;
-use crate::ufw_command::AddedRules;
-use crate::zone_file::xml_tags;
 use crate::{FirewallRule, PortRange};
 
-/// Reads rules, zones and ports.
+/// Passes `text` to each parser for firewall rules, zone files, ports and networks.
 pub fn read_output(text: &str) {
     nft_filters(text);
     iptables_filters(text);
@@ -21,7 +21,7 @@ pub fn read_output(text: &str) {
     }
     if let Some(net) = parse_network(text) {
         let rule = FirewallRule::Source { net: net.trunc() };
-        let json = serde_json::to_string(&rule).expect("it can be written");
+        let json = serde_json::to_string(&rule).expect("a rule is serializable");
         assert_eq!(serde_json::from_str::<FirewallRule>(&json).ok(), Some(rule));
     }
 }

@@ -1,22 +1,26 @@
-//! Keeps a freshly installed firewalld from starting before ssh is let in.
+//! Prevents a newly installed firewalld from starting before SSH is allowed.
 //!
-//! Some packages start firewalld as they are installed (Debian's), all of them at the next boot at
-//! the latest, with nothing but ssh's own port let in. Where sshd listens elsewhere, that locks the
-//! user out, for good if smartup is killed in between. So the unit is masked until the permanent
-//! configuration lets ssh in; and not only for this boot, since the power may fail.
+//! Debian's package starts firewalld during the installation, and every package starts firewalld at
+//! the next boot at the latest. By default, firewalld allows only the standard SSH port. If sshd
+//! listens on another port, the user is locked out. The lockout is permanent if smartup is killed
+//! before adding the SSH rule.
+//!
+//! smartup therefore masks the unit until the permanent configuration allows SSH. The mask persists
+//! across reboots, because the host can lose power.
 
 use engine::{Error, Host, Result, UndoneChange};
 
 use crate::change::FirewallChange;
 use crate::firewalld::UNIT;
 
-/// Masks the unit, written to the journal first.
+/// Records the change in the journal, and then masks the firewalld unit.
 pub(crate) async fn mask_firewalld(host: &Host) -> Result<()> {
     host.journal.record(FirewallChange::Mask.to_record()?)?;
     host.systemd.mask_unit(UNIT).await
 }
 
-/// True if the unit was masked by us: what an administrator masked is left alone.
+/// Returns true if smartup masked the firewalld unit. smartup does not remove a mask that an
+/// administrator created.
 pub(crate) fn is_ours(host: &Host) -> bool {
     host.journal
         .entries()
@@ -24,17 +28,18 @@ pub(crate) fn is_ours(host: &Host) -> bool {
         .any(|e| FirewallChange::from_record(&e.undo) == Some(FirewallChange::Mask))
 }
 
-/// Unmasks the unit again. It was masked only where there was no firewalld, so it must not start at
-/// boot either.
+/// Disables and unmasks the firewalld unit. smartup masks the unit only on a host that had no
+/// firewalld, so firewalld must not start at boot.
 pub(crate) async fn unmask_firewalld(host: &Host) -> Result<UndoneChange> {
-    let what = format!("{UNIT} unmasked");
+    let description = format!("{UNIT} unmasked");
     if host.systemd.unit_state(UNIT).await?.load != "masked" {
-        return Ok(UndoneChange::already_gone(what));
+        return Ok(UndoneChange::already_gone(description));
     }
-    // the links first: it must at no time be able to start with nothing but its own defaults
+    // Disable the unit first, so that firewalld can never start with only the default
+    // configuration.
     host.systemd.disable_unit(UNIT).await.map_err(|e| {
         Error::failed(format!("cannot disable {UNIT} before unmasking it")).because(e)
     })?;
     host.systemd.unmask_unit(UNIT).await?;
-    Ok(UndoneChange::reverted(what))
+    Ok(UndoneChange::reverted(description))
 }

@@ -21,35 +21,39 @@ use crate::RulesetWatch;
 use crate::binaries::{NFT, has_nft, list_table, run_nft};
 use crate::change::{ChangeHistory, FirewallChange};
 
-/// The last ruleset that nft accepted. The unit loads this file at boot.
+/// The path of the node filter's last ruleset that nft accepted. The node filter's unit loads this
+/// file at boot.
 const SAVED_RULES: &str = "/var/lib/smartup/nodes.nft";
-/// A ruleset that nft has not accepted yet.
+/// The path of the temporary file for a new ruleset of the node filter, until nft accepts the
+/// ruleset.
 const NEW_RULES: &str = "/var/lib/smartup/nodes.nft.new";
 
-/// The restricted ports, and the sources that can reach those ports.
+/// The configuration of the nftables node filter: the restricted ports, and the sources that can
+/// reach those ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFilter {
-    /// The addresses of the cluster's nodes.
+    /// The IP addresses of the cluster's nodes, which can reach the restricted ports.
     pub nodes: BTreeSet<IpAddr>,
-    /// The pod and service networks.
+    /// The pod and service networks, which can reach the restricted ports.
     pub pods: Vec<IpNet>,
-    /// The sources that can reach only etcd. A server connects to etcd before its Node exists.
+    /// The source networks that the node filter admits only to the etcd ports. A joining server
+    /// connects to etcd before its Node exists.
     pub servers: Vec<IpNet>,
-    /// The ports that all other sources cannot reach.
+    /// The ports that the node filter blocks for every source that is not explicitly allowed.
     pub ports: Vec<PortSpec>,
 }
 
 impl NodeFilter {
-    /// The name of the nftables table.
+    /// The name of the node filter's nftables table.
     pub(crate) const TABLE: &'static str = "smartup_nodes";
-    /// The unit that maintains the table.
+    /// The name of the systemd unit that maintains the node filter's nftables table.
     pub const UNIT: &'static str = "smartup-node-filter.service";
 
     fn unit_file() -> String {
         format!("/etc/systemd/system/{}", Self::UNIT)
     }
 
-    /// True if the unit file exists.
+    /// Returns true if the unit file of the node filter exists.
     pub(crate) fn is_installed() -> bool {
         Path::new(&Self::unit_file()).exists()
     }
@@ -58,25 +62,26 @@ impl NodeFilter {
     pub fn package_step() -> PackageStep {
         PackageStep {
             package: "nftables",
-            program: "nft",
+            binary: "nft",
             unit: None,
         }
     }
 
-    /// Returns the step that makes `reset` delete the table. The step must precede the unit's
-    /// steps, so that `reset` stops the unit first.
+    /// Returns the step that records the node filter in the journal, so that `reset` deletes the
+    /// nftables table. The step must precede the steps of the filter's unit, so that `reset` stops
+    /// the unit first.
     pub fn record_step() -> impl Step + 'static {
         RecordStep
     }
 
-    /// Returns the step that writes the unit. The unit runs `program node-filter`, and starts
-    /// before `k3s_unit`.
+    /// Returns the step that writes the unit of the node filter. The unit runs
+    /// `<binary> node-filter`, and starts before `k3s_unit`.
     ///
     /// # Errors
     /// Fails if the template cannot be rendered.
-    pub fn unit_step(program: &str, k3s_unit: &str) -> Result<FileStep> {
+    pub fn unit_step(binary: &str, k3s_unit: &str) -> Result<FileStep> {
         let unit = NodeFilterUnit {
-            program,
+            program: binary,
             nft: NFT,
             saved_rules: SAVED_RULES,
             k3s_unit,
@@ -85,12 +90,13 @@ impl NodeFilter {
         Ok(FileStep::new(Self::unit_file(), text).read_by(Self::UNIT))
     }
 
-    /// Returns the step that waits until the unit has loaded the table.
+    /// Returns the step that waits until the node filter's unit has loaded the nftables table.
     pub fn rules_step() -> impl Step + 'static {
         RulesStep
     }
 
-    /// True if the kernel has the table with its drop rules. False if `nft` is not installed.
+    /// Returns true if the kernel has the table of the node filter with its drop rules. Returns
+    /// false if `nft` is not installed.
     ///
     /// # Errors
     /// Fails if `nft` cannot read the ruleset, for example without root privileges.
@@ -98,7 +104,8 @@ impl NodeFilter {
         Ok(has_nft() && loaded_rules().await?.is_some())
     }
 
-    /// Replaces the table atomically, and saves the ruleset for the next boot.
+    /// Replaces the node filter's nftables table atomically, and saves the ruleset for the next
+    /// boot.
     async fn load(&self) -> Result<()> {
         let rules = self.rules().render()?;
         write_new_rules(&rules).context(format!("cannot write {NEW_RULES}"))?;
@@ -140,35 +147,40 @@ fn source_network(network: &IpNet) -> SourceNetwork {
     }
 }
 
-/// Returns the listing of the table, or `None` if the table is missing or was flushed.
+/// Returns the `nft` listing of the node filter's table, or `None` if the table is missing or was
+/// flushed.
 async fn loaded_rules() -> Result<Option<String>> {
     let listing = list_table(NodeFilter::TABLE).await?;
     Ok(listing.filter(|listing| has_final_rules(listing)))
 }
 
-/// True if the chain has a drop rule, or the `return` of a filter without restricted ports.
+/// Returns true if the `nft` listing of the node filter has a drop rule, or the `return` of a
+/// filter without restricted ports.
 fn has_final_rules(listing: &str) -> bool {
     listing
         .lines()
         .any(|line| line.ends_with(" drop") || line.trim() == "return")
 }
 
-/// Keeps the table in the kernel equal to the desired filter.
+/// A loader that keeps the nftables table in the kernel equal to the desired node filter.
 #[derive(Debug, Default)]
 pub struct NodeFilterLoader {
-    /// The filter that was loaded last. `None` stands for the saved ruleset.
+    /// The node filter that was loaded last. `None` if the saved ruleset was loaded instead, or if
+    /// nothing was loaded yet.
     filter: Option<NodeFilter>,
-    /// The kernel's listing after that load.
+    /// The `nft` listing of the node filter's table after the last load, which reveals later
+    /// external changes. `None` before the first load.
     listing: Option<String>,
-    /// True if that load opened etcd.
+    /// True if the last load of the node filter opened the etcd ports to every source.
     etcd_is_open: bool,
-    /// Decides when the table must be listed again.
+    /// The watch on the kernel's nftables ruleset, which determines when the node filter's table
+    /// must be listed again.
     ruleset: RulesetWatch,
 }
 
 impl NodeFilterLoader {
     /// Loads `desired` if the filter or the table in the kernel has changed since the last load.
-    /// If the nodes are unknown, pass `None` to load the saved ruleset, if there is one. Returns
+    /// If the nodes are unknown, pass `None` to load the saved ruleset, if the file exists. Returns
     /// true after a load. Runs `nft` at most once per minute while nothing changes.
     ///
     /// With `open_etcd`, every source can reach etcd, which still requires a client certificate.
@@ -213,17 +225,17 @@ impl NodeFilterLoader {
     }
 }
 
-/// Deletes the table and the saved ruleset.
+/// Deletes the node filter's nftables table and saved ruleset.
 pub(crate) async fn remove_filter() -> Result<UndoneChange> {
-    let what = format!("nftables table {}", NodeFilter::TABLE);
+    let description = format!("nftables table {}", NodeFilter::TABLE);
     remove_file(Path::new(NEW_RULES))?;
     remove_file(Path::new(SAVED_RULES))?;
     // `nft` also fails on a kernel without nftables, which must not prevent a reset.
     if !matches!(list_table(NodeFilter::TABLE).await, Ok(Some(_))) {
-        return Ok(UndoneChange::already_gone(what));
+        return Ok(UndoneChange::already_gone(description));
     }
     run_nft(&["delete", "table", "inet", NodeFilter::TABLE]).await?;
-    Ok(UndoneChange::reverted(format!("{what} removed")))
+    Ok(UndoneChange::reverted(format!("{description} removed")))
 }
 
 struct RecordStep;

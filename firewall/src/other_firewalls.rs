@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster::json::{lenient, lenient_list, read_or_default};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::NodeFilter;
 
-/// Chains that those make who would be there beside any firewall: what they drop is no firewall of
-/// the host's.
-const OTHERS_CHAINS: [&str; 9] = [
+/// The name prefixes of chains that other software, such as Kubernetes, Docker or fail2ban,
+/// creates. The drop rules in such a chain do not count as a host firewall.
+const IGNORED_CHAINS: [&str; 9] = [
     "KUBE-", "CNI-", "FLANNEL", "DOCKER", "LIBVIRT_", "NETAVARK", "f2b-", "cali-", "CILIUM",
 ];
-/// Prefixes of tables that are no firewall of the administrator's.
-const OTHERS_TABLES: [&str; 9] = [
+/// The name prefixes of nftables tables that do not count as the administrator's own firewall.
+const IGNORED_TABLES: [&str; 9] = [
     "firewalld",
     NodeFilter::TABLE,
     "kube-proxy",
@@ -25,59 +27,61 @@ const OTHERS_TABLES: [&str; 9] = [
     "cali",
 ];
 
-const LIMIT: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The firewalls that filter what comes in, in words; empty when there is none.
+/// Returns a description of each nftables or iptables firewall that filters incoming traffic.
 pub(crate) async fn active_firewalls() -> Vec<String> {
     let mut found = Vec::new();
-    if let Some(json) = program_output("nft", &["-j", "list", "ruleset"]).await {
+    if let Some(json) = command_output("nft", &["-j", "list", "ruleset"]).await {
         found.extend(
             nft_filters(&json)
                 .into_iter()
                 .map(|table| format!("nftables table '{table}' filters incoming traffic")),
         );
     }
-    // where nft is missing, or the rules are in the kernel's older tables
-    for program in [
+    // `nft` may be missing, or the rules may be in the legacy iptables tables.
+    for binary in [
         "iptables-legacy-save",
         "iptables-save",
         "ip6tables-legacy-save",
         "ip6tables-save",
     ] {
         if found.is_empty()
-            && program_output(program, &["-t", "filter"])
+            && command_output(binary, &["-t", "filter"])
                 .await
                 .is_some_and(|save| iptables_filters(&save))
         {
-            let tool = program.trim_end_matches("-save");
+            let tool = binary.trim_end_matches("-save");
             found.push(format!("{tool} filters incoming traffic"));
         }
     }
     found
 }
 
-/// Output of a program that may not be there.
-async fn program_output(program: &str, args: &[&str]) -> Option<String> {
-    engine::run_command(program, args, LIMIT)
+/// Runs a binary and returns stdout. Returns `None` if the binary is missing or fails.
+async fn command_output(binary: &str, args: &[&str]) -> Option<String> {
+    engine::run_command(binary, args, COMMAND_TIMEOUT)
         .await
         .ok()
         .filter(engine::CommandOutput::success)
         .map(|out| out.stdout)
 }
 
-/// A chain: whether it refuses packets itself, and the chains that it hands them to.
+/// A summary of a netfilter chain: whether the chain itself drops or rejects packets, and the
+/// chains that the chain jumps to.
 #[derive(Debug, Default)]
 struct NftChain {
     refuses: bool,
     next: BTreeSet<String>,
 }
 
-/// True if a packet that enters a chain may be refused there or further on.
+/// Returns true if the chain `from`, or a chain that is reachable from that chain, can drop or
+/// reject a packet.
 fn may_refuse(chains: &BTreeMap<String, NftChain>, from: &str) -> bool {
     let mut seen = BTreeSet::new();
-    let mut open = vec![from];
-    while let Some(name) = open.pop() {
-        if !seen.insert(name) || OTHERS_CHAINS.iter().any(|o| name.starts_with(o)) {
+    let mut pending = vec![from];
+    while let Some(name) = pending.pop() {
+        if !seen.insert(name) || IGNORED_CHAINS.iter().any(|o| name.starts_with(o)) {
             continue;
         }
         let Some(chain) = chains.get(name) else {
@@ -86,66 +90,109 @@ fn may_refuse(chains: &BTreeMap<String, NftChain>, from: &str) -> bool {
         if chain.refuses {
             return true;
         }
-        open.extend(chain.next.iter().map(String::as_str));
+        pending.extend(chain.next.iter().map(String::as_str));
     }
     false
 }
 
-/// The tables (`inet filter`) that filter what comes in, from `nft -j list ruleset`.
+/// The output of `nft -j list ruleset` (libnftables-json(5)).
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Ruleset {
+    #[serde(deserialize_with = "lenient_list")]
+    nftables: Vec<RulesetEntry>,
+}
+
+/// An object in the JSON output of an nftables ruleset: a chain or a rule. Both fields are `None`
+/// for other objects, such as tables and sets.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RulesetEntry {
+    #[serde(deserialize_with = "lenient")]
+    chain: Option<ChainOrRule>,
+    #[serde(deserialize_with = "lenient")]
+    rule: Option<ChainOrRule>,
+}
+
+/// An nftables chain or rule. A chain has `name`, `hook` and `policy`. A rule has `chain` and
+/// `expr`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ChainOrRule {
+    #[serde(deserialize_with = "lenient")]
+    family: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    table: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    name: String,
+    #[serde(deserialize_with = "lenient")]
+    hook: String,
+    #[serde(deserialize_with = "lenient")]
+    policy: String,
+    #[serde(deserialize_with = "lenient")]
+    chain: String,
+    expr: Value,
+}
+
+/// The argument of an nftables `jump` or `goto` verdict, which names the target chain.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Jump {
+    #[serde(deserialize_with = "lenient")]
+    target: Option<String>,
+}
+
+/// An iptables match or target in an nftables rule.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct XtExtension {
+    #[serde(rename = "type", deserialize_with = "lenient")]
+    kind: String,
+    #[serde(deserialize_with = "lenient")]
+    name: String,
+}
+
+/// Returns the tables that filter incoming traffic, such as `inet filter`, from the output of
+/// `nft -j list ruleset`.
 pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
-    let Ok(all) = serde_json::from_str::<Value>(json) else {
+    let Ok(all) = serde_json::from_str::<Ruleset>(json) else {
         return BTreeSet::new();
     };
     let mut tables: BTreeMap<String, BTreeMap<String, NftChain>> = BTreeMap::new();
-    let mut entrances: Vec<(String, String)> = Vec::new();
-    for object in all["nftables"].as_array().into_iter().flatten() {
-        let (o, chain) = match (&object["chain"], &object["rule"]) {
-            (c @ Value::Object(_), _) => (c, string_field(c, "name")),
-            (_, r @ Value::Object(_)) => (r, string_field(r, "chain")),
-            _ => continue,
+    let mut input_chains: Vec<(String, String)> = Vec::new();
+    for object in &all.nftables {
+        let (o, chain) = match (&object.chain, &object.rule) {
+            (Some(chain), _) => (chain, chain.name.clone()),
+            (None, Some(rule)) => (rule, rule.chain.clone()),
+            (None, None) => continue,
         };
-        let Some((id, name)) = table_of(o) else {
+        let (Some(family), Some(name)) = (&o.family, &o.table) else {
             continue;
         };
-        if OTHERS_TABLES.iter().any(|t| name.starts_with(t)) {
+        if IGNORED_TABLES.iter().any(|t| name.starts_with(t)) {
             continue;
         }
+        let id = format!("{family} {name}");
         let entry = tables
             .entry(id.clone())
             .or_default()
             .entry(chain.clone())
             .or_default();
-        if o["hook"] == "input" {
-            entrances.push((id, chain));
+        if o.hook == "input" {
+            input_chains.push((id, chain));
         }
-        entry.refuses |= o["policy"] == "drop";
-        collect_verdicts(&o["expr"], entry);
+        entry.refuses |= o.policy == "drop";
+        collect_verdicts(&o.expr, entry);
     }
-    entrances
+    input_chains
         .into_iter()
         .filter(|(table, chain)| may_refuse(&tables[table], chain))
         .map(|(table, _)| table)
         .collect()
 }
 
-/// Table of a chain or rule: with its family (`inet filter`), and its name alone.
-fn table_of(object: &Value) -> Option<(String, String)> {
-    Some((
-        format!(
-            "{} {}",
-            object["family"].as_str()?,
-            object["table"].as_str()?
-        ),
-        object["table"].as_str()?.to_owned(),
-    ))
-}
-
-/// A string in an object of nft's; empty where there is none.
-fn string_field(object: &Value, key: &str) -> String {
-    object[key].as_str().unwrap_or_default().to_owned()
-}
-
-/// Finds verdicts wherever they stand in a rule: by themselves, in maps, as targets of iptables.
+/// Records all verdicts of a rule expression in `chain`, including verdicts in maps and iptables
+/// targets.
 fn collect_verdicts(expr: &Value, chain: &mut NftChain) {
     match expr {
         Value::Array(all) => all.iter().for_each(|e| collect_verdicts(e, chain)),
@@ -153,12 +200,10 @@ fn collect_verdicts(expr: &Value, chain: &mut NftChain) {
             for (key, value) in all {
                 match key.as_str() {
                     "drop" | "reject" => chain.refuses = true,
-                    "jump" | "goto" => chain
-                        .next
-                        .extend(value["target"].as_str().map(str::to_owned)),
+                    "jump" | "goto" => chain.next.extend(read_or_default::<Jump>(value).target),
                     "xt" => {
-                        chain.refuses |= value["type"] == "target"
-                            && (value["name"] == "REJECT" || value["name"] == "DROP");
+                        let XtExtension { kind, name } = read_or_default(value);
+                        chain.refuses |= kind == "target" && (name == "REJECT" || name == "DROP");
                     }
                     _ => collect_verdicts(value, chain),
                 }
@@ -168,7 +213,8 @@ fn collect_verdicts(expr: &Value, chain: &mut NftChain) {
     }
 }
 
-/// True if the chain INPUT filters what comes in, from `iptables-save`.
+/// Returns true if the output of `iptables-save` shows that the INPUT chain filters incoming
+/// traffic.
 pub(crate) fn iptables_filters(save: &str) -> bool {
     let mut chains: BTreeMap<String, NftChain> = BTreeMap::new();
     for line in save.lines() {
@@ -255,7 +301,7 @@ mod tests {
                 with("input", r#"{"jump": {"target": "KUBE-FIREWALL"}}"#),
                 rule("KUBE-FIREWALL", r#"{"drop": null}"#)
             ),
-            // chains may go in circles only by mistake, but they must not hang us
+            // A cycle of chains is a configuration error, but must not cause an infinite loop.
             format!(
                 "{jump}, {}",
                 rule("inner", r#"{"goto": {"target": "inner"}}"#)
@@ -271,8 +317,8 @@ mod tests {
         }
     }
 
-    /// `iptables-save` of a k3s node: kube-proxy's and flannel's chains, and nothing of the host's
-    /// own.
+    /// The output of `iptables-save` on a k3s node that has the chains of kube-proxy and flannel,
+    /// but no host firewall.
     const K3S: &str = "\
 *filter
 :INPUT ACCEPT [0:0]

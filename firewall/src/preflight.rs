@@ -1,4 +1,4 @@
-//! The check `firewall`.
+//! The preflight check `firewall`.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,8 @@ use cluster::{
 };
 use engine::{Error, Host, PreflightFinding, Result, setup_command};
 
-use crate::backend::{FirewalldStatus, masked_error, mode_option};
+use crate::backend::{FirewalldStatus, masked_error};
+use crate::hints::mode_option;
 use crate::{FirewallRules, other_firewalls, ssh, ufw};
 
 const CHECK: PreflightCheck = PreflightCheck::Firewall;
@@ -46,7 +47,8 @@ async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding>
     detected.check(rules)
 }
 
-/// Refuses to restrict a port to nodes if other clients need the port.
+/// Fails with `Refused` if `firewall.allow` would restrict the port of SSH, the Kubernetes API or
+/// the health endpoint to cluster nodes.
 fn check_public_ports(rules: &FirewallRules, ssh_ports: &BTreeSet<u16>) -> Result<()> {
     let ssh = ssh_ports.iter().map(|port| ("SSH", *port));
     let api = (rules.role == Role::Server).then_some(("API", rules.port.get()));
@@ -68,12 +70,13 @@ fn check_public_ports(rules: &FirewallRules, ssh_ports: &BTreeSet<u16>) -> Resul
     Ok(())
 }
 
-/// The firewalls of a host.
+/// The firewalls that the preflight check detected on a host: firewalld, ufw and other rule sets.
 struct HostFirewalls {
     firewalld: FirewalldStatus,
     /// True if ufw is active.
     ufw: bool,
-    /// One clause for each other set of rules that filters incoming traffic.
+    /// A description of each nftables or iptables rule set, other than firewalld and ufw, that
+    /// filters incoming traffic.
     others: Vec<String>,
 }
 
@@ -132,13 +135,13 @@ impl HostFirewalls {
             );
         }
         if !self.others.is_empty() {
-            let what = format!("cannot use firewalld: {}", self.others.join(" and "));
-            return Err(Error::refused(what).hint(format!(
+            let message = format!("cannot use firewalld: {}", self.others.join(" and "));
+            return Err(Error::refused(message).hint(format!(
                 "allow the required traffic in the existing firewall ({}), and use {auto}",
                 rules.summary_text()
             )));
         }
-        let what = match self.firewalld {
+        let message = match self.firewalld {
             FirewalldStatus::Masked => return Err(masked_error()),
             FirewalldStatus::Running => "firewalld is running",
             FirewalldStatus::Absent => "firewalld will be installed and started with SSH allowed",
@@ -146,7 +149,7 @@ impl HostFirewalls {
                 "firewalld will be started with SSH allowed"
             }
         };
-        Ok(PreflightFinding::ok(CHECK, what))
+        Ok(PreflightFinding::ok(CHECK, message))
     }
 
     fn check_none(&self, rules: &FirewallRules) -> PreflightFinding {
@@ -177,7 +180,7 @@ mod tests {
     use engine::{CheckVerdict, ErrorKind};
 
     use super::*;
-    use crate::rule::tests::{allowing, rules};
+    use crate::requirements::tests::{allowing, rules};
 
     /// Returns the findings for the modes `auto`, `firewalld` and `none`.
     fn findings(firewalld: FirewalldStatus, ufw: bool, other: bool) -> [PreflightFinding; 3] {

@@ -1,234 +1,42 @@
-//! The rules that a role needs.
+//! A firewall rule, and the state of the rule on a host.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
-use cluster::{
-    AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings, HEALTH_PORT, InterfaceName,
-    NodeService, PortProtocol, PortRange, PortSpec, Role, TcpPort,
-};
+use cluster::{PortProtocol, PortRange, PortSpec};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::NodeFilter;
-
-/// flannel's VXLAN between all nodes (k3s, "Networking requirements").
-const VXLAN: u16 = 8472;
-/// etcd's clients and peers, between servers.
-const ETCD: (u16, u16) = (2379, 2380);
-/// The kubelet of every node: metrics, logs, exec.
-const KUBELET: u16 = 10250;
-/// flannel's `WireGuard` between all nodes, for IPv4 and for IPv6.
-const WIREGUARD: (u16, u16) = (51820, 51821);
-/// k3s's registry on every node, from which the others get images.
-const REGISTRY: u16 = 5001;
-
-/// Rules that a host needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
-pub struct FirewallRules {
-    /// The host's role.
-    pub role: Role,
-    /// The API's port.
-    pub port: TcpPort,
-    /// The interface that the other nodes are reached through.
-    pub interface: InterfaceName,
-    /// The networks of pods and services, which may reach everything on a node.
-    pub trusted: Vec<IpNet>,
-    /// Services between nodes that this cluster has.
-    pub services: BTreeSet<NodeService>,
-    /// True if the host runs keepalived.
-    pub vrrp: bool,
-    /// True if the host serves the health endpoint for a load balancer.
-    pub health: bool,
-    /// True if the node's address is an IPv6 address.
-    pub ipv6: bool,
-    /// The CNI plugin that replaces flannel, if smartup knows its ports.
-    pub cni: Option<Cni>,
-    /// The firewall mode, and the additional ports.
-    pub settings: FirewallSettings,
-    /// True if the host firewall must not open [`Self::node_only_ports`].
-    pub omits_node_ports: bool,
-}
-
-impl FirewallRules {
-    /// Returns the rules for a host that `adopt` leaves without the node filter. In the mode `auto`,
-    /// the existing firewall already admits the other nodes. Without the filter, another rule would
-    /// open etcd, the kubelet and VXLAN to everyone.
-    #[must_use]
-    pub fn for_adopted_host(mut self) -> Self {
-        self.omits_node_ports =
-            self.settings.mode == FirewallMode::Auto && !NodeFilter::is_installed();
-        self
-    }
-
-    /// Returns the rules for the host firewall, without duplicates: the ports of the cluster (k3s,
-    /// "Networking requirements"), of the CNI plugin and of `firewall.allow`, then the trusted
-    /// networks.
-    pub fn required_rules(&self) -> Vec<FirewallRule> {
-        let additional = self.additional_ports();
-        let ports = additional
-            .iter()
-            .map(|entry| FirewallRule::from(entry.port));
-        let networks = self.trusted.iter().map(IpNet::trunc);
-        let networks = networks.map(|net| FirewallRule::Source { net });
-        let cluster = self.cluster_rules();
-        let mut required = without_duplicates(cluster.into_iter().chain(ports).chain(networks));
-        if self.omits_node_ports {
-            for spec in self.node_only_ports() {
-                required.retain(|rule| !rule.covers(&spec.into()));
-            }
-        }
-        required
-    }
-
-    /// Returns the ports that the node filter restricts to nodes and pods: etcd, the kubelet,
-    /// flannel's VXLAN, and the additional ports with `from: nodes`. A port that an entry with
-    /// `from: anywhere` covers is not restricted.
-    pub fn node_only_ports(&self) -> Vec<PortSpec> {
-        let (internal, public): (Vec<_>, Vec<_>) = self
-            .additional_ports()
-            .into_iter()
-            .partition(|entry| entry.from == AllowedFrom::Nodes);
-        let mut restricted = vec![tcp(ETCD.0, ETCD.1), tcp(KUBELET, KUBELET)];
-        restricted.extend(self.vxlan());
-        restricted.extend(internal.iter().map(|entry| entry.port));
-        let mut remaining = Vec::new();
-        for PortSpec { ports, protocol } in restricted {
-            let exempt: Vec<PortRange> = public
-                .iter()
-                .filter(|entry| entry.port.protocol == protocol)
-                .map(|entry| entry.port.ports)
-                .collect();
-            for ports in subtract(ports, &exempt) {
-                remaining.push(PortSpec { ports, protocol });
-            }
-        }
-        without_duplicates(remaining)
-    }
-
-    /// True if only `firewall.allow` or the CNI plugin requires this required rule.
-    pub(crate) fn is_optional(&self, rule: &FirewallRule) -> bool {
-        !rule.is_source() && !self.cluster_rules().contains(rule)
-    }
-
-    /// Returns the rules that k3s, keepalived and the health endpoint require.
-    fn cluster_rules(&self) -> Vec<FirewallRule> {
-        let (api, is_server) = (self.port.get(), self.role == Role::Server);
-        let ports = [
-            is_server.then_some(tcp(api, api)),
-            self.health.then_some(tcp(HEALTH_PORT, HEALTH_PORT)),
-            is_server.then_some(tcp(ETCD.0, ETCD.1)),
-            Some(tcp(KUBELET, KUBELET)),
-            self.vxlan(),
-        ];
-        let services = self.services.iter().filter_map(|service| match service {
-            NodeService::Wireguard => Some(udp(WIREGUARD.0, WIREGUARD.1)),
-            NodeService::EmbeddedRegistry => Some(tcp(REGISTRY, REGISTRY)),
-            NodeService::ExternalCni => None,
-        });
-        let ports = ports.into_iter().flatten().chain(services);
-        let vrrp = self.vrrp.then_some(FirewallRule::Vrrp);
-        vrrp.into_iter()
-            .chain(ports.map(FirewallRule::from))
-            .collect()
-    }
-
-    /// Returns flannel's VXLAN port, unless another CNI plugin replaces flannel.
-    fn vxlan(&self) -> Option<PortSpec> {
-        (!self.services.contains(&NodeService::ExternalCni)).then_some(udp(VXLAN, VXLAN))
-    }
-
-    /// Returns the ports of the CNI plugin and of `firewall.allow`.
-    fn additional_ports(&self) -> Vec<AllowedPort> {
-        let mut ports = self.cni.map(Cni::ports).unwrap_or_default();
-        ports.extend_from_slice(&self.settings.allow);
-        ports
-    }
-
-    /// The rules in a few words, for a hint.
-    pub(crate) fn summary_text(&self) -> String {
-        self.required_rules()
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ")
-    }
-}
-
-fn tcp(first: u16, last: u16) -> PortSpec {
-    PortSpec {
-        ports: PortRange { first, last },
-        protocol: PortProtocol::Tcp,
-    }
-}
-
-fn udp(first: u16, last: u16) -> PortSpec {
-    PortSpec {
-        ports: PortRange { first, last },
-        protocol: PortProtocol::Udp,
-    }
-}
-
-/// Keeps the first occurrence of each item.
-fn without_duplicates<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
-    let mut unique = Vec::new();
-    for item in items {
-        if !unique.contains(&item) {
-            unique.push(item);
-        }
-    }
-    unique
-}
-
-/// Returns the parts of `range` that none of `holes` covers, in ascending order.
-pub(crate) fn subtract(range: PortRange, holes: &[PortRange]) -> Vec<PortRange> {
-    let mut parts = vec![range];
-    for hole in holes {
-        for PortRange { first, last } in std::mem::take(&mut parts) {
-            if first < hole.first {
-                let last = last.min(hole.first - 1);
-                parts.push(PortRange { first, last });
-            }
-            if hole.last < last {
-                let first = first.max(hole.last + 1);
-                parts.push(PortRange { first, last });
-            }
-        }
-    }
-    parts
-}
-
-/// One thing to let in.
+/// A kind of incoming traffic that the host firewall must allow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FirewallRule {
-    /// A port, or several in a row.
+    /// A firewall rule that allows traffic to a port or a port range.
     Port {
-        /// Which.
+        /// The destination port or port range that the firewall rule allows.
         ports: PortRange,
-        /// TCP or UDP.
+        /// The transport protocol that the firewall rule allows: TCP or UDP.
         protocol: PortProtocol,
     },
-    /// The IP protocol 112, for the adverts of other servers.
+    /// A firewall rule that allows the VRRP advertisements of other servers (IP protocol 112).
     Vrrp,
-    /// All traffic from a network. With firewalld, the network is added to the zone `trusted`.
+    /// A firewall rule that allows all traffic from a network. With firewalld, the network is added
+    /// to the zone `trusted`.
     Source {
-        /// The network, without host bits.
+        /// The source network that the firewall rule allows, without host bits.
         net: IpNet,
     },
 }
 
 impl FirewallRule {
-    /// VRRP in firewalld's language for rich rules, as firewalld itself writes it.
+    /// The firewalld rich rule that accepts VRRP, in the form that firewalld prints.
     pub(crate) const VRRP: &'static str = "rule protocol value=\"vrrp\" accept";
 
-    /// True if it lets in everything from a network.
+    /// Returns true if the rule allows all traffic from a network.
     pub(crate) fn is_source(&self) -> bool {
         matches!(self, Self::Source { .. })
     }
 
-    /// True if the rules are equal, or if this port range contains the ports of `other`.
+    /// Returns true if the rules are equal, or if this port range contains the ports of `other`.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (
@@ -259,164 +67,25 @@ impl fmt::Display for FirewallRule {
     }
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
+/// The state of a required firewall rule in one zone. A rule also counts as present if a wider rule
+/// covers the traffic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RuleState {
+    /// The firewalld zone in which the rule was checked. `None` with ufw, and while firewalld is
+    /// stopped.
+    pub zone: Option<String>,
+    /// The required firewall rule.
+    pub rule: FirewallRule,
+    /// True if the rule is currently in effect. `None` if the state is unknown.
+    pub runtime: Option<bool>,
+    /// True if the rule is in effect after a reload or a reboot. `None` if the state is unknown.
+    pub permanent: Option<bool>,
+}
 
-    pub(crate) fn rules(role: Role) -> FirewallRules {
-        FirewallRules {
-            role,
-            port: TcpPort::API,
-            interface: "eth0".parse().unwrap(),
-            trusted: vec![
-                "10.42.0.0/16".parse().unwrap(),
-                "10.43.0.0/16".parse().unwrap(),
-            ],
-            services: BTreeSet::new(),
-            vrrp: role == Role::Server,
-            health: false,
-            ipv6: false,
-            cni: None,
-            settings: FirewallSettings::default(),
-            omits_node_ports: false,
-        }
-    }
-
-    /// Returns rules whose `firewall.allow` has these ports.
-    pub(crate) fn allowing(role: Role, nodes: &[&str], anywhere: &[&str]) -> FirewallRules {
-        let mut rules = rules(role);
-        for (ports, from) in [
-            (nodes, AllowedFrom::Nodes),
-            (anywhere, AllowedFrom::Anywhere),
-        ] {
-            for port in ports {
-                let port = port.parse().unwrap();
-                rules.settings.allow.push(AllowedPort { port, from });
-            }
-        }
-        rules
-    }
-
-    pub(crate) fn port(spec: &str) -> FirewallRule {
-        spec.parse::<PortSpec>().unwrap().into()
-    }
-
-    fn restricted(rules: &FirewallRules) -> String {
-        let ports = rules.node_only_ports();
-        let ports: Vec<_> = ports.iter().map(ToString::to_string).collect();
-        ports.join(", ")
-    }
-
-    #[test]
-    fn a_host_without_the_node_filter_opens_only_public_ports() {
-        let mut rules = allowing(Role::Server, &["9100/tcp"], &["8080/tcp"]);
-        rules.trusted.clear();
-        rules.omits_node_ports = true;
-        assert_eq!(rules.summary_text(), "VRRP, 9443/tcp, 8080/tcp");
-        rules.settings.mode = FirewallMode::Firewalld;
-        assert!(!rules.for_adopted_host().omits_node_ports);
-    }
-
-    #[test]
-    fn a_server_behind_a_load_balancer_needs_the_health_port_instead_of_vrrp() {
-        let rules = FirewallRules {
-            vrrp: false,
-            health: true,
-            trusted: vec![],
-            ..rules(Role::Server)
-        };
-        assert_eq!(
-            rules.summary_text(),
-            "9443/tcp, 9440/tcp, 2379-2380/tcp, 10250/tcp, 8472/udp"
-        );
-        assert_eq!(restricted(&rules), "2379-2380/tcp, 10250/tcp, 8472/udp");
-    }
-
-    #[test]
-    fn additional_ports_are_opened_once_and_restricted_unless_public() {
-        let rules = FirewallRules {
-            services: [NodeService::ExternalCni].into(),
-            cni: Some(Cni::Calico),
-            trusted: vec![],
-            ..allowing(
-                Role::Agent,
-                &["9000-9200/tcp", "4789/udp"],
-                &["10250/tcp", "9100/tcp", "9000/udp"],
-            )
-        };
-        assert_eq!(
-            rules.summary_text(),
-            "10250/tcp, 4789/udp, 5473/tcp, 179/tcp, 51820-51821/udp, 9000-9200/tcp, 9100/tcp, 9000/udp"
-        );
-        assert_eq!(
-            restricted(&rules),
-            "2379-2380/tcp, 4789/udp, 5473/tcp, 9000-9099/tcp, 9101-9200/tcp"
-        );
-        assert!(rules.is_optional(&port("4789/udp")) && rules.is_optional(&port("9100/tcp")));
-        assert!(!rules.is_optional(&port("10250/tcp")));
-    }
-
-    #[test]
-    fn each_role_gets_what_the_reference_lists() {
-        assert_eq!(
-            rules(Role::Server).summary_text(),
-            "VRRP, 9443/tcp, 2379-2380/tcp, 10250/tcp, 8472/udp, all traffic from 10.42.0.0/16, all traffic from 10.43.0.0/16"
-        );
-        assert_eq!(
-            rules(Role::Agent).summary_text(),
-            "10250/tcp, 8472/udp, all traffic from 10.42.0.0/16, all traffic from 10.43.0.0/16"
-        );
-    }
-
-    #[test]
-    fn what_only_some_clusters_use_is_let_in_there() {
-        let rules = FirewallRules {
-            services: [NodeService::Wireguard, NodeService::EmbeddedRegistry].into(),
-            trusted: vec![],
-            ..rules(Role::Agent)
-        };
-        assert_eq!(
-            rules.summary_text(),
-            "10250/tcp, 8472/udp, 51820-51821/udp, 5001/tcp"
-        );
-    }
-
-    #[test]
-    fn vxlan_stays_closed_without_flannel() {
-        let rules = FirewallRules {
-            services: [NodeService::ExternalCni].into(),
-            trusted: vec![],
-            ..rules(Role::Agent)
-        };
-        assert_eq!(rules.summary_text(), "10250/tcp");
-    }
-
-    #[test]
-    fn the_journal_reads_back_what_it_wrote() {
-        for rule in rules(Role::Server).required_rules() {
-            let text = serde_json::to_string(&rule).unwrap();
-            assert_eq!(
-                serde_json::from_str::<FirewallRule>(&text).unwrap(),
-                rule,
-                "{text}"
-            );
-        }
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn subtraction_keeps_exactly_the_uncovered_ports(ends: [(u16, u16); 4], other: u16) {
-            let ranges = ends.map(|(a, b)| PortRange { first: a.min(b), last: a.max(b) });
-            let (range, holes) = (ranges[0], &ranges[1..]);
-            let parts = subtract(range, holes);
-            assert!(parts.iter().all(|part| part.first <= part.last));
-            let edges = ends.iter().flat_map(|(a, b)| [*a, *b]);
-            let near = edges.flat_map(|edge| [edge.saturating_sub(1), edge, edge.saturating_add(1)]);
-            for port in near.chain([other]).map(PortRange::single) {
-                let is_kept = range.covers(port) && !holes.iter().any(|hole| hole.covers(port));
-                let count = parts.iter().filter(|part| part.covers(port)).count();
-                assert_eq!(count, usize::from(is_kept));
-            }
-        }
+impl RuleState {
+    /// Returns true if the rule is known to be missing from the runtime or the permanent
+    /// configuration.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.runtime == Some(false) || self.permanent == Some(false)
     }
 }

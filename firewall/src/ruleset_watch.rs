@@ -7,34 +7,40 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
+use engine::platform::open_netfilter_socket;
 
-/// The longest time without a check. iptables-legacy does not change the generation.
+/// The maximum interval between two checks of the firewall rules while the nftables generation is
+/// unchanged. iptables-legacy does not change the generation.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// `NFT_MSG_GETGEN` in the subsystem `NFNL_SUBSYS_NFTABLES`.
+/// The netlink message type that requests the generation of the nftables ruleset: `NFT_MSG_GETGEN`
+/// in the subsystem `NFNL_SUBSYS_NFTABLES`.
 const GET_GENERATION: u16 = 0x0a10;
+/// The netlink message type of the reply with the generation of the nftables ruleset:
 /// `NFT_MSG_NEWGEN` in the subsystem `NFNL_SUBSYS_NFTABLES`.
 const NEW_GENERATION: u16 = 0x0a0f;
-/// The flag `NLM_F_REQUEST`.
+/// The netlink flag `NLM_F_REQUEST`, which marks a message as a request.
 const REQUEST_FLAG: u16 = 1;
-/// The attribute `NFTA_GEN_ID`.
+/// The netlink attribute type `NFTA_GEN_ID`, which holds the generation of the nftables ruleset.
 const GENERATION_ATTRIBUTE: u16 = 1;
-/// The size of `nlmsghdr` and `nfgenmsg`, in bytes.
+/// The combined size of the netlink headers `nlmsghdr` and `nfgenmsg`, in bytes.
 const HEADER_SIZE: u8 = 20;
 
-/// Decides when a loop must compare its rules with the kernel. To force the next check, for example
-/// after an error, replace the watch with a new watch.
+/// A watch on the generation of the nftables ruleset, which determines when a loop must compare its
+/// firewall rules with the kernel. To force the next check, for example after an error, replace the
+/// watch with a new watch.
 #[derive(Debug, Default)]
 pub struct RulesetWatch {
     socket: Option<File>,
-    /// The generation and the time of the last check. `None` if that generation was unknown.
+    /// The generation of the nftables ruleset at the last check, and the time of that check. `None`
+    /// before the first check, or if the generation was unknown.
     last_check: Option<(u32, Instant)>,
 }
 
 impl RulesetWatch {
-    /// Returns true at the first call, after a change of the ruleset, and 60 s after the last check.
-    /// Always returns true if the generation is unknown, for example without root privileges.
+    /// Returns true if the caller must check its firewall rules: at the first call, after a change
+    /// of the nftables ruleset, and 60 s after the last check. Always returns true if the
+    /// generation is unknown, for example without root privileges.
     ///
     /// Call this function before listing the rules, so that a change during the listing causes
     /// another check. This function does not block.
@@ -53,9 +59,14 @@ impl RulesetWatch {
         !is_unchanged
     }
 
-    /// Keeps the socket only after a valid reply, so that no later request reads a stale reply.
+    /// Reads the generation of the nftables ruleset over netlink, or returns `None` after a
+    /// failure. Keeps the socket only after a valid reply, so that no later request reads a stale
+    /// reply.
     fn read_generation(&mut self) -> Option<u32> {
-        let mut socket = self.socket.take().or_else(open_socket)?;
+        let mut socket = self
+            .socket
+            .take()
+            .or_else(|| open_netfilter_socket().ok())?;
         socket.write_all(&request()).ok()?;
         // The kernel queues the reply before the write returns.
         let mut reply = [0; 256];
@@ -66,14 +77,8 @@ impl RulesetWatch {
     }
 }
 
-fn open_socket() -> Option<File> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let protocol = Some(netlink::NETFILTER);
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol);
-    socket.ok().map(File::from)
-}
-
-/// Returns the request. The sequence number, the port ID and all of `nfgenmsg` are zero.
+/// Returns the netlink request for the generation of the nftables ruleset. The sequence number, the
+/// port ID and all of `nfgenmsg` are zero.
 fn request() -> Vec<u8> {
     let mut request = Vec::new();
     request.extend(u32::from(HEADER_SIZE).to_ne_bytes());
@@ -83,7 +88,8 @@ fn request() -> Vec<u8> {
     request
 }
 
-/// Returns the generation, which is the first attribute. Returns `None` for an error message.
+/// Parses the generation of the nftables ruleset from the first attribute of a netlink reply.
+/// Returns `None` for an error message or a truncated reply.
 fn parse_reply(reply: &[u8]) -> Option<u32> {
     let message_type = u16::from_ne_bytes(*reply.get(4..)?.first_chunk()?);
     let attribute = reply.get(usize::from(HEADER_SIZE)..)?;

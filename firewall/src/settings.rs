@@ -1,4 +1,5 @@
-//! Settings of a zone, and whether they let a rule's packets in. Pure.
+//! Evaluates whether the settings of a firewalld zone allow the traffic of a rule. This module
+//! performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -6,7 +7,7 @@ use ipnet::IpNet;
 
 use crate::{FirewallRule, PortProtocol, PortRange};
 
-/// Settings of a zone, as firewalld has them; what it leaves out is empty.
+/// The settings of a zone, as firewalld returns the settings over D-Bus. An omitted field is empty.
 #[derive(Debug, Clone, Default, zbus::DeserializeDict, zbus::Type)]
 #[zbus(signature = "a{sv}")]
 pub(crate) struct ZoneSettings {
@@ -18,7 +19,7 @@ pub(crate) struct ZoneSettings {
     rules_str: Option<Vec<String>>,
 }
 
-/// Settings of a service, as firewalld has them.
+/// The ports and protocols in the definition of a firewalld service.
 #[derive(Debug, Clone, Default, zbus::DeserializeDict, zbus::Type)]
 #[zbus(signature = "a{sv}")]
 pub(crate) struct ServiceSettings {
@@ -26,20 +27,22 @@ pub(crate) struct ServiceSettings {
     protocols: Option<Vec<String>>,
 }
 
-/// Services by their names.
+/// The definitions of firewalld services, by service name.
 pub(crate) type Services = BTreeMap<String, ServiceSettings>;
 
-/// The zones that are in use now, each with its `interfaces` and its `sources`.
+/// The active firewalld zones by name, each with the lists `interfaces` and `sources`.
 pub(crate) struct ActiveZones(pub HashMap<String, HashMap<String, Vec<String>>>);
 
 impl ActiveZones {
-    /// The zone that an interface is bound to; None = it is in the default zone.
+    /// Returns the zone that an interface is bound to, or `None` if the interface is unbound and
+    /// uses the default zone.
     pub fn zone_of_interface(&self, interface: &str) -> Option<&str> {
         let mut zones = self.0.keys().map(String::as_str);
         zones.find(|zone| self.bound_to(zone, "interfaces").any(|i| i == interface))
     }
 
-    /// The zones with a source that overlaps one of these subnets.
+    /// Returns the names of the active firewalld zones with a source network that overlaps any of
+    /// `subnets`.
     pub fn claiming_subnets(&self, subnets: &[IpNet]) -> BTreeSet<String> {
         let claiming = self.0.keys().filter(|zone| {
             self.bound_to(zone, "sources")
@@ -49,7 +52,7 @@ impl ActiveZones {
         claiming.cloned().collect()
     }
 
-    /// Settings with the sources of a zone, and nothing else.
+    /// Returns zone settings that contain only the sources of `zone`.
     pub fn source_settings(&self, zone: &str) -> ZoneSettings {
         ZoneSettings {
             sources: Some(self.bound_to(zone, "sources").cloned().collect()),
@@ -64,7 +67,7 @@ impl ActiveZones {
 }
 
 impl ZoneSettings {
-    /// The services that it lets in.
+    /// Returns the names of the services that the zone allows.
     pub fn services(&self) -> &[String] {
         self.services.as_deref().unwrap_or_default()
     }
@@ -72,14 +75,14 @@ impl ZoneSettings {
     /// Returns the ports that the zone opens directly, without the ports of its services.
     pub fn ports(&self, protocol: PortProtocol) -> Vec<PortRange> {
         let all = self.ports.iter().flatten();
-        all.filter(|(_, of)| of == protocol.as_str())
+        all.filter(|(_, port_protocol)| port_protocol == protocol.as_str())
             .filter_map(|(ports, _)| ports.parse().ok())
             .collect()
     }
 
-    /// True if what `rule` lets in is let in already: by itself, by a wider range or network, by a
-    /// service, or since everything is.
-    pub fn lets_in(&self, rule: &FirewallRule, services: &Services) -> bool {
+    /// Returns true if the zone allows the traffic of `rule`: through the same rule, a wider port
+    /// range or network, a service, or the target `ACCEPT`.
+    pub fn allows(&self, rule: &FirewallRule, services: &Services) -> bool {
         let services = || self.services().iter().filter_map(|s| services.get(s));
         match rule {
             FirewallRule::Source { net } => {
@@ -100,16 +103,16 @@ impl ZoneSettings {
                     || services().any(|s| has_vrrp(s.protocols.as_deref()))
             }
             FirewallRule::Port { ports, protocol } => {
-                let own = self
+                let entries = self
                     .ports
                     .iter()
                     .flatten()
                     .chain(services().flat_map(|s| s.ports.iter().flatten()));
-                let open: Vec<PortRange> = own
-                    .filter(|(_, of)| of == protocol.as_str())
+                let open: Vec<PortRange> = entries
+                    .filter(|(_, port_protocol)| port_protocol == protocol.as_str())
                     .filter_map(|(p, _)| p.parse().ok())
                     .collect();
-                // several may do it together
+                // Several open ranges can cover the required range together.
                 (ports.first..=ports.last)
                     .all(|port| open.iter().any(|o| o.covers(PortRange::single(port))))
             }
@@ -117,7 +120,7 @@ impl ZoneSettings {
     }
 }
 
-/// True if VRRP is among these protocols, by name or by number.
+/// Returns true if the protocols include VRRP, by name or by number.
 fn has_vrrp(protocols: Option<&[String]>) -> bool {
     protocols
         .into_iter()
@@ -125,7 +128,8 @@ fn has_vrrp(protocols: Option<&[String]>) -> bool {
         .any(|p| p == "vrrp" || p == "112")
 }
 
-/// A zone's source that is a network or an address; MAC addresses and sets of addresses are none.
+/// Parses the source of a firewalld zone as a network or a single IP address. Returns `None` for a
+/// MAC address or an ipset.
 pub(crate) fn parse_network(source: &str) -> Option<IpNet> {
     source
         .parse()
@@ -133,7 +137,7 @@ pub(crate) fn parse_network(source: &str) -> Option<IpNet> {
         .or_else(|| source.parse().ok().map(|ip: std::net::IpAddr| ip.into()))
 }
 
-/// True if two networks have an address in common.
+/// Returns true if two networks have an address in common.
 fn networks_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
@@ -141,7 +145,7 @@ fn networks_overlap(a: &IpNet, b: &IpNet) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rule::tests::port;
+    use crate::requirements::tests::port;
 
     fn pairs(text: &[&str]) -> Vec<(String, String)> {
         text.iter()
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn active_zones_tell_of_interfaces_and_sources() {
+    fn active_zones_map_interfaces_and_sources() {
         let zone = |name: &str, kind: &str, bound: &str| {
             (name.into(), [(kind.into(), vec![bound.into()])].into())
         };
@@ -171,12 +175,12 @@ mod tests {
             net: "10.42.0.0/16".parse().unwrap(),
         };
         let none = Services::new();
-        assert!(active.source_settings("trusted").lets_in(&pods, &none));
-        assert!(!active.source_settings("work").lets_in(&pods, &none));
+        assert!(active.source_settings("trusted").allows(&pods, &none));
+        assert!(!active.source_settings("work").allows(&pods, &none));
     }
 
     #[test]
-    fn a_port_may_be_let_in_in_several_ways() {
+    fn a_port_is_allowed_directly_or_by_a_range_or_service() {
         let mut services = Services::new();
         services.insert(
             "etcd-server".into(),
@@ -202,8 +206,8 @@ mod tests {
             ports: Some(pairs(&["10000-11000/tcp", "8472/udp", "53/sctp"])),
             ..ZoneSettings::default()
         };
-        for there in ["10250/tcp", "8472/udp", "2379-2380/tcp", "2380/tcp"] {
-            assert!(zone.lets_in(&port(there), &services), "{there}");
+        for allowed in ["10250/tcp", "8472/udp", "2379-2380/tcp", "2380/tcp"] {
+            assert!(zone.allows(&port(allowed), &services), "{allowed}");
         }
         for missing in [
             "10250/udp",
@@ -213,21 +217,21 @@ mod tests {
             "22/tcp",
             "53/tcp",
         ] {
-            assert!(!zone.lets_in(&port(missing), &services), "{missing}");
+            assert!(!zone.allows(&port(missing), &services), "{missing}");
         }
     }
 
     #[test]
-    fn an_accepting_zone_lets_all_in_but_is_no_network() {
+    fn the_accept_target_covers_all_rules_except_sources() {
         let zone = ZoneSettings {
             target: Some("ACCEPT".into()),
             ..ZoneSettings::default()
         };
         assert!(
-            zone.lets_in(&port("9443/tcp"), &Services::new())
-                && zone.lets_in(&FirewallRule::Vrrp, &Services::new())
+            zone.allows(&port("9443/tcp"), &Services::new())
+                && zone.allows(&FirewallRule::Vrrp, &Services::new())
         );
-        assert!(!zone.lets_in(
+        assert!(!zone.allows(
             &FirewallRule::Source {
                 net: "10.42.0.0/16".parse().unwrap()
             },
@@ -237,7 +241,7 @@ mod tests {
             target: Some("%%REJECT%%".into()),
             ..ZoneSettings::default()
         };
-        assert!(!reject.lets_in(&FirewallRule::Vrrp, &Services::new()));
+        assert!(!reject.allows(&FirewallRule::Vrrp, &Services::new()));
     }
 
     #[test]
@@ -255,10 +259,10 @@ mod tests {
             ..ZoneSettings::default()
         };
         assert!(
-            by_rule.lets_in(&FirewallRule::Vrrp, &Services::new())
-                && by_protocol.lets_in(&FirewallRule::Vrrp, &Services::new())
+            by_rule.allows(&FirewallRule::Vrrp, &Services::new())
+                && by_protocol.allows(&FirewallRule::Vrrp, &Services::new())
         );
-        assert!(!other.lets_in(&FirewallRule::Vrrp, &Services::new()));
+        assert!(!other.allows(&FirewallRule::Vrrp, &Services::new()));
     }
 
     #[test]
@@ -276,14 +280,14 @@ mod tests {
             net: s.parse().unwrap(),
         };
         assert!(
-            zone.lets_in(&source("10.42.0.0/16"), &Services::new())
-                && zone.lets_in(&source("10.43.0.0/16"), &Services::new())
+            zone.allows(&source("10.42.0.0/16"), &Services::new())
+                && zone.allows(&source("10.43.0.0/16"), &Services::new())
         );
         assert!(
-            !zone.lets_in(&source("10.44.0.0/16"), &Services::new())
-                && !zone.lets_in(&source("fd00::/64"), &Services::new())
+            !zone.allows(&source("10.44.0.0/16"), &Services::new())
+                && !zone.allows(&source("fd00::/64"), &Services::new())
         );
-        assert!(zone.lets_in(&source("10.9.0.1/32"), &Services::new()));
+        assert!(zone.allows(&source("10.9.0.1/32"), &Services::new()));
         let (a, b) = (
             "10.0.0.0/8".parse().unwrap(),
             "10.79.0.0/24".parse().unwrap(),

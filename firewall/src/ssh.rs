@@ -1,35 +1,42 @@
-//! The ports that ssh comes in through, which must never be shut.
+//! Detects the SSH ports, which the firewall must never block.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// The ports that ssh comes in through: those of sshd's configuration, and the one of the session
-/// that this runs in, which may be another (a socket unit, or a configuration that changed since).
+/// Returns the ports in the configuration of sshd, and the server port of the current SSH session.
+/// The port of the session can differ if sshd uses a socket unit, or if the configuration has
+/// changed since the login.
 pub(crate) async fn ssh_ports() -> BTreeSet<u16> {
-    let program = if Path::new("/usr/sbin/sshd").exists() {
+    let binary = if Path::new("/usr/sbin/sshd").exists() {
         "/usr/sbin/sshd"
     } else {
         "sshd"
     };
-    let configured = match engine::run_command(program, &["-T"], Duration::from_secs(10)).await {
+    let configured = match engine::run_command(binary, &["-T"], Duration::from_secs(10)).await {
         Ok(out) if out.success() => configured_ports(&out.stdout),
-        // it is there but cannot say (no host keys yet, for one): the port that it has by default
+        // `sshd -T` can fail, for example without host keys. Assume the default port.
         Ok(_) => BTreeSet::from([22]),
         Err(_) => BTreeSet::new(),
     };
     configured.into_iter().chain(session_port()).collect()
 }
 
-/// Ports that `sshd -T` names: `port 22`, once for each.
+/// Parses the ports from the `port` and `listenaddress` lines in the output of `sshd -T`.
 pub(crate) fn configured_ports(text: &str) -> BTreeSet<u16> {
     text.lines()
-        .filter_map(|l| l.strip_prefix("port ")?.trim().parse().ok())
+        .filter_map(|line| match line.split_once(' ')? {
+            ("port", port) => port.trim().parse().ok(),
+            // `ListenAddress HOST:PORT` can set a port that no `Port` line has.
+            ("listenaddress", rest) => rest.split(' ').next()?.rsplit_once(':')?.1.parse().ok(),
+            _ => None,
+        })
         .collect()
 }
 
-/// The port of our own session. sudo drops the variable, so the processes above are asked as well.
+/// Returns the server port of the current SSH session, if any. Also searches the environments of
+/// the ancestor processes, because sudo removes `SSH_CONNECTION`.
 fn session_port() -> Option<u16> {
     let mut pid = std::process::id();
     while pid > 1 {
@@ -45,7 +52,8 @@ fn session_port() -> Option<u16> {
     None
 }
 
-/// `SSH_CONNECTION`: the client's address and port, then the server's (ssh(1)).
+/// Returns the server port from `SSH_CONNECTION` in a process environment. The variable contains
+/// the client address, client port, server address and server port (ssh(1)).
 fn server_port(environ: &[u8]) -> Option<u16> {
     let text = environ
         .split(|b| *b == 0)
@@ -69,14 +77,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_configured_port() {
+    fn parses_every_configured_ssh_port() {
         let text =
             "port 22\nport 2222\naddressfamily any\nlistenaddress [::]:2222\ngatewayports no\n";
         assert_eq!(configured_ports(text), BTreeSet::from([22, 2222]));
+        let text = "port 22\nlistenaddress 10.0.0.2:2200 rdomain mgmt\n";
+        assert_eq!(configured_ports(text), BTreeSet::from([22, 2200]));
     }
 
     #[test]
-    fn the_port_of_a_session() {
+    fn parses_the_port_of_an_ssh_session() {
         assert_eq!(
             server_port(b"A=1\0SSH_CONNECTION=10.0.0.1 50000 10.0.0.2 2222\0B=2\0"),
             Some(2222)

@@ -8,7 +8,8 @@ use crate::change::{ChangeHistory, FirewallChange};
 use crate::undo::remove_rule;
 use crate::{Backend, FirewallRule, FirewallRules};
 
-/// Returns the optional additions to `backend` that no required rule covers, each with its rule.
+/// Returns the stale firewall changes, each with its rule: the optional additions to `backend` that
+/// no required rule covers, and that smartup has not removed yet.
 fn stale_additions<'a>(
     history: &'a ChangeHistory,
     backend: Backend,
@@ -30,7 +31,7 @@ fn stale_additions<'a>(
     stale
 }
 
-/// Returns the changes that [`remove`] would make.
+/// Returns a description of each stale firewall rule that [`remove`] would remove.
 pub(crate) fn describe(host: &Host, backend: Backend, rules: &FirewallRules) -> Vec<StateChange> {
     let history = ChangeHistory::of(host);
     let mut changes = Vec::new();
@@ -43,7 +44,8 @@ pub(crate) fn describe(host: &Host, backend: Backend, rules: &FirewallRules) -> 
     changes
 }
 
-/// Removes each stale rule once. The administrator can then add the same rule.
+/// Removes the firewall rules that smartup added but no longer requires. Each rule is removed only
+/// once, so the administrator can then add the same rule.
 pub(crate) async fn remove(host: &Host, backend: Backend, rules: &FirewallRules) -> Result<()> {
     let history = ChangeHistory::of(host);
     for (addition, _) in stale_additions(&history, backend, rules) {
@@ -61,7 +63,7 @@ mod tests {
     use cluster::Role;
 
     use super::*;
-    use crate::rule::tests::{allowing, port};
+    use crate::requirements::tests::{allowing, port};
 
     fn addition(spec: &str, optional: bool, generation: usize) -> FirewallChange {
         FirewallChange::Add {

@@ -1,37 +1,18 @@
-//! The rules that a host needs, and whether they are there.
+//! Reports whether the host firewall has the required rules.
 
 use engine::{Host, Result};
 
 use crate::firewalld::{Firewalld, UNIT, was_flushed};
-use crate::{Backend, FirewallRule, FirewallRules, ufw};
+use crate::{Backend, FirewallRules, RuleState, ufw};
 
 /// The host firewall that smartup configures, and the state of the required rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallState {
-    /// `None` in the mode `none`, and in the mode `auto` without an active firewall.
+    /// The firewall that smartup configures. `None` in the mode `none`, and in the mode `auto`
+    /// without an active firewall.
     pub backend: Option<Backend>,
-    /// The required rules. Empty without a backend.
+    /// The state of each required firewall rule. Empty if smartup configures no firewall.
     pub rules: Vec<RuleState>,
-}
-
-/// A rule in a zone, and whether it is there: by itself or because something wider covers it.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct RuleState {
-    /// The firewalld zone. `None` with ufw, and while firewalld is stopped.
-    pub zone: Option<String>,
-    /// The rule.
-    pub rule: FirewallRule,
-    /// True if it holds now; None = unknown.
-    pub runtime: Option<bool>,
-    /// True if it holds after a reload and after a boot; None = unknown.
-    pub permanent: Option<bool>,
-}
-
-impl RuleState {
-    /// Known to be missing, now or after a reload.
-    pub(crate) fn is_missing(&self) -> bool {
-        self.runtime == Some(false) || self.permanent == Some(false)
-    }
 }
 
 /// Compares the required rules with the firewall's configuration and with the kernel. In the mode
@@ -62,7 +43,7 @@ async fn firewalld_states(host: &Host, rules: &FirewallRules) -> Result<Vec<Rule
     Ok(states)
 }
 
-/// Each rule that the role needs, and whether this firewalld has it.
+/// Returns the state of each required rule in a running firewalld.
 pub(crate) async fn required_states(
     firewalld: &Firewalld<'_>,
     host: &Host,
@@ -87,7 +68,7 @@ fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
         .collect()
 }
 
-/// The subnets that other nodes are in.
+/// Returns the subnets of the network interface through which the host reaches the other nodes.
 pub(crate) fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
     let link = host.facts.links.iter().find(|l| l.name == rules.interface);
     link.into_iter()

@@ -10,27 +10,28 @@ use engine::{
     UndoRecord,
 };
 
-use crate::backend::{FirewalldStatus, masked_error, mode_option, suggest_no_firewall};
+use crate::backend::{FirewalldStatus, RULES_STEP, masked_error};
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::closing_ports::closing_ports;
+use crate::firewalld::verified::Fingerprint;
 use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT, kernel_rules, was_flushed};
-use crate::rule::subtract;
-use crate::state::{RuleState, node_subnets, required_states};
-use crate::ufw::UfwRulesStep;
-use crate::verified::Fingerprint;
+use crate::hints::{mode_option, suggest_no_firewall};
+use crate::requirements::subtract;
+use crate::state::{node_subnets, required_states};
+use crate::ufw::step::UfwRulesStep;
 use crate::{
-    Backend, FirewallRule, FirewallRules, PortProtocol, PortRange, mask, offline, ssh, stale,
-    zone_file,
+    Backend, FirewallRule, FirewallRules, PortProtocol, PortRange, RuleState, firewalld::offline,
+    firewalld::zone_file, mask, ssh, stale,
 };
 
-/// The name of the step that adds the rules, for both backends.
-pub(crate) const RULES_STEP: &str = "firewall rules";
 const PACKAGE: &str = "firewalld";
-/// File where firewalld writes why it does not work; its unit keeps that out of the journal.
+/// The log file of firewalld. The unit of firewalld does not send error output to the systemd
+/// journal.
 const LOG: &str = "/var/log/firewalld";
 
-/// systemd takes a unit for inactive until its start has come to the front of the queue.
-const QUEUED: Duration = Duration::from_secs(5);
+/// The time for which the firewalld unit may remain inactive before the start counts as failed.
+/// systemd reports a unit as inactive while the start job is queued.
+const QUEUE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns the steps that add the required rules to the host firewall. Only the mode `firewalld`
 /// installs and starts a firewall. The plan is empty if there is no firewall to configure.
@@ -49,7 +50,7 @@ pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
             if rules.settings.mode == FirewallMode::Firewalld {
                 plan.push(InstallStep(PackageStep {
                     package: PACKAGE,
-                    program: "firewalld",
+                    binary: "firewalld",
                     unit: None,
                 }));
             }
@@ -62,7 +63,7 @@ pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
     Ok(plan)
 }
 
-/// True if smartup installed firewalld.
+/// Returns true if smartup installed firewalld.
 fn is_ours(host: &Host) -> bool {
     host.journal
         .entries()
@@ -70,7 +71,8 @@ fn is_ours(host: &Host) -> bool {
         .any(|e| matches!(&e.undo, UndoRecord::Package { package } if package == PACKAGE))
 }
 
-/// The package, which must not start by itself.
+/// The step that installs firewalld. The step masks the unit first, so that the package cannot
+/// start firewalld.
 struct InstallStep(PackageStep);
 
 #[async_trait(?Send)]
@@ -88,34 +90,35 @@ impl Step for InstallStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         mask::mask_firewalld(host).await?;
-        let done = self.0.apply(host).await;
-        if done.is_err() && !offline::is_installed() {
-            // whoever installs it by hand must be able to start it
+        let result = self.0.apply(host).await;
+        if result.is_err() && !offline::is_installed() {
+            // The administrator must be able to start firewalld after a manual installation.
             host.systemd.unmask_unit(UNIT).await?;
         }
-        done.map_err(suggest_no_firewall)
+        result.map_err(suggest_no_firewall)
     }
 }
 
-/// firewalld runs, with ssh let in from its first moment on.
+/// The step that allows SSH in the firewalld configuration, and then starts firewalld.
 struct StartStep {
     rules: FirewallRules,
 }
 
 impl StartStep {
-    /// Lets ssh in in firewalld's files, while it does not run.
-    async fn let_ssh_in(&self, host: &Host, ports: &BTreeSet<u16>) -> Result<()> {
-        let (own, other) = tokio::join!(
+    /// Allows the SSH ports in the permanent configuration of a stopped firewalld.
+    async fn allow_ssh(&self, host: &Host, ports: &BTreeSet<u16>) -> Result<()> {
+        let (interface_zone, default_zone) = tokio::join!(
             offline::zone_of(self.rules.interface.as_str()),
             offline::default_zone()
         );
-        let zones = BTreeSet::from([own?, other?]);
+        let zones = BTreeSet::from([interface_zone?, default_zone?]);
         for zone in &zones {
             for port in ports {
-                if !offline::lets_ssh_in(zone, *port).await? {
+                if !offline::allows_ssh(zone, *port).await? {
                     let rule = ssh_rule(*port);
-                    // not in the runtime: there it goes with firewalld itself
-                    let did = FirewallChange::Add {
+                    // The runtime rule needs no undo, because the rule disappears when firewalld
+                    // stops.
+                    let change = FirewallChange::Add {
                         zone: zone.clone(),
                         rule: rule.clone(),
                         runtime: false,
@@ -124,7 +127,7 @@ impl StartStep {
                         generation: ChangeHistory::of(host).generation(),
                     };
                     zone_file::record_zone_files(host, zone)?;
-                    host.journal.record(did.to_record()?)?;
+                    host.journal.record(change.to_record()?)?;
                     offline::change_rule(RuleAction::Add, &rule, zone).await?;
                 }
             }
@@ -133,11 +136,12 @@ impl StartStep {
     }
 
     async fn wait_until_running(&self, host: &Host) -> Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         host.wait_for(&self.name(), UNIT, async || {
             let unit = host.systemd.unit_state(UNIT).await?;
             match unit.active.as_str() {
-                // systemctl says that it started, and then it dies: only its own word counts
+                // firewalld can still fail after systemd reports the unit as active. Only the state
+                // that firewalld reports is reliable.
                 "active" => match Firewalld::connect(host)
                     .await?
                     .daemon_state()
@@ -145,12 +149,12 @@ impl StartStep {
                     .as_str()
                 {
                     "RUNNING" => Ok(ProbeResult::Done(())),
-                    "FAILED" => Err(broken_error("firewalld failed to load its rules")),
+                    "FAILED" => Err(startup_error("firewalld failed to load its rules")),
                     other => Ok(ProbeResult::still_missing(other)),
                 },
-                "failed" => Err(broken_error("firewalld exited after startup")),
-                "inactive" if began.elapsed() > QUEUED => {
-                    Err(broken_error("firewalld exited after startup"))
+                "failed" => Err(startup_error("firewalld exited after startup")),
+                "inactive" if started_at.elapsed() > QUEUE_GRACE_PERIOD => {
+                    Err(startup_error("firewalld exited after startup"))
                 }
                 other => Ok(ProbeResult::still_missing(other)),
             }
@@ -166,16 +170,16 @@ fn ssh_rule(port: u16) -> FirewallRule {
     }
 }
 
-fn broken_error(what: &str) -> Error {
+fn startup_error(message: &str) -> Error {
     let log = std::fs::read_to_string(LOG).unwrap_or_default();
     let lines: Vec<&str> = log.lines().collect();
     let last = lines[lines.len().saturating_sub(4)..].join("\n");
-    let what = if last.is_empty() {
-        what.to_owned()
+    let message = if last.is_empty() {
+        message.to_owned()
     } else {
-        format!("{what}:\n{last}")
+        format!("{message}:\n{last}")
     };
-    Error::failed(what).hint(format!(
+    Error::failed(message).hint(format!(
         "check {LOG} and `journalctl -u {UNIT}`. To continue without configuring firewalld, use {}",
         mode_option(FirewallMode::None)
     ))
@@ -204,7 +208,7 @@ impl Step for StartStep {
                 {
                     "RUNNING" => StepState::InSync,
                     "FAILED" => {
-                        return Err(broken_error("firewalld failed to load its rules"));
+                        return Err(startup_error("firewalld failed to load its rules"));
                     }
                     _ => StepState::drifted(format!("wait for {UNIT}")),
                 },
@@ -218,7 +222,7 @@ impl Step for StartStep {
             return self.wait_until_running(host).await;
         }
         let ports = ssh::ssh_ports().await;
-        self.let_ssh_in(host, &ports).await?;
+        self.allow_ssh(host, &ports).await?;
         let unit = host.systemd.unit_state(UNIT).await?;
         if !host
             .journal
@@ -239,7 +243,8 @@ impl Step for StartStep {
         host.systemd.enable_unit(UNIT).await?;
         host.systemd.start_unit(UNIT).await?;
         self.wait_until_running(host).await?;
-        // the zone may be another one than its files say: NetworkManager has a word in it
+        // NetworkManager can assign the interface to a different zone than the configuration files
+        // specify.
         let firewalld = Firewalld::connect(host).await?;
         let ssh: Vec<FirewallRule> = ports.into_iter().map(ssh_rule).collect();
         let interface = self.rules.interface.as_str();
@@ -251,7 +256,8 @@ impl Step for StartStep {
     }
 }
 
-/// Adds the required rules to firewalld, and removes the rules that are no longer required.
+/// The step that adds the required rules to firewalld, and removes the rules that are no longer
+/// required.
 struct OpenPortsStep {
     rules: FirewallRules,
 }
@@ -345,7 +351,8 @@ fn describe_missing(state: &RuleState) -> StateChange {
     StateChange::new(format!("allow {} in zone {zone}{when}", state.rule))
 }
 
-/// A network can be in one zone only; another one's must be taken out by whoever put it there.
+/// Refuses to add a source network that is bound to another zone. A network can be in only one
+/// zone, and the administrator must remove the existing binding.
 async fn refuse_conflict(firewalld: &Firewalld<'_>, state: &RuleState) -> Result<()> {
     let (FirewallRule::Source { net }, Some(false), Some(zone)) =
         (&state.rule, state.runtime, &state.zone)
@@ -365,7 +372,8 @@ async fn refuse_conflict(firewalld: &Firewalld<'_>, state: &RuleState) -> Result
     }
 }
 
-/// Adds a rule to each configuration that lacks the rule. Writes to the journal first.
+/// Adds a rule to each firewalld configuration (runtime or permanent) that lacks the rule. Records
+/// the change in the journal first.
 async fn add_rule(
     host: &Host,
     firewalld: &Firewalld<'_>,

@@ -1,21 +1,21 @@
-//! Changes to the firewall, and taking them back.
+//! Reverts the firewall changes that are recorded in the journal.
 
 use engine::{Context as _, Host, Result, UndoneChange};
 use serde::Deserialize;
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT};
-use crate::{mask, node_filter, offline, ufw, zone_file};
+use crate::{firewalld::offline, firewalld::zone_file, mask, node_filter, ufw};
 
-/// Takes back one entry of the journal: a rule out of the configuration that it was added to, and
-/// no other.
+/// Reverts the firewall change in one journal entry. Removes a rule only from the configurations
+/// (runtime or permanent) to which smartup added the rule.
 ///
 /// # Errors
-/// When the entry is not this crate's, or the firewall cannot be changed.
+/// Fails if the journal entry is not a firewall change, or if the firewall cannot be changed.
 pub async fn undo_change(host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
     let change = FirewallChange::deserialize(data)
         .context("cannot parse a firewall change in smartup's change record")?;
-    let what = match &change {
+    let description = match &change {
         FirewallChange::Add { zone, rule, .. } => {
             format!("firewall rule for {rule} in zone {zone}")
         }
@@ -27,13 +27,13 @@ pub async fn undo_change(host: &Host, data: &serde_json::Value) -> Result<Undone
     };
     // If smartup has removed the rule before, an equal rule belongs to the administrator.
     if !ChangeHistory::of(host).was_removed(&change) && remove_rule(host, &change).await? {
-        Ok(UndoneChange::reverted(format!("{what} removed")))
+        Ok(UndoneChange::reverted(format!("{description} removed")))
     } else {
-        Ok(UndoneChange::already_gone(what))
+        Ok(UndoneChange::already_gone(description))
     }
 }
 
-/// Removes the rule that `change` added. Returns false if there is no such rule.
+/// Removes the firewalld or ufw rule that `change` added. Returns false if there is no such rule.
 pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<bool> {
     let (zone, rule, runtime, permanent) = match change {
         FirewallChange::Add {
@@ -48,15 +48,15 @@ pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<
     };
     if host.systemd.active_state(UNIT).await? == "active" {
         let firewalld = Firewalld::connect(host).await?;
-        let now = runtime
+        let removed_runtime = runtime
             && firewalld
                 .change_rule(RuleAction::Remove, rule, zone, ConfigTarget::Runtime)
                 .await?;
-        let later = permanent
+        let removed_permanent = permanent
             && firewalld
                 .change_rule(RuleAction::Remove, rule, zone, ConfigTarget::Permanent)
                 .await?;
-        return Ok(now || later);
+        return Ok(removed_runtime || removed_permanent);
     }
     let exists = permanent && offline::is_installed() && offline::has_rule(rule, zone).await?;
     if exists {

@@ -9,34 +9,34 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::job::JobRequest;
-use crate::orchestrator::{HostEnd, HostId, HostOrder, ListedHost, Orchestrator};
+use crate::orchestrator::{HostId, HostOrder, HostOutcome, ListedHost, Orchestrator};
 use crate::protocol::{FromNode, ToNode};
 use crate::session::{SessionContext, SessionInput, run_session};
 use crate::ssh::SshTarget;
 
-/// Time that the hosts have to take their leave when all is over: a plan still removes what it
-/// sent.
-const FAREWELL: Duration = Duration::from_secs(15);
+/// The maximum time to wait for the sessions with the hosts to close after the run has finished. A
+/// session of `smartup plan` uses this time to remove its uploaded files.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A host and what it is asked.
+/// A host together with the job to run on the host.
 pub struct HostWork {
-    /// Host as the orchestrator knows it.
+    /// The host's entry in cluster.yaml.
     pub listed: ListedHost,
     /// SSH target of the host.
     pub target: SshTarget,
-    /// Job for the host.
+    /// The job to run on the host.
     pub job: JobRequest,
 }
 
-/// News of a host, for whoever watches.
-pub enum HostNews<'a> {
-    /// Something happens on a host.
+/// A progress notification about one host, for display to the user.
+pub enum HostActivity<'a> {
+    /// The host reported an event, such as a completed step or a warning.
     Event(&'a RunEvent),
-    /// A file is on its way there.
+    /// A file is being uploaded to the host.
     Sending {
-        /// Kind of the file that is sent.
-        what: &'static str,
-        /// Share that has been sent, in percent.
+        /// A description of the file that is being uploaded.
+        file_kind: &'static str,
+        /// The upload progress in percent.
         percent: u64,
     },
     /// The host has passed its checks, and has compared its state with the desired state.
@@ -44,42 +44,44 @@ pub enum HostNews<'a> {
         /// The number of steps that would change the host.
         pending: usize,
     },
-    /// The host has come to its end.
-    Ended(&'a HostEnd),
+    /// The work on the host has finished with this outcome.
+    Ended(&'a HostOutcome),
 }
 
-/// Brings all hosts to what is wanted, or finds out what that would change.
+/// Brings all hosts to the desired state, or only determines the changes if the orchestrator is in
+/// plan mode. Returns the orchestrator, which holds the results.
 ///
-/// `agree` is asked once, when it is known what would change, and may say no. `stop` ends it: what
-/// is under way on a host ends its step, and nothing new begins.
+/// `confirm` is called at most once, after all hosts are checked, and returns false to cancel the
+/// run. After `stop` is cancelled, each host finishes its current step and starts no new step.
 pub async fn apply_hosts(
-    common: Arc<SessionContext>,
+    context: Arc<SessionContext>,
     work: Vec<HostWork>,
     mut orchestrator: Orchestrator,
     stop: CancellationToken,
-    agree: impl AsyncFnOnce(&mut Orchestrator) -> bool,
-    mut watch: impl FnMut(HostId, HostNews<'_>),
+    confirm: impl AsyncFnOnce(&mut Orchestrator) -> bool,
+    mut watch: impl FnMut(HostId, HostActivity<'_>),
 ) -> Orchestrator {
     let (sender, mut inputs) = unbounded_channel::<(HostId, SessionInput)>();
-    let mut talks = JoinSet::new();
-    let mut speakers = Vec::new();
+    let mut sessions = JoinSet::new();
+    let mut order_senders = Vec::new();
     for (host, HostWork { target, job, .. }) in work.into_iter().enumerate() {
-        let (orders, heard) = unbounded_channel();
-        speakers.push(orders);
-        let (common, sender) = (common.clone(), sender.clone());
-        talks.spawn(async move {
-            // the receiver is there as long as anybody waits for what is said
-            run_session(&common, &target, job, heard, |input| {
+        let (orders, receiver) = unbounded_channel();
+        order_senders.push(orders);
+        let (context, sender) = (context.clone(), sender.clone());
+        sessions.spawn(async move {
+            // The send fails only if the receiver is dropped, and then the message is no longer
+            // needed.
+            run_session(&context, &target, job, receiver, |input| {
                 drop(sender.send((host, input)));
             })
             .await;
         });
     }
     drop(sender);
-    let mut agree = Some(agree);
-    let mut ended = vec![false; speakers.len()];
+    let mut confirm = Some(confirm);
+    let mut ended = vec![false; order_senders.len()];
     let mut stopped = false;
-    while !orchestrator.is_over() {
+    while !orchestrator.is_finished() {
         let orders = tokio::select! {
             input = inputs.recv() => match input {
                 None => break,
@@ -90,31 +92,31 @@ pub async fn apply_hosts(
                 orchestrator.request_stop()
             }
         };
-        dispatch_orders(orders, &speakers);
+        dispatch_orders(orders, &order_senders);
         if !stopped
             && orchestrator.is_surveyed()
-            && !orchestrator.is_over()
-            && let Some(agree) = agree.take()
+            && !orchestrator.is_finished()
+            && let Some(confirm) = confirm.take()
         {
-            let orders = if agree(&mut orchestrator).await {
+            let orders = if confirm(&mut orchestrator).await {
                 orchestrator.start_changes()
             } else {
                 orchestrator.request_stop()
             };
-            dispatch_orders(orders, &speakers);
+            dispatch_orders(orders, &order_senders);
         }
-        for (host, _, end) in orchestrator.host_ends() {
+        for (host, _, end) in orchestrator.host_outcomes() {
             if let (Some(end), false) = (end, ended[host]) {
                 ended[host] = true;
-                watch(host, HostNews::Ended(end));
+                watch(host, HostActivity::Ended(end));
             }
         }
     }
-    // the end of their orders is the end for those that are still there
-    speakers.clear();
-    let all = async { while talks.join_next().await.is_some() {} };
-    // one that hangs is dropped with its connection
-    let _ = tokio::time::timeout(FAREWELL, all).await;
+    // Closing the order channels ends the remaining sessions.
+    order_senders.clear();
+    let all = async { while sessions.join_next().await.is_some() {} };
+    // A session that hangs is dropped together with its connection.
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, all).await;
     orchestrator
 }
 
@@ -122,33 +124,33 @@ fn handle_input(
     orchestrator: &mut Orchestrator,
     host: HostId,
     input: SessionInput,
-    watch: &mut impl FnMut(HostId, HostNews<'_>),
+    watch: &mut impl FnMut(HostId, HostActivity<'_>),
 ) -> Vec<HostOrder> {
     match input {
-        SessionInput::Sending { what, percent } => {
-            watch(host, HostNews::Sending { what, percent });
+        SessionInput::Sending { file_kind, percent } => {
+            watch(host, HostActivity::Sending { file_kind, percent });
             Vec::new()
         }
-        SessionInput::Said(said) => {
-            match &said {
-                FromNode::Event { event } => watch(host, HostNews::Event(event)),
+        SessionInput::Message(message) => {
+            match &message {
+                FromNode::Event { event } => watch(host, HostActivity::Event(event)),
                 FromNode::Surveyed(survey) => {
                     let pending = survey.changed;
-                    watch(host, HostNews::Checked { pending });
+                    watch(host, HostActivity::Checked { pending });
                 }
                 _ => {}
             }
-            orchestrator.handle_message(host, &said)
+            orchestrator.handle_message(host, &message)
         }
         SessionInput::Lost(error) => orchestrator.handle_loss(host, error),
     }
 }
 
-fn dispatch_orders(orders: Vec<HostOrder>, speakers: &[UnboundedSender<ToNode>]) {
-    for HostOrder { host, say } in orders {
-        if let Some(speaker) = speakers.get(host) {
-            // a conversation that has ended says so itself
-            let _ = speaker.send(say);
+fn dispatch_orders(orders: Vec<HostOrder>, order_senders: &[UnboundedSender<ToNode>]) {
+    for HostOrder { host, message } in orders {
+        if let Some(sender) = order_senders.get(host) {
+            // A closed session reports its own end, so a failed send can be ignored.
+            let _ = sender.send(message);
         }
     }
 }

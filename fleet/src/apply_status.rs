@@ -1,40 +1,43 @@
-//! Progress of a change of the cluster's file, as `apply --watch` has it noted in the cluster.
+//! The status of the last cluster.yaml change, which `apply --watch` records in the cluster.
 
 use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Status of the file's last change.
+/// The status of the last change to cluster.yaml.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyStatus {
-    /// Commit, or the file's SHA-256 where it is in no repository.
+    /// The revision of cluster.yaml that the status refers to: the Git commit, or the SHA-256 of
+    /// the file if the file is not in a repository.
     pub revision: String,
-    /// First line of the commit's message, or the file's name.
+    /// The first line of the commit message, or the file name if the file is not in a repository.
     pub subject: String,
-    /// State of the change.
+    /// Whether the change to cluster.yaml is in progress, applied or failed.
     pub state: ApplyState,
-    /// The first failure, of a change that failed.
+    /// The first error from applying the change to cluster.yaml. `None` if the change has not
+    /// failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Time at which the state began.
+    /// The time at which the change to cluster.yaml entered its current state: applying, applied or
+    /// failed.
     pub since: Timestamp,
 }
 
-/// State of a change of the cluster's file.
+/// The state of a change to cluster.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ApplyState {
-    /// The hosts are being changed.
+    /// The change to cluster.yaml is being applied to the hosts.
     Applying,
-    /// All hosts are as the file has them.
+    /// All hosts match cluster.yaml.
     Applied,
-    /// Some hosts are not; it is tried again.
+    /// Some hosts do not match cluster.yaml. The change will be retried.
     Failed,
 }
 
 impl fmt::Display for ApplyStatus {
-    /// One line, for people.
+    /// Formats the status as a single human-readable line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let revision = self.revision.get(..12).unwrap_or(&self.revision);
         let state = match self.state {

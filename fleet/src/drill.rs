@@ -1,9 +1,9 @@
-//! Messages between both sides of a failover drill, carried by the lines of
-//! [`crate::protocol`].
+//! The messages between the control side and the hosts in a failover drill. The messages are sent
+//! as lines of [`crate::protocol`].
 //!
-//! All hosts take part at the same time, each in a conversation of its own that lasts as long as
-//! the drill. Times are those of the host's monotonic clock, in microseconds; the control side asks
-//! for it ([`DrillOrder::Time`]) and converts.
+//! All hosts participate concurrently, each in a separate session that stays open for the whole
+//! drill. Times are in microseconds on the host's monotonic clock. The control side reads that
+//! clock with [`DrillOrder::Time`] and converts the times.
 //!
 //! ```text
 //!   control                         node
@@ -12,8 +12,8 @@
 //!                                               the host gains or loses the VIP
 //!   any DrillOrder   →
 //!                    ←              the reply, and ApiProbed for each request to the API
-//!   (the end)        →              what was done to the host is undone, what it holds is given
-//!                                   back
+//!   (the end)        →              the host reverts the injected fault and releases
+//!                                   the lease
 //!                    ←              Done
 //! ```
 
@@ -28,20 +28,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrillFault {
-    /// keepalived is stopped.
+    /// The drill fault that stops keepalived on the server.
     StopKeepalived,
-    /// k3s's main process is killed.
+    /// The drill fault that kills the main process of k3s.
     KillK3s,
-    /// k3s's main process is stopped (SIGSTOP), as if it hung.
+    /// The drill fault that suspends the main process of k3s with SIGSTOP, as if the process hung.
     FreezeK3s,
-    /// The network interface of the node is taken down.
+    /// The drill fault that takes down the network interface of the node.
     LinkDown,
-    /// The host reboots.
+    /// The drill fault that reboots the host.
     Reboot,
 }
 
 impl DrillFault {
-    /// All, the least first.
+    /// All faults, ordered from the least to the most disruptive.
     pub const ALL: [Self; 5] = [
         Self::StopKeepalived,
         Self::KillK3s,
@@ -50,7 +50,7 @@ impl DrillFault {
         Self::Reboot,
     ];
 
-    /// Name of the fault, as users write it.
+    /// Returns the name of the fault as written on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::StopKeepalived => "stop-keepalived",
@@ -78,131 +78,136 @@ impl FromStr for DrillFault {
     }
 }
 
-/// Makes a host take part in a failover drill.
+/// The job that makes a host participate in a failover drill.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DrillJob;
 
-/// Order to a host that takes part.
+/// A command to a host that participates in a failover drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum DrillOrder {
-    /// The host is asked for its clock.
+    /// Requests the current time of the host's monotonic clock.
     Time,
-    /// The host is asked for its own health.
+    /// Requests a health check of the host during a failover drill.
     CheckHost,
-    /// The server is asked for the cluster's health.
+    /// Requests a health check of the cluster from a server.
     CheckCluster,
-    /// Take the cluster's lease, for a fault of this kind.
+    /// Acquires the cluster's lease before a fault is injected.
     AcquireLease {
-        /// Kind of the fault.
+        /// The drill fault for which the cluster's lease is acquired.
         fault: DrillFault,
     },
-    /// Make sure that the lease is still ours.
+    /// Renews the cluster's lease and verifies that the drill still holds the lease.
     RenewLease,
-    /// Give the lease back.
+    /// Releases the cluster's lease that the failover drill holds.
     ReleaseLease,
-    /// Start or stop probing the API through the VIP or the endpoint.
+    /// Starts or stops probing the API through the VIP or the endpoint.
     ProbeApi {
-        /// True to begin, false to stop.
+        /// True to start probing the Kubernetes API during the drill, false to stop probing.
         on: bool,
     },
-    /// Arm what undoes the fault, and let it happen.
+    /// Arms the automatic recovery from a fault, and then injects the fault.
     InjectFault {
-        /// Kind of the fault.
+        /// The fault that the failover drill injects on the host.
         fault: DrillFault,
     },
-    /// Undo the fault.
+    /// Reverts the injected fault.
     Restore,
 }
 
-/// Reply or report of a host that takes part.
+/// A reply or an unsolicited report from a host in a failover drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "drill", rename_all = "snake_case")]
 pub enum DrillReply {
-    /// The host says what it is.
+    /// The host is ready for the drill and reports its identity.
     Ready(ParticipantInfo),
-    /// To [`DrillOrder::Time`].
+    /// The current time on the host's monotonic clock, in reply to [`DrillOrder::Time`].
     Time {
-        /// Time on its clock, in microseconds.
+        /// The time on the host's monotonic clock, in microseconds.
         us: i64,
     },
-    /// The VIP came, or went.
+    /// The host has gained or lost the VIP.
     VipChanged {
-        /// Time at which that was seen.
+        /// The time at which the host observed that it gained or lost the VIP, in microseconds on
+        /// the host's monotonic clock.
         us: i64,
-        /// True if it has it from then on.
+        /// True if the host holds the VIP after the change.
         holds: bool,
     },
-    /// A question to the API has come to its end.
+    /// A probe request to the API has succeeded, failed or timed out.
     ApiProbed {
-        /// The kind of request.
-        request: ApiQuestion,
-        /// The time at which the request was sent.
+        /// The kind of the API probe request: a request for `/version`, or a write.
+        request: ApiRequestKind,
+        /// The time at which the API probe request was sent, in microseconds on the host's
+        /// monotonic clock.
         sent_us: i64,
-        /// The time of the response. `None` if the request failed or timed out.
+        /// The time of the response to the API probe, in microseconds on the host's monotonic
+        /// clock. `None` if the request failed or timed out.
         responded_us: Option<i64>,
     },
-    /// To [`DrillOrder::CheckHost`].
+    /// The reply to [`DrillOrder::CheckHost`].
     HostChecked(HostHealth),
-    /// To [`DrillOrder::CheckCluster`].
+    /// The reply to [`DrillOrder::CheckCluster`].
     ClusterChecked(ClusterSurvey),
-    /// To [`DrillOrder::AcquireLease`] and [`DrillOrder::RenewLease`].
+    /// The confirmation that the drill holds the cluster's lease, in reply to
+    /// [`DrillOrder::AcquireLease`] and [`DrillOrder::RenewLease`].
     LeaseHeld,
-    /// To [`DrillOrder::ReleaseLease`].
+    /// The reply to [`DrillOrder::ReleaseLease`].
     LeaseReleased,
-    /// To [`DrillOrder::InjectFault`].
+    /// The reply to [`DrillOrder::InjectFault`].
     FaultInjected {
-        /// Time at which it began.
+        /// The time at which the injected fault started, in microseconds on the host's monotonic
+        /// clock.
         us: i64,
     },
-    /// To [`DrillOrder::Restore`].
+    /// The confirmation that the injected fault was reverted, in reply to [`DrillOrder::Restore`].
     Restored,
 }
 
-/// A question to the API.
+/// The kind of request with which a drill probes the Kubernetes API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ApiQuestion {
-    /// `/version`: answered by an API server alone.
+pub enum ApiRequestKind {
+    /// A request for `/version`, which an API server serves without etcd.
     Version,
-    /// A write: needs etcd and its leader.
+    /// A write request, which requires etcd to have a leader.
     Write,
 }
 
-/// Identity of a host that takes part.
+/// The identity of a host that participates in a failover drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParticipantInfo {
-    /// Name of its node.
+    /// The Kubernetes node name of the host.
     pub name: String,
-    /// Server or agent.
+    /// The role of the node: server or agent.
     pub role: Role,
-    /// Address of its node.
+    /// The IP address of the node.
     pub address: IpAddr,
-    /// Differs with each boot.
+    /// The boot ID of the host, which changes with each boot.
     pub boot: String,
-    /// Time on its clock, in microseconds.
+    /// The time on the host's monotonic clock, in microseconds.
     pub us: i64,
 }
 
-/// Health of a host, as it sees itself.
+/// The result of the health check that a host runs on itself in a failover drill.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostHealth {
-    /// True if it has the VIP.
+    /// True if the host holds the VIP.
     pub holds: bool,
-    /// Problems, as text for the user.
+    /// A user-facing message for each problem on the host.
     pub problems: Vec<String>,
 }
 
-/// Health of the cluster, as a server sees it.
+/// The health of the cluster, as reported by one server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSurvey {
-    /// Problems, as text for the user.
+    /// A user-facing message for each problem in the cluster.
     pub problems: Vec<String>,
-    /// etcd's members with a vote.
+    /// The number of voting etcd members.
     pub voters: usize,
-    /// Those of them that are healthy.
+    /// The number of voting etcd members that are healthy.
     pub healthy: usize,
-    /// The addresses of the members.
+    /// The addresses of the etcd members.
     pub servers: Vec<String>,
 }
 
@@ -212,20 +217,20 @@ mod tests {
     use crate::protocol::{FromNode, ToNode};
 
     #[test]
-    fn lines_come_back_as_they_went() {
+    fn drill_messages_round_trip_through_json() {
         for line in [
             r#"{"type":"drill","action":"time"}"#,
             r#"{"type":"drill","action":"inject_fault","fault":"freeze-k3s"}"#,
         ] {
-            let back: ToNode = serde_json::from_str(line).unwrap();
-            assert_eq!(serde_json::to_string(&back).unwrap(), line);
+            let parsed: ToNode = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&parsed).unwrap(), line);
         }
-        let said = FromNode::Drill(DrillReply::ApiProbed {
-            request: ApiQuestion::Write,
+        let reply = FromNode::Drill(DrillReply::ApiProbed {
+            request: ApiRequestKind::Write,
             sent_us: 5,
             responded_us: None,
         });
-        let line = serde_json::to_string(&said).unwrap();
+        let line = serde_json::to_string(&reply).unwrap();
         assert_eq!(
             line,
             r#"{"type":"drill","drill":"api_probed","request":"write","sent_us":5,"responded_us":null}"#
@@ -233,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_known_by_its_name() {
+    fn every_fault_is_parsed_from_its_name() {
         for fault in DrillFault::ALL {
             assert_eq!(fault.name().parse(), Ok(fault));
             assert_eq!(serde_json::to_value(fault).unwrap(), fault.name());

@@ -7,7 +7,8 @@ use engine::{Context as _, Error, ErrorReason, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A job, with the cluster for which the job is intended.
+/// A request that runs a job on a host, with the identity of the cluster for which the job is
+/// intended.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JobRequest {
     /// The name that selects the job type on the host.
@@ -16,6 +17,9 @@ pub struct JobRequest {
     pub cluster: ClusterIdentity,
     /// The parameters of the job.
     pub input: Payload,
+    /// True if the host also sends its debug log to the control side.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forward_logs: bool,
 }
 
 /// A serialized value whose type is determined by the job. `Debug` hides the content, which can
@@ -52,7 +56,7 @@ impl fmt::Debug for Payload {
 /// The values that distinguish a cluster from other clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
-    /// The VIP, or the host of the endpoint.
+    /// The API address that identifies the cluster: the VIP, or the host part of the endpoint.
     pub api: ApiHost,
     /// The SHA-256 of the server CA certificate in hexadecimal. `None` if the CA is not known yet.
     pub ca: Option<String>,

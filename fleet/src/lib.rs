@@ -1,4 +1,5 @@
-//! The engine on other hosts: SSH, upload, the protocol, and whose turn it is.
+//! Runs the engine on remote hosts. The crate provides SSH sessions, file uploads, the wire
+//! protocol, and the order in which hosts are changed.
 
 pub mod apply;
 pub mod apply_status;

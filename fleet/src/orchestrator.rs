@@ -1,11 +1,17 @@
-//! The order in which hosts have their turns. Pure: what the hosts say goes in, what they are told
-//! comes out.
+//! Determines the order in which hosts are changed. The orchestrator is a state machine without I/O
+//! that receives messages from the hosts and returns orders for the hosts.
 //!
-//! The stages: servers that are members already, restarted one at a time, the VIP's holder last;
-//! the server that starts a new cluster; the other new servers, each as soon as the one before has
-//! its vote in etcd, which takes one learner at a time; then the agents, several at a time. All new
-//! hosts are prepared at once (packages, files, firewall), so that only k3s's own start is waited
-//! for.
+//! The hosts are changed in this order:
+//!
+//! 1. Servers that are already members restart one at a time. The server that holds the VIP is
+//!    last.
+//! 2. For a new cluster, the first server initializes the cluster.
+//! 3. The other new servers join. Each server starts when the previous server is a voting member,
+//!    because etcd accepts only one learner at a time.
+//! 4. The agent nodes follow, several at a time.
+//!
+//! All new hosts are prepared concurrently (packages, files, firewall), so only the start of k3s is
+//! serialized.
 //!
 //! If the API certificate of an adopted cluster lacks the API address (the VIP or the endpoint), a
 //! single server restarts to add the address. That server goes first, because the other servers
@@ -20,25 +26,27 @@ use cluster::{EtcdTiming, NodeName, Role};
 use engine::{Error, ErrorKind, ErrorReason};
 
 use crate::protocol::{
-    ClusterNode, FromNode, HostPlacement, HostState, JoinTickets, SetupSurvey, ToNode, VrrpWire,
+    ClusterNode, FromNode, HostPlacement, HostState, JoinTokens, SetupSurvey, ToNode, VrrpWire,
     WireSecret,
 };
-use crate::prune::check_share;
+use crate::prune::check_prune_limit;
 use crate::rolling::position;
 
 /// Index of a host in the list given to `Orchestrator::new`.
 pub type HostId = usize;
 
-/// A host as the cluster's file has it.
+/// A host as listed in cluster.yaml.
 #[derive(Debug, Clone)]
 pub struct ListedHost {
-    /// Name of the host in the file.
+    /// The name of the host in cluster.yaml.
     pub name: String,
-    /// Role of the host in the file.
+    /// The role of the host in cluster.yaml: server or agent. A witness counts as a server.
     pub role: Role,
-    /// True for a server that runs etcd alone: it can neither start a cluster nor hold the VIP.
+    /// True for a witness, which is a server that runs only etcd. A witness can neither initialize
+    /// a cluster nor hold the VIP.
     pub witness: bool,
-    /// True if it is to be changed. Servers that are not are asked what they are, and for tickets.
+    /// True if this run may change the host. Unselected servers are only queried for their state
+    /// and for join tokens.
     pub selected: bool,
 }
 
@@ -49,39 +57,42 @@ impl ListedHost {
     }
 }
 
-/// Order to a host.
+/// A message from the orchestrator to one host.
 #[derive(Debug, Clone)]
 pub struct HostOrder {
-    /// Host that gets the order.
+    /// The host that receives the order.
     pub host: HostId,
-    /// Message that is sent.
-    pub say: ToNode,
+    /// The message to send to the host.
+    pub message: ToNode,
 }
 
-/// Result for a host.
+/// The outcome of a run for one host.
 #[derive(Debug)]
-pub enum HostEnd {
-    /// All was as it should be.
+pub enum HostOutcome {
+    /// The host already had the desired state.
     Unchanged,
-    /// A plan: it would be changed.
+    /// In plan mode, the host differs from the desired state and would be changed.
     WouldChange,
     /// The host was changed.
     Changed,
-    /// The host, which the file does not list, has left the cluster: what was done, in words.
+    /// The host is not listed in cluster.yaml and was removed from the cluster. The strings
+    /// describe the actions that were taken.
     Removed(Vec<String>),
-    /// The host failed. `unknown`: the connection was lost in the middle of it.
+    /// The work on the host failed.
     Failed {
-        /// Reason.
+        /// The error with which the work on the host failed.
         error: Error,
-        /// True if nobody knows how far it came.
+        /// True if the state of the host is unknown, because the connection was lost during a
+        /// change.
         unknown: bool,
     },
-    /// The host was not, or not any further, worked on, because of others.
+    /// The host was skipped or stopped early, for example because another host failed. The string
+    /// contains the reason.
     NotStarted(String),
 }
 
-impl HostEnd {
-    /// Returns the result for a host that failed with `error` at a known point.
+impl HostOutcome {
+    /// Returns the `Failed` outcome with `error`, for a host whose state is still known.
     pub fn from_error(error: &Error) -> Self {
         Self::Failed {
             error: error.clone(),
@@ -89,8 +100,8 @@ impl HostEnd {
         }
     }
 
-    /// True if the host is as it should be.
-    pub fn is_good(&self) -> bool {
+    /// Returns true if the host neither failed nor was skipped.
+    pub fn is_success(&self) -> bool {
         matches!(
             self,
             Self::Unchanged | Self::WouldChange | Self::Changed | Self::Removed(_)
@@ -102,7 +113,7 @@ impl HostEnd {
 #[derive(Debug)]
 pub struct RunResults<'a> {
     /// The result of each selected host. The result is `None` if the host has not finished.
-    pub hosts: Vec<(HostId, &'a ListedHost, Option<&'a HostEnd>)>,
+    pub hosts: Vec<(HostId, &'a ListedHost, Option<&'a HostOutcome>)>,
     /// The nodes that cluster.yaml does not list. `None` if no server could list the nodes.
     pub unlisted_nodes: Option<Vec<&'a ClusterNode>>,
 }
@@ -111,7 +122,7 @@ impl RunResults<'_> {
     /// Returns true if every host succeeded.
     pub fn all_succeeded(&self) -> bool {
         let mut hosts = self.hosts.iter();
-        hosts.all(|(_, _, end)| end.is_some_and(HostEnd::is_good))
+        hosts.all(|(_, _, outcome)| outcome.is_some_and(HostOutcome::is_success))
     }
 }
 
@@ -119,32 +130,34 @@ impl RunResults<'_> {
 struct HostProgress {
     listed: ListedHost,
     state: Option<HostState>,
-    timing_answer: TimingAnswer,
+    timing_report: TimingReport,
     stage: HostStage,
     survey: Option<SetupSurvey>,
     voted: bool,
     joined: bool,
-    end: Option<HostEnd>,
+    outcome: Option<HostOutcome>,
 }
 
-/// A server's answer about the timing of etcd's that it bears.
+/// The state of the request for the etcd timing that a server can sustain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TimingAnswer {
-    NotAsked,
-    Asked,
+enum TimingReport {
+    NotRequested,
+    Requested,
     Known(EtcdTiming),
 }
 
-/// Stage that a host has been told to reach.
+/// The stage of the setup that the orchestrator has ordered a host to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum HostStage {
-    /// Nothing but its job.
+    /// The initial setup stage, in which the host has received only its job, and no placement in
+    /// the cluster.
     Job,
-    /// The host knows its place in the cluster: it compares itself with what is wanted.
+    /// The host has received its placement in the cluster, and compares its state with the desired
+    /// state.
     Place,
-    /// To prepare itself, and to wait for its ticket.
+    /// The host runs the preparation steps and then waits for a join token.
     Prepare,
-    /// To go all the way.
+    /// The final setup stage, in which the host may run all remaining steps.
     All,
 }
 
@@ -153,12 +166,12 @@ impl HostProgress {
         Self {
             listed,
             state: None,
-            timing_answer: TimingAnswer::NotAsked,
+            timing_report: TimingReport::NotRequested,
             stage: HostStage::Job,
             survey: None,
             voted: false,
             joined: false,
-            end: None,
+            outcome: None,
         }
     }
 
@@ -166,15 +179,16 @@ impl HostProgress {
         self.listed.role == Role::Server
     }
 
-    /// Hash of the cluster's CA that the host's disk has, if it belongs to one.
+    /// Returns the hash of the cluster CA on the host's disk, or `None` if the host belongs to no
+    /// cluster.
     fn cluster_ca(&self) -> Option<&str> {
         self.state.as_ref()?.member.as_ref()?.ca.as_deref()
     }
 
     fn has_failed(&self) -> bool {
         matches!(
-            self.end,
-            Some(HostEnd::Failed { .. } | HostEnd::NotStarted(_))
+            self.outcome,
+            Some(HostOutcome::Failed { .. } | HostOutcome::NotStarted(_))
         )
     }
 
@@ -182,7 +196,7 @@ impl HostProgress {
         self.survey.as_ref().is_some_and(|s| s.needs_join_token)
     }
 
-    fn is_going(&self) -> bool {
+    fn is_started(&self) -> bool {
         self.stage >= HostStage::Prepare
     }
 
@@ -190,24 +204,24 @@ impl HostProgress {
         self.stage == HostStage::All
     }
 
-    /// True if the host is to be changed, and has not come to an end.
+    /// Returns true if the host is selected and has not finished.
     fn is_pending(&self) -> bool {
-        self.listed.selected && self.end.is_none()
+        self.listed.selected && self.outcome.is_none()
     }
 
-    /// True if the host is a server that is to be changed, and has not come to an end.
+    /// Returns true if the host is a selected server that has not finished.
     fn is_pending_server(&self) -> bool {
         self.is_pending() && self.is_server()
     }
 
-    /// True if the host is an agent that is to be changed.
+    /// Returns true if the host is a selected agent node.
     fn is_selected_agent(&self) -> bool {
         self.listed.selected && !self.is_server()
     }
 
     /// Returns true if the host's failure shows that cluster.yaml is wrong.
     fn is_invalid(&self) -> bool {
-        let Some(HostEnd::Failed { error, .. }) = &self.end else {
+        let Some(HostOutcome::Failed { error, .. }) = &self.outcome else {
             return false;
         };
         error.kind == ErrorKind::Invalid
@@ -219,7 +233,7 @@ impl HostProgress {
         self.state.as_ref()?.name.as_ref()
     }
 
-    /// True if the host said that it has the VIP.
+    /// Returns true if the host has reported that it holds the VIP.
     fn holds_vip(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.holds_vip)
     }
@@ -230,54 +244,57 @@ impl HostProgress {
         self.listed.runs_api() && member.is_some_and(|m| m.ca.is_some() && m.lacks_vip_san)
     }
 
-    /// True if the host said that this is its name.
+    /// Returns true if the host has reported `name` as its node name.
     fn has_host_name(&self, name: &str) -> bool {
         self.node_name().is_some_and(|own| own.as_str() == name)
     }
 
-    /// True if this server's VRRP is known to reach that address.
-    fn speaks_vrrp_to(&self, address: IpAddr) -> bool {
+    /// Returns true if this server's VRRP advertisements are known to reach `address`.
+    fn sends_vrrp_to(&self, address: IpAddr) -> bool {
         let Some(state) = &self.state else {
             return false;
         };
         let vrrp = state.member.as_ref().and_then(|m| m.vrrp.as_ref());
-        // a new one learns of all others from the file
-        vrrp.is_none_or(|vrrp| vrrp.is_heard_by(address))
+        // A new server gets the full peer list from cluster.yaml.
+        vrrp.is_none_or(|vrrp| vrrp.advertises_to(address))
     }
 
-    /// True if this run tells the server of all VRRP peers in the file.
+    /// Returns true if this run configures the server with all VRRP peers from cluster.yaml,
+    /// because the server is selected and has neither failed nor been skipped.
     fn will_learn_peers(&self) -> bool {
         self.listed.selected && !self.has_failed()
     }
 
-    /// True if this run cannot give the server another timing of etcd's.
+    /// Returns true if this run cannot change the server's etcd timing.
     fn keeps_etcd_timing(&self) -> bool {
         self.state.is_none() || (self.cluster_ca().is_some() && !self.is_pending())
     }
 }
 
-/// Stage of the placement of all hosts.
+/// The orchestrator's progress in choosing the etcd timing, and the server that initializes a new
+/// cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PlacementStage {
-    /// Servers still have to say what they are.
+    /// The placement is undecided, because some servers have not reported their state yet.
     Open,
-    /// The first server is known, but not yet the timing of etcd.
+    /// The server that initializes a new cluster is chosen, if one is needed, but the etcd timing
+    /// is still being measured.
     Measuring,
     Done,
 }
 
-/// The command that a run belongs to.
+/// The smartup command that the orchestrator runs: `apply` or `adopt`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Operation {
     Apply,
     Adopt,
 }
 
-/// Decides who does what when.
+/// A state machine that determines when each host may make changes during `apply` or an adoption.
 #[derive(Debug)]
 pub struct Orchestrator {
     progress: Vec<HostProgress>,
-    /// Number of agents that join or change at the same time.
+    /// The maximum number of agent nodes that join or change concurrently.
     parallel: usize,
     plan: bool,
     operation: Operation,
@@ -287,21 +304,23 @@ pub struct Orchestrator {
     vip_san_server: Option<HostId>,
     vrrp: Option<VrrpWire>,
     etcd: Option<EtcdTiming>,
-    /// The cluster's secret, as its file has it.
+    /// The server token from cluster.yaml.
     token: Option<WireSecret>,
-    tickets: Option<JoinTickets>,
-    /// Members that have not been asked for tickets yet.
-    sources: VecDeque<HostId>,
-    asked: Option<HostId>,
+    join_tokens: Option<JoinTokens>,
+    /// The existing servers that the orchestrator has not queried for join tokens yet.
+    token_sources: VecDeque<HostId>,
+    queried_member: Option<HostId>,
     started: bool,
-    /// True if nodes that are not listed leave the cluster in the end.
+    /// True if nodes that cluster.yaml does not list are removed at the end of the run.
     prunes: bool,
-    /// Servers in the order in which they are restarted or join.
-    line: Vec<HostId>,
+    /// The servers in the order in which they restart or join.
+    server_queue: Vec<HostId>,
 }
 
 impl Orchestrator {
-    /// For these hosts, in the file's order; `plan` ends when it is known what would change.
+    /// Creates an orchestrator for `hosts`, in the order of cluster.yaml. At most `parallel` agent
+    /// nodes change concurrently. If `plan` is true, the run finishes as soon as the required
+    /// changes are known.
     pub fn new(hosts: Vec<ListedHost>, parallel: usize, plan: bool) -> Self {
         Self {
             progress: hosts.into_iter().map(HostProgress::new).collect(),
@@ -314,24 +333,24 @@ impl Orchestrator {
             vrrp: None,
             etcd: None,
             token: None,
-            tickets: None,
-            sources: VecDeque::new(),
-            asked: None,
+            join_tokens: None,
+            token_sources: VecDeque::new(),
+            queried_member: None,
             started: false,
             prunes: false,
-            line: Vec::new(),
+            server_queue: Vec::new(),
         }
     }
 
-    /// The same with the cluster's secret, which only the server that starts it gets to know.
+    /// Sets the server token. Only the server that initializes the cluster receives the token.
     #[must_use]
     pub fn with_token(mut self, token: Option<WireSecret>) -> Self {
         self.token = token;
         self
     }
 
-    /// The same where nodes that are not listed leave the cluster in the end, if `prunes`: then
-    /// nothing begins when too many would.
+    /// Enables the removal of unlisted nodes at the end of the run if `prunes` is true. No change
+    /// starts if too many nodes would be removed.
     #[must_use]
     pub fn pruning(mut self, prunes: bool) -> Self {
         self.prunes = prunes;
@@ -350,54 +369,55 @@ impl Orchestrator {
         self
     }
 
-    /// A host said something.
-    pub fn handle_message(&mut self, host: HostId, said: &FromNode) -> Vec<HostOrder> {
+    /// Processes a message from a host, and returns the resulting orders.
+    pub fn handle_message(&mut self, host: HostId, message: &FromNode) -> Vec<HostOrder> {
         let plan = self.plan;
         let Some(host_progress) = self.progress.get_mut(host) else {
             return Vec::new();
         };
-        match said {
+        match message {
             FromNode::State(state) => {
                 host_progress.state = Some(state.clone());
                 if let Some(name) = &state.name {
-                    self.refuse_name_twice(host, name.as_str());
+                    self.refuse_duplicate_name(host, name.as_str());
                 }
             }
             FromNode::Measured(timing) => {
-                host_progress.timing_answer = TimingAnswer::Known(*timing);
+                host_progress.timing_report = TimingReport::Known(*timing);
             }
             FromNode::Surveyed(survey) => {
                 host_progress.survey = Some(survey.clone());
                 if survey.changed == 0 {
-                    host_progress.end = Some(HostEnd::Unchanged);
+                    host_progress.outcome = Some(HostOutcome::Unchanged);
                 } else if plan {
-                    host_progress.end = Some(HostEnd::WouldChange);
+                    host_progress.outcome = Some(HostOutcome::WouldChange);
                 }
             }
-            // what an agent says moves no other host
-            FromNode::Joined(tickets) if host_progress.is_server() => {
-                host_progress.joined |= host_progress.is_going();
-                self.tickets.get_or_insert_with(|| tickets.clone());
+            // Only servers are trusted here, so that an agent node cannot trigger changes on other
+            // hosts.
+            FromNode::Joined(join_tokens) if host_progress.is_server() => {
+                host_progress.joined |= host_progress.is_started();
+                self.join_tokens.get_or_insert_with(|| join_tokens.clone());
             }
             FromNode::ApiReady if host_progress.is_server() => {
-                host_progress.joined |= host_progress.is_going();
+                host_progress.joined |= host_progress.is_started();
             }
             FromNode::Voted => host_progress.voted = true,
-            FromNode::NoJoinTokens(_) => self.asked = None,
+            FromNode::NoJoinTokens(_) => self.queried_member = None,
             FromNode::Done { .. } => {
-                if host_progress.end.is_none() {
-                    host_progress.end = Some(HostEnd::Changed);
+                if host_progress.outcome.is_none() {
+                    host_progress.outcome = Some(HostOutcome::Changed);
                 }
             }
             FromNode::Failed(failure) => {
-                // what came to its end before is not undone by how the conversation ends
-                if host_progress.end.is_none() {
-                    host_progress.end = Some(HostEnd::Failed {
+                // A later session failure must not overwrite an existing outcome.
+                if host_progress.outcome.is_none() {
+                    host_progress.outcome = Some(HostOutcome::Failed {
                         error: failure.clone().into(),
                         unknown: false,
                     });
                 }
-                self.asked = self.asked.filter(|n| *n != host);
+                self.queried_member = self.queried_member.filter(|n| *n != host);
             }
             FromNode::Joined(_)
             | FromNode::ApiReady
@@ -406,6 +426,7 @@ impl Orchestrator {
             | FromNode::Examined(_)
             | FromNode::Clock { .. }
             | FromNode::PortsProbed { .. }
+            | FromNode::Log { .. }
             | FromNode::Drill(_) => {
                 return Vec::new();
             }
@@ -413,47 +434,50 @@ impl Orchestrator {
         self.next()
     }
 
-    /// A host cannot be reached, or its connection was lost.
+    /// Records that a host is unreachable or has lost its connection, and returns the resulting
+    /// orders.
     pub fn handle_loss(&mut self, host: HostId, error: Error) -> Vec<HostOrder> {
         let Some(host_progress) = self.progress.get_mut(host) else {
             return Vec::new();
         };
-        if host_progress.end.is_none() {
-            host_progress.end = Some(HostEnd::Failed {
+        if host_progress.outcome.is_none() {
+            host_progress.outcome = Some(HostOutcome::Failed {
                 error,
-                unknown: host_progress.is_going(),
+                unknown: host_progress.is_started(),
             });
         }
-        self.asked = self.asked.filter(|n| *n != host);
+        self.queried_member = self.queried_member.filter(|n| *n != host);
         self.next()
     }
 
-    /// True if every host that is to be changed has been compared with what is wanted, or cannot
-    /// be.
+    /// Returns true if every selected host has compared its state with the desired state, or
+    /// already has an outcome.
     pub fn is_surveyed(&self) -> bool {
         self.selected_hosts()
-            .all(|s| s.survey.is_some() || s.end.is_some())
+            .all(|s| s.survey.is_some() || s.outcome.is_some())
     }
 
-    /// True if nothing can begin, or go on.
+    /// Returns true if a failure or a refusal prevents the run from starting or continuing.
     pub fn has_to_stop(&self) -> bool {
         self.invalid_host().is_some()
             || self.blocking_failure().is_some()
             || self.prune_refusal().is_some()
     }
 
-    /// True if the user agreed, and the changes began.
+    /// Returns true if the user has confirmed the run and the changes have started.
     pub fn has_started(&self) -> bool {
         self.started
     }
 
-    /// True if nodes that are not listed leave the cluster in the end.
+    /// Returns true if nodes that cluster.yaml does not list are removed at the end of the run.
     pub fn prunes(&self) -> bool {
         self.prunes
     }
 
-    /// The reason why nobody may be removed, and so nothing begins. While a host does not answer,
-    /// it is not known whose nodes are not listed; then nobody is removed in the end.
+    /// Returns the error that prevents pruning and therefore blocks the whole run.
+    ///
+    /// Returns `None` if any host has not reported its state. The unlisted nodes cannot be
+    /// identified in that case, so the run continues and removes no node.
     pub fn prune_refusal(&self) -> Option<Error> {
         if !self.prunes || self.progress.iter().any(|s| s.state.is_none()) {
             return None;
@@ -466,35 +490,39 @@ impl Orchestrator {
             ));
         };
         let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
-        check_share(nodes.unwrap_or_default(), &unlisted).err()
+        check_prune_limit(nodes.unwrap_or_default(), &unlisted).err()
     }
 
-    /// Adds a host to the results that was none of the listed ones.
+    /// Adds a host that cluster.yaml does not list to the results, and returns the ID of the host.
     pub fn add_host(&mut self, listed: ListedHost) -> HostId {
         self.progress.push(HostProgress::new(listed));
         self.progress.len() - 1
     }
 
-    /// True if nothing more will happen.
-    pub fn is_over(&self) -> bool {
-        self.selected_hosts().all(|s| s.end.is_some())
+    /// Returns true if every selected host has an outcome.
+    pub fn is_finished(&self) -> bool {
+        self.selected_hosts().all(|s| s.outcome.is_some())
     }
 
-    /// Returns the results so far.
+    /// Returns the current outcome of each selected host, and the nodes that cluster.yaml does not
+    /// list.
     pub fn results(&self) -> RunResults<'_> {
         RunResults {
-            hosts: self.host_ends().collect(),
+            hosts: self.host_outcomes().collect(),
             unlisted_nodes: self.unlisted_nodes(),
         }
     }
 
-    /// The selected hosts' ends, by their places; None for one that has not come to an end.
-    pub fn host_ends(&self) -> impl Iterator<Item = (HostId, &ListedHost, Option<&HostEnd>)> {
+    /// Returns the ID, the cluster.yaml entry and the outcome of each selected host. The outcome is
+    /// `None` if the host has not finished.
+    pub fn host_outcomes(
+        &self,
+    ) -> impl Iterator<Item = (HostId, &ListedHost, Option<&HostOutcome>)> {
         self.progress
             .iter()
             .enumerate()
             .filter(|(_, s)| s.listed.selected)
-            .map(|(n, s)| (n, &s.listed, s.end.as_ref()))
+            .map(|(n, s)| (n, &s.listed, s.outcome.as_ref()))
     }
 
     /// Returns the hash of the servers' CA, or `None` if the cluster does not exist yet.
@@ -538,32 +566,33 @@ impl Orchestrator {
         self.node_lists().find(|nodes| !nodes.is_empty())
     }
 
-    /// State of a host, as it said itself.
+    /// Returns the state that a host has reported, or `None` if the host has not reported yet.
     pub fn host_state(&self, host: HostId) -> Option<&HostState> {
         self.progress.get(host)?.state.as_ref()
     }
 
-    /// A node of the cluster, as one of its servers knew it before anything was changed.
+    /// Returns the node with this name, as a server reported the node before any change.
     pub fn cluster_node(&self, name: &NodeName) -> Option<&ClusterNode> {
         self.node_lists().flatten().find(|node| *name == node.name)
     }
 
-    /// The cluster's nodes, as each of its servers knows them. What an agent says of them is not
-    /// heard.
+    /// Returns the node list that each server has reported. Node lists from agent nodes are not
+    /// trusted and are ignored.
     fn node_lists(&self) -> impl Iterator<Item = &[ClusterNode]> {
         let servers = self.progress.iter().filter(|s| s.is_server());
         servers.filter_map(|s| Some(s.survey.as_ref()?.nodes.as_slice()))
     }
 
-    /// Corrects a host's end by what was found, or done, after the conversations.
-    pub fn amend_end(&mut self, host: HostId, end: HostEnd) {
+    /// Overrides the outcome of a host with the result of a check or a change that ran after the
+    /// sessions.
+    pub fn set_outcome(&mut self, host: HostId, outcome: HostOutcome) {
         if let Some(host_progress) = self.progress.get_mut(host) {
-            host_progress.end = Some(end);
+            host_progress.outcome = Some(outcome);
         }
     }
 
-    /// Nodes of the cluster that are none of the listed hosts, as one of its servers knows them;
-    /// None when none of its servers could say.
+    /// Returns the cluster's nodes that cluster.yaml does not list, or `None` if no server could
+    /// list the nodes.
     pub fn unlisted_nodes(&self) -> Option<Vec<&ClusterNode>> {
         let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
         if nodes.is_none()
@@ -583,21 +612,23 @@ impl Orchestrator {
         )
     }
 
-    /// A server that is still to join, if no server that is a node is changed before it. Only then
-    /// may a dead member go first: two voters that remain bear no restart.
-    pub fn joiner_without_restarts(&self) -> Option<HostId> {
+    /// Returns a server that is waiting to join, provided that no existing server must be changed
+    /// first. A dead etcd member may be removed early only in that case, because two remaining
+    /// voting members cannot tolerate a restart.
+    pub fn joining_server_without_restarts(&self) -> Option<HostId> {
         let pending = self.listed_servers().filter(|(_, s)| s.is_pending());
-        let (nodes, joiners): (Vec<_>, Vec<_>) = pending.partition(|(_, s)| {
+        let (nodes, joining): (Vec<_>, Vec<_>) = pending.partition(|(_, s)| {
             let node = s.node_name().and_then(|name| self.cluster_node(name));
             node.is_some() && s.cluster_ca().is_some()
         });
-        let (joiner, _) = joiners.first()?;
-        nodes.is_empty().then_some(*joiner)
+        let (host, _) = joining.first()?;
+        nodes.is_empty().then_some(*host)
     }
 
-    /// The servers that are pruned, and cannot be one of the listed hosts: none while one of these
-    /// has failed, and none at a member's address, which may have been renamed.
-    pub fn servers_certain_to_go(&self) -> Vec<&ClusterNode> {
+    /// Returns the server nodes to prune that cannot belong to a listed host. The result is empty
+    /// if any listed host has failed. A node with the address of a member is excluded, because the
+    /// member may have been renamed.
+    pub fn servers_safe_to_prune(&self) -> Vec<&ClusterNode> {
         if !self.prunes || self.progress.iter().any(HostProgress::has_failed) {
             return Vec::new();
         }
@@ -610,7 +641,7 @@ impl Orchestrator {
         nodes
     }
 
-    /// True if a node of the cluster is one of the listed hosts.
+    /// Returns true if `node` belongs to a host in cluster.yaml.
     fn is_listed(&self, node: &ClusterNode) -> bool {
         self.progress.iter().any(|s| {
             s.listed.name.eq_ignore_ascii_case(&node.name)
@@ -619,7 +650,7 @@ impl Orchestrator {
         })
     }
 
-    /// The user agreed: the changes begin.
+    /// Starts the changes after the user has confirmed the run, and returns the first orders.
     pub fn start_changes(&mut self) -> Vec<HostOrder> {
         if self.started || !self.is_surveyed() {
             return Vec::new();
@@ -628,11 +659,11 @@ impl Orchestrator {
         if let Some(orders) = self.abort_for_invalid_host() {
             return orders;
         }
-        if let Some(why) = self.blocking_failure() {
-            return self.give_up_hosts((0..self.progress.len()).collect(), &why);
+        if let Some(reason) = self.blocking_failure() {
+            return self.skip_hosts((0..self.progress.len()).collect(), &reason);
         }
         if let Some(error) = self.prune_refusal() {
-            return self.give_up_hosts((0..self.progress.len()).collect(), &error.chain());
+            return self.skip_hosts((0..self.progress.len()).collect(), &error.chain());
         }
         let numbers = 0..self.progress.len();
         let mut members: Vec<HostId> = numbers
@@ -651,16 +682,17 @@ impl Orchestrator {
                 && self.progress[*n].cluster_ca().is_none()
                 && Some(*n) != self.first_server
         });
-        self.line = members.into_iter().chain(new).collect();
+        self.server_queue = members.into_iter().chain(new).collect();
         if self.first_server.is_none() {
-            self.sources = numbers
+            self.token_sources = numbers
                 .filter(|n| {
                     self.progress[*n].listed.runs_api() && self.progress[*n].cluster_ca().is_some()
                 })
                 .collect();
         }
-        let mut orders = self.ask_for_tickets();
-        // all that needs nobody else's work to be done before
+        let mut orders = self.request_join_tokens();
+        // Start the work that depends on no other host: the first server, and the preparation of
+        // joining hosts.
         for n in 0..self.progress.len() {
             let host_progress = &self.progress[n];
             if host_progress.is_pending()
@@ -673,27 +705,29 @@ impl Orchestrator {
         orders
     }
 
-    /// The user wants to stop: what is under way ends by itself, nothing new begins.
+    /// Stops the run at the user's request. Each step in progress finishes, and no new step starts.
     pub fn request_stop(&mut self) -> Vec<HostOrder> {
         let mut orders = Vec::new();
         for (host, host_progress) in self
             .progress
             .iter_mut()
             .enumerate()
-            .filter(|(_, s)| s.end.is_none())
+            .filter(|(_, s)| s.outcome.is_none())
         {
-            if !host_progress.is_going() {
-                host_progress.end = Some(HostEnd::NotStarted("the command was interrupted".into()));
+            if !host_progress.is_started() {
+                host_progress.outcome = Some(HostOutcome::NotStarted(
+                    "the command was interrupted".into(),
+                ));
             }
             orders.push(HostOrder {
                 host,
-                say: ToNode::Stop,
+                message: ToNode::Stop,
             });
         }
         orders
     }
 
-    /// A host that cannot be what the file says, so that the file has to be corrected.
+    /// Returns the name of a host whose failure shows that cluster.yaml must be corrected.
     fn invalid_host(&self) -> Option<&str> {
         self.progress
             .iter()
@@ -704,7 +738,8 @@ impl Orchestrator {
     /// Returns the reason why no change may start, if a host that all other hosts depend on has
     /// failed. The checks of the other hosts continue, so that one run reports all problems.
     fn blocking_failure(&self) -> Option<String> {
-        let failed = |host: &&HostProgress| matches!(host.end, Some(HostEnd::Failed { .. }));
+        let failed =
+            |host: &&HostProgress| matches!(host.outcome, Some(HostOutcome::Failed { .. }));
         let (host, problem) = match self.operation {
             Operation::Adopt => (self.progress.iter().find(failed)?, "cannot be adopted"),
             Operation::Apply => (
@@ -719,12 +754,12 @@ impl Orchestrator {
     /// Stops all hosts if the failure of any host shows that cluster.yaml is wrong.
     fn abort_for_invalid_host(&mut self) -> Option<Vec<HostOrder>> {
         let host = self.invalid_host()?;
-        let why = format!("{host} conflicts with cluster.yaml, so no host was changed");
+        let reason = format!("{host} conflicts with cluster.yaml, so no host was changed");
         // The report contains only selected hosts, and must contain the cause.
         for host in self.progress.iter_mut().filter(|host| host.is_invalid()) {
             host.listed.selected = true;
         }
-        Some(self.give_up_hosts((0..self.progress.len()).collect(), &why))
+        Some(self.skip_hosts((0..self.progress.len()).collect(), &reason))
     }
 
     /// Fails each agent node whose CA differs from the CA of the servers.
@@ -735,7 +770,7 @@ impl Orchestrator {
         for host in &mut self.progress {
             let is_other = host.cluster_ca().is_some_and(|own| own != ca);
             if is_other && !host.is_server() && !host.has_failed() {
-                host.end = Some(HostEnd::Failed {
+                host.outcome = Some(HostOutcome::Failed {
                     error: crate::job::other_ca_error(),
                     unknown: false,
                 });
@@ -743,33 +778,33 @@ impl Orchestrator {
         }
     }
 
-    /// Refuses one of two hosts that say that this is their name: the one for which less speaks, so
-    /// that none can have another refused by taking its name.
-    fn refuse_name_twice(&mut self, host: HostId, name: &str) {
+    /// Fails one of two hosts that report the same node name. The host with the weaker claim to the
+    /// name fails, so that a host cannot exclude another host by taking its name.
+    fn refuse_duplicate_name(&mut self, host: HostId, name: &str) {
         let other = (0..self.progress.len())
             .filter(|n| *n != host)
             .find(|n| self.progress[*n].has_host_name(name) && !self.progress[*n].has_failed());
         let Some(other) = other else { return };
-        // the file's own name for it, then its role there, then its place
+        // Compare the name in cluster.yaml first, then the role, and then the position in the file.
         let claim = |n: HostId| {
             let HostProgress { listed, .. } = &self.progress[n];
             let is_named = listed.name.split('.').next() == name.split('.').next();
             (is_named, listed.role == Role::Server, Reverse(n))
         };
-        let (right, wrong) = if self.progress[other].is_going() || claim(other) > claim(host) {
+        let (winner, loser) = if self.progress[other].is_started() || claim(other) > claim(host) {
             (other, host)
         } else {
             (host, other)
         };
-        let [right, refused] = [right, wrong].map(|n| &self.progress[n].listed.name);
+        let [winner, refused] = [winner, loser].map(|n| &self.progress[n].listed.name);
         let error = Error::refused(format!(
-            "{right} and {refused} have the same hostname {name}"
+            "{winner} and {refused} have the same hostname {name}"
         ))
         .hint(
             "set a unique hostname with `hostnamectl set-hostname NAME`. If both entries refer to \
              the same host, delete one entry from cluster.yaml",
         );
-        self.progress[wrong].end = Some(HostEnd::Failed {
+        self.progress[loser].outcome = Some(HostOutcome::Failed {
             error,
             unknown: false,
         });
@@ -779,7 +814,8 @@ impl Orchestrator {
         self.progress.iter().filter(|s| s.listed.selected)
     }
 
-    /// Tells a host to go; one without need of a ticket goes all the way.
+    /// Orders a host to start its changes. A host that needs a join token only runs the preparation
+    /// steps.
     fn start_host(&mut self, host: HostId) -> HostOrder {
         let issue_join_tokens = self.needs_join_tokens();
         let host_progress = &mut self.progress[host];
@@ -790,7 +826,7 @@ impl Orchestrator {
         };
         HostOrder {
             host,
-            say: ToNode::Go { issue_join_tokens },
+            message: ToNode::Go { issue_join_tokens },
         }
     }
 
@@ -801,7 +837,7 @@ impl Orchestrator {
         }
         orders.extend(self.reject_unknown_vrrp_peers());
         if self.started {
-            orders.extend(self.ask_for_tickets());
+            orders.extend(self.request_join_tokens());
             orders.extend(self.next_server());
             orders.extend(self.start_servers_without_restart());
             orders.extend(self.start_agents());
@@ -809,11 +845,11 @@ impl Orchestrator {
         orders
     }
 
-    /// Refuses new servers that some server would not speak to, now or when it comes back: both
-    /// would have the VIP.
+    /// Fails each new server that another server would not send VRRP advertisements to, either now
+    /// or after recovering. Both servers would claim the VIP.
     fn reject_unknown_vrrp_peers(&mut self) -> Vec<HostOrder> {
         let refused: Vec<(HostId, String)> = (0..self.progress.len())
-            .filter_map(|n| Some((n, self.not_speaking_to(n)?.to_owned())))
+            .filter_map(|n| Some((n, self.server_lacking_vrrp_peer(n)?.to_owned())))
             .collect();
         refused
             .into_iter()
@@ -821,7 +857,7 @@ impl Orchestrator {
             .collect()
     }
 
-    /// Fails and stops a new server that `other` would not speak VRRP to.
+    /// Fails and stops a new server that is missing from the unicast VRRP peers of `other`.
     fn reject_vrrp_peer(&mut self, host: HostId, other: &str) -> HostOrder {
         let host_progress = &mut self.progress[host];
         let error = Error::refused(format!(
@@ -832,23 +868,24 @@ impl Orchestrator {
             "run the command without --only to update the peer list of {other} first. If {other} \
              is permanently lost, run `smartup remove -f FILE {other}`"
         );
-        host_progress.end = Some(HostEnd::Failed {
+        host_progress.outcome = Some(HostOutcome::Failed {
             error: error.hint(hint),
             unknown: false,
         });
         HostOrder {
             host,
-            say: ToNode::Stop,
+            message: ToNode::Stop,
         }
     }
 
-    /// A server that does not speak to this new one, and will not be told to.
-    fn not_speaking_to(&self, host: HostId) -> Option<&str> {
+    /// Returns the name of a server that lacks the new server `host` as a unicast VRRP peer and is
+    /// not updated in this run.
+    fn server_lacking_vrrp_peer(&self, host: HostId) -> Option<&str> {
         let new = &self.progress[host];
         let waits = new.listed.runs_api()
             && new.listed.selected
             && new.cluster_ca().is_none()
-            && new.end.is_none()
+            && new.outcome.is_none()
             && !new.is_released();
         let address = new
             .state
@@ -861,20 +898,20 @@ impl Orchestrator {
         self.progress
             .iter()
             .filter(|s| s.listed.runs_api())
-            .find(|s| !s.speaks_vrrp_to(address) && !s.will_learn_peers())
+            .find(|s| !s.sends_vrrp_to(address) && !s.will_learn_peers())
             .map(|s| s.listed.name.as_str())
     }
 
-    /// Decides who starts the cluster, once every server has said what it is, and with which timing
-    /// of etcd's.
+    /// Chooses the etcd timing and, for a new cluster, the server that initializes the cluster,
+    /// after every server has reported its state or failed. Returns the resulting orders.
     fn place_hosts(&mut self) -> Vec<HostOrder> {
         if self.placing == PlacementStage::Open {
             if self
                 .progress
                 .iter()
-                .any(|s| s.is_server() && s.state.is_none() && s.end.is_none())
+                .any(|s| s.is_server() && s.state.is_none() && s.outcome.is_none())
             {
-                return self.begin_placed();
+                return self.send_placements();
             }
             self.placing = PlacementStage::Done;
             if let Some(orders) = self.abort_for_invalid_host() {
@@ -883,12 +920,12 @@ impl Orchestrator {
             if let Err(error) = self.decide_placement() {
                 let mut error = Some(error);
                 for host_progress in self.progress.iter_mut().filter(|s| s.is_pending()) {
-                    host_progress.end = Some(match error.take() {
-                        Some(error) => HostEnd::Failed {
+                    host_progress.outcome = Some(match error.take() {
+                        Some(error) => HostOutcome::Failed {
                             error,
                             unknown: false,
                         },
-                        None => HostEnd::NotStarted(
+                        None => HostOutcome::NotStarted(
                             "cannot determine which cluster this host belongs to".into(),
                         ),
                     });
@@ -908,7 +945,7 @@ impl Orchestrator {
             self.placing = PlacementStage::Measuring;
             let mut orders = self.request_timing();
             if !orders.is_empty() {
-                orders.extend(self.begin_placed());
+                orders.extend(self.send_placements());
                 return orders;
             }
         }
@@ -916,26 +953,26 @@ impl Orchestrator {
             if self
                 .progress
                 .iter()
-                .any(|s| s.timing_answer == TimingAnswer::Asked && s.end.is_none())
+                .any(|s| s.timing_report == TimingReport::Requested && s.outcome.is_none())
             {
-                return self.begin_placed();
+                return self.send_placements();
             }
             self.placing = PlacementStage::Done;
-            let timing_answer = self.progress.iter().filter_map(|s| {
-                if let TimingAnswer::Known(timing) = s.timing_answer {
+            let timing_report = self.progress.iter().filter_map(|s| {
+                if let TimingReport::Known(timing) = s.timing_report {
                     Some(timing)
                 } else {
                     None
                 }
             });
-            self.etcd = self.etcd.into_iter().chain(timing_answer).max();
+            self.etcd = self.etcd.into_iter().chain(timing_report).max();
         }
-        self.begin_placed()
+        self.send_placements()
     }
 
-    /// Asks the servers which timing of etcd's they bear, unless a member has one already, which
-    /// goes for all of them then. All members have to have the same, so k3s's own stays unless all
-    /// of them are to be changed.
+    /// Requests from each server the etcd timing that the server can sustain. If a member already
+    /// has a timing, all servers use that timing instead. All members must use the same timing, so
+    /// the k3s default is kept unless this run can change every member.
     fn request_timing(&mut self) -> Vec<HostOrder> {
         if self.operation == Operation::Adopt {
             // A new timing would restart every server.
@@ -961,7 +998,7 @@ impl Orchestrator {
             .enumerate()
             .filter(|(_, s)| s.is_pending_server())
         {
-            host_progress.timing_answer = TimingAnswer::Asked;
+            host_progress.timing_report = TimingReport::Requested;
             let others = addresses
                 .iter()
                 .enumerate()
@@ -969,7 +1006,7 @@ impl Orchestrator {
                 .filter_map(|(_, address)| *address);
             orders.push(HostOrder {
                 host,
-                say: ToNode::Measure {
+                message: ToNode::Measure {
                     servers: others.collect(),
                 },
             });
@@ -977,24 +1014,26 @@ impl Orchestrator {
         orders
     }
 
-    /// Tells those who have said what they are their place: agents at once, servers when it is
-    /// decided.
-    fn begin_placed(&mut self) -> Vec<HostOrder> {
+    /// Sends the placement to each host that has reported its state. Agent nodes receive the
+    /// placement immediately. Servers receive the placement after the first server and the etcd
+    /// timing are chosen.
+    fn send_placements(&mut self) -> Vec<HostOrder> {
         let servers = self.server_addresses();
         let mut orders = Vec::new();
         for (host, host_progress) in self.progress.iter_mut().enumerate() {
             let waits = host_progress.listed.selected
                 && host_progress.stage == HostStage::Job
-                && host_progress.end.is_none()
+                && host_progress.outcome.is_none()
                 && (self.placing == PlacementStage::Done || !host_progress.is_server());
             let Some(state) = host_progress.state.as_ref().filter(|_| waits) else {
                 continue;
             };
-            let began = state
+            let initialized_cluster = state
                 .member
                 .as_ref()
                 .is_some_and(|m| m.first && m.ca.is_some());
-            let first = host_progress.is_server() && (Some(host) == self.first_server || began);
+            let first = host_progress.is_server()
+                && (Some(host) == self.first_server || initialized_cluster);
             let vrrp = self.vrrp.clone().filter(|_| {
                 host_progress.listed.runs_api() && host_progress.cluster_ca().is_none()
             });
@@ -1002,7 +1041,7 @@ impl Orchestrator {
             host_progress.stage = HostStage::Place;
             orders.push(HostOrder {
                 host,
-                say: ToNode::Begin(HostPlacement {
+                message: ToNode::Begin(HostPlacement {
                     first,
                     vrrp,
                     etcd,
@@ -1037,19 +1076,22 @@ impl Orchestrator {
                  instead, run `smartup reset --local` on each host, which deletes its k3s data",
             ));
         }
-        let mut spoken: Vec<(&str, &VrrpWire)> = Vec::new();
+        let mut vrrp_settings: Vec<(&str, &VrrpWire)> = Vec::new();
         for (_, host_progress) in &members {
             if let Some(vrrp) = host_progress
                 .state
                 .as_ref()
                 .and_then(|s| s.member.as_ref()?.vrrp.as_ref())
             {
-                spoken.push((&host_progress.listed.name, vrrp));
+                vrrp_settings.push((&host_progress.listed.name, vrrp));
             }
         }
-        let differs = spoken
-            .first()
-            .and_then(|(a, first)| Some((a, spoken.iter().find(|(_, v)| !v.agrees_with(first))?)));
+        let differs = vrrp_settings.first().and_then(|(a, first)| {
+            Some((
+                a,
+                vrrp_settings.iter().find(|(_, v)| !v.agrees_with(first))?,
+            ))
+        });
         if let Some((a, (b, _))) = differs {
             return Err(Error::refused(format!(
                 "{a} and {b} have different VRRP settings, which can cause a split brain"
@@ -1059,30 +1101,30 @@ impl Orchestrator {
                  /etc/keepalived/keepalived.conf on both servers",
             ));
         }
-        let vrrp = spoken.first().map(|(_, v)| (*v).clone());
+        let vrrp = vrrp_settings.first().map(|(_, v)| (*v).clone());
         if !members.is_empty() {
             self.vrrp = vrrp;
             return Ok(());
         }
-        // no server belongs to a cluster: one of them starts it, and it must be certain that there
-        // is none
-        let unseen: Vec<&str> = self
+        // No server belongs to a cluster, so one server must initialize a new cluster. All servers
+        // must be reachable to rule out an existing cluster.
+        let unreachable_servers: Vec<&str> = self
             .listed_servers()
             .filter(|(_, s)| s.state.is_none())
             .map(|(_, s)| s.listed.name.as_str())
             .collect();
-        if !unseen.is_empty() {
+        if !unreachable_servers.is_empty() {
             return Err(Error::refused(format!(
                 "cannot create a new cluster: unable to check whether a cluster already exists on \
                  {}",
-                unseen.join(" and ")
+                unreachable_servers.join(" and ")
             ))
             .hint(
                 "make all servers in cluster.yaml reachable, or delete permanently lost servers \
                  from cluster.yaml",
             ));
         }
-        let begun: Vec<HostId> = self
+        let initializing: Vec<HostId> = self
             .listed_servers()
             .filter(|(_, s)| {
                 s.state
@@ -1092,7 +1134,7 @@ impl Orchestrator {
             })
             .map(|(n, _)| n)
             .collect();
-        let first_server = match begun.as_slice() {
+        let first_server = match initializing.as_slice() {
             [] => self
                 .listed_servers()
                 .find(|(_, s)| s.listed.runs_api())
@@ -1125,7 +1167,7 @@ impl Orchestrator {
         Ok(())
     }
 
-    /// All servers of the file, selected or not.
+    /// Returns all servers in cluster.yaml, including unselected servers.
     fn listed_servers(&self) -> impl Iterator<Item = (HostId, &HostProgress)> {
         self.progress
             .iter()
@@ -1140,7 +1182,7 @@ impl Orchestrator {
             .collect()
     }
 
-    /// The names of the servers that belong to the cluster with this CA, in words.
+    /// Returns the names of the servers whose cluster has the CA hash `ca`, joined with "and".
     fn member_names(&self, ca: &str) -> String {
         let names: Vec<&str> = self
             .listed_servers()
@@ -1153,24 +1195,26 @@ impl Orchestrator {
     /// Returns true if a selected host still has to join.
     fn needs_join_tokens(&self) -> bool {
         self.selected_hosts()
-            .any(|s| s.needs_join_token() && s.end.is_none())
+            .any(|s| s.needs_join_token() && s.outcome.is_none())
     }
 
-    /// Asks one member after the other until one has tickets.
-    fn ask_for_tickets(&mut self) -> Vec<HostOrder> {
-        if self.tickets.is_some() || self.asked.is_some() || !self.needs_join_tokens() {
+    /// Requests join tokens from the next available member. The members are queried one at a time
+    /// until a request succeeds.
+    fn request_join_tokens(&mut self) -> Vec<HostOrder> {
+        if self.join_tokens.is_some() || self.queried_member.is_some() || !self.needs_join_tokens()
+        {
             return Vec::new();
         }
-        while let Some(host) = self.sources.pop_front() {
+        while let Some(host) = self.token_sources.pop_front() {
             let host_progress = &self.progress[host];
             if host_progress.state.is_some()
                 && !host_progress.has_failed()
-                && !host_progress.is_going()
+                && !host_progress.is_started()
             {
-                self.asked = Some(host);
+                self.queried_member = Some(host);
                 return vec![HostOrder {
                     host,
-                    say: ToNode::GetJoinTokens {
+                    message: ToNode::GetJoinTokens {
                         servers: self.server_addresses(),
                     },
                 }];
@@ -1179,32 +1223,37 @@ impl Orchestrator {
         Vec::new()
     }
 
-    /// True if tickets cannot come any more.
-    fn no_tickets(&self) -> bool {
-        let founder_failed = self
+    /// Returns true if no server can provide join tokens anymore.
+    fn join_tokens_unavailable(&self) -> bool {
+        let first_server_failed = self
             .first_server
             .is_none_or(|n| self.progress[n].has_failed());
-        self.tickets.is_none() && self.asked.is_none() && self.sources.is_empty() && founder_failed
+        self.join_tokens.is_none()
+            && self.queried_member.is_none()
+            && self.token_sources.is_empty()
+            && first_server_failed
     }
 
-    /// The next member in the line, if the one before is through; after the last one the next new
-    /// server, if those before it have their votes.
+    /// Starts the next server in the queue. An existing member starts after the previous member has
+    /// finished. A new server starts after all members have finished and all earlier new servers
+    /// are voting members.
     fn next_server(&mut self) -> Vec<HostOrder> {
-        if let Some(n) = self.line.iter().copied().find(|n| {
-            self.progress[*n].is_going()
+        if let Some(n) = self.server_queue.iter().copied().find(|n| {
+            self.progress[*n].is_started()
                 && self.progress[*n].cluster_ca().is_some()
                 && self.progress[*n].has_failed()
         }) {
             let name = self.progress[n].listed.name.clone();
-            let rest = self.line.clone();
-            let why = "failed, and changing another server could cause etcd to lose quorum";
-            return self.give_up_hosts(rest, &format!("{name} {why}"));
+            let rest = self.server_queue.clone();
+            let reason = "failed, and changing another server could cause etcd to lose quorum";
+            return self.skip_hosts(rest, &format!("{name} {reason}"));
         }
-        // a member is through when it has ended; a new server as soon as it is no learner any more
-        let next = self.line.iter().copied().find(|n| {
+        // An existing member blocks the queue until it finishes. A new server blocks the queue only
+        // while it is an etcd learner.
+        let next = self.server_queue.iter().copied().find(|n| {
             let host = &self.progress[*n];
             let votes = host.cluster_ca().is_none() && (host.voted || host.joined);
-            host.end.is_none() && !votes
+            host.outcome.is_none() && !votes
         });
         let Some(next) = next.filter(|n| !self.progress[*n].is_released()) else {
             return Vec::new();
@@ -1212,11 +1261,11 @@ impl Orchestrator {
         if !self.progress[next].needs_join_token() {
             return vec![self.start_host(next)];
         }
-        match self.tickets.clone() {
-            Some(tickets) => vec![self.send_ticket(next, &tickets)],
-            None if self.no_tickets() => {
-                let why = self.why_no_tickets();
-                self.give_up_hosts(self.line.clone(), &why)
+        match self.join_tokens.clone() {
+            Some(join_tokens) => vec![self.send_join_token(next, &join_tokens)],
+            None if self.join_tokens_unavailable() => {
+                let reason = self.no_join_token_reason();
+                self.skip_hosts(self.server_queue.clone(), &reason)
             }
             None => Vec::new(),
         }
@@ -1225,21 +1274,21 @@ impl Orchestrator {
     /// Starts all servers whose adoption needs no restart, after one server has shown that the API
     /// responds through the VIP. These servers cannot affect the quorum of etcd.
     fn start_servers_without_restart(&mut self) -> Vec<HostOrder> {
-        if !self.line.iter().any(|n| self.progress[*n].joined) {
+        if !self.server_queue.iter().any(|n| self.progress[*n].joined) {
             return Vec::new();
         }
-        let mut hosts = self.line.clone();
+        let mut hosts = self.server_queue.clone();
         hosts.retain(|n| {
             let host = &self.progress[*n];
             let survey = host.survey.as_ref();
             host.is_pending()
-                && !host.is_going()
+                && !host.is_started()
                 && survey.is_some_and(|survey| survey.adopts_without_restart)
         });
         hosts.into_iter().map(|n| self.start_host(n)).collect()
     }
 
-    fn why_no_tickets(&self) -> String {
+    fn no_join_token_reason(&self) -> String {
         match self.first_server {
             Some(n) => format!(
                 "{} did not initialize the cluster",
@@ -1249,23 +1298,23 @@ impl Orchestrator {
         }
     }
 
-    fn send_ticket(&mut self, host: HostId, tickets: &JoinTickets) -> HostOrder {
+    fn send_join_token(&mut self, host: HostId, join_tokens: &JoinTokens) -> HostOrder {
         let host_progress = &mut self.progress[host];
         host_progress.stage = HostStage::All;
         HostOrder {
             host,
-            say: ToNode::Join {
-                token: tickets.for_role(host_progress.listed.role).clone(),
+            message: ToNode::Join {
+                token: join_tokens.for_role(host_progress.listed.role).clone(),
             },
         }
     }
 
-    /// The agents, when the servers' stage is done.
+    /// Starts agent nodes, up to the concurrency limit, after all selected servers are ready.
     fn start_agents(&mut self) -> Vec<HostOrder> {
         let waiting: Vec<HostId> = (0..self.progress.len())
             .filter(|n| {
                 self.progress[*n].is_selected_agent()
-                    && self.progress[*n].end.is_none()
+                    && self.progress[*n].outcome.is_none()
                     && !self.progress[*n].is_released()
             })
             .collect();
@@ -1274,31 +1323,31 @@ impl Orchestrator {
             .find(|s| s.is_server() && s.has_failed())
             .map(|s| s.listed.name.clone());
         if let Some(failed) = failed {
-            let why = format!("agent nodes were skipped because the server {failed} failed");
-            return self.give_up_hosts(waiting, &why);
+            let reason = format!("agent nodes were skipped because the server {failed} failed");
+            return self.skip_hosts(waiting, &reason);
         }
         if self
             .listed_servers()
-            .any(|(n, s)| s.listed.selected && !self.is_through(n))
+            .any(|(n, s)| s.listed.selected && !self.unblocks_agents(n))
         {
             return Vec::new();
         }
         let (with, without): (Vec<HostId>, Vec<HostId>) = waiting
             .into_iter()
-            .partition(|n| self.tickets.is_some() || !self.progress[*n].needs_join_token());
+            .partition(|n| self.join_tokens.is_some() || !self.progress[*n].needs_join_token());
         let mut orders = Vec::new();
-        if self.no_tickets() {
-            let why = self.why_no_tickets();
-            orders.extend(self.give_up_hosts(without, &why));
+        if self.join_tokens_unavailable() {
+            let reason = self.no_join_token_reason();
+            orders.extend(self.skip_hosts(without, &reason));
         }
         let active = self
             .selected_hosts()
-            .filter(|s| s.is_selected_agent() && s.is_released() && s.end.is_none())
+            .filter(|s| s.is_selected_agent() && s.is_released() && s.outcome.is_none())
             .count();
         for host in with.into_iter().take(self.parallel.saturating_sub(active)) {
-            match self.tickets.clone() {
-                Some(tickets) if self.progress[host].needs_join_token() => {
-                    orders.push(self.send_ticket(host, &tickets));
+            match self.join_tokens.clone() {
+                Some(join_tokens) if self.progress[host].needs_join_token() => {
+                    orders.push(self.send_join_token(host, &join_tokens));
                 }
                 _ => orders.push(self.start_host(host)),
             }
@@ -1306,25 +1355,27 @@ impl Orchestrator {
         orders
     }
 
-    /// True if the agents need not wait for this server any longer.
-    fn is_through(&self, host: HostId) -> bool {
+    /// Returns true if the agent nodes no longer need to wait for this server.
+    fn unblocks_agents(&self, host: HostId) -> bool {
         let server = &self.progress[host];
-        // the founder votes from the first moment, but others can join it only when its API answers
-        server.end.is_some()
+        // The first server is a voting member from the start, but other hosts can join only after
+        // its API responds.
+        server.outcome.is_some()
             || server.joined
             || (server.voted && Some(host) != self.first_server && server.cluster_ca().is_none())
     }
 
-    /// Gives up on hosts that are still waiting.
-    fn give_up_hosts(&mut self, hosts: Vec<HostId>, why: &str) -> Vec<HostOrder> {
+    /// Marks each host in `hosts` that is still waiting for its turn as `NotStarted` with `reason`.
+    /// Returns the orders that stop those hosts.
+    fn skip_hosts(&mut self, hosts: Vec<HostId>, reason: &str) -> Vec<HostOrder> {
         let mut orders = Vec::new();
         for host in hosts {
             let host_progress = &mut self.progress[host];
-            if host_progress.end.is_none() && !host_progress.is_released() {
-                host_progress.end = Some(HostEnd::NotStarted(why.to_owned()));
+            if host_progress.outcome.is_none() && !host_progress.is_released() {
+                host_progress.outcome = Some(HostOutcome::NotStarted(reason.to_owned()));
                 orders.push(HostOrder {
                     host,
-                    say: ToNode::Stop,
+                    message: ToNode::Stop,
                 });
             }
         }
@@ -1391,7 +1442,7 @@ mod tests {
     }
 
     fn joined() -> FromNode {
-        FromNode::Joined(JoinTickets {
+        FromNode::Joined(JoinTokens {
             server: WireSecret("s".into()),
             agent: WireSecret("a".into()),
         })
@@ -1408,14 +1459,14 @@ mod tests {
             causes: Vec::new(),
             reason: None,
             kind: engine::ErrorKind::Failed,
-            what: "it broke".into(),
+            message: "it broke".into(),
             hint: None,
         })
     }
 
-    /// `h1: begin first`, …
-    fn words(orders: &[HostOrder]) -> Vec<String> {
-        let say = |o: &HostOrder| match &o.say {
+    /// Formats each order as text, for example `h1: begin first`.
+    fn describe(orders: &[HostOrder]) -> Vec<String> {
+        let label = |o: &HostOrder| match &o.message {
             ToNode::Begin(b) if b.first => "begin first".to_owned(),
             ToNode::Begin(_) => "begin".into(),
             ToNode::Go { .. } => "go".into(),
@@ -1427,12 +1478,12 @@ mod tests {
         };
         orders
             .iter()
-            .map(|o| format!("h{}: {}", o.host + 1, say(o)))
+            .map(|o| format!("h{}: {}", o.host + 1, label(o)))
             .collect()
     }
 
     #[test]
-    fn secrets_go_to_whom_they_belong_and_come_from_servers() {
+    fn only_the_first_server_gets_the_token_and_only_servers_issue_join_tokens() {
         let mut c =
             Orchestrator::new(listed(2, 1), 8, false).with_token(Some(WireSecret("t".into())));
         let mut orders = c.handle_message(2, &fresh());
@@ -1442,7 +1493,7 @@ mod tests {
         for host in 0..2 {
             orders.extend(c.handle_message(host, &measured(500)));
         }
-        let has_token = |o: &HostOrder| match &o.say {
+        let has_token = |o: &HostOrder| match &o.message {
             ToNode::Begin(begin) => Some((o.host, begin.token.is_some())),
             _ => None,
         };
@@ -1460,18 +1511,18 @@ mod tests {
         }
         c.start_changes();
         assert!(c.handle_message(2, &joined()).is_empty());
-        assert_eq!(words(&c.handle_message(0, &joined())), ["h2: join s"]);
+        assert_eq!(describe(&c.handle_message(0, &joined())), ["h2: join s"]);
     }
 
     #[test]
-    fn a_new_cluster() {
+    fn creates_a_new_cluster_in_order() {
         let mut c = Orchestrator::new(listed(3, 2), 8, false);
         assert!(
             c.handle_message(0, &fresh()).is_empty() && c.handle_message(1, &fresh()).is_empty()
         );
-        assert_eq!(words(&c.handle_message(3, &fresh())), ["h4: begin"]);
+        assert_eq!(describe(&c.handle_message(3, &fresh())), ["h4: begin"]);
         assert_eq!(
-            words(&c.handle_message(2, &fresh())),
+            describe(&c.handle_message(2, &fresh())),
             ["h1: measure", "h2: measure", "h3: measure"]
         );
         assert!(
@@ -1479,9 +1530,12 @@ mod tests {
                 && c.handle_message(1, &measured(1000)).is_empty()
         );
         let begin = c.handle_message(2, &measured(500));
-        assert_eq!(words(&begin), ["h1: begin first", "h2: begin", "h3: begin"]);
+        assert_eq!(
+            describe(&begin),
+            ["h1: begin first", "h2: begin", "h3: begin"]
+        );
         let timing = |o: &HostOrder| {
-            if let ToNode::Begin(begin) = &o.say {
+            if let ToNode::Begin(begin) = &o.message {
                 begin.etcd.map(|t| t.election_ms)
             } else {
                 None
@@ -1498,29 +1552,29 @@ mod tests {
         }
         assert!(c.is_surveyed());
         assert_eq!(
-            words(&c.start_changes()),
+            describe(&c.start_changes()),
             ["h1: go", "h2: go", "h3: go", "h4: go", "h5: go"]
         );
-        assert_eq!(words(&c.handle_message(0, &joined())), ["h2: join s"]);
+        assert_eq!(describe(&c.handle_message(0, &joined())), ["h2: join s"]);
         assert!(c.handle_message(0, &done()).is_empty());
         assert_eq!(
-            words(&c.handle_message(1, &FromNode::Voted)),
+            describe(&c.handle_message(1, &FromNode::Voted)),
             ["h3: join s"]
         );
         assert!(c.handle_message(1, &joined()).is_empty());
         assert_eq!(
-            words(&c.handle_message(2, &FromNode::Voted)),
+            describe(&c.handle_message(2, &FromNode::Voted)),
             ["h4: join a", "h5: join a"]
         );
         assert!(c.handle_message(2, &joined()).is_empty());
         for n in 1..5 {
-            assert!(!c.is_over());
+            assert!(!c.is_finished());
             c.handle_message(n, &done());
         }
         assert!(
-            c.is_over()
-                && c.host_ends()
-                    .all(|(_, _, e)| e.is_some_and(HostEnd::is_good))
+            c.is_finished()
+                && c.host_outcomes()
+                    .all(|(_, _, e)| e.is_some_and(HostOutcome::is_success))
         );
     }
 
@@ -1549,7 +1603,7 @@ mod tests {
         orders.extend(c.start_changes());
         let received: Vec<(HostId, Vec<IpAddr>)> = orders
             .into_iter()
-            .filter_map(|order| match order.say {
+            .filter_map(|order| match order.message {
                 ToNode::Begin(HostPlacement { servers, .. })
                 | ToNode::GetJoinTokens { servers } => Some((order.host, servers)),
                 _ => None,
@@ -1564,34 +1618,34 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_comes_to_an_old_cluster() {
+    fn a_new_server_joins_an_existing_cluster() {
         let mut c = Orchestrator::new(listed(3, 0), 8, false);
         c.handle_message(0, &fresh());
         c.handle_message(1, &member(Some("ca"), true));
         assert_eq!(
-            words(&c.handle_message(2, &member(Some("ca"), false))),
+            describe(&c.handle_message(2, &member(Some("ca"), false))),
             ["h1: begin", "h2: begin first", "h3: begin"]
         );
         c.handle_message(0, &surveyed(9, true));
         c.handle_message(1, &surveyed(0, false));
         c.handle_message(2, &surveyed(0, false));
-        assert_eq!(words(&c.start_changes()), ["h2: join tokens?", "h1: go"]);
-        // the one asked cannot, the next one can
+        assert_eq!(describe(&c.start_changes()), ["h2: join tokens?", "h1: go"]);
+        // The first member cannot create join tokens, so the next member is queried.
         let no = FromNode::NoJoinTokens(WireFailure {
             causes: Vec::new(),
             kind: engine::ErrorKind::Failed,
-            what: "no".into(),
+            message: "no".into(),
             reason: None,
             hint: None,
         });
-        assert_eq!(words(&c.handle_message(1, &no)), ["h3: join tokens?"]);
-        assert_eq!(words(&c.handle_message(2, &joined())), ["h1: join s"]);
+        assert_eq!(describe(&c.handle_message(1, &no)), ["h3: join tokens?"]);
+        assert_eq!(describe(&c.handle_message(2, &joined())), ["h1: join s"]);
         c.handle_message(0, &done());
-        assert!(c.is_over());
+        assert!(c.is_finished());
     }
 
     #[test]
-    fn members_restart_one_at_a_time_the_holder_last() {
+    fn members_restart_one_at_a_time_with_the_active_server_last() {
         let mut c = Orchestrator::new(listed(3, 1), 8, false);
         let FromNode::State(mut holder) = member(Some("ca"), true) else {
             unreachable!()
@@ -1604,22 +1658,22 @@ mod tests {
         for n in 0..4 {
             c.handle_message(n, &surveyed(1, false));
         }
-        assert_eq!(words(&c.start_changes()), ["h2: go"]);
+        assert_eq!(describe(&c.start_changes()), ["h2: go"]);
         assert!(c.handle_message(1, &joined()).is_empty());
-        assert_eq!(words(&c.handle_message(1, &done())), ["h3: go"]);
-        // one that fails ends it, whether it does not come back or was never stopped
+        assert_eq!(describe(&c.handle_message(1, &done())), ["h3: go"]);
+        // A failed member stops the run, even if its k3s was never stopped.
         assert_eq!(
-            words(&c.handle_message(2, &failed())),
+            describe(&c.handle_message(2, &failed())),
             ["h1: stop", "h4: stop"]
         );
-        let Some(HostEnd::NotStarted(why)) = c.host_ends().next().unwrap().2 else {
+        let Some(HostOutcome::NotStarted(reason)) = c.host_outcomes().next().unwrap().2 else {
             panic!()
         };
         assert_eq!(
-            why,
+            reason,
             "h3 failed, and changing another server could cause etcd to lose quorum"
         );
-        assert!(c.is_over());
+        assert!(c.is_finished());
     }
 
     #[test]
@@ -1633,7 +1687,7 @@ mod tests {
             c.handle_message(1, &surveyed(1, false));
             let error = Error::refused("no").with_reason(reason);
             c.handle_message(2, &FromNode::Failed((&error).into()));
-            assert_eq!(words(&c.start_changes()), ["h1: stop", "h2: stop"]);
+            assert_eq!(describe(&c.start_changes()), ["h1: stop", "h2: stop"]);
         }
     }
 
@@ -1644,11 +1698,11 @@ mod tests {
             c.handle_message(n, &member(Some(ca), n == 0));
             c.handle_message(n, &surveyed(1, false));
         }
-        assert_eq!(words(&c.start_changes()), ["h1: stop"]);
+        assert_eq!(describe(&c.start_changes()), ["h1: stop"]);
     }
 
     #[test]
-    fn what_cannot_be_on_one_host_begins_on_none() {
+    fn an_invalid_setting_on_one_host_stops_all_hosts() {
         let mut c = Orchestrator::new(listed(1, 2), 8, false);
         for n in 0..3 {
             c.handle_message(n, &member(Some("ca"), n == 0));
@@ -1661,39 +1715,39 @@ mod tests {
                 causes: Vec::new(),
                 reason: None,
                 kind: ErrorKind::Invalid,
-                what: "k3s has no flag --disabel".into(),
+                message: "k3s has no flag --disabel".into(),
                 hint: None,
             }),
         );
         assert!(c.has_to_stop());
-        assert_eq!(words(&c.start_changes()), ["h1: stop", "h2: stop"]);
-        let Some(HostEnd::NotStarted(why)) = c.host_ends().next().unwrap().2 else {
+        assert_eq!(describe(&c.start_changes()), ["h1: stop", "h2: stop"]);
+        let Some(HostOutcome::NotStarted(reason)) = c.host_outcomes().next().unwrap().2 else {
             panic!()
         };
         assert_eq!(
-            why,
+            reason,
             "h3 conflicts with cluster.yaml, so no host was changed"
         );
     }
 
     #[test]
-    fn two_clusters_are_not_made_one() {
+    fn refuses_servers_of_different_clusters() {
         let mut c = Orchestrator::new(listed(3, 0), 8, false);
         c.handle_message(0, &member(Some("a"), true));
         c.handle_message(1, &member(Some("b"), true));
         assert!(c.handle_message(2, &member(Some("a"), false)).is_empty());
-        let Some(HostEnd::Failed { error, .. }) = c.host_ends().next().unwrap().2 else {
+        let Some(HostOutcome::Failed { error, .. }) = c.host_outcomes().next().unwrap().2 else {
             panic!()
         };
         assert_eq!(
-            error.what,
+            error.message,
             "the servers belong to different clusters: h1 and h3 | h2"
         );
-        assert!(c.is_over());
+        assert!(c.is_finished());
     }
 
     #[test]
-    fn no_new_cluster_while_a_server_is_silent() {
+    fn creates_no_cluster_while_a_server_is_unreachable() {
         let mut c = Orchestrator::new(listed(3, 0), 8, false);
         c.handle_message(0, &fresh());
         c.handle_message(1, &fresh());
@@ -1701,22 +1755,22 @@ mod tests {
             c.handle_loss(2, Error::failed("no route to host"))
                 .is_empty()
         );
-        let Some(HostEnd::Failed { error, .. }) = c.host_ends().next().unwrap().2 else {
+        let Some(HostOutcome::Failed { error, .. }) = c.host_outcomes().next().unwrap().2 else {
             panic!()
         };
-        assert!(error.what.contains("exists on h3"), "{}", error.what);
-        // but an old one goes on
+        assert!(error.message.contains("exists on h3"), "{}", error.message);
+        // An unreachable server does not block the run if the cluster already exists.
         let mut c = Orchestrator::new(listed(3, 0), 8, false);
         c.handle_message(0, &fresh());
         c.handle_message(1, &member(Some("ca"), true));
         assert_eq!(
-            words(&c.handle_loss(2, Error::failed("no route to host"))),
+            describe(&c.handle_loss(2, Error::failed("no route to host"))),
             ["h1: begin", "h2: begin first"]
         );
     }
 
     #[test]
-    fn a_node_that_is_not_in_the_file_is_named() {
+    fn reports_unlisted_nodes() {
         let mut c = Orchestrator::new(listed(2, 0), 8, true);
         let node = |name: &str, address: &str| ClusterNode {
             name: name.into(),
@@ -1755,8 +1809,8 @@ mod tests {
     }
 
     #[test]
-    fn where_too_many_nodes_would_be_removed_nothing_begins() {
-        let refusal = |answers: usize, others: usize| {
+    fn starts_nothing_if_too_many_nodes_would_be_pruned() {
+        let refusal = |reachable: usize, others: usize| {
             let mut c = Orchestrator::new(listed(1, 1), 8, false).pruning(true);
             let names = ["one", "two", "three", "four", "five"];
             let node = |name: &&str| ClusterNode {
@@ -1765,7 +1819,7 @@ mod tests {
                 address: String::new(),
                 has_attributes: false,
             };
-            for host in 0..answers {
+            for host in 0..reachable {
                 let FromNode::State(mut state) = member(Some("ca"), true) else {
                     unreachable!()
                 };
@@ -1778,21 +1832,21 @@ mod tests {
                 };
                 c.handle_message(host, &FromNode::Surveyed(survey));
             }
-            for host in answers..2 {
+            for host in reachable..2 {
                 c.handle_loss(host, Error::failed("no route to host"));
             }
-            let orders = words(&c.start_changes());
+            let orders = describe(&c.start_changes());
             assert_eq!(c.has_to_stop(), c.prune_refusal().is_some());
             (c.prune_refusal().is_some(), orders.join(", "))
         };
         assert_eq!(refusal(2, 1), (false, "h1: go".into()));
         assert_eq!(refusal(2, 2), (true, "h1: stop, h2: stop".into()));
-        // nobody knows whose node h2 is: it goes on, and none is removed in the end
+        // The node of h2 cannot be identified, so the run continues and removes no node.
         assert_eq!(refusal(1, 3), (false, "h1: go".into()));
     }
 
-    /// A run with `--prune` whose file has the members h1 and h2, and h3 in the place of the node
-    /// `old`. `changes`: the steps that h1 needs.
+    /// Returns a run with `--prune` in which cluster.yaml lists the members h1 and h2, and h3
+    /// replaces the node `old`. `changes` is the number of steps that h1 needs.
     fn replacing(changes: usize, h3: HostState) -> Orchestrator {
         let mut c = Orchestrator::new(listed(3, 0), 8, false).pruning(true);
         let node = |(name, address): (&str, &str)| ClusterNode {
@@ -1828,7 +1882,7 @@ mod tests {
         }
     }
 
-    fn newcomer() -> HostState {
+    fn new_host() -> HostState {
         HostState {
             member: None,
             ..member_at("h3", "10.0.0.3")
@@ -1837,7 +1891,7 @@ mod tests {
 
     #[test]
     fn only_a_host_without_cluster_data_is_joining() {
-        let c = replacing(0, newcomer());
+        let c = replacing(0, new_host());
         assert_eq!(c.joining_hosts(), [(2, &"h3".parse().unwrap())]);
         assert_eq!(
             replacing(0, member_at("h3", "10.0.0.3")).joining_hosts(),
@@ -1846,25 +1900,31 @@ mod tests {
     }
 
     #[test]
-    fn no_member_goes_early_where_the_others_may_restart() {
-        assert_eq!(replacing(0, newcomer()).joiner_without_restarts(), Some(2));
-        assert_eq!(replacing(1, newcomer()).joiner_without_restarts(), None);
+    fn removes_no_member_early_if_other_members_may_restart() {
+        assert_eq!(
+            replacing(0, new_host()).joining_server_without_restarts(),
+            Some(2)
+        );
+        assert_eq!(
+            replacing(1, new_host()).joining_server_without_restarts(),
+            None
+        );
     }
 
     #[test]
-    fn a_node_that_may_be_a_listed_hosts_does_not_go_early() {
-        let mut c = replacing(0, newcomer());
-        let names: Vec<_> = c.servers_certain_to_go().iter().map(|n| &n.name).collect();
+    fn removes_no_node_early_that_may_belong_to_a_listed_host() {
+        let mut c = replacing(0, new_host());
+        let names: Vec<_> = c.servers_safe_to_prune().iter().map(|n| &n.name).collect();
         assert_eq!(names, ["old"]);
         c.handle_loss(2, Error::failed("no route to host"));
-        assert!(c.servers_certain_to_go().is_empty());
+        assert!(c.servers_safe_to_prune().is_empty());
 
         let renamed = replacing(0, member_at("h3", "10.0.0.3"));
-        assert!(renamed.servers_certain_to_go().is_empty());
+        assert!(renamed.servers_safe_to_prune().is_empty());
     }
 
     #[test]
-    fn two_hosts_of_one_name_are_not_two_nodes() {
+    fn refuses_a_host_with_a_duplicate_hostname() {
         let mut c = Orchestrator::new(listed(1, 2), 8, false);
         let named = |name: &str| {
             FromNode::State(HostState {
@@ -1873,16 +1933,19 @@ mod tests {
             })
         };
         c.handle_message(0, &named("localhost"));
-        assert_eq!(words(&c.handle_message(1, &named("node"))), ["h2: begin"]);
+        assert_eq!(
+            describe(&c.handle_message(1, &named("node"))),
+            ["h2: begin"]
+        );
         assert!(c.handle_message(2, &named("node")).is_empty());
-        let Some(HostEnd::Failed { error, .. }) = c.host_ends().nth(2).unwrap().2 else {
+        let Some(HostOutcome::Failed { error, .. }) = c.host_outcomes().nth(2).unwrap().2 else {
             panic!()
         };
-        assert_eq!(error.what, "h2 and h3 have the same hostname node");
+        assert_eq!(error.message, "h2 and h3 have the same hostname node");
     }
 
     #[test]
-    fn no_host_has_another_refused_by_taking_its_name() {
+    fn a_host_cannot_exclude_another_by_taking_its_name() {
         let named = |name: &str| {
             FromNode::State(HostState {
                 name: name.parse().ok(),
@@ -1893,14 +1956,22 @@ mod tests {
             let mut c = Orchestrator::new(hosts, 8, false);
             c.handle_message(first, &named(name));
             c.handle_message(second, &named(name));
-            let failed = |(host, _, end): (HostId, _, Option<&HostEnd>)| {
-                matches!(end, Some(HostEnd::Failed { .. })).then_some(host)
+            let failed = |(host, _, outcome): (HostId, _, Option<&HostOutcome>)| {
+                matches!(outcome, Some(HostOutcome::Failed { .. })).then_some(host)
             };
-            c.host_ends().filter_map(failed).collect::<Vec<_>>()
+            c.host_outcomes().filter_map(failed).collect::<Vec<_>>()
         };
         for (first, second) in [(1, 2), (2, 1)] {
-            assert_eq!(refused(listed(1, 2), "h3", first, second), [1], "the file");
-            assert_eq!(refused(listed(1, 2), "x", first, second), [2], "its order");
+            assert_eq!(
+                refused(listed(1, 2), "h3", first, second),
+                [1],
+                "name in cluster.yaml"
+            );
+            assert_eq!(
+                refused(listed(1, 2), "x", first, second),
+                [2],
+                "position in cluster.yaml"
+            );
         }
         let mut hosts = listed(1, 1);
         hosts.reverse();
@@ -1908,7 +1979,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_agent_says_of_the_cluster_is_not_heard() {
+    fn ignores_node_lists_from_agents() {
         let mut c = Orchestrator::new(listed(1, 1), 8, true);
         c.handle_message(0, &member(Some("ca"), true));
         c.handle_message(1, &fresh());
@@ -1930,16 +2001,17 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_begun_is_taken_up_again() {
+    fn resumes_an_interrupted_cluster_initialization() {
         let mut c = Orchestrator::new(listed(2, 0), 8, false);
         c.handle_message(0, &fresh());
         assert_eq!(
-            words(&c.handle_message(1, &member(None, true))),
+            describe(&c.handle_message(1, &member(None, true))),
             ["h1: begin", "h2: begin first"]
         );
     }
 
-    /// Two members, the timing of whose etcd is this.
+    /// Returns an orchestrator and its orders for two members with the etcd election timeouts in
+    /// `etcd`, in milliseconds.
     fn two_members(selected: bool, etcd: [Option<u32>; 2]) -> (Orchestrator, Vec<HostOrder>) {
         let mut hosts = listed(2, 0);
         hosts[1].selected = selected;
@@ -1964,10 +2036,10 @@ mod tests {
     }
 
     #[test]
-    fn etcds_timing_is_decided_once_and_for_all_members() {
+    fn all_members_get_the_same_etcd_timing() {
         let timings = |orders: &[HostOrder]| -> Vec<Option<u32>> {
             let of = |o: &HostOrder| {
-                if let ToNode::Begin(begin) = &o.say {
+                if let ToNode::Begin(begin) = &o.message {
                     begin.etcd.map(|t| t.election_ms)
                 } else {
                     None
@@ -1976,7 +2048,7 @@ mod tests {
             orders.iter().map(of).collect()
         };
         let (mut c, orders) = two_members(true, [None, None]);
-        assert_eq!(words(&orders), ["h1: measure", "h2: measure"]);
+        assert_eq!(describe(&orders), ["h1: measure", "h2: measure"]);
         c.handle_message(0, &measured(500));
         assert_eq!(
             timings(&c.handle_message(1, &measured(500))),
@@ -1990,18 +2062,18 @@ mod tests {
         assert_eq!(
             timings(&two_members(true, [Some(1000), None]).1),
             [Some(1000); 2],
-            "a change that was cut short ends"
+            "an interrupted change is completed"
         );
         assert_eq!(
             timings(&two_members(false, [None, None]).1),
             [None],
-            "one alone is not changed"
+            "the timing is kept unless all members are selected"
         );
     }
 
     #[test]
-    fn a_new_server_takes_part_only_where_all_others_speak_to_it() {
-        let refusal = |peers: &[&str], selected: bool, second_answers: bool| {
+    fn a_new_server_must_be_a_vrrp_peer_of_all_servers() {
+        let refusal = |peers: &[&str], selected: bool, second_responds: bool| {
             let unicast = peers.iter().map(|p| p.parse().unwrap()).collect();
             let vrrp = cluster::VrrpSettings::for_vip("10.0.0.10".parse().unwrap(), None, unicast)
                 .unwrap();
@@ -2019,7 +2091,7 @@ mod tests {
                 .for_each(|host| host.selected = selected);
             let mut c = Orchestrator::new(hosts, 8, false);
             c.handle_message(0, &FromNode::State(state.clone()));
-            if second_answers {
+            if second_responds {
                 c.handle_message(1, &FromNode::State(state));
             } else {
                 c.handle_loss(1, Error::failed("no route to host"));
@@ -2031,9 +2103,9 @@ mod tests {
                     ..HostState::default()
                 }),
             );
-            match c.host_ends().last().unwrap().2 {
-                Some(HostEnd::Failed { error, .. }) => {
-                    error.what.split(' ').next().unwrap().to_owned()
+            match c.host_outcomes().last().unwrap().2 {
+                Some(HostOutcome::Failed { error, .. }) => {
+                    error.message.split(' ').next().unwrap().to_owned()
                 }
                 _ => "none".into(),
             }
@@ -2043,7 +2115,11 @@ mod tests {
             ["10.0.0.11", "10.0.0.12", "10.0.0.13"],
         );
         assert_eq!(refusal(&two, false, true), "h1");
-        assert_eq!(refusal(&two, true, true), "none", "they learn of it before");
+        assert_eq!(
+            refusal(&two, true, true),
+            "none",
+            "the peer lists are updated first"
+        );
         assert_eq!(refusal(&three, false, true), "none");
         assert_eq!(
             refusal(&three, true, false),
@@ -2053,7 +2129,7 @@ mod tests {
         assert_eq!(refusal(&[], false, false), "none", "multicast");
     }
 
-    /// The state of a member that another tool installed.
+    /// Returns the state of a member that another tool installed.
     fn installed(lacks_vip_san: bool, holds_vip: bool) -> FromNode {
         let FromNode::State(mut state) = member(Some("ca"), false) else {
             unreachable!()
@@ -2069,7 +2145,8 @@ mod tests {
 
     /// Returns the hosts that are ordered to add the VIP to the certificate.
     fn vip_san_servers(orders: &[HostOrder]) -> Vec<HostId> {
-        let adds = |o: &&HostOrder| matches!(&o.say, ToNode::Begin(begin) if begin.adds_vip_san);
+        let adds =
+            |o: &&HostOrder| matches!(&o.message, ToNode::Begin(begin) if begin.adds_vip_san);
         orders.iter().filter(adds).map(|o| o.host).collect()
     }
 
@@ -2083,16 +2160,17 @@ mod tests {
         c.handle_message(0, &FromNode::State(timed));
         c.handle_message(1, &installed(true, true));
         let orders = c.handle_message(2, &installed(true, false));
-        assert_eq!(words(&orders), ["h1: begin", "h2: begin", "h3: begin"]);
+        assert_eq!(describe(&orders), ["h1: begin", "h2: begin", "h3: begin"]);
         assert_eq!(vip_san_servers(&orders), [2]);
-        let keeps_timing = |o: &HostOrder| matches!(&o.say, ToNode::Begin(b) if b.etcd.is_none());
+        let keeps_timing =
+            |o: &HostOrder| matches!(&o.message, ToNode::Begin(b) if b.etcd.is_none());
         assert!(orders.iter().all(keeps_timing));
         for host in 0..3 {
             c.handle_message(host, &surveyed(1, false));
         }
-        assert_eq!(words(&c.start_changes()), ["h3: go"]);
-        assert_eq!(words(&c.handle_message(2, &done())), ["h1: go"]);
-        assert_eq!(words(&c.handle_message(0, &done())), ["h2: go"]);
+        assert_eq!(describe(&c.start_changes()), ["h3: go"]);
+        assert_eq!(describe(&c.handle_message(2, &done())), ["h1: go"]);
+        assert_eq!(describe(&c.handle_message(0, &done())), ["h2: go"]);
     }
 
     #[test]
@@ -2110,20 +2188,20 @@ mod tests {
             c.handle_message(host, &FromNode::Surveyed(survey));
         }
         let orders = c.start_changes();
-        assert_eq!(words(&orders), ["h1: go"]);
+        assert_eq!(describe(&orders), ["h1: go"]);
         // No host joins, so the server must not create an unused bootstrap token.
         assert!(matches!(
-            orders[0].say,
+            orders[0].message,
             ToNode::Go {
                 issue_join_tokens: false
             }
         ));
         assert!(c.handle_message(0, &FromNode::Voted).is_empty());
         assert_eq!(
-            words(&c.handle_message(0, &FromNode::ApiReady)),
+            describe(&c.handle_message(0, &FromNode::ApiReady)),
             ["h3: go", "h4: go"]
         );
-        assert_eq!(words(&c.handle_message(0, &done())), ["h2: go"]);
+        assert_eq!(describe(&c.handle_message(0, &done())), ["h2: go"]);
     }
 
     #[test]
@@ -2136,7 +2214,7 @@ mod tests {
         for host in 0..3 {
             c.handle_message(host, &surveyed(1, false));
         }
-        assert_eq!(words(&c.start_changes()), ["h2: go"]);
+        assert_eq!(describe(&c.start_changes()), ["h2: go"]);
     }
 
     #[test]
@@ -2144,10 +2222,10 @@ mod tests {
         let mut c = Orchestrator::new(listed(1, 1), 8, false).adopting(true);
         c.handle_loss(1, Error::failed("no route to host"));
         let orders = c.handle_message(0, &installed(true, false));
-        assert_eq!(words(&orders), ["h1: begin"]);
+        assert_eq!(describe(&orders), ["h1: begin"]);
         c.handle_message(0, &surveyed(1, false));
         assert!(c.has_to_stop());
-        assert_eq!(words(&c.start_changes()), ["h1: stop"]);
+        assert_eq!(describe(&c.start_changes()), ["h1: stop"]);
     }
 
     #[test]
@@ -2161,10 +2239,11 @@ mod tests {
         assert_eq!(vip_san_servers(&orders), [1]);
         c.handle_message(1, &failed());
         c.handle_message(2, &surveyed(1, false));
-        assert_eq!(words(&c.start_changes()), ["h1: stop", "h3: stop"]);
+        assert_eq!(describe(&c.start_changes()), ["h1: stop", "h3: stop"]);
     }
 
-    /// What a simulated host is before, and where it fails.
+    /// The initial state of a simulated host, and the number of the message at which the host
+    /// fails.
     #[derive(Debug, Clone)]
     struct Fake {
         ca: bool,
@@ -2178,23 +2257,26 @@ mod tests {
 
     proptest! {
 
-        /// Whatever fails in whatever order: it ends, one server at most starts a cluster, and only
-        /// where there is none; one member at a time is restarted; new servers come when no member
-        /// is left, one learner at a time; agents when every server has its vote.
+        /// For any order of messages and failures, the run terminates and keeps these invariants:
+        ///
+        /// - At most one server initializes a cluster, and only if no cluster exists.
+        /// - Existing members restart one at a time.
+        /// - New servers join after all members have finished, with one learner at a time.
+        /// - Agent nodes start after every server is a voting member.
         #[test]
-        fn order_holds(hosts in prop::collection::vec(fake(), 1..7), servers in 1_usize..4, picks in prop::collection::vec(0_usize..64, 400)) {
+        fn ordering_invariants_hold(hosts in prop::collection::vec(fake(), 1..7), servers in 1_usize..4, picks in prop::collection::vec(0_usize..64, 400)) {
             let servers = servers.min(hosts.len());
             let mut c = Orchestrator::new(listed(servers, hosts.len() - servers), 2, false);
-            // what each host will say next
+            // Each queue holds the messages that a host will send next.
             let mut queue: Vec<Vec<FromNode>> = hosts.iter().map(|h| vec![if h.ca { member(Some("ca"), false) } else { fresh() }]).collect();
-            let mut said = vec![0_u8; hosts.len()];
+            let mut sent_count = vec![0_u8; hosts.len()];
             let (mut busy, mut voters): (BTreeSet<usize>, BTreeSet<usize>) = Default::default();
-            let (mut firsts, mut went) = (0, false);
+            let (mut firsts, mut started) = (0, false);
             for pick in picks {
                 let ready: Vec<usize> = (0..hosts.len()).filter(|n| !queue[*n].is_empty()).collect();
                 let orders = if let Some(n) = ready.get(pick % ready.len().max(1)).copied() {
-                    said[n] += 1;
-                    if said[n] == hosts[n].fails_at {
+                    sent_count[n] += 1;
+                    if sent_count[n] == hosts[n].fails_at {
                         queue[n].clear();
                         busy.remove(&n);
                         c.handle_message(n, &failed())
@@ -2208,16 +2290,16 @@ mod tests {
                         }
                         c.handle_message(n, &message)
                     }
-                } else if c.is_surveyed() && !went {
-                    went = true;
+                } else if c.is_surveyed() && !started {
+                    started = true;
                     c.start_changes()
                 } else {
                     break;
                 };
-                for HostOrder { host, say } in orders {
+                for HostOrder { host, message } in orders {
                     let fake = hosts[host].clone();
-                    if said[host] >= fake.fails_at && fake.fails_at > 0 { continue; }
-                    match say {
+                    if sent_count[host] >= fake.fails_at && fake.fails_at > 0 { continue; }
+                    match message {
                         ToNode::Measure { .. } => queue[host].push(measured(500)),
                         ToNode::Begin(b) => {
                             if b.first && !fake.ca { firsts += 1; prop_assert!(hosts[..servers].iter().all(|h| !h.ca)); }
@@ -2251,7 +2333,7 @@ mod tests {
                 }
             }
             prop_assert!(firsts <= 1);
-            prop_assert!(c.is_over(), "{c:?}");
+            prop_assert!(c.is_finished(), "{c:?}");
         }
 
         /// In any order of messages, an adoption measures nothing and restarts at most one server.
@@ -2271,7 +2353,7 @@ mod tests {
                 let message = if fate == 0 { failed() } else { installed(lacks, holds) };
                 placements.extend(c.handle_message(host, &message));
             }
-            prop_assert!(placements.iter().all(|o| matches!(&o.say, ToNode::Begin(b) if b.etcd.is_none())));
+            prop_assert!(placements.iter().all(|o| matches!(&o.message, ToNode::Begin(b) if b.etcd.is_none())));
             let chosen = vip_san_servers(&placements);
             let lacking: Vec<HostId> = (0..servers).filter(|host| hosts[*host].0[0] && hosts[*host].1 != 0).collect();
             let is_added = hosts[..servers].iter().any(|([lacks, _], fate, _)| !lacks && *fate != 0);
@@ -2283,7 +2365,7 @@ mod tests {
             }
             let (mut orders, mut started) = (VecDeque::from(c.start_changes()), Vec::new());
             while let Some(order) = orders.pop_front() {
-                if matches!(order.say, ToNode::Go { .. }) {
+                if matches!(order.message, ToNode::Go { .. }) {
                     started.push(order.host);
                     orders.extend(c.handle_message(order.host, &done()));
                 }
@@ -2294,7 +2376,7 @@ mod tests {
                 prop_assert_eq!(started.len(), hosts.len());
                 prop_assert!(started.starts_with(&chosen));
             }
-            prop_assert!(c.is_over());
+            prop_assert!(c.is_finished());
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Texts from elsewhere, made fit for a terminal.
+//! Sanitizes untrusted text for display in a terminal.
 
-/// A text without what would move a terminal's cursor; line breaks and tabs stay.
+/// Replaces control characters, which could move the terminal's cursor, with U+FFFD. Keeps line
+/// feeds and tabs.
 pub(crate) fn printable(text: &str) -> String {
     text.chars()
         .map(|c| {

@@ -1,5 +1,5 @@
-//! Messages between the control side and `smartup node`: one JSON object a line, in both
-//! directions.
+//! The messages between the control side and `smartup node`. Each message is a JSON object on a
+//! single line.
 //!
 //! The control side opens with a [`JobRequest`]. Most jobs send only events and a result. A
 //! [`SetupJob`] has the following exchange, which either side can end at any time:
@@ -26,9 +26,9 @@
 //! ```text
 //!   control                         node
 //!   Job              →
-//!                    ←              Examined    what the checks of the host found, and what it is
-//!                                               to others
-//!   Clock            →              Clock       several times: what its clock says
+//!                    ←              Examined    the findings of the host checks, and the data
+//!                                               for the cross-host checks
+//!   Clock            →              Clock       several times: the current time of the host
 //!   ProbePorts       →              PortsProbed which ports of other hosts are reachable
 //!                    ←              Done        after the last request. The host listens on its
 //!                                               ports until then
@@ -36,8 +36,8 @@
 //!
 //! For a drill, see [`crate::drill`].
 //!
-//! The end of the node's input means that the control side has gone: the step under way ends, and
-//! nothing new starts.
+//! EOF on the stdin of the node means that the control side has disconnected. The node then
+//! finishes the step in progress and starts no further step.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,8 +46,8 @@ use std::path::PathBuf;
 
 use cluster::{
     AdvertInterval, ApiAddress, AuthPass, DnsName, EnvVariable, EtcdTiming, HostOptions,
-    HostPayload, JoinTicket, K3sConfig, NodeName, PreflightCheck, Role, RouterId, Subnet, TcpPort,
-    VrrpSettings, VrrpVersion,
+    HostPayload, JoinCredentials, K3sConfig, K3sVersion, NodeName, PreflightCheck, Role, RouterId,
+    Subnet, TcpPort, VrrpSettings, VrrpVersion,
 };
 use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
@@ -57,79 +57,82 @@ use crate::job::{JobRequest, Payload};
 pub use crate::secret::WireSecret;
 use crate::snapshot::ScheduleWire;
 
-/// To the node.
+/// A message from the control side to the node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum ToNode {
-    /// The job; always the first line.
+    /// The request with the job that the host must run. This message is always the first line of a
+    /// session.
     Job(JobRequest),
-    /// Measure which timing of etcd's this server bears.
+    /// Requests a measurement of the etcd heartbeat interval and election timeout that the server
+    /// can sustain.
     Measure {
-        /// The other servers' addresses.
+        /// The IP addresses of the other servers, for the measurement of the etcd timing.
         servers: Vec<IpAddr>,
     },
-    /// The host's place in the cluster is known.
+    /// Starts the setup with the given placement of the host in the cluster.
     Begin(HostPlacement),
-    /// Starts the changes.
+    /// Allows the node to start changing the host.
     Go {
         /// True if a host of this run still has to join. A server then responds with
         /// [`FromNode::Joined`] instead of [`FromNode::ApiReady`].
         issue_join_tokens: bool,
     },
-    /// Nothing but a sign of life: a node whose control side says nothing for a minute takes it for
-    /// gone.
+    /// A keepalive message. A node that receives no message for one minute assumes that the control
+    /// side has disconnected.
     Keepalive,
-    /// The host may join now, with this line.
+    /// Allows the host to join the cluster with the given join token.
     Join {
         /// The join token, as `smartup token create` prints it.
         token: WireSecret,
     },
-    /// A server is asked for the tickets of the cluster that it belongs to.
+    /// Requests the join tokens of the cluster from a server.
     GetJoinTokens {
         /// The addresses of all listed servers, as in [`HostPlacement::servers`].
         servers: Vec<IpAddr>,
     },
-    /// The host is asked for its clock.
+    /// Requests the current wall-clock time of the host.
     Clock,
-    /// Try whether these let it in, all at once.
+    /// Requests concurrent connection attempts to the given ports.
     ProbePorts {
-        /// Ports to try.
+        /// The ports of other hosts to which this host must try to connect.
         at: Vec<PortProbe>,
     },
-    /// Of a drill.
+    /// A request that belongs to a failover drill.
     Drill(drill::DrillOrder),
-    /// End the step under way, start nothing new.
+    /// Stops the job after the step in progress.
     Stop,
 }
 
-/// Job that looks for what is wrong: the checks, and what the host is, or is to be, as the
-/// cluster's file says it.
+/// The parameters of a diagnostic job: the checks to run, and the configuration of the host from
+/// cluster.yaml.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DoctorJob {
-    /// Names of checks; empty = all.
+    /// The names of the checks to run. An empty list selects all checks.
     pub only: Vec<String>,
     /// The options that cluster.yaml specifies for the host.
     pub options: HostOptions,
-    /// Password that the host's own doors answer, which nobody else knows; None = it opens none.
+    /// The password with which the temporary listeners of the host respond to port probes. If
+    /// `None`, the host opens no listeners.
     pub password: Option<String>,
 }
 
-/// TCP or UDP.
+/// The transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// TCP.
+    /// The port uses TCP.
     Tcp,
-    /// UDP.
+    /// The port uses UDP.
     Udp,
 }
 
-/// A port of a host that others must reach.
+/// A port that must be reachable from other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
-    /// Number of the port.
+    /// The number of the port that must be reachable from other hosts.
     pub port: u16,
-    /// TCP or UDP.
+    /// The transport protocol of the port: TCP or UDP.
     pub transport: Transport,
 }
 
@@ -144,118 +147,124 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// Probe of a port: where to try to be let in.
+/// A request to test whether a port of another host is reachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortProbe {
-    /// Address and port.
+    /// The IP address and port to probe.
     pub at: SocketAddr,
-    /// TCP or UDP.
+    /// The transport protocol of the port probe: TCP or UDP.
     pub transport: Transport,
-    /// True if a smartup answers there with the password; otherwise that a connection is taken is
-    /// enough.
+    /// True if the port probe succeeds only when a temporary smartup listener responds with the
+    /// password. If false, an accepted connection is sufficient.
     pub smartup: bool,
 }
 
-/// Result of a [`PortProbe`].
+/// The result of a [`PortProbe`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ProbeAnswer {
-    /// The probe was let in.
+pub enum PortProbeResult {
+    /// The port probe succeeded, so the port is reachable.
     Open,
-    /// The host says that nobody listens there.
+    /// The target host refused the connection of the port probe.
     Refused,
-    /// A host on the way, or a firewall, says that it may not pass.
+    /// A router or a firewall reported that the target host or network is unreachable.
     Unreachable,
-    /// Nobody says anything.
+    /// The port probe received no response before the timeout.
     TimedOut,
-    /// Somebody answers, but it is not smartup.
+    /// The peer did not respond with the password, so the peer is not the smartup listener.
     UnexpectedPeer,
-    /// This host could not even ask.
+    /// The probe failed with the given local error.
     Failed(String),
 }
 
-/// Examination of a host: what it is to the others, and what its own checks found.
+/// The findings of the checks on a single host, and the data about the host that the cross-host
+/// checks need.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostExamination {
-    /// The findings of the host's own checks.
+    /// The findings of the checks that ran on the host.
     pub findings: Payload,
-    /// Membership in a cluster; None = none yet.
+    /// The cluster membership of the host. `None` if the host is not a cluster member.
     pub member: Option<ClusterMember>,
     /// The API address of the host's cluster, and the port on which the servers listen.
     pub cluster: Option<(ApiAddress, TcpPort)>,
     /// The pod and service networks.
     pub networks: Vec<Subnet>,
-    /// True if it has the VIP now.
+    /// True if the host currently holds the VIP.
     pub holds_vip: bool,
     /// The IP address of the node. `None` if the host has no suitable address.
     pub address: Option<IpAddr>,
-    /// Address in the pod network; None = k3s has not made one.
+    /// The address of the host in the pod network. `None` if k3s has not assigned such an address.
     pub pod_network: Option<IpAddr>,
     /// True if the cluster uses a CNI plugin other than flannel.
     pub external_cni: bool,
-    /// True if k3s runs here.
+    /// True if k3s is running on the host.
     pub runs: bool,
-    /// The ports that smartup itself listens on, since k3s does not run.
+    /// The ports on which smartup opened temporary listeners because k3s is not running.
     pub listening_ports: Vec<HostPort>,
     /// The listening ports that the host's firewall still blocks.
     pub blocked_ports: Vec<HostPort>,
 }
 
-/// Job that sets up a host, as the cluster's file has it.
+/// The parameters of a job that sets up a host as specified in cluster.yaml.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SetupJob {
-    /// Only say what would change.
+    /// True if the setup is a dry run, which only reports the pending changes.
     pub plan: bool,
     /// The build ID of the smartup binary that sends the job. A host refuses another build, because
     /// the setup imports the operator's image.
     pub build: String,
-    /// Options of the host.
+    /// The options that cluster.yaml specifies for the host.
     #[serde(flatten)]
     pub options: HostOptions,
-    /// The VRRP password, which means version 2; None for agents.
+    /// The VRRP password, which selects VRRPv2. `None` for agent nodes and for VRRPv3.
     pub auth_pass: Option<WireSecret>,
-    /// The servers' addresses, where the network has no multicast.
+    /// The addresses of the servers for unicast VRRP. Empty if VRRP uses multicast.
     pub unicast: Vec<IpAddr>,
     /// The images that k3s imports from the host's disk.
     pub images: Vec<ImageArchiveWire>,
-    /// k3s's registries.yaml; None = as it was before smartup wrote one.
+    /// The content of the k3s file registries.yaml. `None` restores the state from before smartup
+    /// wrote the file.
     pub registries: Option<WireSecret>,
     /// The environment variables, files and manifests that cluster.yaml specifies for the host.
     #[serde(default)]
     pub payload: HostPayload,
-    /// Snapshots that a server keeps elsewhere; None = it does not.
+    /// The schedule by which a server uploads etcd snapshots to backup targets. `None` disables the
+    /// uploads.
     pub snapshot_schedule: Option<ScheduleWire>,
-    /// Checks that may fail.
+    /// The preflight checks whose failure is ignored.
     pub ignore: Vec<PreflightCheck>,
-    /// Time to wait for the host to be ready, in seconds.
+    /// The maximum time that the setup waits for the host to become ready, in seconds.
     pub timeout_s: u64,
     /// The k3s version to which this run can upgrade the cluster. A member with an older version
     /// reports [`SetupSurvey::needs_upgrade`]. Without this value, a version change is refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub upgrade_to: Option<String>,
+    pub upgrade_to: Option<K3sVersion>,
 }
 
-/// An archive of container images, sent by the control side if the host has it not.
+/// An archive of container images. The control side uploads the archive if the host lacks the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageArchiveWire {
-    /// Path on the host.
+    /// The path of the container image archive on the host.
     pub path: PathBuf,
-    /// SHA-256 in hexadecimal.
+    /// The SHA-256 checksum of the container image archive, in hexadecimal.
     pub sha256: String,
-    /// End of the file's name, which says how it is compressed: `.tar.zst`.
+    /// The file name suffix of the image archive, which indicates the compression, for example
+    /// `.tar.zst`.
     pub suffix: String,
 }
 
-/// The host's place in the cluster.
+/// The setup parameters of a host that depend on the state of the other hosts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostPlacement {
-    /// True if it starts the cluster.
+    /// True if the host initializes the cluster.
     pub first: bool,
-    /// VRRP settings of the cluster's servers, if there is one already.
+    /// The VRRP settings of the existing servers. `None` if the cluster has no VRRP settings yet.
     pub vrrp: Option<VrrpWire>,
-    /// The timing of the servers' etcd; None = as it is.
+    /// The etcd heartbeat interval and election timeout for the servers. `None` keeps the current
+    /// values.
     pub etcd: Option<EtcdTiming>,
-    /// The cluster's secret, for the server that starts it; None = as before, or a new one.
+    /// The server token for the server that initializes the cluster. If `None`, the server keeps
+    /// the existing token or generates a new token.
     pub token: Option<WireSecret>,
     /// True if this server restarts k3s to add the VIP or the endpoint to the API certificate.
     #[serde(default)]
@@ -267,7 +276,7 @@ pub struct HostPlacement {
     pub servers: Vec<IpAddr>,
 }
 
-/// [`VrrpSettings`] on its way.
+/// The serializable form of [`VrrpSettings`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VrrpWire {
     router_id: RouterId,
@@ -277,7 +286,7 @@ pub struct VrrpWire {
 }
 
 impl VrrpWire {
-    /// To be sent.
+    /// Converts VRRP settings to the serializable form.
     pub fn from_settings(vrrp: &VrrpSettings) -> Self {
         let auth_pass = match &vrrp.version {
             VrrpVersion::V2(pass) => Some(WireSecret(pass.expose().to_owned())),
@@ -291,26 +300,28 @@ impl VrrpWire {
         }
     }
 
-    /// True if two of them understand each other: all but the peers are the same.
+    /// Returns true if both VRRP configurations are compatible, which means that all settings
+    /// except the unicast peers are equal.
     pub fn agrees_with(&self, other: &Self) -> bool {
         (self.router_id, self.advert, &self.auth_pass)
             == (other.router_id, other.advert, &other.auth_pass)
     }
 
-    /// True if only named servers are spoken to.
+    /// Returns true if VRRP advertisements are sent to a list of peers instead of the multicast
+    /// group.
     pub fn is_unicast(&self) -> bool {
         !self.unicast.is_empty()
     }
 
-    /// True if a server at this address hears what is said.
-    pub fn is_heard_by(&self, address: IpAddr) -> bool {
+    /// Returns true if a server at `address` receives the VRRP advertisements.
+    pub fn advertises_to(&self, address: IpAddr) -> bool {
         !self.is_unicast() || self.unicast.contains(&address)
     }
 
-    /// The settings as they were.
+    /// Converts the serializable form back to [`VrrpSettings`].
     ///
     /// # Errors
-    /// When the password cannot be one.
+    /// Fails if the VRRP password is invalid.
     pub fn to_settings(&self) -> Result<VrrpSettings, cluster::InvalidInput> {
         let version = match &self.auth_pass {
             Some(pass) => VrrpVersion::V2(AuthPass::parse(&pass.0)?),
@@ -325,62 +336,73 @@ impl VrrpWire {
     }
 }
 
-/// From the node.
+/// A message from the node to the control side.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum FromNode {
-    /// State of the host, before anything is done.
+    /// The message that reports the state of the host before any change.
     State(HostState),
-    /// To [`ToNode::Measure`]: the shortest that it bears.
+    /// The response to [`ToNode::Measure`], with the shortest etcd timing that the server can
+    /// sustain.
     Measured(EtcdTiming),
-    /// A file that its job names is not there: the control side sends it, unless it only plans, and
-    /// then reads on.
+    /// A file that the job requires is missing on the host. Except in a dry run, the control side
+    /// uploads the file before reading the next message.
     NeedsFile {
-        /// SHA-256 of the file, in hexadecimal.
+        /// The SHA-256 checksum of the missing file, in hexadecimal.
         sha256: String,
     },
-    /// Something that happens.
+    /// A progress event of the running job.
     Event {
-        /// The event.
+        /// The event to report to the user.
         event: RunEvent,
     },
-    /// The checks passed, and the steps were compared with the host.
+    /// A log record of the node, if the job request enables forwarding. The session logs the record
+    /// and does not pass the message to the caller.
+    Log {
+        /// The formatted record, with secrets redacted.
+        text: String,
+    },
+    /// The message that reports that the host passed its preflight checks, with a summary of the
+    /// changes that the setup would make.
     Surveyed(SetupSurvey),
-    /// This server has its vote in etcd: its join cannot disturb others any more.
+    /// The server is a voting member of etcd, so this join can no longer disrupt the join of
+    /// another server.
     Voted,
     /// The API of this server is ready, and no host needs join tokens.
     ApiReady,
-    /// The API of this server is ready. Also the response to [`ToNode::GetJoinTokens`].
-    Joined(JoinTickets),
-    /// The server has no tickets to give.
+    /// The message with the cluster's join tokens. A server sends the message when its API is
+    /// ready, and in response to [`ToNode::GetJoinTokens`].
+    Joined(JoinTokens),
+    /// The server cannot issue join tokens, for the given reason.
     NoJoinTokens(WireFailure),
-    /// The host's own checks are made.
+    /// The diagnostic checks of the host are complete.
     Examined(Box<HostExamination>),
-    /// To [`ToNode::Clock`].
+    /// The message with the current time of the host, in response to [`ToNode::Clock`].
     Clock {
-        /// Milliseconds since 1970.
+        /// The current time of the host, in milliseconds since the Unix epoch.
         unix_ms: i64,
     },
-    /// To [`ToNode::ProbePorts`], in its order.
+    /// The response to [`ToNode::ProbePorts`].
     PortsProbed {
-        /// Answers to the probes, in their order.
-        answers: Vec<ProbeAnswer>,
+        /// The results of the probes, in the order of the request.
+        answers: Vec<PortProbeResult>,
     },
-    /// Of a drill.
+    /// A response that belongs to a failover drill.
     Drill(drill::DrillReply),
-    /// The job is done.
+    /// The job succeeded.
     Done {
-        /// Result, in the job's own form.
+        /// The output of the job. The format depends on the job type.
         result: Payload,
     },
     /// The job failed.
     Failed(WireFailure),
 }
 
-/// The description of a cluster that another tool installed.
+/// The description of an existing k3s cluster that another tool installed, as reported by one of
+/// its servers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterDescription {
-    /// The API's port.
+    /// The port of the Kubernetes API.
     pub port: TcpPort,
     /// The cluster's nodes, servers first.
     pub nodes: Vec<DescribedNode>,
@@ -398,7 +420,7 @@ pub struct ClusterDescription {
 pub struct DescribedNode {
     /// The name of the Node.
     pub name: String,
-    /// Server or agent.
+    /// The k3s role of the node: server or agent.
     pub role: Role,
     /// True for a server that runs etcd but no API server.
     pub witness: bool,
@@ -406,38 +428,39 @@ pub struct DescribedNode {
     pub address: String,
     /// True if the container runtime is Docker.
     pub docker: bool,
-    /// The settings from the annotations of the Node, without secret keys and unknown keys.
+    /// The k3s settings from the annotations of the Node, without secret keys and unknown keys.
     pub config: K3sConfig,
-    /// The keys in the annotations that k3s does not know.
+    /// The configuration keys in the annotations of the Node that k3s does not know.
     pub ignored: Vec<String>,
 }
 
-/// State of a host.
+/// The state of a host before the setup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostState {
-    /// The node name. `None` if the hostname is not a valid node name.
+    /// The Kubernetes node name of the host. `None` if the hostname is not a valid node name.
     pub name: Option<NodeName>,
-    /// Membership in a cluster; None = none yet.
+    /// The cluster membership of the host. `None` if the host is not a cluster member.
     pub member: Option<ClusterMember>,
     /// The IP address of the node. `None` if the host has no suitable address.
     pub address: Option<IpAddr>,
-    /// True if it has the VIP now.
+    /// True if the host currently holds the VIP.
     pub holds_vip: bool,
 }
 
-/// A host's part in a cluster, as its own disk tells.
+/// The cluster membership of a host, as recorded on the disk of the host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMember {
-    /// Server or agent.
+    /// The k3s role of the host: server or agent.
     pub role: Role,
-    /// True if it started the cluster.
+    /// True if the host initialized the cluster.
     pub first: bool,
-    /// The SHA-256 of the cluster's CA, which tells clusters apart; None when k3s has not run here
-    /// yet.
+    /// The SHA-256 hash of the cluster CA, which identifies the cluster. `None` if k3s has not run
+    /// on the host yet.
     pub ca: Option<String>,
     /// The VRRP settings. `None` if the host runs no keepalived, or if the settings are unknown.
     pub vrrp: Option<VrrpWire>,
-    /// The timing that a server's etcd is started with; None = k3s's own.
+    /// The heartbeat interval and election timeout with which a server starts etcd. `None` if the
+    /// k3s defaults apply.
     pub etcd: Option<EtcdTiming>,
     /// True for a server that encrypts all Secrets in etcd.
     pub encrypts_secrets: bool,
@@ -446,14 +469,14 @@ pub struct ClusterMember {
     pub lacks_vip_san: bool,
 }
 
-/// Survey of what a setup would change.
+/// A summary of the changes that a setup would make.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetupSurvey {
-    /// Steps that would change the host.
+    /// The number of steps that would change the host.
     pub changed: usize,
-    /// Steps that find all as it should be.
+    /// The number of steps for which the host already has the desired state.
     pub unchanged: usize,
-    /// True if it can go on only with a ticket.
+    /// True if the host needs a join token to continue.
     pub needs_join_token: bool,
     /// True if k3s must be upgraded before the host is set up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -461,34 +484,34 @@ pub struct SetupSurvey {
     /// True if the adoption of this host neither restarts k3s nor reloads keepalived.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adopts_without_restart: bool,
-    /// On a server whose API answers, the cluster's nodes.
+    /// The nodes of the cluster. Empty unless the host is a server with a reachable API.
     pub nodes: Vec<ClusterNode>,
 }
 
-/// A node of the cluster, as the API has it.
+/// A node of the cluster, as reported by the Kubernetes API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
-    /// Name.
+    /// The name of the Node.
     pub name: String,
-    /// Server or agent.
+    /// The k3s role of the node: server or agent.
     pub role: Role,
-    /// Own address.
+    /// The IP address of the node.
     pub address: String,
-    /// True if it has labels or taints of a cluster's file.
+    /// True if the node has labels or taints that were applied from cluster.yaml.
     pub has_attributes: bool,
 }
 
-/// Tickets with which others join.
+/// The join tokens of a cluster for both roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinTickets {
-    /// For servers.
+pub struct JoinTokens {
+    /// The join token for servers.
     pub server: WireSecret,
-    /// For agents.
+    /// The join token for agent nodes.
     pub agent: WireSecret,
 }
 
-impl JoinTickets {
-    /// The one for a role.
+impl JoinTokens {
+    /// Returns the join token for `role`.
     pub fn for_role(&self, role: Role) -> &WireSecret {
         if role == Role::Server {
             &self.server
@@ -497,13 +520,13 @@ impl JoinTickets {
         }
     }
 
-    /// From what `smartup token create` makes.
+    /// Encodes both join tokens in the format that `smartup token create` prints.
     ///
     /// # Errors
-    /// None in practice.
-    pub fn from_tickets(
-        server: &JoinTicket,
-        agent: &JoinTicket,
+    /// Fails if a join token cannot be serialized.
+    pub fn from_tokens(
+        server: &JoinCredentials,
+        agent: &JoinCredentials,
     ) -> Result<Self, cluster::InvalidInput> {
         Ok(Self {
             server: WireSecret(server.expose()?),
@@ -514,30 +537,30 @@ impl JoinTickets {
 
 /// The administrator's kubeconfig and the address of the API.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct KubeconfigAnswer {
-    /// Text as k3s wrote it, for use on the host itself.
+pub struct KubeconfigResponse {
+    /// The kubeconfig as written by k3s, which is intended for use on the server itself.
     pub text: WireSecret,
-    /// The VIP or the endpoint.
+    /// The address at which clients reach the Kubernetes API: the VIP or the endpoint.
     pub api: ApiAddress,
-    /// The port on which the servers listen.
+    /// The port on which the servers listen for Kubernetes API requests.
     pub port: TcpPort,
-    /// The DNS name of the VIP.
+    /// The DNS name of the VIP, or `None` if no name is configured.
     pub dns_name: Option<DnsName>,
 }
 
-/// [`engine::Error`] on its way.
+/// The serializable form of [`engine::Error`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireFailure {
-    /// Kind of the failure.
+    /// The category of the error.
     pub kind: ErrorKind,
-    /// Message: what failed and why.
-    pub what: String,
+    /// The error message, which describes what failed and why.
+    pub message: String,
     /// The messages of the underlying errors, outermost first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<String>,
-    /// Advice on what to do.
+    /// Advice for the user on how to resolve the error.
     pub hint: Option<String>,
-    /// The cause, if callers act on it.
+    /// The machine-readable cause. `None` unless callers handle the cause specifically.
     pub reason: Option<ErrorReason>,
 }
 
@@ -545,7 +568,7 @@ impl From<&Error> for WireFailure {
     fn from(e: &Error) -> Self {
         Self {
             kind: e.kind,
-            what: e.what.clone(),
+            message: e.message.clone(),
             causes: e.causes(),
             hint: e.hint.clone(),
             reason: e.reason,
@@ -554,9 +577,9 @@ impl From<&Error> for WireFailure {
 }
 
 impl From<WireFailure> for Error {
-    fn from(f: WireFailure) -> Self {
-        let mut error = Error::failed(f.what).with_causes(f.causes);
-        (error.kind, error.hint, error.reason) = (f.kind, f.hint, f.reason);
+    fn from(failure: WireFailure) -> Self {
+        let mut error = Error::failed(failure.message).with_causes(failure.causes);
+        (error.kind, error.hint, error.reason) = (failure.kind, failure.hint, failure.reason);
         error
     }
 }
@@ -573,13 +596,13 @@ mod tests {
         let error = Error::failed("cannot write /etc/x").because(Error::failed("disk full"));
         let json = serde_json::to_string(&WireFailure::from(&error)).unwrap();
         let received = Error::from(serde_json::from_str::<WireFailure>(&json).unwrap());
-        assert_eq!(received.what, "cannot write /etc/x");
+        assert_eq!(received.message, "cannot write /etc/x");
         assert_eq!(received.causes(), ["disk full"]);
     }
 
     #[test]
-    fn a_secret_is_not_shown() {
-        let tickets = JoinTickets {
+    fn debug_output_redacts_protocol_secrets() {
+        let tokens = JoinTokens {
             server: WireSecret("s3cret".into()),
             agent: WireSecret("s3cret".into()),
         };
@@ -589,19 +612,19 @@ mod tests {
             vec![],
         )
         .unwrap();
-        let shown = format!(
+        let debug_output = format!(
             "{:?} {:?}",
-            FromNode::Joined(tickets),
+            FromNode::Joined(tokens),
             VrrpWire::from_settings(&vrrp)
         );
         assert!(
-            !shown.contains("s3cret") && !shown.contains("mypasswd"),
-            "{shown}"
+            !debug_output.contains("s3cret") && !debug_output.contains("mypasswd"),
+            "{debug_output}"
         );
     }
 
     #[test]
-    fn lines_come_back_as_they_went() {
+    fn protocol_messages_round_trip() {
         let event = FromNode::Event {
             event: RunEvent::Warning {
                 message: "w".into(),
@@ -617,14 +640,15 @@ mod tests {
             r#"{"type":"go","issue_join_tokens":true}"#,
             r#"{"type":"get_join_tokens","servers":["10.0.1.12"]}"#,
             r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"input":{"packages":true}}"#,
+            r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"input":{},"forward_logs":true}"#,
             r#"{"type":"probe_ports","at":[{"at":"[fd00::11]:8472","transport":"udp","smartup":true}]}"#,
         ] {
-            let back: ToNode = serde_json::from_str(line).unwrap();
-            assert_eq!(serde_json::to_string(&back).unwrap(), line);
+            let parsed: ToNode = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&parsed).unwrap(), line);
         }
     }
 
-    /// Line of a setup job with every key.
+    /// Returns the payload of a setup job that contains every key.
     fn setup_line(k3s: &impl Serialize) -> Payload {
         let recipient = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
         let images = json!([{ "path": "/var/tmp/images", "sha256": "ab", "suffix": ".tar" }]);
@@ -654,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setup_job_keeps_its_words() {
+    fn a_setup_job_round_trips() {
         for k3s in [
             json!("host"),
             json!({ "sent": { "path": "/var/tmp/k3s", "sha256": "cd", "size": 7 } }),
@@ -662,13 +686,13 @@ mod tests {
             json!({ "release": { "version": "v1.31.2+k3s1", "mirror": "https://mirror" } }),
         ] {
             let line = setup_line(&k3s);
-            let read: SetupJob = line.decode().unwrap();
-            assert_eq!(json!(read), json!(line));
+            let decoded: SetupJob = line.decode().unwrap();
+            assert_eq!(json!(decoded), json!(line));
         }
     }
 
     #[test]
-    fn a_path_of_the_control_side_is_no_source_of_k3s() {
+    fn rejects_a_control_side_path_as_the_k3s_source() {
         let line = setup_line(&json!({ "file": "./k3s" }));
         assert!(line.decode::<SetupJob>().is_err());
     }

@@ -1,21 +1,24 @@
-//! Limit of the nodes that are removed since the cluster's file does not list them. Pure.
+//! Limits how many nodes can be pruned because cluster.yaml does not list the nodes. This module
+//! performs no I/O.
 
 use cluster::Role;
 use engine::{Error, Result};
 
 use crate::protocol::ClusterNode;
 
-/// Checks that a cluster keeps more than half of its nodes, and of its servers, and one of several
-/// agents, without those that the file does not list: a file that was cut off must not empty it.
+/// Checks that pruning the `unlisted` nodes is safe, so that a truncated cluster.yaml cannot empty
+/// the cluster.
 ///
 /// # Errors
-/// Refused, with the sum.
-pub(crate) fn check_share(nodes: &[ClusterNode], unlisted: &[&ClusterNode]) -> Result<()> {
+/// Fails with `Refused` if pruning would remove half or more of the servers, half or more of all
+/// nodes, or every agent node of a cluster with several agent nodes. The error contains the node
+/// counts.
+pub(crate) fn check_prune_limit(nodes: &[ClusterNode], unlisted: &[&ClusterNode]) -> Result<()> {
     let is_server = |node: &&ClusterNode| node.role == Role::Server;
     let servers = unlisted.iter().copied().filter(is_server).count();
     let all_servers = nodes.iter().filter(is_server).count();
     let (agents, all_agents) = (unlisted.len() - servers, nodes.len() - all_servers);
-    let sums = [
+    let counts = [
         ("servers", servers, all_servers, servers * 2 >= all_servers),
         (
             "nodes",
@@ -30,10 +33,10 @@ pub(crate) fn check_share(nodes: &[ClusterNode], unlisted: &[&ClusterNode]) -> R
             agents > 1 && agents == all_agents,
         ),
     ];
-    for (what, gone, all, too_many) in sums {
-        if gone > 0 && too_many {
+    for (group, pruned, total, too_many) in counts {
+        if pruned > 0 && too_many {
             return Err(Error::refused(format!(
-                "cannot prune {gone} of {all} {what}: --prune refuses to remove half or more of \
+                "cannot prune {pruned} of {total} {group}: --prune refuses to remove half or more of \
                  the servers, half or more of all nodes, or all agent nodes"
             ))
             .hint(
@@ -49,7 +52,8 @@ pub(crate) fn check_share(nodes: &[ClusterNode], unlisted: &[&ClusterNode]) -> R
 mod tests {
     use super::*;
 
-    /// Nodes as in `ssa`: servers and agents. The last ones are not in the file.
+    /// Checks the prune limit for a cluster with one node per letter of `roles` (`s` for a server,
+    /// `a` for an agent node). The last `unlisted` nodes are missing from cluster.yaml.
     fn check(roles: &str, unlisted: usize) -> Result<(), String> {
         let node = |(n, role): (usize, char)| ClusterNode {
             name: format!("h{n}"),
@@ -62,12 +66,12 @@ mod tests {
             has_attributes: false,
         };
         let nodes: Vec<_> = roles.chars().enumerate().map(node).collect();
-        let gone: Vec<_> = nodes.iter().rev().take(unlisted).collect();
-        check_share(&nodes, &gone).map_err(|e| e.what)
+        let pruned: Vec<_> = nodes.iter().rev().take(unlisted).collect();
+        check_prune_limit(&nodes, &pruned).map_err(|e| e.message)
     }
 
     #[test]
-    fn less_than_half_may_go() {
+    fn prunes_only_less_than_half_of_the_nodes() {
         for (roles, unlisted) in [
             ("sssa", 1),
             ("aaass", 0),
@@ -77,17 +81,17 @@ mod tests {
         ] {
             assert_eq!(check(roles, unlisted), Ok(()), "{roles} {unlisted}");
         }
-        for (roles, unlisted, sum) in [
+        for (roles, unlisted, expected) in [
             ("sssaa", 3, "cannot prune 3 of 5 nodes:"),
             ("aaaasss", 2, "cannot prune 2 of 3 servers:"),
-            // cut exactly in half
+            // The file is truncated after exactly half of the nodes.
             ("sssaaa", 3, "cannot prune 3 of 6 nodes:"),
             ("aaaass", 1, "cannot prune 1 of 2 servers:"),
-            // cut after the servers
+            // The file is truncated after the servers.
             ("sssaa", 2, "cannot prune 2 of 2 agent nodes:"),
         ] {
             let e = check(roles, unlisted).unwrap_err();
-            assert!(e.starts_with(sum), "{e}");
+            assert!(e.starts_with(expected), "{e}");
         }
     }
 }

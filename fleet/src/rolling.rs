@@ -7,17 +7,18 @@ use cluster::Role;
 use engine::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
-/// The properties of a host that determine its place in a rollout.
+/// The properties of a host that determine the position of the host in a rollout.
 pub trait RollingHost {
-    /// Returns the name of the host in messages.
+    /// Returns the name that identifies the host in the error messages of a rollout.
     fn name(&self) -> &str;
-    /// Returns the role of the host.
+    /// Returns the role of the host in the cluster: server or agent.
     fn role(&self) -> Role;
     /// Returns true if the host holds the VIP.
     fn holds_vip(&self) -> bool;
 }
 
-/// The order of the roles, and the effect of a failure on the remaining hosts.
+/// The strategy of a rollout, which determines the order of servers and agent nodes, and whether a
+/// failed host stops the rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Strategy {
     /// Servers come first. A failed server stops the rollout, but a failed agent node does not.
@@ -28,36 +29,70 @@ pub enum Strategy {
     Teardown,
 }
 
-/// The result for one host.
+/// The outcome of a rollout for one host: done, failed or skipped.
 #[derive(Debug)]
 pub enum Outcome<T> {
-    /// The visit succeeded.
+    /// The rollout operation succeeded on the host, and returned the contained value.
     Done(T),
-    /// The visit failed.
+    /// The rollout operation failed on the host with the contained error.
     Failed(Error),
-    /// The host was not visited, for the given reason.
+    /// The rollout stopped before reaching the host, for the given reason.
     Skipped(String),
 }
 
-/// A rolling operation.
+/// The settings of a rolling operation, which visits servers one at a time and agent nodes in
+/// batches.
+///
+/// # Examples
+/// ```
+/// use cluster::Role;
+/// use fleet::rolling::{RollingHost, Rollout, Strategy};
+/// use tokio_util::sync::CancellationToken;
+///
+/// struct Node(&'static str, Role);
+///
+/// impl RollingHost for Node {
+///     fn name(&self) -> &str { self.0 }
+///     fn role(&self) -> Role { self.1 }
+///     fn holds_vip(&self) -> bool { self.0 == "server1" }
+/// }
+///
+/// let nodes = [
+///     Node("agent1", Role::Agent),
+///     Node("agent2", Role::Agent),
+///     Node("server1", Role::Server),
+///     Node("server2", Role::Server),
+/// ];
+/// let stop = CancellationToken::new();
+/// let rollout = Rollout { strategy: Strategy::Restart, parallel: 2, stop };
+/// let batches: Vec<Vec<&str>> = rollout
+///     .batches(&nodes)
+///     .iter()
+///     .map(|batch| batch.iter().map(|node| node.0).collect())
+///     .collect();
+///
+/// // The servers restart one at a time, and the server that holds the VIP is the last server.
+/// assert_eq!(batches, [vec!["server2"], vec!["server1"], vec!["agent1", "agent2"]]);
+/// ```
 #[derive(Debug, Clone)]
 pub struct Rollout {
-    /// The order and the failure policy.
+    /// The order in which the rollout visits the hosts, and the failures that stop the rollout.
     pub strategy: Strategy,
     /// The maximum number of agent nodes in a batch.
     pub parallel: usize,
-    /// No further batch starts after this token is canceled.
+    /// The token that interrupts the rollout. No further batch starts after the token is canceled.
     pub stop: CancellationToken,
 }
 
-/// Returns the sort key of a host for an operation that visits servers first.
+/// Returns the sort key of a host in a rollout. The order is the servers without the VIP, the
+/// server that holds the VIP, and then the agent nodes.
 pub fn position(role: Role, holds_vip: bool) -> impl Ord {
     (role == Role::Agent, role == Role::Server && holds_vip)
 }
 
 impl Rollout {
-    /// Returns the batches in the order of their visits. Hosts with the same position keep their
-    /// order.
+    /// Groups the hosts into the batches of the rollout, in execution order. Hosts with the same
+    /// [`position`] keep their relative order.
     pub fn batches<'a, H: RollingHost>(
         &self,
         hosts: impl IntoIterator<Item = &'a H>,
@@ -77,7 +112,8 @@ impl Rollout {
         }
     }
 
-    /// Calls `visit` for each host. Returns one outcome per host, in the order of the visits.
+    /// Calls `visit` for each host, batch by batch, and skips the remaining hosts if the rollout
+    /// stops. Returns one outcome per host, in the order of the batches.
     pub async fn run<'a, H: RollingHost + 'a, T>(
         &self,
         hosts: impl IntoIterator<Item = &'a H>,
@@ -89,16 +125,16 @@ impl Rollout {
             if self.stop.is_cancelled() {
                 stopped.get_or_insert_with(|| "the command was interrupted".into());
             }
-            if let Some(why) = &stopped {
-                let skipped = |host| (host, Outcome::Skipped(why.clone()));
+            if let Some(reason) = &stopped {
+                let skipped = |host| (host, Outcome::Skipped(reason.clone()));
                 outcomes.extend(batch.into_iter().map(skipped));
                 continue;
             }
             let results = futures::future::join_all(batch.iter().map(|&host| visit(host))).await;
             for (host, result) in batch.into_iter().zip(results) {
                 if result.is_err() && self.stops_after_failure_of(host.role()) {
-                    let why = || format!("{} failed, which stops the rollout", host.name());
-                    stopped.get_or_insert_with(why);
+                    let reason = || format!("{} failed, which stops the rollout", host.name());
+                    stopped.get_or_insert_with(reason);
                 }
                 outcomes.push((host, result.map_or_else(Outcome::Failed, Outcome::Done)));
             }
@@ -125,7 +161,9 @@ pub fn require_all<H: RollingHost, T>(outcomes: Vec<(&H, Outcome<T>)>) -> Result
     for (host, outcome) in outcomes {
         match outcome {
             Outcome::Done(value) => values.push(value),
-            Outcome::Skipped(why) => lines.push(format!("{}: not started: {why}", host.name())),
+            Outcome::Skipped(reason) => {
+                lines.push(format!("{}: not started: {reason}", host.name()));
+            }
             Outcome::Failed(error) => {
                 lines.push(format!("{}: {}", host.name(), error.chain()));
                 first.get_or_insert(error);
@@ -228,16 +266,16 @@ mod tests {
 
     #[tokio::test]
     async fn parallel_limits_the_concurrent_visits() {
-        let (running, most) = (Cell::new(0), Cell::new(0));
+        let (running, peak) = (Cell::new(0), Cell::new(0));
         let visit = async |_: &&str| {
             running.set(running.get() + 1);
-            most.set(most.get().max(running.get()));
+            peak.set(peak.get().max(running.get()));
             tokio::task::yield_now().await;
             running.set(running.get() - 1);
             Ok(())
         };
         rollout(Strategy::Restart).run(&HOSTS, visit).await;
-        assert_eq!(most.get(), 2);
+        assert_eq!(peak.get(), 2);
     }
 
     #[tokio::test]
@@ -248,7 +286,7 @@ mod tests {
         };
         let outcomes = rollout(Strategy::Restart).run(&HOSTS, visit).await;
         let error = require_all(outcomes).unwrap_err();
-        assert_eq!(error.what, "a2: the host is locked");
+        assert_eq!(error.message, "a2: the host is locked");
         assert_eq!(error.kind.exit_code(), 1);
     }
 }

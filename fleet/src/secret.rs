@@ -1,11 +1,11 @@
-//! Secrets on their way to a host.
+//! A wrapper for secrets in protocol messages.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A secret on its way: Debug does not show it. It travels inside SSH, and over the pipes of
-/// `smartup node`.
+/// A secret in a protocol message. The `Debug` output is redacted. The value is transmitted through
+/// SSH and through the stdin and stdout of `smartup node`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WireSecret(pub String);

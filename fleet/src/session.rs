@@ -1,4 +1,4 @@
-//! The conversation with one host.
+//! Runs a job on a single host, and exchanges protocol messages with the host over SSH.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,173 +9,201 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
+use tracing::Instrument as _;
 
 use crate::job::JobRequest;
 use crate::printable::printable;
 use crate::protocol::{FromNode, ToNode};
 use crate::ssh::{self, CommandExit, RemoteProcess, RemoteStdin, SshConnection, SshTarget, Stdout};
-use crate::upload::{self, LocalFile, ProgramSet};
+use crate::upload::{self, BinarySet, LocalFile};
 
-/// A node that hears nothing for a minute takes us for gone.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+/// The interval between keepalive messages. A node that receives no message for one minute assumes
+/// that the control side has disconnected.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Context that all conversations share.
+/// The settings and resources that the sessions with all hosts share.
 #[derive(Debug, Clone)]
 pub struct SessionContext {
-    /// Options of the SSH connections.
+    /// The options for the SSH connections.
     pub ssh: ssh::SshOptions,
-    /// Programs that can be run there.
-    pub programs: ProgramSet,
-    /// The files that hosts may want, by their SHA-256.
+    /// The smartup binaries that can be uploaded to the hosts.
+    pub binaries: BinarySet,
+    /// The files that hosts can request, keyed by SHA-256 checksum.
     pub files: BTreeMap<String, LocalFile>,
-    /// True if smartup stays on a host that did not have it.
+    /// True if an uploaded smartup binary remains on the host after the session. If false, the
+    /// session also does not upload the files that the host requests.
     pub keep: bool,
-    /// Permits for connecting and sending files: so many hosts at the same time.
+    /// Limits the number of hosts that connect or receive files concurrently.
     pub permits: Arc<Semaphore>,
 }
 
-/// Input from a conversation.
+/// An event that an SSH session with a host passes to the caller: upload progress, a message from
+/// the node, or the loss of the session.
 #[derive(Debug)]
 pub enum SessionInput {
-    /// A file is on its way; said once for each further percent.
+    /// The progress of a file upload, reported each time the percentage increases.
     Sending {
-        /// Kind of the file that is sent.
-        what: &'static str,
-        /// Share that has been sent, in percent.
+        /// The kind of the uploaded file, for example `k3s`.
+        file_kind: &'static str,
+        /// The upload progress, in percent.
         percent: u64,
     },
-    /// The node said something.
-    Said(FromNode),
-    /// The conversation could not begin, or broke off before the node said how it ended.
+    /// The node sent a message.
+    Message(FromNode),
+    /// The session failed to start, or was interrupted before the node reported a result.
     Lost(Error),
 }
 
-/// Connects, starts smartup on the host (and sends it there if need be), gives it the job, passes
-/// on `orders`, and hands over all that is said, until the job has ended. The end of `orders` tells
-/// the node that there is nothing more to do.
+/// Runs `job` on a host over SSH, and uploads the smartup binary first if necessary.
+///
+/// Forwards `orders` to the node, and passes each message from the node to `on_input` until the job
+/// ends. Closing the `orders` channel notifies the node that no further requests follow.
 pub async fn run_session(
-    common: &SessionContext,
+    shared: &SessionContext,
     target: &SshTarget,
     job: JobRequest,
     orders: UnboundedReceiver<ToNode>,
-    hand: impl Fn(SessionInput),
+    on_input: impl Fn(SessionInput),
 ) {
-    if let Err(e) = try_converse(common, target, job, orders, &hand).await {
-        hand(SessionInput::Lost(e));
+    let result = try_run_session(shared, target, job, orders, &on_input)
+        .instrument(target.span())
+        .await;
+    if let Err(e) = result {
+        on_input(SessionInput::Lost(e));
     }
 }
 
-async fn try_converse(
-    common: &SessionContext,
+async fn try_run_session(
+    shared: &SessionContext,
     target: &SshTarget,
     job: JobRequest,
     orders: UnboundedReceiver<ToNode>,
-    hand: &impl Fn(SessionInput),
+    on_input: &impl Fn(SessionInput),
 ) -> Result<()> {
-    let permit = common
+    let permit = shared
         .permits
         .acquire()
         .await
         .context("cannot acquire an SSH connection slot")?;
-    let connection = ssh::connect(target, &common.ssh).await?;
+    let connection = ssh::connect(target, &shared.ssh).await?;
     let StartedNode {
         mut process,
         stdin,
         mut output,
         first,
-        sent,
-    } = start_node(common, &connection, &job, hand).await?;
+        uploaded,
+    } = start_node(shared, &connection, &job, on_input).await?;
     drop(permit);
-    let pump = tokio::spawn(pump_orders(stdin, orders));
+    let forwarder = tokio::spawn(forward_orders(stdin, orders));
     let mut next = Some(first);
-    let (mut over, mut keep) = (false, common.keep);
+    let (mut has_result, mut keep) = (false, shared.keep);
     while let Some(message) = next {
-        over |= matches!(message, FromNode::Done { .. } | FromNode::Failed(_));
+        has_result |= matches!(message, FromNode::Done { .. } | FromNode::Failed(_));
         if let FromNode::Failed(failure) = &message {
             // A host of another cluster must stay unchanged.
             keep &= failure.reason != Some(ErrorReason::OtherCluster);
         }
         if let FromNode::NeedsFile { sha256 } = &message
-            && let Some(file) = common.files.get(sha256)
-            && common.keep
+            && let Some(file) = shared.files.get(sha256)
+            && shared.keep
         {
-            let _permit = common
+            let _permit = shared
                 .permits
                 .acquire()
                 .await
                 .context("cannot acquire an SSH connection slot")?;
-            send_file(&connection, file, hand).await?;
+            send_file(&connection, file, on_input).await?;
         }
-        hand(SessionInput::Said(message));
+        match message {
+            FromNode::Log { text } => log_remote_record(&text),
+            message => on_input(SessionInput::Message(message)),
+        }
         next = output.read_message().await?;
     }
-    pump.abort();
+    forwarder.abort();
     let exit = process.wait().await;
-    let result = if over {
+    let result = if has_result {
         Ok(())
     } else {
-        Err(end_error(&connection, &exit, &process.stderr()))
+        Err(unexpected_exit_error(&connection, &exit, &process.stderr()))
     };
-    if let (Some(program), false) = (&sent, keep) {
-        upload::remove_upload(&connection, program).await?;
+    if let (Some(binary), false) = (&uploaded, keep) {
+        upload::remove_upload(&connection, binary).await?;
     }
     connection.close().await;
     result
 }
 
+/// The log target of the records that hosts forward.
+const REMOTE_LOG_TARGET: &str = "fleet::remote";
+
+/// Returns true if the log filter of this process shows the records that hosts forward.
+pub fn shows_remote_logs() -> bool {
+    tracing::enabled!(target: REMOTE_LOG_TARGET, tracing::Level::DEBUG)
+}
+
+/// Logs a record that a host forwarded. Each line is a separate event in the span of the host, so
+/// that a compromised host cannot forge the lines of another host.
+fn log_remote_record(text: &str) {
+    for line in text.lines() {
+        tracing::debug!(target: REMOTE_LOG_TARGET, "{}", line.trim_start());
+    }
+}
+
 async fn send_file(
     connection: &SshConnection,
     file: &LocalFile,
-    hand: &impl Fn(SessionInput),
+    on_input: &impl Fn(SessionInput),
 ) -> Result<()> {
     upload::upload_file(connection, file, |percent| {
-        hand(SessionInput::Sending {
-            what: file.kind.name(),
+        on_input(SessionInput::Sending {
+            file_kind: file.kind.name(),
             percent,
         });
     })
     .await
 }
 
-/// A node at work.
+/// A running `smartup node` process.
 struct StartedNode {
     process: RemoteProcess,
     stdin: RemoteStdin,
     output: NodeOutput,
-    /// First message of the node.
+    /// The first message that the node sent.
     first: FromNode,
-    /// File that had to be sent for it.
-    sent: Option<LocalFile>,
+    /// The smartup binary that this session uploaded, or `None` if the host already had the binary.
+    uploaded: Option<LocalFile>,
 }
 
 async fn start_node(
-    common: &SessionContext,
+    shared: &SessionContext,
     connection: &SshConnection,
     job: &JobRequest,
-    hand: &impl Fn(SessionInput),
+    on_input: &impl Fn(SessionInput),
 ) -> Result<StartedNode> {
-    let mut program = common.programs.first_guess().cloned();
-    let mut sent = None;
-    // another processor, then a program that is not there: three times at most
+    let mut binary = shared.binaries.first_guess().cloned();
+    let mut uploaded = None;
+    // At most three attempts are needed. The first attempt can reveal another CPU architecture, and
+    // the second attempt can reveal that the binary is missing.
     for _ in 0..3 {
-        let Some(guess) = program else { break };
-        match run_program(connection, &guess, job).await? {
+        let Some(guess) = binary else { break };
+        match try_start_binary(connection, &guess, job).await? {
             StartResult::Started(mut started) => {
-                started.sent = sent;
+                started.uploaded = uploaded;
                 return Ok(*started);
             }
             StartResult::Absent { arch } => {
-                let right = common.programs.for_arch(&arch)?;
-                if *right == guess {
-                    send_file(connection, right, hand).await?;
-                    sent = Some(right.clone());
+                let matching = shared.binaries.for_arch(&arch)?;
+                if *matching == guess {
+                    send_file(connection, matching, on_input).await?;
+                    uploaded = Some(matching.clone());
                 }
-                program = Some(right.clone());
+                binary = Some(matching.clone());
             }
             StartResult::Noexec => {
-                if let Some(program) = &sent {
+                if let Some(binary) = &uploaded {
                     // The mount option is the error to report, even if the removal fails.
-                    let _ = upload::remove_upload(connection, program).await;
+                    let _ = upload::remove_upload(connection, binary).await;
                 }
                 return Err(noexec_error());
             }
@@ -198,7 +226,7 @@ enum StartResult {
 }
 
 fn noexec_error() -> Error {
-    let directory = engine::Host::PROGRAMS;
+    let directory = engine::Host::BIN_DIR;
     Error::failed(format!(
         "cannot run smartup on the host: {directory} is on a file system that is mounted with \
          noexec"
@@ -208,13 +236,13 @@ fn noexec_error() -> Error {
     ))
 }
 
-/// Runs a program that may not be there yet.
-async fn run_program(
+/// Starts `smartup node` and sends the job, or reports why the binary cannot run on the host.
+async fn try_start_binary(
     connection: &SshConnection,
-    program: &LocalFile,
+    binary: &LocalFile,
     job: &JobRequest,
 ) -> Result<StartResult> {
-    let (path, sent_by) = (program.remote_path(), local_user());
+    let (path, sent_by) = (binary.remote_path(), local_user());
     // On a noexec mount, `test -x` fails although the file has the execute permission.
     let script = format!(
         "test -x {path} && exec {path} node --sent-by={sent_by}; \
@@ -226,7 +254,7 @@ async fn run_program(
         return Err(Error::failed("the remote command has no stdin or stdout"));
     };
     let mut output = NodeOutput::new(stdout);
-    // where there is no program to read it, it is lost, and sent again
+    // If the binary is missing, the job is lost. The next attempt sends the job again.
     let _ = write_message(&mut stdin, &ToNode::Job(job.clone())).await;
     let line = output.read_line().await?.unwrap_or_default();
     if line.trim() == "noexec" {
@@ -244,15 +272,15 @@ async fn run_program(
             stdin,
             output,
             first,
-            sent: None,
+            uploaded: None,
         })));
     }
     drop((stdin, output));
     let exit = process.wait().await;
-    Err(not_started(&exit, &line, &process.stderr()))
+    Err(start_error(&exit, &line, &process.stderr()))
 }
 
-/// The user at this keyboard and this machine, for the host's log: `bob@laptop`.
+/// Returns the local user and hostname for the log on the remote host, for example `bob@laptop`.
 fn local_user() -> String {
     let user = ["SUDO_USER", "USER"]
         .into_iter()
@@ -265,38 +293,41 @@ fn local_user() -> String {
     )
 }
 
-/// The characters of a name that mean nothing to a shell.
+/// Removes all characters from `name` that could have a special meaning in a shell.
 fn shell_word(name: &str) -> String {
     name.chars()
         .filter(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
         .collect()
 }
 
-/// The longest line that is taken from a host, in bytes: far more than any diff, far less than
-/// would be felt here.
-const MAX_LINE: u64 = 16 << 20;
+/// The maximum length of a line from a host, in bytes. The limit is far larger than any diff, but
+/// small enough to bound local memory usage.
+const MAX_LINE_BYTES: u64 = 16 << 20;
 
-/// All that is taken from a host in one conversation, in bytes: an `apply` says some KiB, a drill
-/// 10 KiB a second. It is a sum, not a queue that makes the host wait: hosts behind the same jump
-/// host share a connection, and would wait with it.
-const MAX_CONVERSATION: u64 = 64 << 20;
+/// The maximum total output of a host in a single session, in bytes. An `apply` produces a few KiB,
+/// and a drill produces 10 KiB per second.
+///
+/// A total limit is used instead of backpressure, because hosts behind the same jump host share a
+/// connection. Blocking one host would block the other hosts too.
+const MAX_SESSION_BYTES: u64 = 64 << 20;
 
-/// Output of smartup on a host.
+/// A size-limited reader for the stdout of `smartup node`.
 struct NodeOutput {
     stdout: Stdout,
-    /// Bytes that it may still say.
-    left: u64,
+    /// The number of bytes that the node may still send before the output limit of the session is
+    /// reached.
+    remaining: u64,
 }
 
 impl NodeOutput {
     fn new(stdout: Stdout) -> Self {
         Self {
             stdout,
-            left: MAX_CONVERSATION,
+            remaining: MAX_SESSION_BYTES,
         }
     }
 
-    /// The next thing that the node says; None at its end.
+    /// Returns the next valid message from the node, or `None` at EOF.
     async fn read_message(&mut self) -> Result<Option<FromNode>> {
         loop {
             let Some(line) = self.read_line().await? else {
@@ -304,7 +335,7 @@ impl NodeOutput {
             };
             match parse_message(&line) {
                 Ok(message) => return Ok(Some(message)),
-                // only the place is told: the line itself may hold a secret
+                // Only the column is logged, because the line can contain a secret.
                 Err(e) => tracing::warn!(
                     "ignoring an invalid message from the host (parse error at column {})",
                     e.column()
@@ -315,23 +346,23 @@ impl NodeOutput {
 
     async fn read_line(&mut self) -> Result<Option<String>> {
         let mut line = String::new();
-        let limit = self.left.min(MAX_LINE);
+        let limit = self.remaining.min(MAX_LINE_BYTES);
         let n = (&mut self.stdout)
             .take(limit)
             .read_line(&mut line)
             .await
             .context("cannot read the output of smartup on the host")?;
-        self.left = self
-            .left
+        self.remaining = self
+            .remaining
             .saturating_sub(u64::try_from(n).unwrap_or(u64::MAX));
         if !line.ends_with('\n') && u64::try_from(n).is_ok_and(|n| n == limit) {
-            let what = format!(
+            let message = format!(
                 "smartup on the host sent more data than the size limit allows ({} MiB per line, \
                  {} MiB in total)",
-                MAX_LINE >> 20,
-                MAX_CONVERSATION >> 20
+                MAX_LINE_BYTES >> 20,
+                MAX_SESSION_BYTES >> 20
             );
-            return Err(Error::failed(what).hint(
+            return Err(Error::failed(message).hint(
                 "check which binary runs as smartup on the host, because the host may be \
                  compromised",
             ));
@@ -340,8 +371,8 @@ impl NodeOutput {
     }
 }
 
-/// A message, with nothing in it that would move a terminal's cursor: the host may not be ours any
-/// more.
+/// Parses a message from a host, and replaces control characters in all strings because the host
+/// may be compromised.
 fn parse_message(line: &str) -> serde_json::Result<FromNode> {
     let mut value: Value = serde_json::from_str(line)?;
     strip_controls(&mut value);
@@ -368,17 +399,17 @@ async fn write_message(stdin: &mut RemoteStdin, message: &ToNode) -> std::io::Re
     stdin.write_all(&line).await
 }
 
-/// Passes orders on, and gives signs of life between them.
-async fn pump_orders(mut stdin: RemoteStdin, mut orders: UnboundedReceiver<ToNode>) {
+/// Forwards requests to the node, and sends keepalive messages while no request is pending.
+async fn forward_orders(mut stdin: RemoteStdin, mut orders: UnboundedReceiver<ToNode>) {
     loop {
         let message = tokio::select! {
             order = orders.recv() => match order {
                 Some(order) => order,
                 None => break,
             },
-            () = tokio::time::sleep(SIGN_OF_LIFE) => ToNode::Keepalive,
+            () = tokio::time::sleep(KEEPALIVE_INTERVAL) => ToNode::Keepalive,
         };
-        // a process that has ended is noticed where its output is read
+        // The reader of stdout detects and reports that the process has exited.
         if write_message(&mut stdin, &message).await.is_err() {
             return;
         }
@@ -386,7 +417,7 @@ async fn pump_orders(mut stdin: RemoteStdin, mut orders: UnboundedReceiver<ToNod
     let _ = stdin.shutdown().await;
 }
 
-fn not_started(exit: &CommandExit, line: &str, stderr: &str) -> Error {
+fn start_error(exit: &CommandExit, line: &str, stderr: &str) -> Error {
     let stderr = printable(stderr.trim());
     if *exit == CommandExit::Lost {
         return Error::failed("the SSH connection was lost before smartup started on the host")
@@ -400,11 +431,11 @@ fn not_started(exit: &CommandExit, line: &str, stderr: &str) -> Error {
     Error::failed(format!("cannot run smartup on the host: {output}")).hint(format!(
         "check that the shell startup files of the SSH user print nothing, and that root can run \
          the binaries in {}",
-        engine::Host::PROGRAMS
+        engine::Host::BIN_DIR
     ))
 }
 
-fn end_error(connection: &SshConnection, exit: &CommandExit, stderr: &str) -> Error {
+fn unexpected_exit_error(connection: &SshConnection, exit: &CommandExit, stderr: &str) -> Error {
     let details = match printable(stderr.trim()) {
         text if text.is_empty() => text,
         text => format!(": {text}"),
@@ -440,39 +471,42 @@ mod tests {
     use engine::RunEvent;
 
     #[tokio::test]
-    async fn a_host_that_says_too_much_is_not_listened_to() {
+    async fn rejects_host_output_above_the_size_limit() {
         let (mut host, stdout) = tokio::io::duplex(1 << 10);
         let mut output = NodeOutput {
             stdout: tokio::io::BufReader::new(stdout),
-            left: 10,
+            remaining: 10,
         };
-        let talk = tokio::spawn(async move { while host.write_all(b"abc\n").await.is_ok() {} });
+        let writer = tokio::spawn(async move { while host.write_all(b"abc\n").await.is_ok() {} });
         for _ in 0..2 {
             assert_eq!(output.read_line().await.unwrap().unwrap(), "abc\n");
         }
         let e = output.read_line().await.unwrap_err();
-        assert!(e.what.contains("size limit"), "{}", e.what);
-        assert!(output.read_line().await.is_err(), "and that stays so");
+        assert!(e.message.contains("size limit"), "{}", e.message);
+        assert!(
+            output.read_line().await.is_err(),
+            "further reads must also fail"
+        );
         drop(output);
-        talk.await.unwrap();
+        writer.await.unwrap();
     }
 
     #[test]
-    fn no_name_is_a_command() {
+    fn removes_shell_metacharacters_from_names() {
         assert_eq!(shell_word("bob.s-1_x"), "bob.s-1_x");
         assert_eq!(shell_word("a'; $(rm -rf /) \"b\"\n"), "arm-rfb");
     }
 
     #[test]
-    fn what_a_host_says_does_not_move_the_cursor() {
+    fn replaces_control_characters_in_host_messages() {
         let line = r#"{"type":"event","event":{"event":"warning","message":"a\u001b[2Jb\nc\td\u0007\u009b"}}"#;
         let FromNode::Event {
-            event: RunEvent::Warning { message: what, .. },
+            event: RunEvent::Warning { message: text, .. },
         } = parse_message(line).unwrap()
         else {
             panic!()
         };
-        assert_eq!(what, "a\u{fffd}[2Jb\nc\td\u{fffd}\u{fffd}");
+        assert_eq!(text, "a\u{fffd}[2Jb\nc\td\u{fffd}\u{fffd}");
         let line = r#"{"type":"done","result":{"h1\u001b[2J":[{"\u0007":1}]}}"#;
         let FromNode::Done { result } = parse_message(line).unwrap() else {
             panic!()

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::secret::WireSecret;
 
-/// Schedule of the snapshots that leave the cluster, on its way to a server.
+/// The schedule for uploading etcd snapshots to backup targets, as sent to a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ScheduleWire {
-    /// The schedule; its `key_file`s are where the file is.
+    /// The snapshot schedule. Each `key_file` path refers to the machine that has cluster.yaml.
     pub schedule: SnapshotSchedule,
-    /// The keys of its stores, in their order.
+    /// The credentials of the backup targets, in the order of the targets in the schedule.
     pub keys: Vec<WireSecret>,
 }

@@ -1,8 +1,9 @@
-//! Files on their way to a host: streamed, verified there by their hash, put in place in one step.
+//! Uploads files to a host. Each file is streamed, verified by checksum on the host, and renamed
+//! atomically.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use engine::{Context as _, Error, Host, Result};
@@ -13,26 +14,26 @@ use crate::printable::printable;
 use crate::ssh::{CommandExit, SshConnection};
 
 /// The directory for uploaded files on the host.
-const UPLOAD_DIR: &str = Host::PROGRAMS;
+const UPLOAD_DIR: &str = Host::BIN_DIR;
 
-/// Exit code of the upload when the bytes that arrived are not those that were sent.
-const DAMAGED: u32 = 90;
+/// The exit code of the upload script for a checksum mismatch.
+const EXIT_CHECKSUM_MISMATCH: u32 = 90;
 
-/// Kind of a file that is sent to a host.
+/// The kind of a file that is uploaded to a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// The program that works there.
+    /// An upload of the smartup binary.
     Smartup,
-    /// k3s's binary.
+    /// An upload of the k3s binary.
     K3s,
-    /// A snapshot of etcd.
+    /// An upload of an etcd snapshot.
     Snapshot,
-    /// An archive of container images.
+    /// An upload of an archive of container images.
     Images,
 }
 
 impl FileKind {
-    /// Name of the kind, with which its name on the host begins.
+    /// Returns the name of the file kind, which is also the prefix of the file name on the host.
     pub fn name(self) -> &'static str {
         match self {
             Self::Smartup => "smartup",
@@ -42,166 +43,241 @@ impl FileKind {
         }
     }
 
-    /// True if a host needs no other file of this kind beside it.
-    fn is_alone(self) -> bool {
+    /// Returns true if an upload replaces all earlier files of the same kind on the host.
+    fn replaces_older(self) -> bool {
         self != Self::Images
     }
 }
 
-/// A file of ours, and what tells it apart.
+/// A local file to upload, identified by checksum and size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalFile {
-    /// Kind of the file.
+    /// The kind of the file to upload: the smartup binary, the k3s binary, an etcd snapshot or an
+    /// image archive.
     pub kind: FileKind,
-    /// Path of the file here.
+    /// The path of the file on the local machine.
     pub path: PathBuf,
-    /// SHA-256 in hexadecimal.
+    /// The SHA-256 checksum of the file to upload, in hexadecimal.
     pub sha256: String,
-    /// Size in bytes.
+    /// The size of the file to upload, in bytes.
     pub size: u64,
 }
 
 impl LocalFile {
-    /// Reads it through once.
+    /// Reads the file at `path` to determine the size and the checksum.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the file cannot be read.
     pub fn read(path: &Path, kind: FileKind) -> Result<Self> {
-        let what = format!("cannot read {}", path.display());
-        let size = fs::metadata(path).context(&what)?.len();
+        let context = format!("cannot read {}", path.display());
+        let size = fs::metadata(path).context(&context)?.len();
         Ok(Self {
             kind,
             path: path.to_owned(),
-            sha256: engine::hash(path).context(&what)?,
+            sha256: engine::hash(path).context(&context)?,
             size,
         })
     }
 
-    /// Path on a host: its name there says what is in it, so it is sent once.
+    /// Returns the path of the file on a host. The file name contains the checksum, so the same
+    /// content is uploaded only once.
     pub fn remote_path(&self) -> String {
         format!("{UPLOAD_DIR}/{}-{}", self.kind.name(), self.sha256)
     }
 }
 
-/// smartup itself, for each kind of processor that is known of, by the name that `uname -m` gives
-/// it.
+/// The system for which a smartup binary is built.
+#[derive(Debug, Clone, Copy)]
+struct Platform {
+    is_linux: bool,
+    /// The CPU architecture, as `uname -m` prints it on Linux.
+    arch: &'static str,
+}
+
+impl Platform {
+    /// The platform of the running binary.
+    const CURRENT: Self = Self {
+        is_linux: engine::platform::IS_LINUX,
+        arch: std::env::consts::ARCH,
+    };
+
+    /// Returns the default path of the Linux binary for each CPU architecture. `exe` is the running
+    /// binary, which is included only if it is a Linux binary. The files might not exist.
+    fn linux_binaries(self, exe: &Path) -> BTreeMap<&'static str, PathBuf> {
+        let siblings =
+            ["x86_64", "aarch64"].map(|arch| (arch, exe.with_file_name(format!("smartup-{arch}"))));
+        let mut paths = BTreeMap::from(siblings);
+        if self.is_linux {
+            paths.insert(self.arch, exe.to_owned());
+        }
+        paths
+    }
+}
+
+/// The available Linux binaries of smartup, keyed by the CPU architecture that `uname -m` prints.
 #[derive(Debug, Clone)]
-pub struct ProgramSet {
-    own: String,
+pub struct BinarySet {
+    local: Platform,
     by_arch: BTreeMap<String, LocalFile>,
-    /// Places where others could have put the program for a processor, which is not used therefore.
+    /// The CPU architectures whose binary is not used, each with the path through which another
+    /// user could have replaced the binary.
     distrusted: BTreeMap<String, PathBuf>,
 }
 
-impl ProgramSet {
-    /// The running program, those named `smartup-ARCH` beside it, and those that the user gives,
-    /// which count more.
+impl BinarySet {
+    /// Collects the running binary, the `smartup-ARCH` files in the same directory, and the
+    /// binaries in `overrides`, which take precedence. The macOS client does not include itself.
     ///
     /// # Errors
-    /// When one cannot be read.
-    pub fn find(given: &[(String, PathBuf)]) -> Result<Self> {
-        let exe =
-            std::env::current_exe().context("cannot determine the path of the smartup binary")?;
-        Self::find_beside(&exe, given)
+    /// Fails if a binary cannot be read. The macOS client also fails if no Linux binary is
+    /// available, or if a file is not a Linux binary.
+    pub fn find(overrides: &[(String, PathBuf)]) -> Result<Self> {
+        let context = "cannot determine the path of the smartup binary";
+        let mut exe = std::env::current_exe().context(context)?;
+        if !Platform::CURRENT.is_linux {
+            // Unlike Linux, macOS reports the symlink through which the binary was started.
+            exe = fs::canonicalize(exe).context(context)?;
+        }
+        Self::find_next_to(&exe, Platform::CURRENT, overrides)
     }
 
-    fn find_beside(exe: &Path, given: &[(String, PathBuf)]) -> Result<Self> {
-        let own = std::env::consts::ARCH.to_owned();
-        let mut by_arch = BTreeMap::from([(own.clone(), read_program(exe)?)]);
-        let mut distrusted = BTreeMap::new();
-        for arch in ["x86_64", "aarch64"] {
-            let beside = exe.with_file_name(format!("smartup-{arch}"));
-            if arch == own || !beside.is_file() {
+    fn find_next_to(exe: &Path, local: Platform, overrides: &[(String, PathBuf)]) -> Result<Self> {
+        let (mut by_arch, mut distrusted) = (BTreeMap::new(), BTreeMap::new());
+        for (arch, path) in local.linux_binaries(exe) {
+            let unsafe_path = if path == exe {
+                None
+            } else if path.is_file() {
+                untrusted_path(&path, exe)
+                    .context(format!("cannot check the owner of {}", path.display()))?
+            } else {
                 continue;
-            }
-            let place = place_of_others(&beside, exe)
-                .context(format!("cannot check the owner of {}", beside.display()))?;
-            match place {
-                Some(place) => drop(distrusted.insert(arch.to_owned(), place)),
-                None => drop(by_arch.insert(arch.to_owned(), read_program(&beside)?)),
+            };
+            match unsafe_path {
+                Some(unsafe_path) => drop(distrusted.insert(arch.to_owned(), unsafe_path)),
+                None => drop(by_arch.insert(arch.to_owned(), read_binary(&path)?)),
             }
         }
-        for (arch, path) in given {
-            by_arch.insert(arch.clone(), read_program(path)?);
+        for (arch, path) in overrides {
+            by_arch.insert(arch.clone(), read_binary(path)?);
         }
-        Ok(Self {
-            own,
+        let binaries = Self {
+            local,
             by_arch,
             distrusted,
-        })
+        };
+        if binaries.by_arch.is_empty() {
+            return Err(binaries.unavailable(local.arch));
+        }
+        if !local.is_linux {
+            for binary in binaries.by_arch.values() {
+                require_elf(&binary.path)?;
+            }
+        }
+        Ok(binaries)
     }
 
-    /// The one for hosts like this one, which most are.
+    /// Returns the binary to try on a host whose CPU architecture is not known yet. Most hosts are
+    /// expected to share the local CPU architecture.
     pub fn first_guess(&self) -> Option<&LocalFile> {
-        self.by_arch.get(&self.own)
+        let local = self.by_arch.get(self.local.arch);
+        local.or_else(|| self.by_arch.values().next())
     }
 
-    /// The one for a processor.
+    /// Returns the binary for the CPU architecture `arch`.
     ///
     /// # Errors
-    /// When there is none, or others could have put it there.
+    /// Fails if no such binary is available, or if another user could have replaced the binary.
     pub fn for_arch(&self, arch: &str) -> Result<&LocalFile> {
-        if let Some(program) = self.by_arch.get(arch) {
-            return Ok(program);
-        }
-        if let Some(place) = self.distrusted.get(arch) {
-            return Err(Error::refused(format!(
+        self.by_arch.get(arch).ok_or_else(|| self.unavailable(arch))
+    }
+
+    /// Returns the error for a CPU architecture without a usable binary.
+    fn unavailable(&self, arch: &str) -> Error {
+        if let Some(unsafe_path) = self.distrusted.get(arch) {
+            return Error::refused(format!(
                 "cannot run smartup-{arch} as root on the host: {} is writable by other users",
-                place.display()
+                unsafe_path.display()
             ))
             .hint(format!(
                 "run `chmod go-w` on the writable path, and give the path the same owner as the \
                  smartup binary. Alternatively, select another binary with --binary {arch}=PATH"
-            )));
+            ));
         }
-        Err(Error::invalid(format!(
+        if !self.local.is_linux {
+            return Error::invalid(format!(
+                "cannot find the Linux binary smartup-{arch} next to the macOS client"
+            ))
+            .hint(
+                "keep smartup, smartup-x86_64 and smartup-aarch64 from the macOS archive in the \
+                 same directory",
+            );
+        }
+        Error::invalid(format!(
             "the host has the CPU architecture {arch}, but this smartup binary is built for {}",
-            self.own
+            self.local.arch
         ))
         .hint(format!(
             "save the {arch} build as smartup-{arch} next to this binary, or pass --binary \
              {arch}=PATH"
-        )))
+        ))
     }
 }
 
-/// Reads size and checksum of a smartup program that is to be sent.
-fn read_program(path: &Path) -> Result<LocalFile> {
+/// Fails unless the file at `path` starts with the ELF magic number (elf(5)). This check keeps the
+/// macOS client from uploading a copy of itself.
+fn require_elf(path: &Path) -> Result<()> {
+    let mut magic = [0; 4];
+    fs::File::open(path)
+        .and_then(|file| file.read_exact_at(&mut magic, 0))
+        .context(format!("cannot read {}", path.display()))?;
+    if magic == *b"\x7fELF" {
+        return Ok(());
+    }
+    Err(
+        Error::invalid(format!("{} is not a Linux binary", path.display()))
+            .hint("use smartup-x86_64 and smartup-aarch64 from the macOS archive"),
+    )
+}
+
+/// Reads the size and the checksum of a smartup binary.
+fn read_binary(path: &Path) -> Result<LocalFile> {
     LocalFile::read(path, FileKind::Smartup)
 }
 
-/// The place, if there is one, where somebody else than root and the owner of `exe` could have
-/// written `program`.
-fn place_of_others(program: &Path, exe: &Path) -> std::io::Result<Option<PathBuf>> {
+/// Returns a path through which a user other than root and the owner of `exe` could have written
+/// `binary`. Returns `None` if no such path exists.
+fn untrusted_path(binary: &Path, exe: &Path) -> std::io::Result<Option<PathBuf>> {
     let owner = fs::metadata(exe)?.uid();
-    let real = fs::canonicalize(program)?;
-    for place in [program, &real]
+    let real = fs::canonicalize(binary)?;
+    for candidate in [binary, &real]
         .into_iter()
         .flat_map(|p| p.ancestors().take(2))
     {
-        let meta = fs::symlink_metadata(place)?;
-        // in a folder like /tmp nobody touches another's files; and a link has no mode
+        let meta = fs::symlink_metadata(candidate)?;
+        // The sticky bit, as on /tmp, protects files from other users. The mode of a symlink has no
+        // effect.
         let is_protected = meta.is_symlink() || (meta.is_dir() && meta.mode() & 0o1000 != 0);
         if ![0, owner].contains(&meta.uid()) || (meta.mode() & 0o022 != 0 && !is_protected) {
-            return Ok(Some(place.to_owned()));
+            return Ok(Some(candidate.to_owned()));
         }
     }
     Ok(None)
 }
 
-/// Sends a file, mode 0755; a smartup or k3s takes the place of the one that was sent before.
-/// `progress` is told each further percent.
+/// Uploads a file with mode 0755. Except for image archives, the file replaces earlier uploads of
+/// the same kind. Calls `progress` each time the percentage increases.
 ///
 /// # Errors
-/// When it cannot be read, sent or written, or arrives damaged.
+/// Fails if the file cannot be read, transferred or written, or if the checksum on the host
+/// differs.
 pub async fn upload_file(
     connection: &SshConnection,
     file: &LocalFile,
     progress: impl Fn(u64),
 ) -> Result<()> {
-    let what = format!("cannot upload {}", file.path.display());
+    let context = format!("cannot upload {}", file.path.display());
     let target = file.remote_path();
-    let older = if file.kind.is_alone() {
+    let remove_older = if file.kind.replaces_older() {
         format!(
             "; for f in {UPLOAD_DIR}/{}-*; do test \"$f\" = {target} || rm -f \"$f\"; done",
             file.kind.name()
@@ -209,33 +285,33 @@ pub async fn upload_file(
     } else {
         String::new()
     };
-    // what arrived in part is removed: its sum is not the right one. Where nobody was there to do
-    // so (no power, or a connection whose end was not heard), the next upload does; one that is
-    // under way is never silent for more than a minute
+    // A partial upload fails the checksum test and is removed. If the script cannot clean up, for
+    // example after a power loss or an undetected disconnect, the next upload removes the partial
+    // file. An upload in progress is never idle for more than one minute.
     let script = format!(
         "set -e; umask 077; mkdir -p {UPLOAD_DIR}; \
          find {UPLOAD_DIR} -name \".part.*\" -mmin +1 -exec rm -f {{}} +; \
          t=$(mktemp {UPLOAD_DIR}/.part.XXXXXX); trap \"rm -f $t\" EXIT; cat > $t; \
-         s=$(sha256sum < $t); test \"${{s%% *}}\" = {} || exit {DAMAGED}; \
-         chmod 755 $t; sync $t; mv $t {target}{older}",
+         s=$(sha256sum < $t); test \"${{s%% *}}\" = {} || exit {EXIT_CHECKSUM_MISMATCH}; \
+         chmod 755 $t; sync $t; mv $t {target}{remove_older}",
         file.sha256
     );
     let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     let copied = copy_file(file, &mut process, progress).await;
     let exit = process.wait().await;
     match exit {
-        CommandExit::Code(0) => copied.context(&what),
-        CommandExit::Code(DAMAGED) => Err(Error::failed(format!(
+        CommandExit::Code(0) => copied.context(&context),
+        CommandExit::Code(EXIT_CHECKSUM_MISMATCH) => Err(Error::failed(format!(
             "checksum mismatch after the upload of {}",
             file.path.display()
         ))
         .hint("run the command again")),
         CommandExit::Lost => Err(
-            Error::failed(format!("{what}: the SSH connection was lost"))
+            Error::failed(format!("{context}: the SSH connection was lost"))
                 .hint("run the command again to restart the upload"),
         ),
         CommandExit::Code(_) | CommandExit::Signal(_) => {
-            let error = Error::failed(format!("{what}: {}", printable(process.stderr().trim())));
+            let error = Error::failed(format!("{context}: {}", printable(process.stderr().trim())));
             Err(error.hint(format!(
                 "check that the host has free disk space and that {UPLOAD_DIR} is writable"
             )))
@@ -252,7 +328,7 @@ async fn copy_file(
         return Ok(());
     };
     let mut source = tokio::fs::File::open(&file.path).await?;
-    let (mut buffer, mut sent, mut said) = (vec![0; 1 << 16], 0_u64, None);
+    let (mut buffer, mut sent, mut reported) = (vec![0; 1 << 16], 0_u64, None);
     loop {
         let n = source.read(&mut buffer).await?;
         if n == 0 {
@@ -261,16 +337,16 @@ async fn copy_file(
         stdin.write_all(&buffer[..n]).await?;
         sent = sent.saturating_add(u64::try_from(n).unwrap_or(0));
         let percent = sent.saturating_mul(100) / file.size.max(1);
-        if said.replace(percent) != Some(percent) {
+        if reported.replace(percent) != Some(percent) {
             progress(percent);
         }
     }
 }
 
-/// Takes away what [`upload_file`] put there, and the folders if nothing else is in them.
+/// Removes a file that [`upload_file`] uploaded, and removes the upload directories if empty.
 ///
 /// # Errors
-/// When the host does not answer, or refuses.
+/// Fails if the host is unreachable or rejects the command.
 pub async fn remove_upload(connection: &SshConnection, file: &LocalFile) -> Result<()> {
     let script = format!(
         "rm -f {}; rmdir {UPLOAD_DIR} /var/lib/smartup 2> /dev/null; true",
@@ -294,62 +370,111 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_known_by_its_content() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("program");
+    fn the_remote_path_contains_the_checksum() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("program");
         std::fs::write(&path, "abc").unwrap();
         let file = LocalFile::read(&path, FileKind::Smartup).unwrap();
         assert_eq!(file.size, 3);
-        // FIPS 180-2, appendix B.1
+        // The expected checksum is the test vector from FIPS 180-2, appendix B.1.
         assert_eq!(
             file.remote_path(),
             "/var/lib/smartup/bin/smartup-ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
-        assert!(LocalFile::read(&folder.path().join("none"), FileKind::K3s).is_err());
+        assert!(LocalFile::read(&directory.path().join("none"), FileKind::K3s).is_err());
     }
 
     #[test]
-    fn another_processor_needs_another_program() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("program");
+    fn selects_the_binary_by_cpu_architecture() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("program");
         std::fs::write(&path, "abc").unwrap();
-        let programs = ProgramSet::find(&[("riscv64".into(), path)]).unwrap();
-        assert_eq!(programs.for_arch("riscv64").unwrap().size, 3);
-        assert!(programs.first_guess().is_some());
-        let e = programs.for_arch("s390x").unwrap_err();
-        assert!(e.what.contains("s390x") && e.hint.unwrap().contains("--binary s390x=PATH"));
+        let binaries = BinarySet::find(&[("riscv64".into(), path)]).unwrap();
+        assert_eq!(binaries.for_arch("riscv64").unwrap().size, 3);
+        assert!(binaries.first_guess().is_some());
+        let e = binaries.for_arch("s390x").unwrap_err();
+        assert!(e.message.contains("s390x") && e.hint.unwrap().contains("--binary s390x=PATH"));
+    }
+
+    const MACOS: Platform = Platform {
+        is_linux: false,
+        arch: "aarch64",
+    };
+
+    #[test]
+    fn only_a_linux_binary_selects_itself() {
+        for (is_linux, arch, for_x86_64, for_aarch64) in [
+            (true, "x86_64", "/a/smartup", "/a/smartup-aarch64"),
+            (true, "aarch64", "/a/smartup-x86_64", "/a/smartup"),
+            (false, "aarch64", "/a/smartup-x86_64", "/a/smartup-aarch64"),
+        ] {
+            let paths = Platform { is_linux, arch }.linux_binaries(Path::new("/a/smartup"));
+            let expected = BTreeMap::from([
+                ("x86_64", PathBuf::from(for_x86_64)),
+                ("aarch64", PathBuf::from(for_aarch64)),
+            ]);
+            assert_eq!(paths, expected, "{is_linux} {arch}");
+        }
     }
 
     #[test]
-    fn a_program_that_others_could_have_put_there_is_not_sent() {
-        let folder = tempfile::tempdir().unwrap();
+    fn the_macos_client_requires_linux_binaries() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, content: &str| {
+            let path = directory.path().join(name);
+            fs::write(&path, content).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+            path
+        };
+        let exe = write("smartup", "Mach-O");
+        let find =
+            |overrides: &[(String, PathBuf)]| BinarySet::find_next_to(&exe, MACOS, overrides);
+        let missing = "cannot find the Linux binary smartup-aarch64 next to the macOS client";
+        assert_eq!(find(&[]).unwrap_err().message, missing);
+
+        let x86_64 = write("smartup-x86_64", "\x7fELF");
+        let binaries = find(&[]).unwrap();
+        assert_eq!(binaries.first_guess().unwrap().path, x86_64);
+        assert_eq!(binaries.for_arch("aarch64").unwrap_err().message, missing);
+
+        let aarch64 = write("smartup-aarch64", "\x7fELF");
+        let binaries = find(&[]).unwrap();
+        assert_eq!(binaries.for_arch("aarch64").unwrap().path, aarch64);
+
+        let error = find(&[("aarch64".to_owned(), exe.clone())]).unwrap_err();
+        assert!(error.message.ends_with("is not a Linux binary"), "{error}");
+    }
+
+    #[test]
+    fn rejects_a_binary_that_other_users_can_write() {
+        let directory = tempfile::tempdir().unwrap();
         let other = match std::env::consts::ARCH {
             "x86_64" => "aarch64",
             _ => "x86_64",
         };
-        let (exe, beside) = (
-            folder.path().join("smartup"),
-            folder.path().join(format!("smartup-{other}")),
+        let (exe, sibling) = (
+            directory.path().join("smartup"),
+            directory.path().join(format!("smartup-{other}")),
         );
         let mode = |path: &Path, mode| {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };
-        for path in [&exe, &beside] {
+        for path in [&exe, &sibling] {
             fs::write(path, "abc").unwrap();
             mode(path, 0o755);
         }
-        let find = |given: &[_]| {
-            let programs = ProgramSet::find_beside(&exe, given).unwrap();
-            programs.for_arch(other).map(drop).map_err(|e| e.what)
+        let find = |overrides: &[_]| {
+            let binaries = BinarySet::find_next_to(&exe, Platform::CURRENT, overrides).unwrap();
+            binaries.for_arch(other).map(drop).map_err(|e| e.message)
         };
         find(&[]).unwrap();
-        mode(&beside, 0o775);
+        mode(&sibling, 0o775);
         assert!(find(&[]).unwrap_err().contains("writable by other users"));
-        find(&[(other.to_owned(), beside.clone())]).unwrap();
-        mode(&beside, 0o755);
-        mode(folder.path(), 0o777);
+        find(&[(other.to_owned(), sibling.clone())]).unwrap();
+        mode(&sibling, 0o755);
+        mode(directory.path(), 0o777);
         assert!(find(&[]).unwrap_err().contains("writable by other users"));
-        mode(folder.path(), 0o1777);
+        mode(directory.path(), 0o1777);
         find(&[]).unwrap();
     }
 }

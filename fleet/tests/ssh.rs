@@ -1,4 +1,4 @@
-//! SSH against a real sshd.
+//! Tests the SSH client against a real sshd.
 
 mod sshd;
 
@@ -21,8 +21,8 @@ use futures::future::join_all;
 use sshd::{Agent, Sshd, certify, keygen, output, run};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
-/// What the user reads.
-fn told(e: &Error) -> String {
+/// Formats an error and the hint as shown to the user.
+fn format_error(e: &Error) -> String {
     format!(
         "{}\nhint: {}",
         e.chain(),
@@ -31,17 +31,17 @@ fn told(e: &Error) -> String {
 }
 
 #[track_caller]
-fn assert_says(e: &Error, parts: &[&str]) {
-    let message = told(e);
+fn assert_error_contains(e: &Error, parts: &[&str]) {
+    let message = format_error(e);
     for part in parts {
         assert!(message.contains(part), "{part:?} is not in: {message}");
     }
 }
 
 #[tokio::test]
-async fn a_command_ends_with_its_code_or_by_a_signal() {
+async fn reports_the_exit_code_or_signal_of_a_remote_command() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let connection = sshd.connect().await.unwrap();
     assert_eq!(connection.user(), "root");
     assert_eq!(
@@ -60,12 +60,13 @@ async fn a_command_ends_with_its_code_or_by_a_signal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn input_and_output_flow_at_once_and_the_end_of_standard_error_is_kept() {
-    // Keys are exchanged anew all the time, and once through a jump host that does so too.
+async fn streams_stdin_and_stdout_concurrently_and_keeps_the_stderr_tail() {
+    // The low limit forces frequent rekeying. The second iteration uses a jump host that also
+    // rekeys.
     let sshd = Sshd::start(&["ed25519"], "RekeyLimit 1M");
-    sshd.know("ed25519");
-    let way = vec![format!("root@127.0.0.1:{}", sshd.port)];
-    for jump in [vec![], way] {
+    sshd.trust_host_key("ed25519");
+    let via_jump_host = vec![format!("root@127.0.0.1:{}", sshd.port)];
+    for jump in [vec![], via_jump_host] {
         let connection = connect(
             &SshTarget {
                 jump,
@@ -105,11 +106,11 @@ async fn input_and_output_flow_at_once_and_the_end_of_standard_error_is_kept() {
 }
 
 #[tokio::test]
-async fn the_input_of_a_command_that_is_left_alone_ends() {
+async fn waiting_closes_stdin_and_discards_stdout() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let connection = sshd.connect().await.unwrap();
-    // Nobody reads this output, nor writes the input.
+    // The test neither reads stdout nor writes to stdin.
     assert_eq!(
         connection
             .exec("cat; head -c 10000000 /dev/zero; exit 3")
@@ -122,9 +123,9 @@ async fn the_input_of_a_command_that_is_left_alone_ends() {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_lost_leaves_the_outcome_unknown() {
+async fn a_lost_connection_leaves_the_exit_status_unknown() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let connection = sshd.connect().await.unwrap();
     // The shell's parent is the sshd of this connection.
     let mut process = connection
@@ -134,7 +135,7 @@ async fn a_connection_that_is_lost_leaves_the_outcome_unknown() {
     let mut stdout = process.stdout.take().unwrap();
     let mut pid = String::new();
     stdout.read_line(&mut pid).await.unwrap();
-    // More than there is room for: this waits until the connection ends, and must not wait longer.
+    // The writer blocks when the buffers are full, and must fail as soon as the connection closes.
     let mut stdin = process.stdin.take().unwrap();
     let writing = tokio::spawn(async move {
         loop {
@@ -147,14 +148,14 @@ async fn a_connection_that_is_lost_leaves_the_outcome_unknown() {
     assert_eq!(process.wait().await, CommandExit::Lost);
     assert_eq!(writing.await.unwrap(), std::io::ErrorKind::BrokenPipe);
     assert_eq!(stdout.read_line(&mut pid).await.unwrap(), 0);
-    assert_says(
+    assert_error_contains(
         &connection.exec("true").await.err().unwrap(),
         &["cannot start a command on 127.0.0.1"],
     );
 }
 
 #[tokio::test]
-async fn an_unknown_key_is_refused_and_the_line_to_add_is_right() {
+async fn rejects_an_unknown_host_key_and_suggests_a_valid_line() {
     let sshd = Sshd::start(&["ed25519"], "");
     let e = sshd.connect().await.unwrap_err();
     assert_eq!(e.kind, ErrorKind::Refused);
@@ -164,7 +165,7 @@ async fn an_unknown_key_is_refused_and_the_line_to_add_is_right() {
     let fingerprint = fingerprint.split_whitespace().nth(1).unwrap();
     let line = format!("{} {}", sshd.name(), sshd.public("host_ed25519"));
     let file = sshd.path("known_hosts").display().to_string();
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "127.0.0.1",
@@ -177,25 +178,25 @@ async fn an_unknown_key_is_refused_and_the_line_to_add_is_right() {
     );
     assert!(!sshd.path("known_hosts").exists());
 
-    // As a user does who follows the hint.
+    // Following the hint must make the connection succeed.
     let line = e.hint.unwrap().lines().last().unwrap().to_owned();
     sshd.write("known_hosts", &line);
     sshd.connect().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_first_use_is_accepted_when_the_user_says_so() {
+async fn accept_new_trusts_a_host_key_on_first_use() {
     let sshd = Sshd::start(&["ed25519"], "");
-    let folder = sshd.path("home/.ssh");
+    let directory = sshd.path("home/.ssh");
     let options = SshOptions {
         accept_new: true,
-        known_hosts: vec![folder.join("known_hosts"), sshd.path("known_hosts")],
+        known_hosts: vec![directory.join("known_hosts"), sshd.path("known_hosts")],
         ..sshd.options()
     };
     connect(&sshd.target(), &options).await.unwrap();
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(
-        (mode(&folder), mode(&options.known_hosts[0])),
+        (mode(&directory), mode(&options.known_hosts[0])),
         (0o700, 0o600)
     );
     let line = format!("{} {}\n", sshd.name(), sshd.public("host_ed25519"));
@@ -216,7 +217,7 @@ async fn a_first_use_is_accepted_when_the_user_says_so() {
 }
 
 #[tokio::test]
-async fn a_new_name_is_hashed_when_the_configuration_says_so() {
+async fn hash_known_hosts_hashes_a_new_hostname() {
     let sshd = Sshd::start(&["ed25519"], "");
     sshd.write("config", "IdentityAgent none\nHashKnownHosts yes\n");
     sshd.write("known_hosts", "# a last line without an end");
@@ -244,13 +245,13 @@ async fn a_new_name_is_hashed_when_the_configuration_says_so() {
 #[tokio::test]
 async fn a_key_that_the_user_has_revoked_is_refused() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let list = sshd.path("revoked");
     let config = format!("IdentityAgent none\nRevokedHostKeys {}\n", list.display());
     sshd.write("config", &config);
-    // as OpenSSH: without the list nobody is trusted
-    let unread = sshd.connect().await.unwrap_err();
-    assert_says(&unread, &["cannot read", "RevokedHostKeys"]);
+    // Like OpenSSH, the client trusts no host if the revocation list is missing.
+    let unreadable = sshd.connect().await.unwrap_err();
+    assert_error_contains(&unreadable, &["cannot read", "RevokedHostKeys"]);
     sshd.write("revoked", "# none yet\n");
     sshd.connect().await.unwrap();
     sshd.write(
@@ -258,17 +259,17 @@ async fn a_key_that_the_user_has_revoked_is_refused() {
         &format!("# lost\n\n{}\n", sshd.public("host_ed25519")),
     );
     let revoked = sshd.connect().await.unwrap_err();
-    assert_says(&revoked, &["is revoked at", "revoked:3"]);
+    assert_error_contains(&revoked, &["is revoked at", "revoked:3"]);
     run(Command::new("ssh-keygen")
         .args(["-q", "-k", "-f"])
         .arg(&list)
         .arg(sshd.path("host_ed25519.pub")));
     let binary = sshd.connect().await.unwrap_err();
-    assert_says(&binary, &["binary key revocation list"]);
+    assert_error_contains(&binary, &["binary key revocation list"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_first_uses_at_once_leave_one_line() {
+async fn concurrent_first_connections_add_one_known_hosts_line() {
     let sshd = Sshd::start(&["ed25519"], "");
     let options = SshOptions {
         accept_new: true,
@@ -282,7 +283,7 @@ async fn many_first_uses_at_once_leave_one_line() {
 }
 
 #[tokio::test]
-async fn a_changed_key_is_refused_whatever_the_user_says() {
+async fn rejects_a_changed_host_key_even_with_accept_new() {
     let sshd = Sshd::start(&["ed25519"], "");
     keygen(&sshd.path("other"), "ed25519", "");
     let text = format!("# the old one\n{} {}\n", sshd.name(), sshd.public("other"));
@@ -298,7 +299,7 @@ async fn a_changed_key_is_refused_whatever_the_user_says() {
     .unwrap_err();
     assert_eq!(e.kind, ErrorKind::Refused);
     let place = format!("{}:2", sshd.path("known_hosts").display());
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "127.0.0.1",
@@ -310,7 +311,7 @@ async fn a_changed_key_is_refused_whatever_the_user_says() {
 }
 
 #[tokio::test]
-async fn a_revoked_key_is_refused_beside_a_good_line_and_when_it_is_pinned() {
+async fn rejects_a_revoked_host_key_even_if_known_or_pinned() {
     let sshd = Sshd::start(&["ed25519"], "");
     let (name, key) = (sshd.name(), sshd.public("host_ed25519"));
     sshd.write("known_hosts", &format!("{name} {key}\n@revoked * {key}\n"));
@@ -329,7 +330,7 @@ async fn a_revoked_key_is_refused_beside_a_good_line_and_when_it_is_pinned() {
         .await
         .unwrap_err();
         assert_eq!(e.kind, ErrorKind::Refused);
-        assert_says(
+        assert_error_contains(
             &e,
             &[
                 "127.0.0.1",
@@ -341,16 +342,16 @@ async fn a_revoked_key_is_refused_beside_a_good_line_and_when_it_is_pinned() {
 }
 
 #[tokio::test]
-async fn the_known_one_of_several_keys_is_asked_for() {
+async fn negotiates_the_algorithm_of_the_known_host_key() {
     let sshd = Sshd::start(&["ed25519", "ecdsa", "rsa"], "");
     for kind in ["ed25519", "ecdsa", "rsa"] {
-        sshd.know(kind);
+        sshd.trust_host_key(kind);
         sshd.connect().await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_pinned_key_counts_and_nothing_else() {
+async fn a_pinned_host_key_overrides_known_hosts() {
     let sshd = Sshd::start(&["ed25519", "rsa"], "");
     let pinned = |key: &str| SshTarget {
         host_key: Some(sshd.fingerprint(key)),
@@ -359,7 +360,7 @@ async fn a_pinned_key_counts_and_nothing_else() {
     connect(&pinned("host_ed25519"), &sshd.options())
         .await
         .unwrap();
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("other"), "ed25519", "");
     let e = connect(
         &pinned("other"),
@@ -371,7 +372,7 @@ async fn a_pinned_key_counts_and_nothing_else() {
     .await
     .unwrap_err();
     assert_eq!(e.kind, ErrorKind::Refused);
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "127.0.0.1 presented the ssh-ed25519 key SHA256:",
@@ -381,7 +382,7 @@ async fn a_pinned_key_counts_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_host_certificate_is_as_good_as_its_authority() {
+async fn verifies_host_certificates_against_the_trusted_ca() {
     let mut sshd = Sshd::start(&["ed25519"], "");
     for authority in ["ca", "other_ca"] {
         keygen(&sshd.path(authority), "ed25519", "");
@@ -392,8 +393,8 @@ async fn a_host_certificate_is_as_good_as_its_authority() {
         sshd.public("host_ed25519"),
     );
     let known = format!("@cert-authority [127.0.0.*]:* {ca}\n");
-    // How the key is signed, what is known beside the authority, and what is said; nothing =
-    // trusted.
+    // Each case has the signing CA, the signing options, additional `known_hosts` lines, and the
+    // expected error texts. A case without error texts must be trusted.
     let cases: &[(&str, &[&str], String, &[&str])] = &[
         ("ca", &["-n", "127.0.0.1"], String::new(), &[]),
         ("ca", &[], String::new(), &[]),
@@ -447,11 +448,11 @@ async fn a_host_certificate_is_as_good_as_its_authority() {
             &["host key mismatch"],
         ),
     ];
-    for (authority, options, beside, expected_errors) in cases {
+    for (authority, options, extra_lines, expected_errors) in cases {
         certify(&sshd.path(authority), &sshd.path("host_ed25519"), options);
         let certificate = sshd.path("host_ed25519-cert.pub");
         sshd.restart(&format!("HostCertificate {}", certificate.display()));
-        let text = format!("{known}{}", beside.replace("NAME", &sshd.name()));
+        let text = format!("{known}{}", extra_lines.replace("NAME", &sshd.name()));
         sshd.write("known_hosts", &text);
         match connect(
             &sshd.target(),
@@ -470,15 +471,15 @@ async fn a_host_certificate_is_as_good_as_its_authority() {
                 assert!(
                     !expected_errors.is_empty() && e.kind == ErrorKind::Refused,
                     "{authority} {options:?}: {}",
-                    told(&e)
+                    format_error(&e)
                 );
-                assert_says(&e, expected_errors);
+                assert_error_contains(&e, expected_errors);
             }
         }
         assert_eq!(
             sshd.read("known_hosts"),
             text,
-            "nothing is accepted in place of a certificate that is not good"
+            "a key with an invalid certificate must not be added to known_hosts"
         );
         assert_eq!(
             sshd.ssh(),
@@ -487,10 +488,10 @@ async fn a_host_certificate_is_as_good_as_its_authority() {
         );
     }
     sshd.restart("");
-    // A bare key is never trusted because of an authority.
+    // A CA entry never makes a plain key trusted.
     sshd.write("known_hosts", &known);
     let e = sshd.connect().await.unwrap_err();
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "unknown host key",
@@ -500,9 +501,9 @@ async fn a_host_certificate_is_as_good_as_its_authority() {
     );
 }
 
-/// What OpenSSH's own client trusts, we trust, and nothing else.
+/// Checks that smartup trusts exactly the host keys that the OpenSSH client trusts.
 #[tokio::test]
-async fn known_hosts_mean_what_they_mean_to_openssh() {
+async fn interprets_known_hosts_like_openssh() {
     let sshd = Sshd::start(&["ed25519", "ecdsa"], "");
     keygen(&sshd.path("other"), "ed25519", "");
     keygen(&sshd.path("other_rsa"), "rsa", "");
@@ -592,11 +593,11 @@ async fn a_name_is_looked_up_in_lower_case_and_under_its_alias() {
     sshd.write("known_hosts", &format!("the-host {key}\n"));
     connect(&named("h1"), &options).await.unwrap();
     let e = connect(&named("localhost"), &options).await.unwrap_err();
-    assert_says(&e, &["unknown host key: localhost "]);
+    assert_error_contains(&e, &["unknown host key: localhost "]);
 }
 
 #[tokio::test]
-async fn the_configuration_says_who_where_and_with_which_key() {
+async fn reads_the_user_address_and_key_from_the_ssh_config() {
     let sshd = Sshd::start(&["ed25519"], "");
     fs::create_dir(sshd.path("more")).unwrap();
     let d = sshd.dir.path().display();
@@ -612,7 +613,7 @@ async fn the_configuration_says_who_where_and_with_which_key() {
         config: Some(sshd.write("config", &config)),
         ..SshOptions::default()
     };
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let target = SshTarget {
         name: "h1".into(),
         ..SshTarget::default()
@@ -620,7 +621,7 @@ async fn the_configuration_says_who_where_and_with_which_key() {
     let connection = connect(&target, &options).await.unwrap();
     assert_eq!(connection.user(), "root");
     sshd.write("known_hosts", "");
-    assert_says(
+    assert_error_contains(
         &connect(&target, &options).await.unwrap_err(),
         &["unknown host key: h1 ", &format!("{d}/known_hosts")],
     );
@@ -668,11 +669,11 @@ async fn ssh_evaluates_match_blocks_and_expands_tokens() {
 #[tokio::test]
 async fn the_configuration_is_validated_by_ssh_and_ignored_without_ssh() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     sshd.write("config", "NoSuchOption yes\n");
     let e = sshd.connect().await.unwrap_err();
     assert_eq!(e.kind, ErrorKind::Invalid);
-    assert_says(&e, &["nosuchoption", "ssh -G 127.0.0.1"]);
+    assert_error_contains(&e, &["nosuchoption", "ssh -G 127.0.0.1"]);
 
     for binary in [None, Some(sshd.path("missing-ssh"))] {
         let options = SshOptions {
@@ -707,14 +708,14 @@ async fn connect_through_flaky_proxy(
 #[tokio::test]
 async fn a_dropped_connection_is_retried_up_to_five_times() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let reset = "echo 'kex_exchange_identification: read: Connection reset by peer' >&2";
     let (result, attempts) = connect_through_flaky_proxy(&sshd, 2, reset).await;
     result.unwrap();
     assert_eq!(attempts, 3);
 
     let (result, attempts) = connect_through_flaky_proxy(&sshd, 9, "true").await;
-    assert_says(
+    assert_error_contains(
         &result.unwrap_err(),
         &["MaxStartups", "PerSourcePenalties", "ProxyJump"],
     );
@@ -726,7 +727,7 @@ async fn a_rejected_login_or_host_key_is_not_retried() {
     let sshd = Sshd::start(&["ed25519"], "");
     let denied = "echo 'root@bastion: Permission denied (publickey).' >&2";
     let (result, attempts) = connect_through_flaky_proxy(&sshd, 1, denied).await;
-    assert_says(&result.unwrap_err(), &["Permission denied"]);
+    assert_error_contains(&result.unwrap_err(), &["Permission denied"]);
     assert_eq!(attempts, 1);
 
     let (result, attempts) = connect_through_flaky_proxy(&sshd, 0, "true").await;
@@ -735,16 +736,16 @@ async fn a_rejected_login_or_host_key_is_not_retried() {
         (ErrorKind::Refused, 1)
     );
 
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     sshd.write("authorized_keys", "");
     let (result, attempts) = connect_through_flaky_proxy(&sshd, 0, "true").await;
     assert_eq!((result.unwrap_err().kind, attempts), (ErrorKind::Failed, 1));
 }
 
 #[tokio::test]
-async fn every_kind_of_key_logs_in() {
+async fn authenticates_with_every_key_type() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let keys: &[(&str, &[&str])] = &[
         ("ed25519", &[]),
         ("ecdsa", &["-b", "256"]),
@@ -779,20 +780,20 @@ async fn every_kind_of_key_logs_in() {
             assert!(
                 result.is_ok(),
                 "{kind} {options:?} {passphrase:?}: {}",
-                told(&result.unwrap_err())
+                format_error(&result.unwrap_err())
             );
         }
     }
 }
 
-/// OpenSSH leaves out leading zeros of the secret number, so one P-256 key in 256 is a byte shorter
-/// than the others.
+/// Checks that the login succeeds with an ECDSA key that has a short private scalar. OpenSSH omits
+/// leading zeros of the scalar, so the scalar of one in 256 P-256 keys is a byte shorter.
 #[tokio::test]
 async fn a_short_ecdsa_key_logs_in() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let path = sshd.path("key");
-    while !has_a_short_secret(&path) {
+    while !has_short_scalar(&path) {
         let _ = fs::remove_file(&path);
         keygen(&path, "ecdsa", "");
     }
@@ -818,8 +819,8 @@ async fn a_short_ecdsa_key_logs_in() {
     }
 }
 
-/// Whether `file`, a P-256 key in OpenSSH's format, has a number of 31 bytes.
-fn has_a_short_secret(file: &Path) -> bool {
+/// Returns true if `file`, a P-256 key in the OpenSSH format, has a private scalar of 31 bytes.
+fn has_short_scalar(file: &Path) -> bool {
     let Ok(text) = fs::read_to_string(file) else {
         return false;
     };
@@ -833,7 +834,7 @@ fn has_a_short_secret(file: &Path) -> bool {
 #[tokio::test]
 async fn rsa_keys_sign_with_sha_2() {
     let sshd = Sshd::start(&["ed25519"], "PubkeyAcceptedAlgorithms rsa-sha2-512");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("rsa"), "rsa", "");
     sshd.write("authorized_keys", &sshd.read("rsa.pub"));
     let target = SshTarget {
@@ -844,14 +845,14 @@ async fn rsa_keys_sign_with_sha_2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_passphrase_is_asked_for_once_and_only_when_the_host_wants_the_key() {
+async fn prompts_for_a_passphrase_once_and_only_for_an_accepted_key() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("locked"), "ed25519", "secret words");
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = asked.clone();
+    let prompts = Arc::new(AtomicUsize::new(0));
+    let counter = prompts.clone();
     let passphrases = PassphraseStore::from(move |_| {
-        counted.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
         Ok("secret words".to_owned().into())
     });
     let options = SshOptions {
@@ -865,22 +866,22 @@ async fn a_passphrase_is_asked_for_once_and_only_when_the_host_wants_the_key() {
 
     connect(&target, &options).await.unwrap();
     assert_eq!(
-        asked.load(Ordering::SeqCst),
+        prompts.load(Ordering::SeqCst),
         0,
-        "the host does not want this key"
+        "a key that the host rejects must not cause a prompt"
     );
 
     sshd.write("authorized_keys", &sshd.read("locked.pub"));
     for connection in join_all((0..5).map(|_| connect(&target, &options))).await {
         connection.unwrap();
     }
-    assert_eq!(asked.load(Ordering::SeqCst), 1);
+    assert_eq!(prompts.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_passphrase_that_cannot_be_had_is_said_and_not_shown() {
+async fn reports_a_passphrase_failure_without_leaking_the_passphrase() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("locked"), "ed25519", "secret words");
     sshd.write("authorized_keys", &sshd.read("locked.pub"));
     let target = SshTarget {
@@ -893,7 +894,7 @@ async fn a_passphrase_that_cannot_be_had_is_said_and_not_shown() {
     };
     for _ in 0..2 {
         let e = connect(&target, &wrong).await.unwrap_err();
-        assert_says(
+        assert_error_contains(
             &e,
             &[
                 "authentication failed for root@127.0.0.1",
@@ -901,23 +902,23 @@ async fn a_passphrase_that_cannot_be_had_is_said_and_not_shown() {
                 "passphrase",
             ],
         );
-        assert!(!told(&e).contains("other words"));
+        assert!(!format_error(&e).contains("other words"));
     }
-    let nobody = SshOptions {
+    let no_terminal = SshOptions {
         passphrases: PassphraseStore::from(|_| Err(std::io::Error::other("no terminal"))),
         ..sshd.options()
     };
     let add = format!("ssh-add {}", sshd.path("locked").display());
-    assert_says(
-        &connect(&target, &nobody).await.unwrap_err(),
+    assert_error_contains(
+        &connect(&target, &no_terminal).await.unwrap_err(),
         &["the key is encrypted", "no terminal", &add],
     );
 }
 
 #[tokio::test]
-async fn the_agent_signs() {
+async fn authenticates_with_ssh_agent() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("rsa"), "rsa", "");
     let _agent = Agent::start(&sshd, &["id", "rsa"]);
     sshd.write(
@@ -933,7 +934,8 @@ async fn the_agent_signs() {
         connect(&target, &sshd.options()).await.unwrap();
     }
 
-    // Only what is named, and a public half is enough for that.
+    // `IdentitiesOnly` allows only the configured keys. A public key file is sufficient to select a
+    // key.
     sshd.write(
         "config",
         &format!(
@@ -941,7 +943,7 @@ async fn the_agent_signs() {
             sshd.path("agent").display()
         ),
     );
-    assert_says(
+    assert_error_contains(
         &connect(&target, &sshd.options()).await.unwrap_err(),
         &["authentication failed for root@", "none: No such file"],
     );
@@ -958,7 +960,7 @@ async fn the_agent_signs() {
 #[tokio::test]
 async fn a_user_certificate_logs_in_from_the_agent_and_from_a_file() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("ca"), "ed25519", "");
     sshd.write(
         "authorized_keys",
@@ -1002,9 +1004,9 @@ async fn a_user_certificate_logs_in_from_the_agent_and_from_a_file() {
 }
 
 #[tokio::test]
-async fn an_agent_that_is_gone_is_said_and_does_no_harm() {
+async fn a_missing_ssh_agent_is_reported_but_not_fatal() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     sshd.write(
         "config",
         &format!("IdentityAgent {}\n", sshd.path("gone").display()),
@@ -1014,16 +1016,16 @@ async fn an_agent_that_is_gone_is_said_and_does_no_harm() {
         identity_files: vec![sshd.path("id.pub")],
         ..sshd.target()
     };
-    assert_says(
+    assert_error_contains(
         &connect(&public, &sshd.options()).await.unwrap_err(),
         &["cannot query ssh-agent at ", "gone: No such file"],
     );
 }
 
 #[tokio::test]
-async fn a_refused_login_says_what_was_tried() {
+async fn a_failed_login_lists_the_keys_that_were_tried() {
     let sshd = Sshd::start(&["ed25519"], "");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     keygen(&sshd.path("wrong"), "ed25519", "");
     keygen(&sshd.path("other"), "ed25519", "");
     let _agent = Agent::start(&sshd, &["other"]);
@@ -1046,7 +1048,7 @@ async fn a_refused_login_says_what_was_tried() {
     .unwrap_err();
     assert_eq!(e.kind, ErrorKind::Failed);
     let wrong = format!("the key {}", sshd.path("wrong").display());
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "authentication failed for root@127.0.0.1",
@@ -1056,13 +1058,13 @@ async fn a_refused_login_says_what_was_tried() {
             "garbage: the file is not a valid private key",
         ],
     );
-    assert_says(&e, &["ssh root@127.0.0.1", "authorized_keys"]);
+    assert_error_contains(&e, &["ssh root@127.0.0.1", "authorized_keys"]);
 }
 
 #[tokio::test]
-async fn a_host_that_hangs_up_after_wrong_keys_is_understood() {
+async fn explains_a_disconnect_after_too_many_rejected_keys() {
     let sshd = Sshd::start(&["ed25519"], "MaxAuthTries 2");
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let files: Vec<_> = (0..4).map(|n| sshd.path(&format!("wrong{n}"))).collect();
     for file in &files {
         keygen(file, "ed25519", "");
@@ -1076,14 +1078,14 @@ async fn a_host_that_hangs_up_after_wrong_keys_is_understood() {
     )
     .await
     .unwrap_err();
-    assert_says(
+    assert_error_contains(
         &e,
         &["127.0.0.1", "closed the connection", "IdentitiesOnly"],
     );
 }
 
 #[tokio::test]
-async fn the_way_leads_over_jump_hosts_each_of_them_verified() {
+async fn verifies_the_host_key_of_every_jump_host() {
     let (first, second, last) = (
         Sshd::start(&["ed25519"], ""),
         Sshd::start(&["ed25519"], ""),
@@ -1106,8 +1108,8 @@ async fn the_way_leads_over_jump_hosts_each_of_them_verified() {
 
     first.write("known_hosts", &format!("{a}{b}{c}"));
     let connection = connect(&target, &first.options()).await.unwrap();
-    let (said, _) = output(&connection, "echo $SSH_CONNECTION").await;
-    assert!(said.trim().ends_with(&last.port.to_string()), "{said}");
+    let (stdout, _) = output(&connection, "echo $SSH_CONNECTION").await;
+    assert!(stdout.trim().ends_with(&last.port.to_string()), "{stdout}");
     assert!(
         first.read("sshd.log").contains("Accepted") && second.read("sshd.log").contains("Accepted")
     );
@@ -1120,10 +1122,11 @@ async fn the_way_leads_over_jump_hosts_each_of_them_verified() {
     ] {
         first.write("known_hosts", &known);
         let e = connect(&target, &first.options()).await.unwrap_err();
-        assert_says(&e, &["unknown host key", &host.public("host_ed25519")]);
+        assert_error_contains(&e, &["unknown host key", &host.public("host_ed25519")]);
     }
 
-    // The same from the configuration; `none` on the command line switches it off.
+    // The SSH configuration can also specify the jump host, and `none` on the command line disables
+    // that setting.
     first.write("known_hosts", &format!("{a}{b}"));
     let config = format!(
         "Host way\n HostName 127.0.0.1\n Port {}\n User root\nHost last\n HostName 127.0.0.1\n Port {}\n User root\n ProxyJump way\n\
@@ -1136,10 +1139,10 @@ async fn the_way_leads_over_jump_hosts_each_of_them_verified() {
         identity_files: vec![first.path("id")],
         ..SshTarget::default()
     };
-    let seen = |host: &Sshd| host.read("sshd.log").matches("Accepted publickey").count();
-    let before = seen(&first);
+    let logins = |host: &Sshd| host.read("sshd.log").matches("Accepted publickey").count();
+    let before = logins(&first);
     connect(&target, &first.options()).await.unwrap();
-    assert_eq!(seen(&first), before + 1);
+    assert_eq!(logins(&first), before + 1);
     connect(
         &SshTarget {
             jump: vec!["none".into()],
@@ -1149,18 +1152,18 @@ async fn the_way_leads_over_jump_hosts_each_of_them_verified() {
     )
     .await
     .unwrap();
-    assert_eq!(seen(&first), before + 1);
+    assert_eq!(logins(&first), before + 1);
 }
 
 #[tokio::test]
 async fn a_proxy_command_carries_the_connection() {
-    // an sshd of its own on the command's input and output: nothing listens anywhere
+    // The proxy command runs a separate sshd on stdin and stdout, so no listening port is involved.
     let sshd = Sshd::start(&["ed25519"], "");
     let config = |command: &str| {
         let port = sshd.port;
         sshd.write("config", &format!("IdentityAgent none\nHost h1\n HostName 127.0.0.1\n Port {port}\n ProxyCommand {command}\n"));
     };
-    sshd.know("ed25519");
+    sshd.trust_host_key("ed25519");
     let target = SshTarget {
         name: "h1".into(),
         port: None,
@@ -1182,9 +1185,10 @@ async fn a_proxy_command_carries_the_connection() {
             && !sshd.read("sshd.log").contains("Accepted publickey")
     );
 
-    // one that fails is the end: the host itself, which would take us, is not dialled
+    // If the proxy command fails, the client must not fall back to a direct connection, which would
+    // succeed.
     config("sh -c 'echo there is no tunnel >&2; exit 1'");
-    assert_says(
+    assert_error_contains(
         &connect(&target, &sshd.options()).await.unwrap_err(),
         &["cannot connect to h1", "there is no tunnel"],
     );
@@ -1193,15 +1197,15 @@ async fn a_proxy_command_carries_the_connection() {
         connect_timeout: Duration::from_millis(200),
         ..sshd.options()
     };
-    assert_says(
+    assert_error_contains(
         &connect(&target, &options).await.unwrap_err(),
         &["h1", "timed out after 0.2s", "ProxyCommand"],
     );
 }
 
 #[tokio::test]
-async fn a_jump_host_is_logged_in_to_once_and_again_when_it_was_lost() {
-    // More than one login at a time, and this jump host would hang up.
+async fn shares_the_jump_host_connection_and_reconnects_after_a_loss() {
+    // This jump host drops connections if more than one login is in progress.
     let (jump, last) = (
         Sshd::start(&["ed25519"], "MaxStartups 1"),
         Sshd::start(&["ed25519"], ""),
@@ -1210,10 +1214,10 @@ async fn a_jump_host_is_logged_in_to_once_and_again_when_it_was_lost() {
     let line = |host: &Sshd| format!("{} {}\n", host.name(), host.public("host_ed25519"));
     jump.write("known_hosts", &format!("{}{}", line(&jump), line(&last)));
     let options = jump.options();
-    let way = vec![format!("root@127.0.0.1:{}", jump.port)];
+    let jump_hosts = vec![format!("root@127.0.0.1:{}", jump.port)];
     let target = SshTarget {
         identity_files: vec![jump.path("id")],
-        jump: way,
+        jump: jump_hosts,
         ..last.target()
     };
     let logins = || jump.read("sshd.log").matches("Accepted publickey").count();
@@ -1245,12 +1249,12 @@ async fn a_jump_host_is_logged_in_to_once_and_again_when_it_was_lost() {
     for result in join_all((0..3).map(|_| connect(&target, &fresh))).await {
         let e = result.unwrap_err();
         assert_eq!(e.kind, ErrorKind::Refused);
-        assert_says(&e, &["unknown host key", &jump.public("host_ed25519")]);
+        assert_error_contains(&e, &["unknown host key", &jump.public("host_ed25519")]);
     }
 }
 
 #[tokio::test]
-async fn a_jump_host_that_is_lost_leaves_nobody_waiting() {
+async fn losing_a_jump_host_unblocks_pending_operations() {
     let (jump, last) = (Sshd::start(&["ed25519"], ""), Sshd::start(&["ed25519"], ""));
     last.write("authorized_keys", &jump.read("id.pub"));
     let line = |host: &Sshd| format!("{} {}\n", host.name(), host.public("host_ed25519"));
@@ -1264,7 +1268,8 @@ async fn a_jump_host_that_is_lost_leaves_nobody_waiting() {
     let mut process = connection.exec("cat > /dev/null").await.unwrap();
     let mut stdin = process.stdin.take().unwrap();
 
-    // The last host stands still: what is sent piles up on the way, until nothing moves any more.
+    // The sshd of the target host is stopped, so the buffers on the route fill up until writes
+    // block.
     let _stopped = last.stop_child();
     while tokio::time::timeout(Duration::from_millis(500), stdin.write_all(&[0; 8 * 1024]))
         .await
@@ -1279,11 +1284,11 @@ async fn a_jump_host_that_is_lost_leaves_nobody_waiting() {
 }
 
 #[tokio::test]
-async fn a_jump_host_that_cannot_reach_or_forbids_is_told_apart() {
+async fn distinguishes_an_unreachable_target_from_forbidden_forwarding() {
     let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
     not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let closed = not_listening.local_addr().unwrap().port();
-    for (config, said) in [
+    for (config, expected) in [
         ("", "unreachable from the jump host"),
         (
             "AllowTcpForwarding no",
@@ -1291,21 +1296,21 @@ async fn a_jump_host_that_cannot_reach_or_forbids_is_told_apart() {
         ),
     ] {
         let sshd = Sshd::start(&["ed25519"], config);
-        sshd.know("ed25519");
+        sshd.trust_host_key("ed25519");
         let target = SshTarget {
             port: Some(closed),
             jump: vec![format!("root@127.0.0.1:{}", sshd.port)],
             ..sshd.target()
         };
-        assert_says(
+        assert_error_contains(
             &connect(&target, &sshd.options()).await.unwrap_err(),
-            &[&format!("127.0.0.1:{closed}"), said],
+            &[&format!("127.0.0.1:{closed}"), expected],
         );
     }
 }
 
 #[tokio::test]
-async fn a_tunnel_goes_on_through_another_host() {
+async fn a_tunnel_fails_over_to_another_host() {
     let (first, second) = (Sshd::start(&["ed25519"], ""), Sshd::start(&["ed25519"], ""));
     second.write("authorized_keys", &first.read("id.pub"));
     let line = |host: &Sshd| format!("{} {}\n", host.name(), host.public("host_ed25519"));
@@ -1325,9 +1330,9 @@ async fn a_tunnel_goes_on_through_another_host() {
             tokio::join!(tunnel.open_stream("127.0.0.1", port), service.accept());
         let (mut stream, (mut served, _)) = (stream.unwrap(), served.unwrap());
         stream.write_all(b"ping").await.unwrap();
-        let mut heard = [0; 4];
-        served.read_exact(&mut heard).await.unwrap();
-        assert_eq!(&heard, b"ping");
+        let mut received = [0; 4];
+        served.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"ping");
         streams.push((stream, served));
     }
     assert_eq!((logins(&first), logins(&second)), (1, 0));
@@ -1342,12 +1347,12 @@ async fn a_tunnel_goes_on_through_another_host() {
 
     drop(service);
     let e = tunnel.open_stream("127.0.0.1", port).await.err().unwrap();
-    let said = format!("cannot open an SSH tunnel to 127.0.0.1:{port}");
-    assert_says(&e, &[&said, "unreachable from 127.0.0.1"]);
+    let expected = format!("cannot open an SSH tunnel to 127.0.0.1:{port}");
+    assert_error_contains(&e, &[&expected, "unreachable from 127.0.0.1"]);
 }
 
 #[tokio::test]
-async fn a_jump_host_or_a_proxy_command_makes_a_way_indirect() {
+async fn a_jump_host_or_a_proxy_command_makes_a_route_indirect() {
     let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("config");
     fs::write(
@@ -1377,7 +1382,7 @@ async fn a_jump_host_or_a_proxy_command_makes_a_way_indirect() {
 }
 
 #[tokio::test]
-async fn whoever_does_not_speak_is_given_up() {
+async fn reports_a_connect_timeout_and_a_refused_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let dir = tempfile::tempdir().unwrap();
@@ -1392,11 +1397,11 @@ async fn whoever_does_not_speak_is_given_up() {
         ..SshTarget::default()
     };
     let e = connect(&target, &options).await.unwrap_err();
-    assert_says(&e, &[&format!("127.0.0.1:{port}"), "timed out after 0.3s"]);
+    assert_error_contains(&e, &[&format!("127.0.0.1:{port}"), "timed out after 0.3s"]);
 
     drop(listener);
     let e = connect(&target, &options).await.unwrap_err();
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "cannot connect to 127.0.0.1",
@@ -1407,7 +1412,7 @@ async fn whoever_does_not_speak_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_name_that_does_not_exist_is_said_so() {
+async fn reports_an_unresolvable_hostname() {
     let dir = tempfile::tempdir().unwrap();
     let options = SshOptions {
         config: Some(dir.path().join("none")),
@@ -1423,7 +1428,7 @@ async fn a_name_that_does_not_exist_is_said_so() {
     )
     .await
     .unwrap_err();
-    assert_says(
+    assert_error_contains(
         &e,
         &[
             "cannot connect to h1.invalid",

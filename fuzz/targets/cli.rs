@@ -1,29 +1,16 @@
-//! Kubeconfigs into which an access is merged, and times that hosts tell in a drill. Both are parts
-//! of the program, which is no library.
+//! Fuzzes the kubeconfig merge, and the handling of the timestamps that hosts report in a drill.
 #![no_main]
-
-#[path = "../../cli/src/kubeconfig/admin.rs"]
-mod admin;
-#[path = "../../cli/src/clock.rs"]
-mod clock;
-#[path = "../../cli/src/kubeconfig/edit.rs"]
-mod edit;
-#[path = "../../cli/src/kubeconfig/merge.rs"]
-mod merge;
-#[path = "../../cli/src/drill/outage.rs"]
-mod outage;
-#[path = "../../cli/src/kubeconfig/yaml.rs"]
-mod yaml;
 
 use std::sync::LazyLock;
 
-use admin::{AdminAccess, EntryName};
-use clock::ClockOffset;
 use cluster::ApiHost;
+use control::drill::outage::{
+    ApiProbe, HolderChange, is_api_stable, measure_outage, split_brain_time,
+};
+use control::hosts::clock::ClockOffset;
+use control::kubeconfig::{AdminAccess, EntryName, MergeChange, merge_kubeconfig};
 use fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
-use merge::{MergeChange, merge_kubeconfig};
-use outage::{HolderChange, TimedQuestion, is_calm, measure_outage, shared_time};
 
 const URL: &str = "https://10.0.0.10:9443";
 const K3S: &str = "apiVersion: v1
@@ -51,7 +38,8 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'c', text)) => {
             let name = EntryName::of_host(&ApiHost::Ip([10, 0, 0, 10].into()));
             if let Ok(access) = AdminAccess::parse(text, URL.into(), name) {
-                merge(&access.expose(), true);
+                let exposed = access.expose().unwrap_or_else(|e| panic!("{}", e.chain()));
+                merge(&exposed, true);
             }
         }
         _ => return Corpus::Reject,
@@ -59,35 +47,35 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// Merged once more, nothing changes.
+/// Asserts that merging into the kubeconfig `text` is idempotent.
 fn merge(text: &str, use_context: bool) {
     if let Ok(merged) = merge_kubeconfig(Some(text), &OURS, use_context) {
-        let again = merge_kubeconfig(Some(&merged.text), &OURS, use_context);
-        let again = again.unwrap_or_else(|e| panic!("{}", e.chain()));
-        assert!(again.change == MergeChange::None && again.text == merged.text);
-        assert_eq!(again.current, merged.current);
+        let repeated = merge_kubeconfig(Some(&merged.text), &OURS, use_context);
+        let repeated = repeated.unwrap_or_else(|e| panic!("{}", e.chain()));
+        assert!(repeated.change == MergeChange::None && repeated.text == merged.text);
+        assert_eq!(repeated.current, merged.current);
     }
 }
 
-/// Sums of what a host says it saw: any numbers.
+/// Runs the outage calculations of a drill on arbitrary timestamps from a host.
 fn drill(bytes: &[u8]) {
     const MINUTE: i64 = 60_000_000;
     let (numbers, _) = bytes.as_chunks::<8>();
     let mut times = numbers.iter().map(|bytes| i64::from_le_bytes(*bytes));
     let clock = ClockOffset::from_reading(0, times.next().unwrap_or_default(), 1000);
-    let times: Vec<i64> = times.map(|theirs| clock.to_local(theirs)).collect();
-    let question = |pair: &[i64]| TimedQuestion {
-        asked: pair[0],
-        answered: pair.get(1).copied().filter(|at| at % 2 == 0),
+    let times: Vec<i64> = times.map(|remote| clock.to_local(remote)).collect();
+    let probe = |pair: &[i64]| ApiProbe {
+        sent_at: pair[0],
+        responded_at: pair.get(1).copied().filter(|at| at % 2 == 0),
     };
-    let questions: Vec<_> = times.chunks(2).map(question).collect();
-    assert!(measure_outage(&questions, 0, MINUTE).longest_ms >= 0);
-    is_calm(&questions, MINUTE, 2_000_000, 500_000);
+    let probes: Vec<_> = times.chunks(2).map(probe).collect();
+    assert!(measure_outage(&probes, 0, MINUTE).longest_ms >= 0);
+    is_api_stable(&probes, MINUTE, 2_000_000, 500_000);
     let change = |(n, at): (usize, &i64)| HolderChange {
         host: n % 3,
         at: *at,
         holds: n % 2 == 0,
     };
     let changes: Vec<_> = times.iter().enumerate().map(change).collect();
-    assert!(shared_time(0, &changes, MINUTE) >= 0);
+    assert!(split_brain_time(0, &changes, MINUTE) >= 0);
 }

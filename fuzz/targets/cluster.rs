@@ -1,13 +1,13 @@
-//! cluster.yaml, registries.yaml, manifests, tokens, and the words of the command line.
+//! Fuzzes the parsers for cluster.yaml, registries.yaml, manifests, tokens and command-line values.
 #![no_main]
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster::{
     ApiHost, AuthPass, ClusterSpec, ContainerRuntime, DnsName, Endpoint, FirewallMode,
-    HostKeyFingerprint, ImageArchive, InterfaceName, JoinTicket, JoinToken, JumpHost, K3sArg,
+    HostKeyFingerprint, ImageArchive, InterfaceName, JoinCredentials, JoinToken, JumpHost, K3sArg,
     K3sMirror, K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck,
-    RegistriesConfig, Role, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
+    RegistriesConfig, ReleaseReference, Role, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
 };
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
@@ -17,11 +17,11 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'a', text)) => cluster_file(text),
         Some((b'b', text)) => registries(text),
         Some((b'c', text)) => {
-            ticket(text);
-            ticket(&format!("smartup1.{}", BASE64_URL_SAFE_NO_PAD.encode(text)));
+            join_credentials(text);
+            join_credentials(&format!("smartup1.{}", BASE64_URL_SAFE_NO_PAD.encode(text)));
         }
         Some((b'd', text)) => secrets(text),
-        Some((b'e', text)) => words(text),
+        Some((b'e', text)) => scalar_values(text),
         Some((b'f', text)) => {
             let _ = cluster::check_manifest(text);
         }
@@ -52,7 +52,8 @@ fn registries(text: &str) {
     }
 }
 
-/// Each names a line that is there, and nothing in it moves a terminal's cursor.
+/// Asserts that each problem refers to an existing line, and that the message contains no control
+/// characters except newlines.
 fn check_problems(problems: &cluster::file::FileProblems, text: &str) {
     assert!(!problems.0.is_empty());
     let lines = 1 + text.matches(['\n', '\r']).count();
@@ -66,19 +67,19 @@ fn check_problems(problems: &cluster::file::FileProblems, text: &str) {
     );
 }
 
-fn ticket(line: &str) {
-    if let Ok(ticket) = JoinTicket::parse(line) {
-        let printed = ticket.expose().expect("it can be written");
-        let again = JoinTicket::parse(&printed).expect("it can be read");
-        assert_eq!(again.expose().as_ref(), Ok(&printed));
-        assert_eq!(again.role, ticket.role);
+fn join_credentials(line: &str) {
+    if let Ok(credentials) = JoinCredentials::parse(line) {
+        let printed = credentials.expose().expect("serialization succeeds");
+        let reparsed = JoinCredentials::parse(&printed).expect("the serialized form is valid");
+        assert_eq!(reparsed.expose().as_ref(), Ok(&printed));
+        assert_eq!(reparsed.role, credentials.role);
     }
 }
 
 fn secrets(text: &str) {
     if let Ok(token) = JoinToken::parse(text) {
         assert!(!token.password().is_empty());
-        let pinned = token.with_agent_secret("s3cret").expect("a plain secret");
+        let pinned = token.to_agent_token("s3cret").expect("a plain secret");
         assert_eq!(pinned.ca_hash(), token.ca_hash());
         token.bootstrap_id();
     }
@@ -87,7 +88,7 @@ fn secrets(text: &str) {
     }
 }
 
-fn words(text: &str) {
+fn scalar_values(text: &str) {
     round_trip::<Vip>(text);
     round_trip::<Endpoint>(text);
     round_trip::<ApiHost>(text);
@@ -102,6 +103,7 @@ fn words(text: &str) {
     round_trip::<JumpHost>(text);
     round_trip::<HostKeyFingerprint>(text);
     round_trip::<K3sVersion>(text);
+    round_trip::<ReleaseReference>(text);
     round_trip::<K3sMirror>(text);
     round_trip::<K3sArg>(text);
     round_trip::<LabelKey>(text);

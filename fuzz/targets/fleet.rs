@@ -14,8 +14,8 @@ use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
-    if let Some((b'f', course)) = data.split_first() {
-        conversation(course);
+    if let Some((b'f', script)) = data.split_first() {
+        simulate_run(script);
         return Corpus::Keep;
     }
     match split_input(data) {
@@ -28,17 +28,17 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// What is understood is said in the same words again.
+/// Asserts that a valid protocol message survives a JSON round trip.
 fn message<T: Serialize + DeserializeOwned + Debug>(line: &str) {
     if let Ok(message) = serde_json::from_str::<T>(line) {
-        let said = serde_json::to_string(&message).expect("it can be written");
-        let again: T = serde_json::from_str(&said).expect("it can be read");
-        assert_eq!(serde_json::to_string(&again).ok(), Some(said));
+        let serialized = serde_json::to_string(&message).expect("serialization succeeds");
+        let reparsed: T = serde_json::from_str(&serialized).expect("the serialized form is valid");
+        assert_eq!(serde_json::to_string(&reparsed).ok(), Some(serialized));
     }
 }
 
-/// What hosts say in a conversation.
-const SAID: [&str; 13] = [
+/// Sample messages that hosts send to the orchestrator.
+const HOST_MESSAGES: [&str; 13] = [
     r#"{"type":"state","name":"h1","member":null,"address":"10.0.0.11","holds_vip":false}"#,
     r#"{"type":"state","name":"h2","member":null,"address":null,"holds_vip":true}"#,
     r#"{"type":"state","name":"h3","member":{"role":"server","first":true,"ca":"x","vrrp":null,"etcd":null,"encrypts_secrets":false},"address":null,"holds_vip":true}"#,
@@ -48,15 +48,16 @@ const SAID: [&str; 13] = [
     r#"{"type":"surveyed","changed":0,"unchanged":18446744073709551615,"needs_join_token":false,"drains":true,"nodes":[{"name":"h9","role":"server","address":"h1","has_attributes":true}]}"#,
     r#"{"type":"voted"}"#,
     r#"{"type":"joined","server":"server's","agent":"agent's"}"#,
-    r#"{"type":"no_join_tokens","kind":"refused","what":"no","hint":null}"#,
+    r#"{"type":"no_join_tokens","kind":"refused","message":"no","hint":null}"#,
     r#"{"type":"done","result":null}"#,
-    r#"{"type":"failed","kind":"failed","what":"no","hint":null}"#,
-    r#"{"type":"failed","kind":"invalid","what":"no","hint":"none"}"#,
+    r#"{"type":"failed","kind":"failed","message":"no","hint":null}"#,
+    r#"{"type":"failed","kind":"invalid","message":"no","hint":"none"}"#,
 ];
 
-/// A run on three servers and two agents of which each may say anything at any time: secrets go to
-/// whom they belong, and it ends.
-fn conversation(course: &[u8]) {
+/// Simulates an orchestrator run on three servers and two agents, in which any host can send any
+/// message at any time. Asserts that each join token is sent only to hosts with the matching role,
+/// and that the run finishes.
+fn simulate_run(script: &[u8]) {
     const HOSTS: usize = 5;
     let role = |n| if n < 3 { Role::Server } else { Role::Agent };
     let host = |n| ListedHost {
@@ -65,7 +66,7 @@ fn conversation(course: &[u8]) {
         witness: false,
         selected: true,
     };
-    let Some((mode, course)) = course.split_first() else {
+    let Some((mode, script)) = script.split_first() else {
         return;
     };
     let run = Orchestrator::new((0..HOSTS).map(host).collect(), 2, mode & 1 == 1);
@@ -74,8 +75,8 @@ fn conversation(course: &[u8]) {
         run = run.rolling(1);
     }
     let check = |orders: Vec<HostOrder>| {
-        for HostOrder { host, say } in orders {
-            match say {
+        for HostOrder { host, message } in orders {
+            match message {
                 ToNode::Begin(begin) => {
                     assert!(begin.token.is_none() || role(host) == Role::Server);
                 }
@@ -86,18 +87,18 @@ fn conversation(course: &[u8]) {
             }
         }
     };
-    for step in course {
+    for step in script {
         let (host, step) = (usize::from(*step) % HOSTS, usize::from(*step) / HOSTS);
-        check(match SAID.get(step) {
+        check(match HOST_MESSAGES.get(step) {
             Some(line) => run.handle_message(host, &serde_json::from_str(line).expect("a message")),
             None if step % 4 == 0 => run.request_stop(),
-            None if step % 4 == 1 => run.handle_loss(host, Error::failed("it is lost")),
+            None if step % 4 == 1 => run.handle_loss(host, Error::failed("connection lost")),
             None => run.start_changes(),
         });
         run.unlisted_nodes();
     }
     for host in 0..HOSTS {
-        check(run.handle_loss(host, Error::failed("it is lost")));
+        check(run.handle_loss(host, Error::failed("connection lost")));
     }
-    assert!(run.is_over(), "{run:?}");
+    assert!(run.is_finished(), "{run:?}");
 }

@@ -1,5 +1,5 @@
-//! What is found on a host and on its wire: k3s, etcd, keepalived, firewalls, packets, and smartup's
-//! own files.
+//! Fuzzes the parsers for data from a host and its network: k3s, etcd, keepalived, firewalls,
+//! packets, and the state files of smartup.
 #![no_main]
 
 use std::fmt::Debug;
@@ -17,7 +17,7 @@ use serde::{Serialize, de::DeserializeOwned};
 fuzz_target!(|data: &[u8]| -> Corpus {
     match (data.split_first(), split_input(data)) {
         (Some((b'a', packet)), _) => keepalived::wire::fuzzing::read_packet(packet),
-        (Some((b'b', bytes)), _) => k3s::fuzzing::read_etcd_answer(bytes),
+        (Some((b'b', bytes)), _) => k3s::fuzzing::read_etcd_response(bytes),
         (Some((b'c', file)), _) => age_file(file),
         (_, Some((b'd', text))) => k3s::fuzzing::read_flags(text),
         (_, Some((b'e', text))) => k3s::fuzzing::read_env_file(text),
@@ -28,40 +28,41 @@ fuzz_target!(|data: &[u8]| -> Corpus {
             firewall::fuzzing::read_output(text);
             engine::fuzzing::read_network(text);
         }
-        (_, Some((b'i', text))) => own_files(text),
+        (_, Some((b'i', text))) => state_files(text),
         (_, Some((b'j', text))) => manifest(text),
         _ => return Corpus::Reject,
     }
     Corpus::Keep
 });
 
-/// A file for an identity, as bytes or in hexadecimal; and an identity's own file.
+/// Parses the input as an age-encrypted file (raw or hexadecimal), as an identity file, and as a
+/// recipient.
 fn age_file(file: &[u8]) {
     const IDENTITY: &str =
         "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
-    let own = AgeIdentity::parse_all(IDENTITY).expect("an identity");
+    let identities = AgeIdentity::parse_all(IDENTITY).expect("an identity");
     let digits = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     let decoded: Option<Vec<u8>> = file.chunks(2).map(digits).collect();
-    let _ = age::decrypt(&decoded.unwrap_or_else(|| file.to_vec()), &own);
+    let _ = age::decrypt(&decoded.unwrap_or_else(|| file.to_vec()), &identities);
     if let Ok(text) = std::str::from_utf8(file) {
         let _ = AgeIdentity::parse_all(text);
         fuzz::round_trip::<AgeRecipient>(text);
     }
 }
 
-/// What is understood is written in the same words again.
-fn same_again<T: Serialize + DeserializeOwned + Debug>(json: &str) -> Option<T> {
+/// Asserts that a valid value survives a JSON round trip. Returns `None` if `json` is invalid.
+fn json_round_trip<T: Serialize + DeserializeOwned + Debug>(json: &str) -> Option<T> {
     let parsed: T = serde_json::from_str(json).ok()?;
-    let written = serde_json::to_string(&parsed).expect("it can be written");
-    let again: T = serde_json::from_str(&written).expect("it can be read");
-    assert_eq!(serde_json::to_string(&again).ok(), Some(written));
+    let written = serde_json::to_string(&parsed).expect("serialization succeeds");
+    let reparsed: T = serde_json::from_str(&written).expect("the serialized form is valid");
+    assert_eq!(serde_json::to_string(&reparsed).ok(), Some(written));
     Some(parsed)
 }
 
-fn own_files(json: &str) {
-    same_again::<JournalEntry>(json);
-    same_again::<RestoreMarker>(json);
-    if let Some(membership) = same_again::<Membership>(json) {
+fn state_files(json: &str) {
+    json_round_trip::<JournalEntry>(json);
+    json_round_trip::<RestoreMarker>(json);
+    if let Some(membership) = json_round_trip::<Membership>(json) {
         let token = JoinToken::parse("s3cret").expect("a token");
         let settings = membership.k3s_settings(token, cluster::K3sConfig::default(), false);
         assert_eq!(

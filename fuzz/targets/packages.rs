@@ -1,4 +1,5 @@
-//! Whatever package managers print: a host answers each command with a part of the input.
+//! Fuzzes the parsers for package manager output. A fake host returns a part of the input for each
+//! command.
 #![no_main]
 
 use std::collections::BTreeSet;
@@ -29,21 +30,22 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         b'i' => PackageManager::Image(ImageUpdater::Bootc),
         _ => return Corpus::Reject,
     };
-    // nothing in it waits for anything
-    let done = pin!(ask_all(manager, text)).poll(&mut Context::from_waker(Waker::noop()));
+    // The fake host never blocks, so a single poll completes the future.
+    let done = pin!(run_all_operations(manager, text)).poll(&mut Context::from_waker(Waker::noop()));
     assert!(done.is_ready());
     Corpus::Keep
 });
 
-/// Root of the host: nothing but what is written there.
+/// The root directory of the fake host, which is initially empty.
 static ROOT: LazyLock<PathBuf> = LazyLock::new(|| {
     tempfile::tempdir()
         .expect("cannot create a directory for the host's files")
         .keep()
 });
 
-/// A host whose answers stand between zero bytes; in each, what follows a byte of 1 is standard
-/// error. An answer that begins with a byte of 2 to 9 ends with one of `CODES`, any other with 0.
+/// Returns a fake host whose command outputs are the NUL-separated parts of `text`. In each part,
+/// the byte 1 separates stdout from stderr. A first byte from 2 to 9 selects an exit code from
+/// `CODES`. Otherwise, the exit code is 0.
 fn host(text: &str) -> HostAccess {
     const CODES: [Option<i32>; 8] = [
         Some(1),
@@ -55,21 +57,21 @@ fn host(text: &str) -> HostAccess {
         Some(106),
         None,
     ];
-    let answer = |part: &str| {
+    let response = |part: &str| {
         let code = part.bytes().next().and_then(|b| b.checked_sub(2));
         let code = code.and_then(|n| CODES.get(usize::from(n)));
-        let said = if code.is_some() { &part[1..] } else { part };
-        let (stdout, stderr) = said.split_once('\u{1}').unwrap_or((said, ""));
+        let output = if code.is_some() { &part[1..] } else { part };
+        let (stdout, stderr) = output.split_once('\u{1}').unwrap_or((output, ""));
         CommandOutput {
             code: code.copied().unwrap_or(Some(0)),
             stdout: stdout.into(),
             stderr: stderr.into(),
         }
     };
-    HostAccess::answering(&*ROOT, text.split('\0').map(answer).collect())
+    HostAccess::with_responses(&*ROOT, text.split('\0').map(response).collect())
 }
 
-async fn ask_all(manager: PackageManager, text: &str) {
+async fn run_all_operations(manager: PackageManager, text: &str) {
     let _ = needs_reboot(&host(text), Some(manager), None).await;
     let _ = manager.unclean_packages(&host(text)).await;
     let _ = manager.successors(&host(text)).await;
@@ -78,22 +80,22 @@ async fn ask_all(manager: PackageManager, text: &str) {
     for package in manager.installed(&host(text)).await.unwrap_or_default() {
         round_trip::<PackageName>(&package.to_string());
     }
-    let mut wanted: BTreeSet<PackageName> = ["lab-good-2-1.noarch", "lab-good=2-1"]
+    let mut desired: BTreeSet<PackageName> = ["lab-good-2-1.noarch", "lab-good=2-1"]
         .iter()
         .filter_map(|name| name.parse().ok())
         .collect();
     if let Ok(found) = manager.available(&host(text)).await {
-        wanted.extend(found.upgrades.into_iter().take(6).map(|u| u.package));
+        desired.extend(found.upgrades.into_iter().take(6).map(|u| u.package));
     }
-    let _ = manager.left_behind(&host(text), &wanted).await;
-    let banned = wanted.last().cloned();
+    let _ = manager.omitted_upgrades(&host(text), &desired).await;
+    let banned = desired.last().cloned();
     let bans: BannedPackages<'_> = banned.iter().collect();
-    let Ok(resolved) = manager.resolve(&host(text), &wanted, &bans).await else {
+    let Ok(resolved) = manager.resolve(&host(text), &desired, &bans).await else {
         return;
     };
     let installed: BTreeSet<_> = resolved.transaction.packages().collect();
     assert!(!installed.iter().any(|package| bans.includes(package)));
-    for package in &wanted {
+    for package in &desired {
         let excluded = resolved.excluded.iter().any(|e| e.package == *package);
         assert!(installed.contains(package) != excluded, "{package}");
     }

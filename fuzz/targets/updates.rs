@@ -1,4 +1,5 @@
-//! Fields of the UpdateManager and of what nodes report; edits; addresses of chat services.
+//! Fuzzes the fields of the UpdateManager and of node reports, edits of the UpdateManager, and the
+//! URLs of notification services.
 #![no_main]
 
 #[path = "../../operator/src/controller/executor/notify_url.rs"]
@@ -13,7 +14,7 @@ use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use updates::api::{
-    GroupStandings, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, UpdateManagerSpec,
+    RolloutStatuses, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, UpdateManagerSpec,
     UpdateManagerStatus,
 };
 use updates::edit::{ManagerEdit, apply_edits};
@@ -21,14 +22,14 @@ use updates::node_status::StatusInput;
 use updates::planner::{AlertState, EtcdState, NodeCordon, NodeInput, PlanInput, plan_updates};
 use updates::{
     AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
-    MaintenanceWindow, MarkName, NamePattern, NodePolicy, PackageName, PatchName, PodSelector,
+    MaintenanceWindow, MetadataKey, NamePattern, NodePolicy, PackageName, PatchName, PodSelector,
     PublicationDates, ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration,
     WindowGate, window_gate,
 };
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     match split_input(data) {
-        Some((b'a', text)) => words(text),
+        Some((b'a', text)) => scalar_values(text),
         Some((b'b', text)) => windows(text),
         Some((b'c', json)) => manager(json),
         Some((b'd', json)) => node(json),
@@ -49,7 +50,7 @@ fn now() -> Timestamp {
     Timestamp::constant(1_797_000_000, 0)
 }
 
-fn words(text: &str) {
+fn scalar_values(text: &str) {
     if let Some(share) = round_trip::<IntOrPercent>(text) {
         assert!(share.count_of(10) >= 1);
     }
@@ -65,19 +66,19 @@ fn words(text: &str) {
     round_trip::<HostPath>(text);
     round_trip::<HostCommand>(text);
     round_trip::<ServiceName>(text);
-    round_trip::<MarkName>(text);
+    round_trip::<MetadataKey>(text);
     round_trip::<LabelValue>(text);
     round_trip::<PodSelector>(text);
     if let Some(pattern) = round_trip::<NamePattern>(text) {
         assert!(pattern.matches(text) && pattern.matches(&text.replace('*', "")));
     }
     if let Some(pattern) = round_trip::<AlertPattern>(text) {
-        pattern.is_in("KubeNodeNotReady");
+        pattern.is_match("KubeNodeNotReady");
     }
 }
 
-/// A schedule, and in the next lines a duration and a time zone: each opening is later than the one
-/// before, and open.
+/// Parses a schedule, a duration and a time zone from consecutive lines. Asserts that the openings
+/// of the maintenance window are in ascending order, and that the window is open at each opening.
 fn windows(text: &str) {
     let mut lines = text.lines();
     let Some(schedule) = lines.next().and_then(round_trip::<CronSchedule>) else {
@@ -109,25 +110,27 @@ fn windows(text: &str) {
     }
 }
 
-/// What is understood is written in the same words again.
-fn same_again<T: Serialize + DeserializeOwned + Debug>(json: &str) -> Option<T> {
+/// Asserts that a valid value survives a JSON round trip. Returns `None` if `json` is invalid.
+fn json_round_trip<T: Serialize + DeserializeOwned + Debug>(json: &str) -> Option<T> {
     let parsed: T = serde_json::from_str(json).ok()?;
-    let written = serde_json::to_value(&parsed).expect("it can be written");
-    let again: T = serde_json::from_value(written.clone()).expect("it can be read");
-    assert_eq!(serde_json::to_value(&again).ok(), Some(written));
+    let written = serde_json::to_value(&parsed).expect("serialization succeeds");
+    let reparsed: T = serde_json::from_value(written.clone()).expect("the serialized form is valid");
+    assert_eq!(serde_json::to_value(&reparsed).ok(), Some(written));
     Some(parsed)
 }
 
 fn manager(json: &str) {
-    same_again::<UpdateManagerStatus>(json);
-    if let Some(spec) = same_again::<UpdateManagerSpec>(json) {
+    json_round_trip::<UpdateManagerStatus>(json);
+    if let Some(spec) = json_round_trip::<UpdateManagerSpec>(json) {
         window_gate(&spec.maintenance_windows, now());
     }
 }
 
-/// What a node reports: `{"spec": …, "status": …}`, or either.
+/// Parses fuzz input as a `NodeUpdate`, given as `{"spec": …, "status": …}`, only the spec, or only
+/// the status. Runs the planner on a complete object, and asserts that settling the publication
+/// dates of a status is idempotent.
 fn node(json: &str) {
-    same_again::<NodeUpdateSpec>(json);
+    json_round_trip::<NodeUpdateSpec>(json);
     if let Ok(Value::Object(mut object)) = serde_json::from_str(json)
         && let Some(spec) = object.remove("spec")
         && let Ok(spec) = serde_json::from_value::<NodeUpdateSpec>(spec)
@@ -137,17 +140,17 @@ fn node(json: &str) {
         update.status = status.and_then(Result::ok);
         plan(&update);
     }
-    if let Some(mut status) = same_again::<NodeUpdateStatus>(json) {
+    if let Some(mut status) = json_round_trip::<NodeUpdateStatus>(json) {
         let mut dates = PublicationDates::default();
         let since = now().checked_sub(SignedDuration::from_hours(1)).ok();
         dates.settle_dates("h1", &mut status, since, now());
         let settled = status.clone();
         dates.settle_dates("h1", &mut status, since, now());
-        assert!(status == settled, "settled twice");
+        assert!(status == settled, "the second call changed the dates");
     }
 }
 
-/// Edits of any UpdateManager: made on what came of them, they change nothing.
+/// Asserts that edits of an arbitrary UpdateManager are idempotent.
 fn edits(json: &str) {
     let Ok(mut manager) = serde_json::from_str::<Value>(json) else {
         return;
@@ -173,12 +176,13 @@ fn edits(json: &str) {
         for (key, value) in patch["spec"].as_object().into_iter().flatten() {
             spec[key] = value.clone();
         }
-        let again = apply_edits(&manager, &edits).expect("they were made before");
-        assert_eq!(again.patch, None);
+        let repeated = apply_edits(&manager, &edits).expect("the same edits succeeded before");
+        assert_eq!(repeated.patch, None);
     }
 }
 
-/// Plans for two nodes that say the same.
+/// Runs the planner for a server and an agent that have the same `NodeUpdate`, and asserts that the
+/// plan has an entry for each node.
 fn plan(update: &NodeUpdate) {
     let labels = BTreeMap::new();
     let node = |name, server| NodeInput {
@@ -192,7 +196,7 @@ fn plan(update: &NodeUpdate) {
         server,
         cordon: NodeCordon::No,
         run_requested: None,
-        look: None,
+        drain_observation: None,
         job: None,
         request: None,
         plan: None,
@@ -203,11 +207,11 @@ fn plan(update: &NodeUpdate) {
     let input = PlanInput {
         spec: Some(&spec),
         holds: &[],
-        standings: &GroupStandings::default(),
+        standings: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &nodes,
         locks: &[],
-        etcd: &EtcdState::Elsewhere,
+        etcd: &EtcdState::External,
         operation: None,
         alerts: &AlertState::Quiet,
     };

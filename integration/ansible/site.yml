@@ -1,5 +1,5 @@
-# The steps of the reference (7.4.1, step 2) and no others, with ansible-core alone. k3s's unit comes along, since the lab has
-# no package that ships it.
+# Performs exactly the steps in Virtuozzo's manual (section 7.4.1, step 2), using only ansible-core. The
+# playbook also installs the k3s unit, because the lab has no package that provides the unit.
 - name: keepalived
   hosts: servers
   tasks:
@@ -29,7 +29,7 @@
       ansible.builtin.command:
         argv: "{{ ['firewall-cmd', '--permanent'] + (['--add-port='] | product(ports) | map('join')) }}"
       register: opened
-      # a warning for each port that is open already
+      # firewall-cmd prints a warning for each port that is already open.
       changed_when: opened.stderr_lines | select('search', 'ALREADY_ENABLED') | length < ports | length
       notify: firewall reloaded
   handlers:
@@ -42,7 +42,7 @@
     - name: unit
       ansible.builtin.template: {src: k3s.service.j2, dest: "/etc/systemd/system/k3s-{{ role }}.service", mode: "0644"}
       notify: [systemd reloaded, k3s restarted]
-    - name: folder
+    - name: directory
       ansible.builtin.file: {path: /etc/k3s, state: directory, mode: "0755"}
     - name: environment
       ansible.builtin.template: {src: k3s.env.j2, dest: "/etc/k3s/k3s-{{ role }}.env", mode: "0600"}
@@ -50,7 +50,7 @@
   handlers:
     - name: systemd reloaded
       ansible.builtin.systemd_service: {daemon_reload: true}
-    - name: k3s restarted  # only where it runs
+    - name: k3s restarted  # try-restart restarts k3s only if k3s is running.
       ansible.builtin.command: systemctl try-restart k3s-{{ role }}
 
 - name: servers, one after the other

@@ -1,4 +1,4 @@
-// The machine's own Chromium, without a window.
+// Launches the locally installed Chromium in headless mode.
 import { execSync } from "node:child_process";
 import { chromium } from "playwright-core";
 

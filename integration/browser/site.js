@@ -5,14 +5,14 @@ import { pathToFileURL } from "node:url";
 import { launchChromium } from "./chromium.js";
 
 // The page must be among the results for the term.
-const LISTED = {
+const EXPECTED_RESULTS = {
   witness: "guides/witness",
   soakTime: "reference/api",
   grafana: "guides/monitoring",
 };
 
 // The page must be the first result for the term.
-const FIRST = {
+const EXPECTED_FIRST_RESULTS = {
   expired: "guides/certificates",
   downtime: "concepts/high-availability",
   rollback: "guides/upgrade",
@@ -41,11 +41,11 @@ const browser = await launchChromium();
 const page = await browser.newPage();
 page.setDefaultTimeout(120000);
 await page.goto(`${pathToFileURL(process.argv[2])}/index.html?search=smartup`);
-for (const [term, expected] of Object.entries(LISTED)) {
+for (const [term, expected] of Object.entries(EXPECTED_RESULTS)) {
   const results = await search(page, term);
   assert.ok(results.includes(expected), `the search for "${term}" does not find ${expected}: ${results.join(", ")}`);
 }
 const firstResults = {};
-for (const term of Object.keys(FIRST)) [firstResults[term]] = await search(page, term);
-assert.deepEqual(firstResults, FIRST);
+for (const term of Object.keys(EXPECTED_FIRST_RESULTS)) [firstResults[term]] = await search(page, term);
+assert.deepEqual(firstResults, EXPECTED_FIRST_RESULTS);
 await browser.close();

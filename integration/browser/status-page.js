@@ -1,23 +1,24 @@
-// node status-page.js URL FOLDER: looks at the status page as people do. FOLDER gets its pictures at three widths; what a screen reader is
-// given of it is printed.
+// Usage: node status-page.js URL DIRECTORY
+// Tests the status page in a browser. Saves screenshots at three widths in DIRECTORY, and prints the
+// accessibility tree.
 import assert from "node:assert/strict";
 import axe from "axe-core";
 import { launchChromium } from "./chromium.js";
 
-const [url, folder] = process.argv.slice(2);
+const [url, directory] = process.argv.slice(2);
 const SCREENS = [["phone", 320, "light"], ["tablet", 768, "dark"], ["desktop", 1200, "light"]];
 
-async function fitsAndIsAccessible(page, [name, width, colorScheme]) {
+async function checkLayoutAndAccessibility(page, [name, width, colorScheme]) {
   await page.setViewportSize({ width, height: 800 });
   await page.emulateMedia({ colorScheme });
-  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), width, `${name}: it scrolls sideways`);
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), width, `${name}: the page scrolls horizontally`);
   await page.evaluate(axe.source);
   const { violations } = await page.evaluate(() => axe.run());
   assert.deepEqual(violations.map((found) => `${found.help}: ${found.nodes[0].html}`), [], name);
-  await page.screenshot({ path: `${folder}/status-${name}.png`, fullPage: true, caret: "initial" });
+  await page.screenshot({ path: `${directory}/status-${name}.png`, fullPage: true, caret: "initial" });
 }
 
-async function worksByKeyboard(page) {
+async function checkKeyboardNavigation(page) {
   await page.keyboard.press("Tab");
   await page.keyboard.press("Space");
   assert.equal(await page.getByLabel("Auto-refresh").isChecked(), false);
@@ -28,12 +29,12 @@ async function worksByKeyboard(page) {
   }
   const generatedAt = await page.locator("#generated-at").textContent();
   await page.locator("#generated-at", { hasNotText: generatedAt }).waitFor();
-  // the focus has outlived that renewal
+  // The focus must survive the automatic refresh.
   await page.keyboard.press("Enter");
   await page.locator("#history:target").waitFor();
 }
 
-async function saysWhenItIsOutOfDate(page) {
+async function checkStaleWarning(page) {
   const warning = page.getByRole("alert").filter({ hasText: "out of date" });
   await page.context().setOffline(true);
   await warning.waitFor();
@@ -44,13 +45,13 @@ async function saysWhenItIsOutOfDate(page) {
 const browser = await launchChromium();
 const page = await browser.newPage();
 page.setDefaultTimeout(120000);
-const faults = [];
-page.on("request", (request) => request.url().startsWith(url) || faults.push(`it loads ${request.url()}`));
-page.on("pageerror", (error) => faults.push(error.message));
+const errors = [];
+page.on("request", (request) => request.url().startsWith(url) || errors.push(`the page loads the external resource ${request.url()}`));
+page.on("pageerror", (error) => errors.push(error.message));
 assert.equal((await page.goto(url)).status(), 200);
-for (const screen of SCREENS) await fitsAndIsAccessible(page, screen);
+for (const screen of SCREENS) await checkLayoutAndAccessibility(page, screen);
 console.log(await page.getByRole("main").ariaSnapshot());
-await worksByKeyboard(page);
-await saysWhenItIsOutOfDate(page);
-assert.deepEqual(faults, []);
+await checkKeyboardNavigation(page);
+await checkStaleWarning(page);
+assert.deepEqual(errors, []);
 await browser.close();

@@ -2,7 +2,7 @@
 # kubernetes.sh OUT
 #
 # Builds what a k3s carries: Kubernetes, etcd, containerd, runc and CNI plugins, of the versions in go.mod, which lies in the current
-# folder with the sources. A quarter of an hour of processor time at first, seconds out of Go's build cache. OUT is laid out as a host's root.
+# directory with the sources. A quarter of an hour of processor time at first, seconds out of Go's build cache. OUT is laid out as a host's root.
 set -euo pipefail
 out=$1/usr/libexec/lab-kubernetes
 mkdir -p "$out"

@@ -1,5 +1,5 @@
-//! A client of Kubernetes' API that gives up early: each question over a connection of its own, as
-//! an administrator.
+//! A Kubernetes API client with short timeouts. The client authenticates as an administrator, and
+//! opens a new connection for each request.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,45 +15,50 @@ use tokio_rustls::TlsConnector;
 
 use crate::Host;
 
-/// Nobody there, or nobody who accepts.
-const CONNECT_LIMIT: Duration = Duration::from_millis(200);
-/// From the connection to the answer's first line. Only a hang takes that long, and it counts from
-/// its question on.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// When a question has been answered, or never will be.
-pub const PATIENCE: Duration = Duration::from_millis(1200);
-/// The files that the client takes along, as k3s names them.
+/// The timeout for establishing the TCP connection to the Kubernetes API.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+/// The timeout from the established connection to the status line of the response. Only a hanging
+/// request takes this long, and the downtime then counts from the start of that request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum duration of an API request, which is the sum of the connect timeout and the response
+/// timeout.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The k3s file names of the CA certificate, and of the administrator's certificate and key.
 const FILES: [&str; 3] = ["server-ca.crt", "client-admin.crt", "client-admin.key"];
 
-/// Copies to `folder` what a server keeps for its administrator.
-pub fn save_credentials(server: &Host, folder: &Path) -> Result<()> {
+/// Copies the administrator's credentials and the CA certificate from `server` to `directory`.
+pub fn save_credentials(server: &Host, directory: &Path) -> Result<()> {
     for file in FILES {
         std::fs::write(
-            folder.join(file),
+            directory.join(file),
             server.read(&format!("/var/lib/rancher/k3s/server/tls/{file}"))?,
         )?;
     }
     Ok(())
 }
 
-/// The API at an address.
+/// A client for the Kubernetes API at a single address.
 #[derive(Clone)]
 pub struct Api {
     address: SocketAddr,
-    /// The name or IP address that the certificate must contain.
+    /// The name or IP address that the certificate of the API server must contain.
     server_name: ServerName<'static>,
     connector: TlsConnector,
 }
 
 impl Api {
-    /// With what [`save_credentials`] saved in `folder`.
-    pub fn new(address: SocketAddr, folder: &Path) -> Result<Self> {
-        Self::with_server_name(address, &address.ip().to_string(), folder)
+    /// Creates a client with the credentials that [`save_credentials`] saved in `directory`.
+    pub fn new(address: SocketAddr, directory: &Path) -> Result<Self> {
+        Self::with_server_name(address, &address.ip().to_string(), directory)
     }
 
     /// Like [`Api::new`], but verifies the certificate for `server_name` instead of the IP address.
-    pub fn with_server_name(address: SocketAddr, server_name: &str, folder: &Path) -> Result<Self> {
-        let [ca, cert, key] = FILES.map(|file| folder.join(file));
+    pub fn with_server_name(
+        address: SocketAddr,
+        server_name: &str,
+        directory: &Path,
+    ) -> Result<Self> {
+        let [ca, cert, key] = FILES.map(|file| directory.join(file));
         let mut roots = rustls::RootCertStore::empty();
         for cert in CertificateDer::pem_file_iter(&ca)? {
             roots.add(cert?)?;
@@ -72,23 +77,24 @@ impl Api {
         })
     }
 
-    /// Asks, and waits for the first line of the answer, which must be a 200 or a 201.
-    pub async fn ask(&self, method: &str, path: &str, body: &str) -> Result<()> {
+    /// Sends a request and waits for the status line of the response. Fails on a timeout, or if the
+    /// status is not a success code such as 200 or 201.
+    pub async fn send(&self, method: &str, path: &str, body: &str) -> Result<()> {
         let connect = TcpStream::connect(self.address);
-        let stream = tokio::time::timeout(CONNECT_LIMIT, connect)
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect)
             .await
             .context("no connection")??;
-        let answer = async {
+        let response = async {
             let mut stream = self
                 .connector
                 .connect(self.server_name.clone(), stream)
                 .await?;
             let (address, length) = (self.address, body.len());
-            let question = format!(
+            let request = format!(
                 "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
                  Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
             );
-            stream.write_all(question.as_bytes()).await?;
+            stream.write_all(request.as_bytes()).await?;
             stream.flush().await?;
             let mut status = [0; 12];
             stream.read_exact(&mut status).await?;
@@ -99,8 +105,8 @@ impl Api {
             );
             Ok(())
         };
-        tokio::time::timeout(ANSWER_LIMIT, answer)
+        tokio::time::timeout(RESPONSE_TIMEOUT, response)
             .await
-            .context("no answer")?
+            .context("no response")?
     }
 }

@@ -1,8 +1,8 @@
-//! The clock that the machine, its hosts and their systemd share.
+//! The monotonic clock that the machine and all lab hosts share.
 
 use std::time::Duration;
 
-/// `CLOCK_MONOTONIC`, from which systemd takes the timestamps of its units.
+/// Returns the time of `CLOCK_MONOTONIC`, which systemd also uses for the timestamps of units.
 pub fn now() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     Duration::new(

@@ -1,5 +1,6 @@
-# Prints what firewalld knows, run-time and permanent, as one JSON object: a part's name → its settings that are not empty.
-# One process for all of it: each call of firewall-cmd takes 0.2 s.
+# Prints the runtime and permanent configuration of firewalld as a JSON object, which maps the name of each
+# part to the non-empty settings of that part. A single process reads everything, because each firewall-cmd
+# call takes 0.2 s.
 import json
 
 from firewall.client import FirewallClient
@@ -9,23 +10,23 @@ permanent = client.config()
 parts = {"default zone": client.getDefaultZone()}
 
 
-def note(name, settings):
-    kept = {}
+def record(name, settings):
+    normalized = {}
     for key, value in settings.getSettingsDict().items():
         if value and key not in ("short", "description"):
-            # firewalld gives sets in any order.
-            kept[key] = sorted(value) if isinstance(value, list) else value
-    parts[name] = json.dumps(kept, sort_keys=True)
+            # firewalld returns sets in an arbitrary order.
+            normalized[key] = sorted(value) if isinstance(value, list) else value
+    parts[name] = json.dumps(normalized, sort_keys=True)
 
 
 for zone in client.getZones():
-    note(f"runtime zone {zone}", client.getZoneSettings(zone))
+    record(f"runtime zone {zone}", client.getZoneSettings(zone))
 for zone in permanent.getZoneNames():
-    note(f"permanent zone {zone}", permanent.getZoneByName(zone).getSettings())
+    record(f"permanent zone {zone}", permanent.getZoneByName(zone).getSettings())
 for policy in client.getPolicies():
-    note(f"runtime policy {policy}", client.getPolicySettings(policy))
+    record(f"runtime policy {policy}", client.getPolicySettings(policy))
 for policy in permanent.getPolicyNames():
-    note(f"permanent policy {policy}", permanent.getPolicyByName(policy).getSettings())
+    record(f"permanent policy {policy}", permanent.getPolicyByName(policy).getSettings())
 parts["runtime direct"] = json.dumps(sorted(client.getAllRules()))
 parts["permanent direct"] = json.dumps(sorted(permanent.direct().getAllRules()))
 print(json.dumps(parts))

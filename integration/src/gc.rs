@@ -1,25 +1,28 @@
-//! The end of a lab, also of one whose owner cannot see to it any more.
+//! Removes labs, including labs whose owner process has exited.
 //!
-//! The owner of a lab holds the lock in its folder. However it ends, the kernel releases the lock:
-//! whoever gets it, and finds that the lab is not a kept one, removes the lab. That is the lab's
-//! own reaper, at once, or if that was killed as well, whoever starts the next lab.
+//! The owner of a lab holds the lock in the lab's directory. The kernel releases the lock when the
+//! owner exits for any reason. The next process that acquires the lock removes the lab, unless the
+//! lab is marked as kept. Normally, the lab's reaper process acquires the lock immediately. If the
+//! reaper was also killed, the process that starts the next lab does the cleanup.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use crate::cgroup::Hierarchies;
 use crate::layout::LabLayout;
-use crate::lock::Lock;
-use crate::{disk, net, nspawn, paths};
+use crate::paths;
+use crate::sandbox::cgroup::Hierarchies;
+use crate::sandbox::{disk, net, nspawn};
+use crate::util::lock::Lock;
 
-/// Held while folders of labs appear or are looked through.
+/// Acquires the lock that must be held while lab directories are created or scanned.
 pub(crate) fn lock_all(state: &Path) -> Result<Lock> {
     Lock::wait(&state.join(".lock"))
 }
 
-/// Removes the labs whose owner is gone, and gives their ids.
+/// Removes the labs whose owner process has exited, except labs that are marked as kept. Returns
+/// the IDs of the removed labs.
 pub fn collect() -> Result<Vec<String>> {
     let state = paths::state();
     if !state.exists() {
@@ -36,18 +39,18 @@ pub fn collect() -> Result<Vec<String>> {
         match Lock::attempt_existing(&layout.lock())? {
             Some(owner) if remove_unkept(&layout, &owner)? => removed.push(layout.id),
             Some(_) => {}
-            // Somebody's, or nothing yet: an owner that ended before it had the lock left an empty
-            // folder.
-            None => drop(fs::remove_dir(&layout.folder)),
+            // Either another process owns the lab, or the owner exited before acquiring the lock
+            // and left an empty directory. Only an empty directory is removed.
+            None => drop(fs::remove_dir(&layout.directory)),
         }
     }
     Ok(removed)
 }
 
-/// Waits for the end of the owner of the lab in this folder, and removes the lab unless it is a
-/// kept one.
-pub fn reap(folder: &Path) -> Result<()> {
-    let layout = LabLayout::at(folder)?;
+/// Waits until the owner of the lab in `directory` exits. Then removes the lab, unless the lab is
+/// marked as kept.
+pub fn reap(directory: &Path) -> Result<()> {
+    let layout = LabLayout::at(directory)?;
     if let Some(owner) = Lock::wait_existing(&layout.lock())? {
         remove_unkept(&layout, &owner)?;
     }
@@ -55,7 +58,7 @@ pub fn reap(folder: &Path) -> Result<()> {
 }
 
 fn remove_unkept(layout: &LabLayout, owner: &Lock) -> Result<bool> {
-    // Without a plan its owner ended before there was anything to keep.
+    // If there is no plan, the owner exited before creating anything to keep.
     if layout.plan().is_ok_and(|plan| plan.kept) {
         return Ok(false);
     }
@@ -63,15 +66,17 @@ fn remove_unkept(layout: &LabLayout, owner: &Lock) -> Result<bool> {
     Ok(true)
 }
 
-/// Removes a lab, by whoever holds its lock. Each part is tried, whatever became of the others.
+/// Removes a lab whose lock the caller holds. Attempts every cleanup step, even if an earlier step
+/// fails.
 pub(crate) fn remove(layout: &LabLayout, _owner: &Lock) -> Result<()> {
-    let ended = [
+    let results = [
         Hierarchies::of_machine().and_then(|groups| groups.remove_lab(&layout.id)),
         net::remove(layout),
         nspawn::remove(layout),
-        disk::unmount(&layout.folder),
+        disk::unmount(&layout.directory),
     ];
-    ended.into_iter().collect::<Result<()>>()?;
-    // Only now: what is left could still be found by this folder.
-    disk::remove(&layout.folder)
+    results.into_iter().collect::<Result<()>>()?;
+    // The directory is removed last, so that a later run can still find the remains after a
+    // failure.
+    disk::remove(&layout.directory)
 }

@@ -1,4 +1,4 @@
-//! One host of a lab, and everything that can be done to it.
+//! A lab host and its operations: power control, network faults and commands.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
@@ -9,39 +9,43 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
-use crate::cgroup::{self, Hierarchies};
-use crate::clock_shift::Function;
+use crate::binaries;
 use crate::layout::{HostPlan, LabLayout};
-use crate::programs;
 use crate::recipe::tail;
-use crate::run::{feed, run, until};
-use crate::{disk, net, nspawn};
+use crate::sandbox::cgroup::{self, Hierarchies};
+use crate::sandbox::clock_shift::Function;
+use crate::sandbox::{disk, net, nspawn};
+use crate::util::run::{feed, run, until};
 
-/// From power to the host's first process; the machine may be busy with other labs.
-const POWER_LIMIT: Duration = Duration::from_secs(30);
-/// From there until all units have started, or failed; k3s is one of them where the host is a node.
-const BOOT_LIMIT: Duration = Duration::from_secs(360);
+/// The timeout from power-on until the host's first process runs. The machine can be busy with
+/// other labs.
+const POWER_ON_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout until all units of a booting host have started or failed. On a cluster node, the
+/// units include k3s.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(360);
 
-/// A service has 90 s to stop, and so have the processes that are left.
-const SHUTDOWN_LIMIT: Duration = Duration::from_secs(200);
+/// The timeout for a shutdown. systemd allows 90 s for a service to stop, and another 90 s for the
+/// remaining processes.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(200);
 
-/// For a moment in which no thread of a host asks for the time.
-const SHIFT_LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for freezing a host at a moment when no thread is reading the clock.
+const CLOCK_SHIFT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Stays outside of the host's process namespace, and waits for the command inside. nsenter would
-/// do that too, but it stops itself when the command is stopped, as every process is in a shutdown,
-/// and nobody would ever wake it. `env` is no builtin: the shell's own `kill` would be outside as
-/// well.
-const WAIT: &str = "/usr/bin/env -i \"$@\"; exit $?";
+/// A shell script that stays outside the host's PID namespace and waits for the command inside.
+///
+/// nsenter could also wait, but nsenter stops itself when the command is stopped and is then never
+/// resumed. Every process is stopped during a shutdown. `env` prevents the use of shell builtins
+/// such as `kill`, which would also run outside the namespace.
+const WAIT_SCRIPT: &str = "/usr/bin/env -i \"$@\"; exit $?";
 
-/// What a command in a host came to.
+/// The exit code and output of a command on a lab host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// The exit code; 128 and the signal's number when a signal ended it.
+    /// The exit code, or 128 plus the signal number if a signal terminated the command.
     pub code: i32,
-    /// Standard output; bytes that are not UTF-8 are replaced.
+    /// The standard output of the command, with invalid UTF-8 replaced.
     pub stdout: String,
-    /// Standard error, likewise.
+    /// The standard error output of the command, with invalid UTF-8 replaced.
     pub stderr: String,
 }
 
@@ -54,12 +58,13 @@ impl Outcome {
         }
     }
 
-    /// Whether the exit code is 0.
+    /// Returns whether the command exited with code 0.
     pub fn ok(&self) -> bool {
         self.code == 0
     }
 
-    /// Standard output, or an error with all there is when the exit code is not 0.
+    /// Returns the standard output. Fails with the exit code and all output if the exit code is
+    /// not 0.
     pub fn checked(self) -> Result<String> {
         ensure!(
             self.ok(),
@@ -72,7 +77,8 @@ impl Outcome {
     }
 }
 
-/// The exit code of a process, as in [`Outcome`].
+/// Returns the exit code of a process, or 128 plus the signal number if a signal terminated the
+/// process.
 pub fn exit_code(status: ExitStatus) -> i32 {
     use std::os::unix::process::ExitStatusExt as _;
     status
@@ -81,7 +87,8 @@ pub fn exit_code(status: ExitStatus) -> i32 {
         .unwrap_or(-1)
 }
 
-/// A command that runs in a host, or in the probe. Dropping it kills it with all it started.
+/// A background command on a host or in the probe. Dropping the value kills the command and all
+/// child processes.
 #[derive(Debug)]
 pub struct Running {
     child: Child,
@@ -103,7 +110,8 @@ impl Running {
         })
     }
 
-    /// The next line of standard output; `None` at its end.
+    /// Waits for the next line of the background command's standard output. Returns `None` at the
+    /// end of the output.
     pub fn line(&mut self) -> Result<Option<String>> {
         self.lines
             .next()
@@ -111,14 +119,14 @@ impl Running {
             .context("cannot read the command's output")
     }
 
-    /// Kills it (SIGKILL) with all it started.
+    /// Kills the command and all child processes with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
         cgroup::kill(&self.group)?;
         self.child.wait().context("cannot wait for the command")?;
         Ok(())
     }
 
-    /// Waits for its end and gives the exit code, as in [`Outcome`].
+    /// Waits for the command to exit. Returns the exit code as described for [`Outcome`].
     pub fn wait(&mut self) -> Result<i32> {
         Ok(exit_code(
             self.child.wait().context("cannot wait for the command")?,
@@ -128,27 +136,28 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let ended = self.kill().and_then(|()| cgroup::remove(&self.group));
-        if let Err(error) = ended {
+        let result = self.kill().and_then(|()| cgroup::remove(&self.group));
+        if let Err(error) = result {
             eprintln!("lab: {error:#}");
         }
     }
 }
 
-/// Makes a control group for one command below `group`.
-fn own_group(group: &std::path::Path) -> Result<PathBuf> {
+/// Creates a cgroup for a single command as a child of `group`, and returns the path of the new
+/// cgroup.
+fn create_command_cgroup(group: &std::path::Path) -> Result<PathBuf> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let name = format!(
         "{}-{}",
         std::process::id(),
         NEXT.fetch_add(1, Ordering::Relaxed)
     );
-    let own = group.join(name);
-    cgroup::make(&own)?;
-    Ok(own)
+    let child = group.join(name);
+    cgroup::create(&child)?;
+    Ok(child)
 }
 
-/// A host: a handle that may be cloned and used from several threads.
+/// A handle to a lab host. The handle can be cloned and used from several threads.
 #[derive(Debug, Clone)]
 pub struct Host {
     layout: Arc<LabLayout>,
@@ -167,22 +176,23 @@ impl Host {
         }
     }
 
-    /// `h1`, `h2`, …
+    /// Returns the host name, for example `h1`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its address, on `eth0`.
+    /// Returns the host's IPv4 address on `eth0`.
     pub fn ipv4(&self) -> std::net::Ipv4Addr {
         self.plan.address().v4
     }
 
-    /// Its other address, on the same interface.
+    /// Returns the host's IPv6 address on `eth0`.
     pub fn ipv6(&self) -> std::net::Ipv6Addr {
         self.plan.address().v6
     }
 
-    /// Where its disk is, and what it is made of.
+    /// Returns the lab layout and the host plan, which describe the location and layers of the
+    /// host's disk.
     pub(crate) fn disk(&self) -> (&LabLayout, &HostPlan) {
         (&self.layout, &self.plan)
     }
@@ -191,7 +201,8 @@ impl Host {
         self.groups.host(&self.layout.id, &self.name).join(part)
     }
 
-    /// The machine's process id of the host's systemd; `None` while the host is down.
+    /// Returns the PID of the host's systemd in the machine's PID namespace, or `None` if the host
+    /// is down.
     pub fn leader(&self) -> Option<u32> {
         let payload = self.group("boot/payload");
         let candidates = [payload.join("init.scope"), payload];
@@ -201,33 +212,33 @@ impl Host {
             .find(|pid| is_leader(*pid))
     }
 
-    /// Whether the host has power and its systemd runs.
+    /// Returns whether the host is powered on and systemd is running.
     pub fn is_up(&self) -> bool {
         self.leader().is_some()
     }
 
-    // Power.
+    // Power control.
 
-    /// Starts the host and waits until its units have started.
+    /// Powers on the lab host and waits until its systemd units have started or failed.
     pub fn power_on(&self) -> Result<()> {
         self.start()?;
         self.wait_ready()
     }
 
-    /// Starts the host and waits only for its first process.
+    /// Powers on the lab host and waits only until systemd runs, not until the units have started.
     pub fn start(&self) -> Result<()> {
         ensure!(!self.is_up(), "{} is already up", self.name);
-        self.clear()?; // what is left of a host that powered itself off
+        self.clear()?; // Clean up after a host that powered itself off.
         disk::mount(&self.layout, &self.plan)?;
-        self.groups.make_host(&self.layout.id, &self.name)?;
+        self.groups.create_host(&self.layout.id, &self.name)?;
         let console = std::fs::File::create(self.layout.console(&self.name))?;
-        // In a session of its own (no Ctrl-C reaches it) and nobody's child (nobody has to wait for
-        // it).
+        // The process runs in a new session, so that Ctrl-C does not reach it. The fork detaches
+        // the process, so that no parent has to wait for it.
         let started = Command::new("setsid")
             .arg("--fork")
-            .arg(programs::lab()?)
+            .arg(binaries::lab()?)
             .arg("keep-host")
-            .arg(&self.layout.folder)
+            .arg(&self.layout.directory)
             .arg(&self.name)
             .stdin(Stdio::null())
             .stdout(console.try_clone()?)
@@ -235,20 +246,21 @@ impl Host {
             .status()
             .context("cannot run setsid")?;
         ensure!(started.success(), "setsid: {started}");
-        let booted = until(&format!("{} boots", self.name), POWER_LIMIT, || {
+        let booted = until(&format!("{} boots", self.name), POWER_ON_TIMEOUT, || {
             Ok(self.leader().map(drop))
         });
         booted.map_err(|error| {
-            let said = std::fs::read_to_string(self.layout.console(&self.name)).unwrap_or_default();
-            anyhow!("{error:#}; its console:\n{}", tail(&said, 20))
+            let output =
+                std::fs::read_to_string(self.layout.console(&self.name)).unwrap_or_default();
+            anyhow!("{error:#}; its console:\n{}", tail(&output, 20))
         })
     }
 
-    /// Waits until the host's units have started (failed ones too), so that ssh, D-Bus and
-    /// firewalld answer.
+    /// Waits until the host's units have started or failed, so that SSH, D-Bus and firewalld are
+    /// available.
     pub fn wait_ready(&self) -> Result<()> {
-        until(&format!("{} ready", self.name), BOOT_LIMIT, || {
-            // --wait ends early when it comes before D-Bus, and has no limit of its own.
+        until(&format!("{} ready", self.name), BOOT_TIMEOUT, || {
+            // `--wait` returns early if D-Bus is not running yet, and has no timeout.
             let state = self
                 .exec(["timeout", "10", "systemctl", "is-system-running", "--wait"])?
                 .stdout;
@@ -259,11 +271,13 @@ impl Host {
         })
     }
 
-    /// Cuts the power: the host is off the wire at once, and its processes are killed. What it
-    /// wrote without fsync is not lost, since the machine keeps it.
+    /// Simulates a power failure. Immediately disconnects the host from the network, and kills all
+    /// processes of the host. Data that was written without fsync is not lost, because the
+    /// machine's kernel keeps running.
     pub fn power_cut(&self) -> Result<()> {
         if self.layout.namespace_file(&self.name).exists() {
-            // The wire first, or it would answer for its addresses while it dies.
+            // Disconnect first. Otherwise, the host would still respond on its addresses while the
+            // processes are killed.
             let _ = net::unlink(&self.layout, &self.name);
         }
         self.clear()
@@ -271,9 +285,9 @@ impl Host {
 
     /// Shuts the host down as `systemctl poweroff` does, and waits until it is off.
     pub(crate) fn shut_down(&self) -> Result<()> {
-        // Its own end may cut the command's answer short.
+        // The shutdown can kill the command before the command returns.
         let _ = self.exec(["systemctl", "poweroff"])?;
-        until(&format!("{} is off", self.name), SHUTDOWN_LIMIT, || {
+        until(&format!("{} is off", self.name), SHUTDOWN_TIMEOUT, || {
             Ok((!self.is_up()).then_some(()))
         })?;
         self.clear()
@@ -288,15 +302,16 @@ impl Host {
     /// Reboots the host as `systemctl reboot` does, and waits until it is ready again.
     pub fn reboot(&self) -> Result<()> {
         let before = self.boot_id()?;
-        // Its own end may cut the command's answer short.
+        // The reboot can kill the command before the command returns.
         let _ = self.exec(["systemctl", "reboot"])?;
-        until(&format!("{} boots again", self.name), BOOT_LIMIT, || {
-            Ok(self.is_up() && self.boot_id()? != before).map(|again| again.then_some(()))
+        until(&format!("{} boots again", self.name), BOOT_TIMEOUT, || {
+            Ok(self.is_up() && self.boot_id()? != before).map(|rebooted| rebooted.then_some(()))
         })?;
         self.wait_ready()
     }
 
-    /// What changes with each boot. (A pod's own /proc shows the machine's.)
+    /// Returns the host's boot ID, which changes with each boot. The `/proc` of a pod shows the
+    /// machine's boot ID instead.
     pub fn boot_id(&self) -> Result<String> {
         Ok(self
             .run(["cat", "/proc/sys/kernel/random/boot_id"])?
@@ -304,8 +319,8 @@ impl Host {
             .to_owned())
     }
 
-    /// Stops every process of the host, without a word to anybody. Commands that the lab runs there
-    /// later still run.
+    /// Suspends every process of the host without any notification. The lab can still run new
+    /// commands on the frozen host.
     pub fn freeze(&self) -> Result<()> {
         ensure!(self.is_up(), "{} is down", self.name);
         ["boot/payload", "exec"]
@@ -313,7 +328,7 @@ impl Host {
             .try_for_each(|part| cgroup::freeze(&self.group(part), true))
     }
 
-    /// Lets a frozen host go on.
+    /// Resumes the processes of a lab host after [`Host::freeze`].
     pub fn thaw(&self) -> Result<()> {
         ensure!(self.is_up(), "{} is down", self.name);
         ["boot/payload", "exec"]
@@ -321,19 +336,19 @@ impl Host {
             .try_for_each(|part| cgroup::freeze(&self.group(part), false))
     }
 
-    /// Lets the host have the machine's processors before the others, as if it had its own.
-    pub fn prefer_on_processors(&self) -> Result<()> {
-        self.groups.prefer_host(&self.layout.id, &self.name)
+    /// Gives the host CPU priority over the other hosts, to approximate dedicated CPU cores.
+    pub fn prioritize_cpu(&self) -> Result<()> {
+        self.groups.prioritize_host(&self.layout.id, &self.name)
     }
 
-    /// Shifts the time of day by so many seconds for all that runs in the host now; 0 ends it. What
-    /// is started later has the right time, and so has the kernel.
+    /// Shifts the wall clock by `seconds` for all processes that currently run on the host. A value
+    /// of 0 removes the shift. The kernel and processes that start later see the real time.
     pub fn shift_clock(&self, seconds: i64) -> Result<()> {
         let (function, payload) = (Function::find()?, self.group("boot/payload"));
-        // until no thread is stopped in the very function that is replaced
+        // Retry until no thread is frozen inside the function that is replaced.
         until(
             &format!("the clock of {} shifted", self.name),
-            SHIFT_LIMIT,
+            CLOCK_SHIFT_TIMEOUT,
             || {
                 self.freeze()?;
                 let shifted = shift_all(&function, &payload, seconds);
@@ -343,14 +358,14 @@ impl Host {
         )
     }
 
-    /// Gives the host, which must be down, an empty disk.
+    /// Erases the host's disk. Fails if the host is up.
     pub fn wipe(&self) -> Result<()> {
         ensure!(!self.is_up(), "{} is up; cut its power first", self.name);
         self.clear()?;
         disk::wipe(&self.layout, &self.name)
     }
 
-    // The wire.
+    // Network faults.
 
     /// Adds the interface `eth1` to the network of `eth0`, until the next boot. `address` includes
     /// the prefix, for example `10.79.0.61/24`. Network faults affect only `eth0`.
@@ -359,22 +374,22 @@ impl Host {
         net::add_nic(&self.layout, &self.plan, address)
     }
 
-    /// Pulls the cable: the host's interface loses its carrier.
+    /// Simulates unplugging the network cable. The host's interface loses its carrier.
     pub fn cable_pull(&self) -> Result<()> {
         net::plug(&self.layout, &self.name, false)
     }
 
-    /// Plugs the cable in again.
+    /// Reconnects the network cable after [`Host::cable_pull`].
     pub fn cable_plug(&self) -> Result<()> {
         net::plug(&self.layout, &self.name, true)
     }
 
-    /// Drops all that the host sends or would receive; the host sees no fault.
+    /// Silently drops all packets to and from the host. The host's link stays up.
     pub fn partition(&self) -> Result<()> {
         net::silence(&self.layout, &self.name, true)
     }
 
-    /// Ends [`Host::partition`].
+    /// Restores the network connectivity of the host after [`Host::partition`].
     pub fn heal(&self) -> Result<()> {
         net::silence(&self.layout, &self.name, false)
     }
@@ -391,21 +406,25 @@ impl Host {
         net::cut(&self.layout, &self.name, &other.name, true)
     }
 
-    /// Ends [`Host::cut`].
-    pub fn mend(&self, other: &Host) -> Result<()> {
+    /// Restores the connectivity between two hosts after [`Host::cut`].
+    pub fn reconnect(&self, other: &Host) -> Result<()> {
         net::cut(&self.layout, &self.name, &other.name, false)
     }
 
-    /// Loses this many percent of the host's packets, each way; 0 ends it.
+    /// Drops `percent` percent of the host's packets in each direction. A value of 0 disables the
+    /// packet loss.
     pub fn lose(&self, percent: u8) -> Result<()> {
-        ensure!(percent <= 100, "a loss is 0 to 100 percent, not {percent}");
+        ensure!(
+            percent <= 100,
+            "packet loss must be 0 to 100 percent, not {percent}"
+        );
         net::lose(&self.layout, &self.name, percent)
     }
 
-    // Inside.
+    // Commands and files.
 
-    /// A command in the host, as root, with a clean environment; nothing of it passes through a
-    /// shell.
+    /// Builds a command that runs on the host as root, with a clean environment. No shell
+    /// interprets the arguments.
     pub fn command<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -415,12 +434,12 @@ impl Host {
         } else {
             "exec"
         };
-        let files = self.entrances(part);
+        let files = self.procs_files(part);
         self.enter(&files, argv)
     }
 
-    fn entrances(&self, part: &str) -> String {
-        let files = self.groups.entrances(&self.layout.id, &self.name, part);
+    fn procs_files(&self, part: &str) -> String {
+        let files = self.groups.procs_files(&self.layout.id, &self.name, part);
         files
             .iter()
             .map(|file| file.display().to_string())
@@ -430,13 +449,13 @@ impl Host {
 
     fn enter<S: AsRef<std::ffi::OsStr>>(
         &self,
-        entrances: &str,
+        procs_files: &str,
         argv: impl IntoIterator<Item = S>,
     ) -> Result<Command> {
         let leader = self
             .leader()
             .with_context(|| format!("{} is down", self.name))?;
-        let mut command = nspawn::entering(entrances);
+        let mut command = nspawn::command_in_cgroups(procs_files);
         command
             .arg("nsenter")
             .arg(format!("--target={leader}"))
@@ -451,7 +470,7 @@ impl Host {
                 "--wd",
                 "--no-fork",
             ])
-            .args(["sh", "-c", WAIT, "sh"])
+            .args(["sh", "-c", WAIT_SCRIPT, "sh"])
             .args([
                 "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
                 "HOME=/root",
@@ -466,7 +485,8 @@ impl Host {
         Ok(command)
     }
 
-    /// Runs a command in the host to its end.
+    /// Runs a command on the host. Returns the exit code and output, even if the exit code is
+    /// not 0.
     pub fn exec<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -474,7 +494,7 @@ impl Host {
         self.exec_with(argv, b"")
     }
 
-    /// The same with `input` on its standard input.
+    /// Like [`Host::exec`], but writes `input` to the standard input of the command.
     pub fn exec_with<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -483,8 +503,7 @@ impl Host {
         Ok(Outcome::new(&feed(&mut self.command(argv)?, input)?))
     }
 
-    /// Runs a command in the host and gives its standard output; an error when its exit code is not
-    /// 0.
+    /// Runs a command on the host and returns the standard output. Fails if the exit code is not 0.
     pub fn run<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -499,28 +518,30 @@ impl Host {
             .with_context(|| format!("{}: {}", self.name, line.join(" ")))
     }
 
-    /// The same for a line of shell.
+    /// Runs a shell script on the host with `sh -e` and returns the standard output. Fails if the
+    /// exit code is not 0.
     pub fn sh(&self, line: &str) -> Result<String> {
         self.run(["sh", "-ec", line])
     }
 
-    /// When a node said last that it lives, by its Lease, as this server has it: in seconds since
-    /// 1970. Its condition alone may be 40 s old.
+    /// Returns the Unix time in seconds at which `node` last renewed its Lease, according to this
+    /// server. The Lease is more current than the node's condition, which can be 40 s old.
     pub fn lease_renewed(&self, node: &str) -> Result<u64> {
-        let renewed = "date +%s -d \"$(k3s kubectl -n kube-node-lease get lease $0 -o jsonpath={.spec.renewTime})\"";
-        self.run(["sh", "-ec", renewed, node])?
+        let script = "date +%s -d \"$(k3s kubectl -n kube-node-lease get lease $0 -o jsonpath={.spec.renewTime})\"";
+        self.run(["sh", "-ec", script, node])?
             .trim()
             .parse()
-            .with_context(|| format!("when {node} renewed its lease"))
+            .with_context(|| format!("cannot parse the Lease renewal time of {node}"))
     }
 
-    /// Starts a command in the host and goes on; its standard error is ours.
+    /// Starts a command on the host in the background. The command inherits the standard error of
+    /// the current process.
     pub fn spawn<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
     ) -> Result<Running> {
-        let group = own_group(&self.group("exec"))?;
-        let mut files = self.groups.entrances(&self.layout.id, &self.name, "exec");
+        let group = create_command_cgroup(&self.group("exec"))?;
+        let mut files = self.groups.procs_files(&self.layout.id, &self.name, "exec");
         if let Some(unified) = files.first_mut() {
             *unified = group.join("cgroup.procs");
         }
@@ -531,12 +552,14 @@ impl Host {
         Running::start(self.enter(&files.join(" "), argv)?, group)
     }
 
-    /// Runs a line of shell in the host over ssh, from the probe.
+    /// Runs a shell command on the host over SSH from the probe, the lab's client. Returns the exit
+    /// code and output, even if the exit code is not 0.
     pub fn ssh(&self, line: &str) -> Result<Outcome> {
         Ok(Outcome::new(&feed(&mut self.ssh_command([line]), b"")?))
     }
 
-    /// An ssh client in the probe; `arguments` follow the host's name.
+    /// Builds a command that connects from the probe to the host over SSH. `arguments` follow the
+    /// destination.
     pub fn ssh_command<S: AsRef<std::ffi::OsStr>>(
         &self,
         arguments: impl IntoIterator<Item = S>,
@@ -559,13 +582,13 @@ impl Host {
         command
     }
 
-    /// The content of a file of the host.
+    /// Returns the content of a file on the host.
     pub fn read(&self, path: &str) -> Result<String> {
         self.run(["cat", "--", path])
     }
 
-    /// Writes a file of the host, with this mode (such as 0o644) and root's; missing folders are
-    /// made.
+    /// Writes a file on the host, owned by root and with permissions `mode`, for example `0o644`.
+    /// Creates missing parent directories.
     pub fn write(&self, path: &str, mode: u32, content: impl AsRef<[u8]>) -> Result<()> {
         let argv = [
             "install",
@@ -581,7 +604,8 @@ impl Host {
             .with_context(|| format!("{}: {path}", self.name))
     }
 
-    /// Adds the host's line to what the lab tells about itself.
+    /// Returns the host's state for `lab status`: `down`, `frozen`, or the output of
+    /// `systemctl is-system-running`.
     pub fn state(&self) -> Result<String> {
         if !self.is_up() {
             return Ok("down".to_owned());
@@ -596,7 +620,8 @@ impl Host {
             .to_owned())
     }
 
-    /// All addresses on its interface, with prefix; none while it is down.
+    /// Returns all addresses of the host's `eth0`, with prefix length. The list is empty while the
+    /// host is down.
     pub fn addresses(&self) -> Result<Vec<String>> {
         if !self.layout.namespace_file(&self.name).exists() {
             return Ok(Vec::new());
@@ -611,11 +636,12 @@ impl Host {
     }
 }
 
-/// Shifts the clock of each process of a group that is stopped, or of none.
+/// Shifts the clock of every process in a frozen cgroup. Returns `false` and changes nothing if a
+/// thread is executing the function to be replaced.
 fn shift_all(function: &Function, group: &std::path::Path, seconds: i64) -> Result<bool> {
     let processes = cgroup::processes_below(group)?;
     for pid in &processes {
-        if !function.is_left_alone(*pid)? {
+        if !function.is_safe_to_patch(*pid)? {
             return Ok(false);
         }
     }
@@ -625,19 +651,19 @@ fn shift_all(function: &Function, group: &std::path::Path, seconds: i64) -> Resu
     Ok(true)
 }
 
-/// Whether the process is the first one of a container that is not in a container itself.
+/// Returns whether a process is PID 1 of a container that is not nested in another container.
 fn is_leader(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    leads(&status)
+    is_container_init(&status)
 }
 
-fn leads(status: &str) -> bool {
+fn is_container_init(status: &str) -> bool {
     let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     ids.is_some_and(|ids| matches!(ids.split_whitespace().collect::<Vec<_>>()[..], [_, "1"]))
 }
 
-/// The fourth host of three: a place on the same wire without an operating system of its own. What
-/// runs there is the machine's, in the lab's network.
+/// A client on the lab network that is not a host and has no operating system. Commands in the
+/// probe run on the machine, in a network namespace of the lab.
 #[derive(Debug, Clone)]
 pub struct Probe {
     layout: Arc<LabLayout>,
@@ -649,12 +675,12 @@ impl Probe {
         Self { layout, groups }
     }
 
-    /// A command of the machine that runs in the lab's network.
+    /// Builds a command that runs on the machine, in the probe's network namespace.
     pub fn command<S: AsRef<std::ffi::OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Command {
         self.enter(&self.group(), argv)
     }
 
-    /// Brings the calling thread, and no other, into the probe's network.
+    /// Moves only the calling thread into the probe's network namespace.
     pub fn enter_network(&self) -> Result<()> {
         net::enter_probe(&self.layout)
     }
@@ -668,7 +694,8 @@ impl Probe {
         group: &std::path::Path,
         argv: impl IntoIterator<Item = S>,
     ) -> Command {
-        let mut command = nspawn::entering(&group.join("cgroup.procs").display().to_string());
+        let mut command =
+            nspawn::command_in_cgroups(&group.join("cgroup.procs").display().to_string());
         let inside = net::inside_probe(&self.layout);
         command
             .arg(inside.get_program())
@@ -677,7 +704,8 @@ impl Probe {
         command
     }
 
-    /// Runs a command in the probe to its end.
+    /// Runs a command in the probe. Returns the exit code and output, even if the exit code is
+    /// not 0.
     pub fn exec<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
@@ -685,12 +713,12 @@ impl Probe {
         Ok(Outcome::new(&feed(&mut self.command(argv), b"")?))
     }
 
-    /// Starts a command in the probe and goes on.
+    /// Starts a command in the probe in the background.
     pub fn spawn<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,
     ) -> Result<Running> {
-        let group = own_group(&self.group())?;
+        let group = create_command_cgroup(&self.group())?;
         Running::start(self.enter(&group, argv), group)
     }
 }
@@ -700,10 +728,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_is_first_in_exactly_one_namespace() {
-        assert!(leads("Name:\tsystemd\nNSpid:\t4711\t1\n"));
-        assert!(!leads("NSpid:\t4711\t12\n"));
-        assert!(!leads("NSpid:\t4711\t80\t1\n"), "a pod's first process");
-        assert!(!leads("NSpid:\t1\n"), "the machine's own");
+    fn a_leader_is_pid_1_of_a_top_level_container() {
+        assert!(is_container_init("Name:\tsystemd\nNSpid:\t4711\t1\n"));
+        assert!(!is_container_init("NSpid:\t4711\t12\n"));
+        assert!(
+            !is_container_init("NSpid:\t4711\t80\t1\n"),
+            "a pod's first process"
+        );
+        assert!(!is_container_init("NSpid:\t1\n"), "the machine's PID 1");
     }
 }

@@ -1,10 +1,11 @@
 #!/bin/sh
-# The first process of a lab host; it becomes systemd.
+# Runs as PID 1 of a lab host. Prepares the host, and then executes systemd.
 
-# Mounts that are shared cannot be moved. systemd shares them again when it starts.
+# Shared mounts cannot be moved. systemd makes the mounts shared again at startup.
 mount --make-rprivate /
 
-# systemd-nspawn mounted /sys before it entered the host's network: it shows the machine's interfaces. Mount it anew.
+# systemd-nspawn mounted /sys before entering the host's network namespace, so /sys shows the machine's
+# interfaces. A new mount shows the host's interfaces.
 mkdir -p /run/lab-cgroup
 mount --move /sys/fs/cgroup /run/lab-cgroup
 umount /sys
@@ -12,35 +13,36 @@ mount -t sysfs -o nosuid,nodev,noexec sysfs /sys
 mount --move /run/lab-cgroup /sys/fs/cgroup
 rmdir /run/lab-cgroup
 
-# systemd-nspawn mounts v1 controllers read-only, and one that has groups below it cannot be mounted otherwise any
-# more. There are none yet: mount them anew.
+# systemd-nspawn mounts the cgroup v1 controllers read-only. A controller with child cgroups cannot be mounted
+# with other options, so remount the controllers before any child cgroup exists.
 if [ "$(stat -f -c %T /sys/fs/cgroup)" != cgroup2fs ]; then
   mount -o remount,rw /sys/fs/cgroup
   for controller in cpu cpuacct cpuset memory devices freezer blkio pids; do
     umount "/sys/fs/cgroup/$controller" 2>/dev/null
     mkdir -p "/sys/fs/cgroup/$controller"
-    mount -t cgroup -o "$controller" cgroup "/sys/fs/cgroup/$controller" || echo "lab: no controller $controller"
+    mount -t cgroup -o "$controller" cgroup "/sys/fs/cgroup/$controller" || echo "lab: cannot mount the cgroup controller $controller"
   done
 fi
 
-# kubelet watches it for processes that ran out of memory, and ends without it.
+# The kubelet watches /dev/kmsg for OOM kills, and exits if the device is missing.
 [ -e /dev/kmsg ] || mknod -m 600 /dev/kmsg c 1 11
 
-# cAdvisor has figures only for file systems whose device exists. An empty file will do, and keeps the machine's disk out
-# of the host.
-for folder in kubelet containerd rancher; do
-  device=$(awk -v folder="/var/lib/$folder" \
-    '$5 == folder { for (i = 7; i < NF; i++) if ($i == "-") print $(i + 2) }' /proc/self/mountinfo)
+# cAdvisor reports statistics only for file systems whose device exists. An empty file is sufficient, and does
+# not expose the machine's disk to the host.
+for directory in kubelet containerd rancher; do
+  device=$(awk -v directory="/var/lib/$directory" \
+    '$5 == directory { for (i = 7; i < NF; i++) if ($i == "-") print $(i + 2) }' /proc/self/mountinfo)
   [ -z "$device" ] || [ -e "$device" ] || : > "$device"
 done
 
-# kubelet sets these, and they are the whole machine's: it gets files of its own instead, with the values it wants.
-own=/run/lab-sysctl
-mkdir -p "$own"
+# The kubelet sets the following sysctls, which apply to the entire machine. Bind-mount private files with the
+# values that the kubelet expects.
+overrides=/run/lab-sysctl
+mkdir -p "$overrides"
 while read -r name value; do
-  file=$own/$(echo "$name" | tr / .)
+  file=$overrides/$(echo "$name" | tr / .)
   echo "$value" > "$file"
-  mount --bind "$file" "/proc/sys/$name" || echo "lab: no sysctl $name"
+  mount --bind "$file" "/proc/sys/$name" || echo "lab: cannot override the sysctl $name"
 done <<END
 vm/overcommit_memory 1
 vm/panic_on_oom 0
@@ -50,14 +52,14 @@ kernel/keys/root_maxkeys 1000000
 kernel/keys/root_maxbytes 25000000
 END
 
-# A kernel without modules has no list of what is built in, and modprobe would fail for all of it. Make the list of what
-# Kubernetes and its network ask for.
+# A kernel without modules has no modules.builtin, so modprobe would fail for every built-in module. Generate
+# the list for the modules that Kubernetes and the pod network load.
 modules=/lib/modules/$(uname -r)
 if [ ! -e "$modules" ] && [ -e /proc/config.gz ]; then
   mkdir -p "$modules"
-  zcat /proc/config.gz > "$own/config"
+  zcat /proc/config.gz > "$overrides/config"
   while read -r option module; do
-    if grep -q "^CONFIG_$option=y" "$own/config"; then echo "kernel/$module.ko"; fi
+    if grep -q "^CONFIG_$option=y" "$overrides/config"; then echo "kernel/$module.ko"; fi
   done > "$modules/modules.builtin" <<END
 BRIDGE net/bridge/bridge
 BRIDGE_NETFILTER net/bridge/br_netfilter
@@ -87,7 +89,7 @@ NETFILTER_XT_TARGET_MASQUERADE net/netfilter/xt_MASQUERADE
 END
   : > "$modules/modules.order"
   : > "$modules/modules.builtin.modinfo"
-  depmod || echo "lab: no list of what the kernel has built in"
+  depmod || echo "lab: cannot index the built-in kernel modules"
 fi
 
 exec /lib/systemd/systemd "$@"

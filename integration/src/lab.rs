@@ -1,42 +1,56 @@
-//! A whole lab: its hosts, the wire between them, and its end.
+//! Creates and removes a lab, which consists of hosts and their network.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::cgroup::{Hierarchies, runs_in_lab};
 use crate::host::{Host, Probe};
-use crate::layout::{HostPlan, LabLayout, MOST_HOSTS, Plan, Segment};
-use crate::lock::Lock;
+use crate::layout::{HostPlan, LabLayout, MAX_HOSTS, Plan, Segment};
 use crate::recipe::{self, Variant};
-use crate::run::until;
-use crate::template::{Preparation, Template};
-use crate::{disk, gc, limits, net, paths, programs, random};
+use crate::sandbox::cgroup::{Hierarchies, runs_in_lab};
+use crate::sandbox::{disk, limits, net};
+use crate::template::{Template, save_disk};
+use crate::util::lock::Lock;
+use crate::util::random;
+use crate::util::run::until;
+use crate::{binaries, gc, paths};
 
-/// So many hosts boot side by side: a hundred at once would all be late.
-const AT_ONCE: usize = 8;
-const FREE_LIMIT: Duration = Duration::from_secs(2);
+/// The number of hosts that boot in parallel. If 100 hosts booted at once, all of them would be
+/// slow.
+const MAX_PARALLEL_HOSTS: usize = 8;
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What of k3s the hosts have.
+/// The k3s components that are installed on the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum K3s {
     None,
-    /// The Kubernetes that is fastest to obtain, without kine.
+    /// k3s with the Kubernetes binaries that are fastest to obtain (prebuilt if possible), and
+    /// without kine.
     Fastest,
     Current,
-    /// With Kubernetes and etcd of the minor version before, too.
-    CurrentAndBefore,
+    /// k3s with Kubernetes and etcd of both the current and the previous minor version.
+    CurrentAndPrevious,
 }
 
-/// What a lab is to be like.
+/// The name and setup function of a disk template.
+#[derive(Debug, Clone, Copy)]
+struct Preparation {
+    /// The name of the disk template. The cache key consists of this name, the binaries under test
+    /// and the hosts' file system trees.
+    name: &'static str,
+    /// The function that brings a lab of fresh hosts into the state that the template stores.
+    prepare: fn(&Lab) -> Result<()>,
+}
+
+/// The specification of the hosts and software of a lab.
 #[derive(Debug, Clone)]
 pub struct LabSpec {
     hosts: Vec<Variant>,
-    /// The numbers of the hosts behind the router.
+    /// The numbers of the lab hosts that are behind the router, for example 2 for h2.
     routed: Vec<u8>,
     k3s: K3s,
     smartup: bool,
@@ -77,7 +91,7 @@ impl LabSpec {
         self
     }
 
-    /// No k3s and nothing that it needs.
+    /// Omits k3s and its dependencies from the hosts.
     #[must_use]
     pub fn without_k3s(mut self) -> Self {
         self.k3s = K3s::None;
@@ -92,46 +106,47 @@ impl LabSpec {
         self
     }
 
-    /// The lab's k3s can be a release of the minor version before, too, with that Kubernetes and
-    /// its etcd (`kubernetes/before/go.mod`). They are built when somebody asks for them first,
-    /// which takes minutes.
+    /// Adds Kubernetes and etcd of the previous minor version (`kubernetes/before/go.mod`), so that
+    /// the k3s stand-in can also run as that release. The first use builds both, which takes
+    /// minutes.
     #[must_use]
-    pub fn with_kubernetes_before(mut self) -> Self {
-        self.k3s = K3s::CurrentAndBefore;
+    pub fn with_previous_kubernetes(mut self) -> Self {
+        self.k3s = K3s::CurrentAndPrevious;
         self
     }
 
-    /// No smartup.
+    /// Omits the smartup binary from the hosts.
     #[must_use]
     pub fn without_smartup(mut self) -> Self {
         self.smartup = false;
         self
     }
 
-    /// `/var/lib/rancher` is a disk (tmpfs) of so many MiB, which can be full. It outlasts reboots
-    /// and power cuts.
+    /// Mounts a tmpfs of `mebibytes` MiB at `/var/lib/rancher`, so that a test can fill the disk.
+    /// The content survives reboots and power cuts.
     #[must_use]
     pub fn k3s_disk(mut self, mebibytes: u32) -> Self {
         self.k3s_disk = Some(mebibytes);
         self
     }
 
-    /// This id instead of a random one; up to 20 of a-z, 0-9 and `-`.
+    /// Sets the lab ID, which is random by default. An ID has up to 20 characters from a-z, 0-9 and
+    /// `-`.
     #[must_use]
     pub fn named(mut self, name: &str) -> Self {
         self.name = Some(name.to_owned());
         self
     }
 
-    /// The lab stays when its owner ends, until [`Lab::down`].
+    /// Keeps the lab running after the owner process exits, until [`Lab::down`] is called.
     #[must_use]
     pub fn kept(mut self) -> Self {
         self.kept = true;
         self
     }
 
-    /// The hosts boot with disks on which `prepare` was at work already, in another lab. That one
-    /// is made once for each `name` and each build of the programs under test.
+    /// Boots the hosts from a disk template. The template is created by running `prepare` in
+    /// another lab, once for each `name` and each build of the binaries under test.
     #[must_use]
     pub fn prepared(mut self, name: &'static str, prepare: fn(&Lab) -> Result<()>) -> Self {
         self.preparation = Some(Preparation { name, prepare });
@@ -139,8 +154,8 @@ impl LabSpec {
     }
 }
 
-/// A running lab. It ends with this value, unless it is a kept one; also when the process ends in
-/// any other way.
+/// A running lab. The lab is removed when this value is dropped or when the process exits for any
+/// reason, unless the lab is marked as kept.
 #[derive(Debug)]
 pub struct Lab {
     layout: Arc<LabLayout>,
@@ -150,16 +165,16 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Boots a lab, and gives it when all hosts are ready. What it needs and is not in the cache is
-    /// made first, which takes minutes.
+    /// Boots a lab and waits until all hosts are ready. First builds the components that are not
+    /// cached, which takes minutes.
     pub fn up(spec: &LabSpec) -> Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "the lab requires root to create namespaces, mounts and cgroups"
         );
         ensure!(
-            spec.hosts.len() <= MOST_HOSTS.into(),
-            "a lab has at most {MOST_HOSTS} hosts"
+            spec.hosts.len() <= MAX_HOSTS.into(),
+            "a lab has at most {MAX_HOSTS} hosts"
         );
         for number in &spec.routed {
             ensure!(
@@ -169,35 +184,32 @@ impl Lab {
             );
         }
         let groups = Hierarchies::of_machine()?;
-        let mut programs = if spec.k3s == K3s::None {
+        let mut binaries = if spec.k3s == K3s::None {
             Vec::new()
         } else {
-            programs::k3s()?
+            binaries::k3s()?
         };
-        let plan = plan(spec, &programs)?;
+        let plan = plan(spec, &binaries)?;
         if spec.smartup {
-            programs.extend(programs::smartup()?);
+            binaries.extend(binaries::smartup()?);
         }
-        let bare = || {
-            Self::up(&LabSpec {
-                preparation: None,
-                name: None,
-                kept: false,
-                ..spec.clone()
-            })
-        };
         let template = spec
             .preparation
-            .map(|preparation| Template::get(preparation, &plan, &programs, bare))
+            .map(|preparation| {
+                Template::get(preparation.name, &plan, &binaries, |directory| {
+                    Self::prepare_disks(spec, preparation, directory)
+                })
+            })
             .transpose()?;
         if let Err(error) = gc::collect() {
-            eprintln!("lab: cannot remove what others left: {error:#}");
+            eprintln!("lab: cannot remove abandoned labs: {error:#}");
         }
         limits::raise()?;
         let (layout, owner) = claim(spec.name.as_deref(), &groups)?;
-        let mut lab = Self::over(layout, &plan, groups, Some(owner));
-        // From here on dropping `lab` cleans up, and the reaper does if there is no dropping.
-        lab.build(&plan, &programs, template)?;
+        let mut lab = Self::from_plan(layout, &plan, groups, Some(owner));
+        // From here on, dropping `lab` cleans up. The reaper cleans up if the process exits without
+        // dropping `lab`.
+        lab.build(&plan, &binaries, template)?;
         if spec.kept {
             lab.layout.write_plan(&Plan {
                 kept: true,
@@ -208,18 +220,40 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A lab that is up; it does not end with this value.
+    /// Boots a temporary lab without a template, runs `preparation` in that lab, and stores the
+    /// disks of the hosts in `directory`.
+    fn prepare_disks(spec: &LabSpec, preparation: Preparation, directory: &Path) -> Result<()> {
+        let lab = Self::up(&LabSpec {
+            preparation: None,
+            name: None,
+            kept: false,
+            ..spec.clone()
+        })?;
+        (preparation.prepare)(&lab)?;
+        lab.shut_down()?;
+        for host in lab.hosts() {
+            save_disk(host, directory)?;
+        }
+        lab.down()
+    }
+
+    /// Opens a running lab by name. Dropping the returned value does not remove the lab.
     pub fn open(name: &str) -> Result<Self> {
         let layout = LabLayout::new(&paths::state(), name)?;
         ensure!(
-            layout.folder.exists(),
+            layout.directory.exists(),
             "there is no lab {name:?}; hint: lab up 3 --name {name}"
         );
         let plan = layout.plan()?;
-        Ok(Self::over(layout, &plan, Hierarchies::of_machine()?, None))
+        Ok(Self::from_plan(
+            layout,
+            &plan,
+            Hierarchies::of_machine()?,
+            None,
+        ))
     }
 
-    fn over(layout: LabLayout, plan: &Plan, groups: Hierarchies, owner: Option<Lock>) -> Self {
+    fn from_plan(layout: LabLayout, plan: &Plan, groups: Hierarchies, owner: Option<Lock>) -> Self {
         let layout = Arc::new(layout);
         let host = |plan: &HostPlan| {
             let mut plan = plan.clone();
@@ -241,14 +275,14 @@ impl Lab {
     fn build(
         &mut self,
         plan: &Plan,
-        programs: &[(String, PathBuf)],
+        binaries: &[(String, PathBuf)],
         template: Option<Template>,
     ) -> Result<()> {
         self.layout.write_plan(plan)?;
         self.start_reaper()?;
-        Hierarchies::of_machine()?.make_lab(&self.layout.id)?;
-        net::lay(&self.layout, &plan.hosts)?;
-        disk::make_layer(&self.layout, &plan.hosts, programs)?;
+        Hierarchies::of_machine()?.create_lab(&self.layout.id)?;
+        net::create(&self.layout, &plan.hosts)?;
+        disk::create_layer(&self.layout, &plan.hosts, binaries)?;
         if let Some(template) = template {
             self.hosts
                 .iter()
@@ -257,21 +291,23 @@ impl Lab {
         self.each_host(Host::power_on)
     }
 
-    /// Shuts all hosts down, in order, each as `systemctl poweroff` does.
-    pub(crate) fn shut_down(&self) -> Result<()> {
+    /// Shuts all hosts down gracefully with `systemctl poweroff`.
+    fn shut_down(&self) -> Result<()> {
         self.each_host(Host::shut_down)
     }
 
-    fn each_host(&self, act: fn(&Host) -> Result<()>) -> Result<()> {
-        for hosts in self.hosts.chunks(AT_ONCE) {
+    fn each_host(&self, action: fn(&Host) -> Result<()>) -> Result<()> {
+        for hosts in self.hosts.chunks(MAX_PARALLEL_HOSTS) {
             let results: Vec<Result<()>> = std::thread::scope(|scope| {
-                let acts: Vec<_> = hosts
+                let threads: Vec<_> = hosts
                     .iter()
-                    .map(|host| scope.spawn(move || act(host)))
+                    .map(|host| scope.spawn(move || action(host)))
                     .collect();
-                acts.into_iter()
-                    .map(|act| {
-                        act.join()
+                threads
+                    .into_iter()
+                    .map(|thread| {
+                        thread
+                            .join()
                             .unwrap_or_else(|_| bail!("a host's thread panicked"))
                     })
                     .collect()
@@ -281,13 +317,13 @@ impl Lab {
         Ok(())
     }
 
-    /// Starts the process that waits for this one's end.
+    /// Starts the reaper, which removes the lab after the current process exits.
     fn start_reaper(&self) -> Result<()> {
         let status = Command::new("setsid")
             .arg("--fork")
-            .arg(programs::lab()?)
+            .arg(binaries::lab()?)
             .arg("reap")
-            .arg(&self.layout.folder)
+            .arg(&self.layout.directory)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -297,12 +333,12 @@ impl Lab {
         Ok(())
     }
 
-    /// Its hosts, h1 first.
+    /// Returns the hosts of the lab, starting with h1.
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
 
-    /// The host of this name (`h1`).
+    /// Returns the host with the given name, for example `h1`.
     pub fn host(&self, name: &str) -> Result<&Host> {
         self.hosts
             .iter()
@@ -310,22 +346,23 @@ impl Lab {
             .with_context(|| format!("no host {name:?} in this lab"))
     }
 
-    /// A place on the same wire that is none of the hosts.
+    /// Returns the probe, a client on the lab network that is not a host.
     pub fn probe(&self) -> &Probe {
         &self.probe
     }
 
-    /// The id that the names of its namespaces, groups and folders hold.
+    /// Returns the lab ID, which is part of the names of the lab's namespaces, cgroups and
+    /// directories.
     pub fn id(&self) -> &str {
         &self.layout.id
     }
 
-    /// The private key (OpenSSH, ed25519) that opens every host as root.
+    /// Returns the path of the private SSH key (OpenSSH, ed25519) for root on every host.
     pub fn ssh_key(&self) -> std::path::PathBuf {
         self.layout.key()
     }
 
-    /// Ends the lab: no process, namespace, mount, group or file of it is left.
+    /// Removes the lab with all of its processes, namespaces, mounts, cgroups and files.
     pub fn down(mut self) -> Result<()> {
         let name = &self.layout.id;
         ensure!(
@@ -334,12 +371,12 @@ impl Lab {
         );
         let owner = match self.owner.take() {
             Some(owner) => owner,
-            // Not at once: when a kept lab is new, its reaper takes a moment to see that there is
-            // nothing to do.
-            None => until("the lab is free to be ended", FREE_LIMIT, || {
+            // Retry, because the reaper of a new kept lab holds the lock briefly to check whether
+            // cleanup is needed.
+            None => until("the lab's lock is released", LOCK_TIMEOUT, || {
                 Lock::attempt_existing(&self.layout.lock())
             })
-            .context("the lab belongs to a process that still runs")?,
+            .context("the lab belongs to a running process")?,
         };
         gc::remove(&self.layout, &owner)
     }
@@ -355,13 +392,14 @@ impl Drop for Lab {
     }
 }
 
-/// `k3s`: its programs, none where there is to be none.
+/// Builds the file system trees that `spec` requires, and returns the plan of the lab. `k3s` lists
+/// the k3s binaries, and is empty for a lab without k3s.
 fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
     let mut recipes = Vec::new();
     if spec.k3s != K3s::None {
         recipes.push(recipe::IMAGES);
     }
-    let real_k3s = spec.k3s != K3s::None && !programs::want_kubernetes(k3s)?;
+    let real_k3s = spec.k3s != K3s::None && !binaries::is_stand_in(k3s)?;
     if spec.k3s != K3s::None && !real_k3s {
         if spec.k3s == K3s::Fastest {
             recipes.push(recipe::fastest_kubernetes());
@@ -369,8 +407,8 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
             recipes.extend([recipe::KUBERNETES, recipe::KINE]);
         }
     }
-    if spec.k3s == K3s::CurrentAndBefore {
-        recipes.push(recipe::KUBERNETES_BEFORE);
+    if spec.k3s == K3s::CurrentAndPrevious {
+        recipes.push(recipe::PREVIOUS_KUBERNETES);
     }
     let count = recipes.len();
     recipes.extend(spec.hosts.iter().map(|variant| variant.recipe()));
@@ -393,23 +431,24 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
     })
 }
 
-/// Makes the lab's folder and takes its lock.
+/// Creates the lab's directory and acquires the lab's lock.
 fn claim(name: Option<&str>, groups: &Hierarchies) -> Result<(LabLayout, Lock)> {
     let state = paths::state();
-    fs::create_dir_all(&state).with_context(|| format!("cannot make {}", state.display()))?;
+    fs::create_dir_all(&state).with_context(|| format!("cannot create {}", state.display()))?;
     let _all = gc::lock_all(&state)?;
     let layout = match name {
         Some(name) => LabLayout::new(&state, name)?,
         None => LabLayout::new(&state, &random::hex::<4>()?)?,
     };
-    let taken = layout.folder.exists() || net::exists(&layout) || groups.lab(&layout.id).exists();
+    let in_use =
+        layout.directory.exists() || net::exists(&layout) || groups.lab(&layout.id).exists();
     ensure!(
-        !taken,
+        !in_use,
         "there already is a lab {:?}; hint: lab down --name {0}",
         layout.id
     );
-    fs::create_dir(&layout.folder)
-        .with_context(|| format!("cannot make {}", layout.folder.display()))?;
+    fs::create_dir(&layout.directory)
+        .with_context(|| format!("cannot create {}", layout.directory.display()))?;
     let owner = Lock::on_new(&layout.lock())?;
     Ok((layout, owner))
 }

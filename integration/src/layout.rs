@@ -1,4 +1,4 @@
-//! One lab as it lies on the disk: who it is, what its hosts are, where their things are.
+//! The on-disk layout of a lab: the lab ID, the plan of the hosts, their addresses and their paths.
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -7,27 +7,27 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-/// The lab's own network, the same in every lab: network namespaces keep them apart.
+/// The IPv4 network of a lab. All labs use the same network, in separate network namespaces.
 pub const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 0);
-/// Prefix length of [`NETWORK`].
+/// The prefix length of [`NETWORK`].
 pub const PREFIX: u8 = 24;
-/// The IPv6 network on the same link.
+/// The IPv6 network of a lab, on the same link as [`NETWORK`].
 pub const NETWORK6: Ipv6Addr = Ipv6Addr::new(0xfd79, 0, 0, 0, 0, 0, 0, 0);
-/// Prefix length of [`NETWORK6`].
+/// The prefix length of [`NETWORK6`].
 pub const PREFIX6: u8 = 64;
-/// The network of routed hosts. The prefix length is [`PREFIX`].
+/// The IPv4 network of the lab hosts behind the router. The prefix length is [`PREFIX`].
 const ROUTED_NETWORK: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 0);
-/// The IPv6 network of routed hosts. The prefix length is [`PREFIX6`].
+/// The IPv6 network of the lab hosts behind the router. The prefix length is [`PREFIX6`].
 const ROUTED_NETWORK6: Ipv6Addr = Ipv6Addr::new(0xfd80, 0, 0, 0, 0, 0, 0, 0);
-/// Addresses end in this plus the host's number.
-const FIRST: u8 = 10;
-/// The last host's number; in a lab of fewer than 90, addresses from .100 on are for the probe and
-/// for VIPs.
-pub(crate) const MOST_HOSTS: u8 = 100;
+/// The offset that is added to a host's number to get the last part of the host's addresses.
+const HOST_OFFSET: u8 = 10;
+/// The maximum number of hosts in a lab. In a lab with fewer than 90 hosts, the addresses from .100
+/// upward are reserved for the probe and for VIPs.
+pub(crate) const MAX_HOSTS: u8 = 100;
 const GATEWAY: u8 = 1;
 const PROBE: u8 = 100;
 
-/// The lab's place on the wire that is not a host.
+/// A pair of IPv4 and IPv6 addresses in the lab network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Address {
     pub(crate) v4: Ipv4Addr,
@@ -37,10 +37,10 @@ pub(crate) struct Address {
 /// A layer 2 network of the lab.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Segment {
-    /// The network of the probe, and by default of all hosts.
+    /// The lab's main network segment, which contains the probe and by default all hosts.
     #[default]
     Main,
-    /// The network behind the router.
+    /// The lab's second network segment, which is behind the router.
     Routed,
 }
 
@@ -63,7 +63,8 @@ impl Segment {
         }
     }
 
-    /// Returns the network addresses.
+    /// Returns the IPv4 and IPv6 network addresses of the segment, for example `10.79.0.0` and
+    /// `fd79::`.
     pub(crate) fn network(self) -> Address {
         self.ending_in(0)
     }
@@ -73,11 +74,11 @@ impl Segment {
     }
 
     pub(crate) fn host(self, number: u8) -> Address {
-        let ending = FIRST + number;
+        let ending = HOST_OFFSET + number;
         self.ending_in(if ending < PROBE { ending } else { ending + 1 })
     }
 
-    /// Returns the name of the bridge in the namespace of the switch.
+    /// Returns the name of the segment's bridge in the network namespace of the lab's switch.
     pub(crate) fn bridge(self) -> &'static str {
         match self {
             Self::Main => "br0",
@@ -92,18 +93,19 @@ impl Address {
     }
 }
 
-/// One host's part of the plan.
+/// The configuration of a single host in the lab's plan.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct HostPlan {
-    /// 1 for h1.
+    /// The host's number, for example 1 for h1.
     pub(crate) number: u8,
-    /// The trees its root is laid over, topmost first.
+    /// The lower layers of the host's root overlay, topmost first.
     pub(crate) layers: Vec<PathBuf>,
-    /// The size of a disk for k3s alone, MiB; without one k3s has the machine's.
+    /// The size of a dedicated disk for k3s, in MiB. If `None`, k3s uses the machine's disk.
     pub(crate) k3s_disk: Option<u32>,
-    /// True if its k3s is not the lab's own, and brings its containerd along.
+    /// Whether the host runs a real k3s, which bundles containerd, instead of the stand-in.
     pub(crate) real_k3s: bool,
-    /// The network of the host's interface.
+    /// The network segment that the host's `eth0` is attached to: the main segment or the segment
+    /// behind the router.
     #[serde(default)]
     pub(crate) segment: Segment,
 }
@@ -118,40 +120,43 @@ impl HostPlan {
     }
 }
 
-/// What `lab.json` holds.
+/// The stored configuration of a lab (`lab.json`): the hosts, and whether the lab outlives its
+/// owner process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// Whether the lab stays when the process that made it ends.
+    /// Whether the lab keeps running after the process that created the lab exits.
     pub(crate) kept: bool,
     pub(crate) hosts: Vec<HostPlan>,
 }
 
-/// A lab's folder.
+/// The ID and state directory of a lab.
 #[derive(Debug, Clone)]
 pub(crate) struct LabLayout {
     pub(crate) id: String,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
 }
 
 impl LabLayout {
-    /// The folder need not be there. Ids become names of namespaces and groups, so they are short
-    /// and plain.
+    /// Returns the layout of the lab `id`, whose directory does not have to exist. Fails unless the
+    /// ID is short and simple enough for the names of namespaces and cgroups.
     pub(crate) fn new(state: &Path, id: &str) -> Result<Self> {
-        let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+        let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         ensure!(
-            !id.is_empty() && id.len() <= 20 && id.chars().all(plain),
-            "a lab's name is up to 20 of a-z, 0-9 and '-', not {id:?}"
+            !id.is_empty() && id.len() <= 20 && id.chars().all(is_allowed),
+            "invalid lab name {id:?}: use 1 to 20 characters from a-z, 0-9 and '-'"
         );
         Ok(Self {
             id: id.to_owned(),
-            folder: state.join(id),
+            directory: state.join(id),
         })
     }
 
-    /// The lab in this folder.
-    pub(crate) fn at(folder: &Path) -> Result<Self> {
-        let state = folder.parent().context("the lab directory has no parent")?;
-        let id = folder
+    /// Returns the layout of the lab in `directory`.
+    pub(crate) fn at(directory: &Path) -> Result<Self> {
+        let state = directory
+            .parent()
+            .context("the lab directory has no parent")?;
+        let id = directory
             .file_name()
             .and_then(|name| name.to_str())
             .context("the lab directory has no name")?;
@@ -159,53 +164,56 @@ impl LabLayout {
     }
 
     pub(crate) fn plan(&self) -> Result<Plan> {
-        let file = self.folder.join("lab.json");
+        let file = self.directory.join("lab.json");
         let text =
             fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
         serde_json::from_str(&text)
-            .with_context(|| format!("{} is not a lab's plan", file.display()))
+            .with_context(|| format!("{} is not a valid lab plan", file.display()))
     }
 
     pub(crate) fn write_plan(&self, plan: &Plan) -> Result<()> {
-        let mut file =
-            tempfile::NamedTempFile::new_in(&self.folder).context("cannot write the lab's plan")?;
+        let mut file = tempfile::NamedTempFile::new_in(&self.directory)
+            .context("cannot write the lab's plan")?;
         serde_json::to_writer(&mut file, plan).context("cannot write the lab's plan")?;
-        file.persist(self.folder.join("lab.json"))
-            .context("cannot put the lab's plan in place")?;
+        file.persist(self.directory.join("lab.json"))
+            .context("cannot save the lab's plan")?;
         Ok(())
     }
 
-    /// Held by the process that owns the lab.
+    /// Returns the path of the lock file that the lab's owner process holds.
     pub(crate) fn lock(&self) -> PathBuf {
-        self.folder.join("lock")
+        self.directory.join("lock")
     }
 
-    /// The private key that opens every host over ssh.
+    /// Returns the path of the private SSH key for all hosts.
     pub(crate) fn key(&self) -> PathBuf {
-        self.folder.join("key")
+        self.directory.join("key")
     }
 
-    /// The topmost layer that all hosts of this lab share.
+    /// Returns the path of the topmost overlay file system layer that all hosts of the lab share.
     pub(crate) fn layer(&self) -> PathBuf {
-        self.folder.join("layer")
+        self.directory.join("layer")
     }
 
-    /// The folder with one host's disk.
+    /// Returns the directory that contains a host's disk.
     pub(crate) fn host(&self, host: &str) -> PathBuf {
-        self.folder.join("hosts").join(host)
+        self.directory.join("hosts").join(host)
     }
 
-    /// What the host's machine said while it booted, and why it ended.
+    /// Returns the path of a host's console log, which contains the boot messages and the exit
+    /// status.
     pub(crate) fn console(&self, host: &str) -> PathBuf {
-        self.folder.join(format!("{host}.console"))
+        self.directory.join(format!("{host}.console"))
     }
 
-    /// There while the host's cable is out, also across its reboots.
+    /// Returns the path of the marker file that exists while a host's cable is unplugged. The
+    /// marker survives reboots.
     pub(crate) fn unplugged(&self, host: &str) -> PathBuf {
-        self.folder.join(format!("{host}.unplugged"))
+        self.directory.join(format!("{host}.unplugged"))
     }
 
-    /// The name of one of the lab's network namespaces.
+    /// Returns the name of the network namespace for `part` of the lab, which is a host, the probe
+    /// or the switch.
     pub(crate) fn namespace(&self, part: &str) -> String {
         format!("lab.{}.{part}", self.id)
     }
@@ -220,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_addresses_end_alike_and_no_host_has_the_probes() {
+    fn ipv4_and_ipv6_addresses_match_and_hosts_skip_the_probe_address() {
         assert_eq!(Segment::Main.host(1).v4.to_string(), "10.79.0.11");
         assert_eq!(Segment::Main.host(1).v6.to_string(), "fd79::11");
         assert_eq!(Segment::Main.host(100).v6.to_string(), "fd79::111");
@@ -237,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_plain() {
+    fn rejects_invalid_lab_ids() {
         let state = Path::new("/state");
         assert!(LabLayout::new(state, "demo-2").is_ok());
         for bad in ["", "a.b", "a/b", "Demo", "a-name-that-is-far-too-long"] {

@@ -1,4 +1,4 @@
-//! The lab: real hosts on one machine, and the tests that use it.
+//! The test lab, which runs real hosts on a single machine.
 //!
 //! ```no_run
 //! # fn main() -> anyhow::Result<()> {
@@ -8,36 +8,28 @@
 //! h1.run(["systemctl", "start", "keepalived"])?;
 //! h1.power_cut()?;
 //! # Ok(())
-//! # } // and the lab is gone
+//! # } // Dropping `lab` removes the lab.
 //! ```
 
 pub mod api;
-mod cgroup;
+mod binaries;
 pub mod clock;
-mod clock_shift;
-mod disk;
 pub mod gc;
 mod host;
 mod lab;
 mod layout;
-mod limits;
-mod lock;
 pub mod mirror;
-mod net;
-mod nspawn;
 pub mod outage;
 pub mod page;
 pub mod paths;
-mod programs;
-mod random;
 pub mod reboot_supervisor;
 mod recipe;
 pub mod report;
 pub mod requests;
-mod run;
-mod seeded_rng;
+mod sandbox;
 pub mod snapshot;
 mod template;
+mod util;
 pub mod watch;
 pub mod writes;
 
@@ -46,15 +38,14 @@ pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::{NETWORK, NETWORK6, PREFIX, PREFIX6};
 pub use recipe::{Variant, debian_packages};
-pub use run::{Violation, until};
-pub use seeded_rng::SeededRng;
+pub use util::run::{Violation, until};
+pub use util::seeded_rng::SeededRng;
 
-/// The flags without which no k3s works on this machine: from 1.35 on a kubelet refuses control
-/// groups of v1 unless it is told that they are meant. The hosts' users pass them to smartup, or to
-/// k3s.
+/// Returns the flags that k3s needs on this machine. Since Kubernetes 1.35, the kubelet rejects
+/// cgroup v1 by default. Tests pass the flags to smartup or to k3s.
 pub fn k3s_flags() -> &'static [&'static str] {
     static V1: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        cgroup::Hierarchies::of_machine().is_ok_and(|groups| groups.is_v1())
+        sandbox::cgroup::Hierarchies::of_machine().is_ok_and(|groups| groups.is_v1())
     });
     if *V1 {
         &["--kubelet-arg=fail-cgroupv1=false"]
@@ -63,40 +54,44 @@ pub fn k3s_flags() -> &'static [&'static str] {
     }
 }
 
-/// Waits until this server's own API says that it is ready.
+/// Waits until the local API of `server` reports readiness on `/readyz`.
 ///
 /// # Errors
-/// When it does not within 180 s.
+/// Fails if the API is not ready within 180 s.
 pub fn wait_for_readyz(server: &Host) -> anyhow::Result<()> {
-    let what = format!("{}: /readyz is ok", server.name());
-    until(&what, std::time::Duration::from_secs(180), || {
+    let description = format!("{}: /readyz is ok", server.name());
+    until(&description, std::time::Duration::from_secs(180), || {
         Ok((server.sh("k3s kubectl get --raw /readyz")? == "ok").then_some(()))
     })
 }
 
-/// What this server's etcd answers to etcdctl with these words; a shell reads them. Only with the
-/// lab's own k3s.
+/// Runs etcdctl against the etcd member on `host`, and returns the output. A shell interprets
+/// `args`. Works only with the k3s stand-in.
 ///
 /// # Errors
-/// When etcd does not answer.
-pub fn etcdctl(host: &Host, words: &str) -> anyhow::Result<String> {
+/// Fails if etcdctl fails, for example because etcd is unreachable.
+pub fn etcdctl(host: &Host, args: &str) -> anyhow::Result<String> {
     host.sh(&format!(
         "cd /var/lib/rancher/k3s/server/tls/etcd
          /usr/libexec/lab-kubernetes/etcdctl --endpoints https://127.0.0.1:2379 --cacert server-ca.crt --cert client.crt --key client.key \
-             {words}"
+             {args}"
     ))
 }
 
-/// What etcd holds of a Secret, as far as it is text. Asked with curl, since hosts with a real k3s
-/// have no etcdctl.
+/// Returns the printable characters of the value that etcd stores for a Secret in the namespace
+/// `default`. Uses curl, because hosts with a real k3s have no etcdctl.
 ///
 /// # Errors
-/// When etcd does not answer, or has no such Secret.
+/// Fails if etcd is unreachable or does not contain the Secret.
 pub fn stored_secret(host: &Host, name: &str) -> anyhow::Result<String> {
     let key = format!("/registry/secrets/default/{name}");
     let length = key.len();
-    anyhow::ensure!(length < 128, "{key} is too long for a length of one byte");
-    // a gRPC frame (not compressed, its length), and in it a RangeRequest with its field 1
+    anyhow::ensure!(
+        length < 128,
+        "{key} is too long for a one-byte length field"
+    );
+    // The request is a gRPC frame (compression flag and length) that contains a RangeRequest with
+    // field 1, the key.
     let request = format!(r"\0\0\0\0\{:03o}\n\{length:03o}{key}", length + 2);
     let response = host.sh(&format!(
         "cd /var/lib/rancher/k3s/server/tls/etcd
@@ -104,7 +99,7 @@ pub fn stored_secret(host: &Host, name: &str) -> anyhow::Result<String> {
              --key client.key -H 'content-type: application/grpc' --data-binary @- \\
              https://127.0.0.1:2379/etcdserverpb.KV/Range | tr -cd '[:print:]'"
     ))?;
-    // Kubernetes begins each value so, encrypted or not
+    // Kubernetes starts every value with `k8s`, whether or not the value is encrypted.
     let value = response
         .split_once(&key)
         .and_then(|(_, rest)| rest.split_once("k8s"));
@@ -114,8 +109,8 @@ pub fn stored_secret(host: &Host, name: &str) -> anyhow::Result<String> {
     }
 }
 
-/// A host's line in a cluster.yaml: `host` is what stands in its braces first, such as
-/// `h1, role: server`.
+/// Returns a host entry for cluster.yaml that includes the [`k3s_flags`]. `host` is the start of
+/// the entry, for example `h1, role: server`.
 pub fn yaml_host(host: &str) -> String {
     format!(
         "  - {{host: {host}, k3sArgs: [{}]}}\n",
@@ -123,13 +118,12 @@ pub fn yaml_host(host: &str) -> String {
     )
 }
 
-/// A command line of smartup's; where it makes a node of the host, k3s gets the flags that this
-/// machine asks for.
+/// Returns a smartup command line. Adds the [`k3s_flags`] for `init` and `join`.
 pub fn smartup_command(args: &[&str]) -> Vec<String> {
-    let node = matches!(args, ["init" | "join", ..]);
+    let creates_node = matches!(args, ["init" | "join", ..]);
     let flags = k3s_flags()
         .iter()
-        .filter(|_| node)
+        .filter(|_| creates_node)
         .map(|flag| format!("--k3s-arg={flag}"));
     std::iter::once("smartup")
         .chain(args.iter().copied())
@@ -138,17 +132,18 @@ pub fn smartup_command(args: &[&str]) -> Vec<String> {
         .collect()
 }
 
-/// The smartup that new labs' hosts get: `$SMARTUP_LAB_BIN`, else what cargo built.
+/// Returns the path of the smartup binary for the hosts of new labs. Uses `$SMARTUP_LAB_BIN` if
+/// set, and otherwise the Cargo build.
 pub fn smartup() -> anyhow::Result<std::path::PathBuf> {
-    let programs = programs::smartup()?.into_iter();
-    let mut paths = programs.map(|(_, path)| path);
-    paths.next().context("there is no smartup")
+    let binaries = binaries::smartup()?.into_iter();
+    let mut paths = binaries.map(|(_, path)| path);
+    paths.next().context("smartup binary not found")
 }
 
-/// The k3s that new labs' hosts get: `$SMARTUP_LAB_K3S`, downloaded if it is a release, else the
-/// lab's own.
+/// Returns the path of the k3s binary for the hosts of new labs. Uses `$SMARTUP_LAB_K3S` if set,
+/// and otherwise the stand-in. Downloads the binary if the variable names a release.
 pub fn k3s() -> anyhow::Result<std::path::PathBuf> {
-    k3s_among(programs::k3s()?)
+    k3s_among(binaries::k3s()?)
 }
 
 /// Returns the k3s binary that a lab with a real k3s is upgraded to: `$SMARTUP_LAB_K3S_UPGRADE`,
@@ -157,23 +152,23 @@ pub fn k3s() -> anyhow::Result<std::path::PathBuf> {
 /// # Errors
 /// Fails if the lab runs a real k3s and the variable is unset, or if the download fails.
 pub fn k3s_upgrade_target() -> anyhow::Result<Option<std::path::PathBuf>> {
-    if programs::want_kubernetes(&programs::k3s()?)? {
+    if binaries::is_stand_in(&binaries::k3s()?)? {
         return Ok(None);
     }
-    let programs = programs::k3s_from("SMARTUP_LAB_K3S_UPGRADE")?.context(
+    let binaries = binaries::k3s_from("SMARTUP_LAB_K3S_UPGRADE")?.context(
         "a real k3s needs a newer k3s to upgrade to; set SMARTUP_LAB_K3S_UPGRADE to a release or a path",
     )?;
-    k3s_among(programs).map(Some)
+    k3s_among(binaries).map(Some)
 }
 
-fn k3s_among(programs: Vec<(String, std::path::PathBuf)>) -> anyhow::Result<std::path::PathBuf> {
-    programs
+fn k3s_among(binaries: Vec<(String, std::path::PathBuf)>) -> anyhow::Result<std::path::PathBuf> {
+    binaries
         .into_iter()
         .find_map(|(name, path)| (name == "k3s").then_some(path))
-        .context("there is no k3s")
+        .context("k3s binary not found")
 }
 
-/// Builds the named trees that are not cached yet.
+/// Builds the named file system trees for lab hosts, unless the trees are already cached.
 pub fn fill_cache(names: &[String]) -> anyhow::Result<()> {
     // `debs` is built last, because its recipe reads another tree.
     let (debs, others): (Vec<String>, Vec<String>) =

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 
 use crate::layout::Address;
-use crate::run::run;
+use crate::util::run::run;
 use crate::{Host, Probe};
 
-/// The number of bytes that a throttled connection sends at once.
+/// The number of bytes that the apt mirror sends at once on a rate-limited connection.
 const CHUNK_SIZE: u64 = 16 * 1024;
 
 /// Writes the index `Packages` for the .deb files in `directory`. A running [`Mirror`] serves
@@ -105,11 +105,13 @@ impl Drop for Mirror {
     }
 }
 
-/// The state that all connections share.
+/// The state that all connections to the apt mirror share: the served directory, the rate limit and
+/// the request counter.
 #[derive(Debug)]
 struct Files {
     directory: PathBuf,
-    /// In bytes per second.
+    /// The rate limit for .deb files on each connection, in bytes per second, or `None` for no
+    /// limit.
     rate: Option<NonZeroU64>,
     package_requests: AtomicUsize,
 }
@@ -169,7 +171,8 @@ impl Files {
     }
 }
 
-/// Reads a request without a body, and returns its target. Returns `None` at the end of the input.
+/// Reads an HTTP request without a body, and returns the requested path. Returns `None` at the end
+/// of the input.
 fn read_target(requests: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut lines = requests.lines();
     let Some(request_line) = lines.next().transpose()? else {

@@ -1,54 +1,60 @@
-//! What a list of questions and a list of holders say about a failure. Times are those of
+//! Computes downtime and VIP statistics from recorded requests and VIP changes. All times come from
 //! [`crate::clock`].
 
 use std::time::Duration;
 
-/// One question to the API through the VIP, or something that was to be written.
+/// The start time and result of a request that a test client sent to measure downtime.
 #[derive(Debug, Clone, Copy)]
-pub struct Get {
-    /// When it was asked.
-    pub asked: Duration,
-    /// Whether it was answered, rightly and in time.
-    pub answered: bool,
+pub struct Request {
+    /// The time at which the test client sent the request, according to [`crate::clock`].
+    pub sent_at: Duration,
+    /// Whether a successful response arrived within the timeout.
+    pub succeeded: bool,
 }
 
-/// A host took the VIP, or gave it away.
+/// An event in which a host acquired or released the VIP.
 #[derive(Debug, Clone)]
 pub struct Change {
-    /// The host's name.
+    /// The name of the host that acquired or released the VIP.
     pub host: String,
-    /// When it was seen.
+    /// The time at which the VIP change was observed.
     pub at: Duration,
-    /// Whether it holds the VIP from now on.
+    /// Whether the host holds the VIP after the change.
     pub holds: bool,
 }
 
-/// The longest time that the API was away: from the first question that got no answer until the
-/// next that got one was asked, so that an answer that hangs counts from the moment of its
-/// question. One is asked each `gap`. Only gaps that begin in `from..until` /// count; one that
-/// does not end is counted as far as it was seen.
-pub fn longest(gets: &[Get], gap: Duration, from: Duration, until: Duration) -> Duration {
-    let mut gets = gets.to_vec();
-    gets.sort_by_key(|get| get.asked);
+/// Returns the longest API downtime. An outage lasts from the sending of the first failed request
+/// to the sending of the next successful request, so a hanging request counts from its start.
+///
+/// `interval` is the time between two requests. Only outages that start in `from..until` count. An
+/// outage that has not ended counts up to the last recorded request.
+pub fn longest(
+    requests: &[Request],
+    interval: Duration,
+    from: Duration,
+    until: Duration,
+) -> Duration {
+    let mut requests = requests.to_vec();
+    requests.sort_by_key(|request| request.sent_at);
     let mut longest = Duration::ZERO;
-    let mut away = None;
-    for get in gets {
-        if get.answered {
-            away = None;
+    let mut outage_start = None;
+    for request in requests {
+        if request.succeeded {
+            outage_start = None;
             continue;
         }
-        if away.is_none() && get.asked >= from && get.asked < until {
-            away = Some(get.asked);
+        if outage_start.is_none() && request.sent_at >= from && request.sent_at < until {
+            outage_start = Some(request.sent_at);
         }
-        if let Some(since) = away {
-            longest = longest.max((get.asked + gap).saturating_sub(since));
+        if let Some(since) = outage_start {
+            longest = longest.max((request.sent_at + interval).saturating_sub(since));
         }
     }
     longest
 }
 
-/// The longest time between two of these moments, the first and the last of `from..until` among
-/// them.
+/// Returns the longest time between two consecutive `moments` in `from..until`. `from` and `until`
+/// also count as moments.
 pub fn longest_pause(
     moments: impl IntoIterator<Item = Duration>,
     from: Duration,
@@ -67,18 +73,26 @@ pub fn longest_pause(
         .unwrap_or_default()
 }
 
-/// Whether all questions of a while were answered, as far as one can know now: one that was asked
-/// within `patience` may still be.
-pub fn is_fine_for(gets: &[Get], time: Duration, patience: Duration, now: Duration) -> bool {
-    let known = now.saturating_sub(patience);
+/// Returns whether all requests succeeded during the last `period` for which all results are known.
+/// A request that was sent within `timeout` before `now` can still be pending. Any known failure
+/// since the start of the period results in `false`.
+pub fn all_succeeded_for(
+    requests: &[Request],
+    period: Duration,
+    timeout: Duration,
+    now: Duration,
+) -> bool {
+    let completed_until = now.saturating_sub(timeout);
     let recent = || {
-        gets.iter()
-            .filter(|get| get.asked >= known.saturating_sub(time))
+        requests
+            .iter()
+            .filter(|request| request.sent_at >= completed_until.saturating_sub(period))
     };
-    recent().any(|get| get.asked < known) && recent().all(|get| get.answered)
+    recent().any(|request| request.sent_at < completed_until)
+        && recent().all(|request| request.succeeded)
 }
 
-/// How long more than one host held the VIP between `from` and `until`.
+/// Returns the total time between `from` and `until` during which more than one host held the VIP.
 pub fn shared(changes: &[Change], from: Duration, until: Duration) -> Duration {
     let mut changes = changes.to_vec();
     changes.sort_by_key(|change| change.at);
@@ -102,7 +116,7 @@ pub fn shared(changes: &[Change], from: Duration, until: Duration) -> Duration {
     total + since.map_or(Duration::ZERO, |since| until.saturating_sub(since))
 }
 
-/// How often a host took the VIP between `from` and `until`.
+/// Returns how often a host acquired the VIP between `from` and `until`.
 pub fn taken(changes: &[Change], from: Duration, until: Duration) -> usize {
     changes
         .iter()
@@ -118,41 +132,48 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// One question each 20 ms, from 0 on: `x` stands for no answer.
-    fn gets(answers: &str) -> Vec<Get> {
+    /// Returns a request for each character of `results`, 20 ms apart and starting at time 0. `x`
+    /// is a failure.
+    fn requests(results: &str) -> Vec<Request> {
         (0..)
-            .zip(answers.chars())
-            .map(|(n, answer)| Get {
-                asked: ms(20 * n),
-                answered: answer != 'x',
+            .zip(results.chars())
+            .map(|(n, result)| Request {
+                sent_at: ms(20 * n),
+                succeeded: result != 'x',
             })
             .collect()
     }
 
     #[test]
-    fn a_gap_goes_from_its_first_question_to_the_next_answered_one() {
-        assert_eq!(longest(&gets("..xxx.."), ms(20), ms(0), ms(1000)), ms(60));
-        assert_eq!(longest(&gets("..x.xx.x"), ms(20), ms(0), ms(1000)), ms(40));
-        assert_eq!(longest(&gets("......"), ms(20), ms(0), ms(1000)), ms(0));
+    fn an_outage_lasts_from_the_first_failure_to_the_next_success() {
+        assert_eq!(
+            longest(&requests("..xxx.."), ms(20), ms(0), ms(1000)),
+            ms(60)
+        );
+        assert_eq!(
+            longest(&requests("..x.xx.x"), ms(20), ms(0), ms(1000)),
+            ms(40)
+        );
+        assert_eq!(longest(&requests("......"), ms(20), ms(0), ms(1000)), ms(0));
     }
 
     #[test]
-    fn the_order_in_which_answers_came_does_not_count() {
-        let mut late = gets(".xx..");
+    fn ignores_the_order_of_responses() {
+        let mut late = requests(".xx..");
         late.swap(1, 4);
         assert_eq!(longest(&late, ms(20), ms(0), ms(1000)), ms(40));
     }
 
     #[test]
-    fn only_gaps_that_begin_in_the_window_count() {
+    fn counts_only_outages_that_start_in_the_window() {
         assert_eq!(
-            longest(&gets("xx..xxx..x"), ms(20), ms(60), ms(160)),
+            longest(&requests("xx..xxx..x"), ms(20), ms(60), ms(160)),
             ms(60)
         );
     }
 
     #[test]
-    fn a_pause_counts_at_both_ends_too() {
+    fn counts_pauses_at_both_ends_of_the_window() {
         let pause = |moments: &[u64]| {
             longest_pause(moments.iter().copied().map(ms), ms(100), ms(200)).as_millis()
         };
@@ -163,16 +184,22 @@ mod tests {
     }
 
     #[test]
-    fn it_is_fine_when_nothing_is_missing_that_could_be_there() {
-        // asked from 0 to 180 ms, and an answer may take 60 ms
-        let fine = |answers: &str, now| is_fine_for(&gets(answers), ms(60), ms(60), ms(now));
-        assert!(fine("..........", 200) && fine("xxx.......", 200) && !fine("....x.....", 200));
-        assert!(!fine("..........", 310), "there is no recent probe");
-        assert!(!fine(".........x", 200), "that one is known already");
+    fn requires_recent_requests_without_a_known_failure() {
+        // The requests are sent from 0 to 180 ms, with a timeout of 60 ms.
+        let healthy =
+            |results: &str, now| all_succeeded_for(&requests(results), ms(60), ms(60), ms(now));
+        assert!(
+            healthy("..........", 200) && healthy("xxx.......", 200) && !healthy("....x.....", 200)
+        );
+        assert!(!healthy("..........", 310), "there is no recent request");
+        assert!(
+            !healthy(".........x", 200),
+            "the last request has already failed"
+        );
     }
 
     #[test]
-    fn two_holders_count_only_together_and_in_the_window() {
+    fn counts_shared_vip_time_only_within_the_window() {
         let change = |host: &str, at, holds| Change {
             host: host.to_owned(),
             at: ms(at),

@@ -1,27 +1,29 @@
-//! Pages of the documentation, followed on lab hosts as by somebody who reads them.
+//! Runs the commands of a documentation page on lab hosts, as a reader of the page would.
 //!
-//! In the blocks of such a page,
-//! - a line after `$ ` is typed by root on the host from which all others are reached, one after
-//!   `node1# ` on that host; what ends with `\` goes on in the next line, what ends with
-//!   `<<'END'` up to the line `END`; a command that asks is answered with yes;
-//! - the lines below a command are what it says, where `…` stands for anything;
-//! - a block marked `yaml` whose first line is `# NAME` is the file of that name.
+//! The code blocks of a page have this format:
+//! - A command after `$ ` runs as root on the control host, from which all other hosts are
+//!   reachable. A command after `node1# ` runs on the host `node1`.
+//! - A command that ends with `\` continues on the next line. A command with `<<'END'` continues up
+//!   to the line `END`. A confirmation prompt receives `y`.
+//! - The lines below a command are the expected output, in which `…` matches any text.
+//! - A `yaml` block whose first line is `# NAME` is written to the file `NAME`.
 
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::{Host, Lab};
 
-/// Fenced blocks of a page, each with the language that stands behind its fence.
+/// Returns the language and content of each fenced code block of a Markdown page.
 pub fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     let fenced = page.split("```").skip(1).step_by(2);
     fenced.filter_map(|block| block.split_once('\n'))
 }
 
-/// A page in parts, one for each block of commands, with the files that stand before it: for tests
-/// that have something to do in between.
+/// Splits a page into steps, so that a test can act between two steps. A step consists of a command
+/// block and the preceding file blocks.
 ///
 /// # Errors
-/// When it has another number of such blocks: then some would not be typed.
+/// Fails unless the page has exactly `N` command blocks, because the test would otherwise skip
+/// commands.
 pub fn steps<const N: usize>(page: &str) -> Result<[String; N]> {
     let (mut steps, mut step) = (Vec::new(), String::new());
     for (language, block) in blocks(page) {
@@ -34,18 +36,20 @@ pub fn steps<const N: usize>(page: &str) -> Result<[String; N]> {
     steps
         .try_into()
         .ok()
-        .with_context(|| format!("the page has {count} blocks of commands, its test {N}"))
+        .with_context(|| format!("the page has {count} command blocks, but the test expects {N}"))
 }
 
-/// Types and writes all that a page says, or a part of one. `from` is the host on which that is
-/// done; `names` are pairs of what the page calls something, and what the lab does.
+/// Writes the files and runs the commands of a page, or of a step of a page. `from` is the control
+/// host. Each pair in `names` replaces a name on the page with the name in the lab.
 ///
 /// # Errors
-/// When a command fails, or does not say what the page has.
+/// Fails if a command fails, or if the output of a command does not match the page.
 pub fn follow(lab: &Lab, from: &Host, page: &str, names: &[(&str, &str)]) -> Result<()> {
-    let page = names.iter().fold(page.to_owned(), |page, (theirs, ours)| {
-        page.replace(theirs, ours)
-    });
+    let page = names
+        .iter()
+        .fold(page.to_owned(), |page, (page_name, lab_name)| {
+            page.replace(page_name, lab_name)
+        });
     for (language, block) in blocks(&page) {
         match (language, file_name(block)) {
             ("yaml", Some(name)) => from.write(&format!("/root/{name}"), 0o600, block)?,
@@ -60,43 +64,46 @@ pub fn follow(lab: &Lab, from: &Host, page: &str, names: &[(&str, &str)]) -> Res
     Ok(())
 }
 
-/// Name of the file that a block is, by its first line.
+/// Returns the file name from a first line of the form `# NAME`, or `None` if the block has no such
+/// line.
 fn file_name(block: &str) -> Option<&str> {
     let name = block.lines().next()?.strip_prefix("# ")?;
     (!name.contains(' ')).then_some(name)
 }
 
-/// A command of a page.
+/// A command on a documentation page, with the expected output.
 #[derive(Debug, PartialEq)]
 struct Command<'a> {
-    /// Host on which it is typed; None: the one from which all others are reached.
+    /// The name of the lab host that runs the documented command, or `None` for the control host
+    /// (prompt `$ `).
     host: Option<&'a str>,
     line: String,
-    says: Vec<&'a str>,
+    expected_output: Vec<&'a str>,
 }
 
-/// Commands of a block; none where it shows something else.
+/// Parses the commands of a code block. Fails if the block does not start with a command.
 fn commands(block: &str) -> Result<Vec<Command<'_>>> {
     let mut commands: Vec<Command<'_>> = Vec::new();
     for line in block.lines() {
         match (commands.last_mut(), prompt(line)) {
-            (Some(last), _) if last.goes_on() => {
+            (Some(last), _) if last.is_incomplete() => {
                 last.line.push('\n');
                 last.line.push_str(line);
             }
             (_, Some((host, typed))) => commands.push(Command {
                 host,
                 line: typed.to_owned(),
-                says: Vec::new(),
+                expected_output: Vec::new(),
             }),
-            (Some(last), None) => last.says.push(line),
+            (Some(last), None) => last.expected_output.push(line),
             (None, None) => bail!("a code block starts with output instead of a command: {line}"),
         }
     }
     Ok(commands)
 }
 
-/// Host and command of a line that is typed.
+/// Splits a line with a shell prompt into the host and the command. Returns `None` if the line has
+/// no prompt.
 fn prompt(line: &str) -> Option<(Option<&str>, &str)> {
     if let Some(typed) = line.strip_prefix("$ ") {
         return Some((None, typed));
@@ -107,7 +114,7 @@ fn prompt(line: &str) -> Option<(Option<&str>, &str)> {
 }
 
 impl Command<'_> {
-    fn goes_on(&self) -> bool {
+    fn is_incomplete(&self) -> bool {
         self.line.ends_with('\\')
             || (self.line.contains("<<'END'") && !self.line.ends_with("\nEND"))
     }
@@ -122,24 +129,25 @@ impl Command<'_> {
             }
             output => output,
         };
-        let output = output
-            .with_context(|| format!("a command of the page does not work: {}", self.line))?;
-        let wanted = self.says.join("\n");
+        let output =
+            output.with_context(|| format!("a command on the page failed: {}", self.line))?;
+        let expected = self.expected_output.join("\n");
         ensure!(
-            is_said(&output, &wanted),
-            "{}\nprinted\n{output}\nbut the page shows\n{wanted}",
+            matches_output(&output, &expected),
+            "{}\nprinted\n{output}\nbut the page shows\n{expected}",
             self.line
         );
         Ok(())
     }
 }
 
-/// True if all that is wanted is said in its order, whatever white space is between the words.
-fn is_said(said: &str, wanted: &str) -> bool {
+/// Returns whether `output` contains the parts of `expected` in order, ignoring differences in
+/// whitespace. `…` separates the parts.
+fn matches_output(output: &str, expected: &str) -> bool {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (said, wanted) = (words(said), words(wanted));
-    let mut rest = said.as_str();
-    wanted.split('…').all(|part| {
+    let (output, expected) = (words(output), words(expected));
+    let mut rest = output.as_str();
+    expected.split('…').all(|part| {
         let found = rest.split_once(part.trim());
         rest = found.map_or("", |(_, after)| after);
         found.is_some()
@@ -153,19 +161,19 @@ mod tests {
     const PAGE: &str = "Prose.\n\n```yaml\n# some.yaml\nkey: value\n```\n\n```\n$ smartup status \\\n    --watch\nh1   Ready\nnode1# reboot\n```\n";
 
     #[test]
-    fn files_and_commands_are_told_apart() -> Result<()> {
+    fn distinguishes_file_blocks_from_command_blocks() -> Result<()> {
         let found: Vec<_> = blocks(PAGE).collect();
         assert_eq!(found[0].0, "yaml");
         assert_eq!(file_name(found[0].1), Some("some.yaml"));
         let status = Command {
             host: None,
             line: "smartup status \\\n    --watch".to_owned(),
-            says: vec!["h1   Ready"],
+            expected_output: vec!["h1   Ready"],
         };
         let reboot = Command {
             host: Some("node1"),
             line: "reboot".to_owned(),
-            says: Vec::new(),
+            expected_output: Vec::new(),
         };
         assert_eq!(commands(found[1].1)?, [status, reboot]);
         assert!(commands("key: value\n").is_err());
@@ -173,9 +181,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_may_be_anything() {
-        assert!(is_said("a   b\nc d e", "b c … e"));
-        assert!(is_said("anything", ""));
-        assert!(!is_said("a b c", "c … b"));
+    fn an_ellipsis_matches_any_output() {
+        assert!(matches_output("a   b\nc d e", "b c … e"));
+        assert!(matches_output("anything", ""));
+        assert!(!matches_output("a b c", "c … b"));
     }
 }

@@ -1,12 +1,12 @@
-//! Where the lab keeps its things, all of it outside of the repository.
+//! The cache and state directories of the lab. Both are outside the repository.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 
-/// What is made once and shared: `$SMARTUP_LAB_CACHE`, else `smartup-lab` in `$XDG_CACHE_HOME` or
-/// `~/.cache`.
+/// Returns the directory for build results that all labs share. Uses `$SMARTUP_LAB_CACHE` if set,
+/// and otherwise `smartup-lab` in `$XDG_CACHE_HOME` or `~/.cache`.
 pub fn cache() -> Result<PathBuf> {
     let set = |name: &str| {
         std::env::var_os(name)
@@ -16,11 +16,11 @@ pub fn cache() -> Result<PathBuf> {
     set("SMARTUP_LAB_CACHE")
         .or_else(|| Some(set("XDG_CACHE_HOME")?.join("smartup-lab")))
         .or_else(|| Some(set("HOME")?.join(".cache/smartup-lab")))
-        .ok_or_else(|| anyhow!("no place for the lab's cache: set SMARTUP_LAB_CACHE"))
+        .ok_or_else(|| anyhow!("cannot determine the lab's cache directory; set SMARTUP_LAB_CACHE"))
 }
 
-/// What belongs to the running labs: `$SMARTUP_LAB_STATE`, else `/var/tmp/smartup-lab`. It must not
-/// itself lie on an overlay.
+/// Returns the state directory of the running labs. Uses `$SMARTUP_LAB_STATE` if set, and otherwise
+/// `/var/tmp/smartup-lab`. The directory must not be on an overlay file system.
 pub fn state() -> PathBuf {
     std::env::var_os("SMARTUP_LAB_STATE")
         .filter(|value| !value.is_empty())

@@ -1,19 +1,19 @@
-//! The process beside each running host, which boots the host again when it reboots itself.
+//! The supervisor process of a running host, which boots the host again after a reboot.
 
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result};
 
-use crate::cgroup::{self, Hierarchies};
 use crate::layout::LabLayout;
-use crate::net;
-use crate::nspawn;
+use crate::sandbox::cgroup::{self, Hierarchies};
+use crate::sandbox::net;
+use crate::sandbox::nspawn;
 
-/// Boots the host in the lab at `folder`, and lasts until the host powers itself off. Whoever cuts
-/// its power kills this process as well: it is in the host's control group.
-pub fn keep(folder: &Path, host: &str) -> Result<()> {
-    let layout = LabLayout::at(folder)?;
+/// Boots a host of the lab in `directory`, and runs until the host powers off. A power cut also
+/// kills this process, because the process runs in the host's cgroup.
+pub fn supervise(directory: &Path, host: &str) -> Result<()> {
+    let layout = LabLayout::at(directory)?;
     let plan = layout.plan()?;
     let host = plan
         .hosts
@@ -22,19 +22,19 @@ pub fn keep(folder: &Path, host: &str) -> Result<()> {
         .with_context(|| format!("no host {host}"))?;
     let name = host.name();
     let groups = Hierarchies::of_machine()?;
-    let own = std::process::id().to_string();
-    for entrance in groups.entrances(&layout.id, &name, "reboot") {
-        cgroup::write(&entrance, &own)?;
+    let pid = std::process::id().to_string();
+    for procs_file in groups.procs_files(&layout.id, &name, "reboot") {
+        cgroup::write(&procs_file, &pid)?;
     }
     loop {
         net::attach(&layout, host)?;
         let status = nspawn::boot(&layout, &groups, &name)
-            .stdin(Stdio::null()) // --console=pipe would wait for the end of it
+            .stdin(Stdio::null()) // `--console=pipe` would otherwise wait for the end of stdin.
             .status()
             .context("cannot run systemd-nspawn")?;
-        eprintln!("lab: {name}: systemd-nspawn ended: {status}");
+        eprintln!("lab: {name}: systemd-nspawn exited: {status}");
         net::detach(&layout, &name)?;
-        if status.code() != Some(nspawn::REBOOT) {
+        if status.code() != Some(nspawn::REBOOT_EXIT_CODE) {
             return Ok(());
         }
         groups.clear_boot(&layout.id, &name)?;

@@ -1,4 +1,5 @@
-//! What the lab's hosts are made of: trees that scripts make once, cached by what made them.
+//! Builds the file system trees of the lab hosts. A script builds each tree once, and the cache
+//! stores the tree under a hash of the inputs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,21 +8,23 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 use sha2::{Digest as _, Sha256};
 
-use crate::lock::Lock;
 use crate::paths;
-use crate::random::in_hex;
+use crate::util::lock::Lock;
+use crate::util::random::in_hex;
 
-/// A script that makes a tree in the folder that is its first argument.
+/// A script that builds a file system tree. The first argument of the script is the output
+/// directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recipe<'a> {
     name: &'static str,
     script: &'static str,
     arguments: &'a [&'a str],
-    /// Names and contents of what the script finds in its current folder.
+    /// The names and contents of the files that are written to the working directory of the
+    /// recipe's script.
     files: &'static [(&'static str, &'static str)],
 }
 
-/// The root file system of a lab host.
+/// The operating system image (root file system) of a lab host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Variant {
     /// Debian 13 with keepalived and firewalld. This variant is the default.
@@ -54,7 +57,7 @@ impl Variant {
     }
 }
 
-/// The images of the lab's pods.
+/// The recipe for the container images of the lab's pods.
 pub(crate) const IMAGES: Recipe<'static> = Recipe {
     name: "images",
     script: include_str!("../recipes/images.sh"),
@@ -62,7 +65,7 @@ pub(crate) const IMAGES: Recipe<'static> = Recipe {
     files: &[],
 };
 
-/// Kubernetes, etcd, containerd, runc and the CNI plugins.
+/// The recipe for Kubernetes, etcd, containerd, runc and the CNI plugins.
 pub(crate) const KUBERNETES: Recipe<'static> = Recipe {
     name: "kubernetes",
     script: include_str!("../recipes/kubernetes.sh"),
@@ -74,8 +77,8 @@ pub(crate) const KUBERNETES: Recipe<'static> = Recipe {
     ],
 };
 
-/// Prebuilt Kubernetes, containerd, runc and CNI plugins for [`Variant::Debian13`], and the etcd
-/// of [`KUBERNETES`].
+/// The recipe for prebuilt Kubernetes, containerd, runc and CNI plugins for [`Variant::Debian13`],
+/// with the etcd of [`KUBERNETES`].
 const PREBUILT_KUBERNETES: Recipe<'static> = Recipe {
     name: "prebuilt",
     script: include_str!("../recipes/kubernetes-prebuilt.sh"),
@@ -86,8 +89,8 @@ const PREBUILT_KUBERNETES: Recipe<'static> = Recipe {
     ],
 };
 
-/// Returns the prebuilt Kubernetes if micromamba is available to download it, and otherwise the
-/// build from source.
+/// Returns the recipe for the prebuilt Kubernetes if micromamba is available for the download, and
+/// otherwise the recipe that builds Kubernetes from source.
 pub(crate) fn fastest_kubernetes() -> Recipe<'static> {
     if which::which("micromamba").is_ok() {
         PREBUILT_KUBERNETES
@@ -96,7 +99,8 @@ pub(crate) fn fastest_kubernetes() -> Recipe<'static> {
     }
 }
 
-/// kine, by which a k3s keeps its data in sqlite, for hosts that have [`KUBERNETES`], too.
+/// The recipe for kine, with which k3s stores its data in SQLite. The hosts also need
+/// [`KUBERNETES`].
 pub(crate) const KINE: Recipe<'static> = Recipe {
     name: "kine",
     script: include_str!("../recipes/kine.sh"),
@@ -107,8 +111,9 @@ pub(crate) const KINE: Recipe<'static> = Recipe {
     ],
 };
 
-/// Kubernetes and etcd of the minor version before, for hosts that have [`KUBERNETES`], too.
-pub(crate) const KUBERNETES_BEFORE: Recipe<'static> = Recipe {
+/// The recipe for Kubernetes and etcd of the previous minor version. The hosts also need
+/// [`KUBERNETES`].
+pub(crate) const PREVIOUS_KUBERNETES: Recipe<'static> = Recipe {
     name: "before",
     script: include_str!("../recipes/kubernetes-before.sh"),
     arguments: &[],
@@ -119,8 +124,8 @@ pub(crate) const KUBERNETES_BEFORE: Recipe<'static> = Recipe {
     ],
 };
 
-/// A release of k3s, downloaded: `arguments` are its version and, unless k3s's own releases are
-/// meant, the URL of a mirror of them.
+/// Returns the recipe that downloads a k3s release. `arguments` contains the version, and
+/// optionally the URL of a mirror of the official releases.
 pub(crate) const fn k3s_release<'a>(arguments: &'a [&'a str]) -> Recipe<'a> {
     Recipe {
         name: "k3s",
@@ -130,7 +135,7 @@ pub(crate) const fn k3s_release<'a>(arguments: &'a [&'a str]) -> Recipe<'a> {
     }
 }
 
-/// The name of the tree of [`debian_packages`].
+/// The name of the cached tree with the .deb files that [`debian_packages`] returns.
 pub(crate) const DEBS: &str = "debs";
 
 /// Returns a directory with the .deb file of every package of [`Variant::Debian13`], and with the
@@ -163,7 +168,7 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         Variant::Debian12,
         Variant::Testing,
     ];
-    let known: Vec<_> = [KUBERNETES, KINE, KUBERNETES_BEFORE, IMAGES]
+    let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES]
         .into_iter()
         .chain(variants.map(Variant::recipe))
         .map(|recipe| (recipe.name, recipe))
@@ -179,8 +184,8 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
     names.iter().map(find).collect()
 }
 
-/// The trees of these recipes, in their order. Those that are not in the cache yet are made beside
-/// each other: only Kubernetes keeps more than one processor busy.
+/// Returns the trees of `recipes` in the same order. Builds uncached trees in parallel, because
+/// only the Kubernetes build uses more than one CPU core.
 pub(crate) fn trees(recipes: &[Recipe<'_>]) -> Result<Vec<PathBuf>> {
     std::thread::scope(|scope| {
         let trees: Vec<_> = recipes
@@ -198,8 +203,9 @@ pub(crate) fn trees(recipes: &[Recipe<'_>]) -> Result<Vec<PathBuf>> {
 }
 
 impl Recipe<'_> {
-    /// The tree's folder in the cache; it changes with the script, its arguments and its files.
-    fn folder(&self) -> String {
+    /// Returns the name of the tree's cache directory. The name contains a hash of the script, the
+    /// arguments and the files.
+    fn directory(&self) -> String {
         let mut hash = Sha256::new();
         let files = self
             .files
@@ -216,25 +222,25 @@ impl Recipe<'_> {
         format!("{}-{}", self.name, &hash[..16])
     }
 
-    /// The tree, made now if nobody made it yet. Whoever else makes it at this moment is waited
-    /// for.
+    /// Returns the path of the tree, and builds the tree unless it is cached. Waits if another
+    /// process or thread is building the same tree.
     pub(crate) fn tree(&self) -> Result<PathBuf> {
         let cache = paths::cache()?;
-        let tree = cache.join(self.folder());
+        let tree = cache.join(self.directory());
         if tree.exists() {
             return Ok(tree);
         }
         fs::create_dir_all(&cache)
-            .with_context(|| format!("cannot make the cache {}", cache.display()))?;
+            .with_context(|| format!("cannot create the cache {}", cache.display()))?;
         let _lock = Lock::wait(&cache.join(format!("{}.lock", self.name)))?;
         if !tree.exists() {
-            self.make(&cache, &tree)
-                .with_context(|| format!("cannot make the lab's {} tree", self.name))?;
+            self.build(&cache, &tree)
+                .with_context(|| format!("cannot build the lab's {} tree", self.name))?;
         }
         Ok(tree)
     }
 
-    fn make(&self, cache: &Path, tree: &Path) -> Result<()> {
+    fn build(&self, cache: &Path, tree: &Path) -> Result<()> {
         eprintln!(
             "lab: building the {} tree, which is then cached in {}",
             self.name,
@@ -243,8 +249,8 @@ impl Recipe<'_> {
         let work = tempfile::Builder::new()
             .prefix("making-")
             .tempdir_in(cache)?;
-        let made = work.path().join("tree");
-        fs::create_dir(&made)?;
+        let output = work.path().join("tree");
+        fs::create_dir(&output)?;
         let script = work.path().join("recipe.sh");
         fs::write(&script, self.script)?;
         for (name, content) in self.files {
@@ -254,7 +260,7 @@ impl Recipe<'_> {
         let log = fs::File::create(&log_path)?;
         let status = Command::new("bash")
             .arg(&script)
-            .arg(&made)
+            .arg(&output)
             .args(self.arguments)
             // Go's compiler collects garbage less often, as long as it stays below this limit.
             .envs([("GOGC", "400"), ("GOMEMLIMIT", "2GiB")])
@@ -266,16 +272,17 @@ impl Recipe<'_> {
             .context("cannot run bash")?;
         ensure!(
             status.success(),
-            "its script ended with {status}:\n{}\nhint: `integration/setup lab go` installs what the scripts need",
+            "the script failed with {status}:\n{}\nhint: `integration/setup lab go` installs what the scripts need",
             tail(&fs::read_to_string(&log_path).unwrap_or_default(), 20)
         );
-        // The layers become a host's `/`, which sshd wants to be nobody else's to write.
-        rustix::fs::chmod(&made, rustix::fs::Mode::from_raw_mode(0o755))?;
-        fs::rename(&made, tree).with_context(|| format!("cannot put {} in place", tree.display()))
+        // The trees become a host's `/`, and sshd requires that only root can write to `/`.
+        rustix::fs::chmod(&output, rustix::fs::Mode::from_raw_mode(0o755))?;
+        fs::rename(&output, tree)
+            .with_context(|| format!("cannot move the tree to {}", tree.display()))
     }
 }
 
-/// The last `count` lines.
+/// Returns the last `count` lines of `text`.
 pub(crate) fn tail(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines
@@ -289,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_folder_depends_on_all_that_makes_the_tree() {
+    fn the_cache_directory_depends_on_all_inputs() {
         let recipe = Recipe {
             name: "r",
             script: "true",
@@ -315,19 +322,19 @@ mod tests {
             },
         ];
         assert_eq!(
-            recipe.folder(),
+            recipe.directory(),
             Recipe {
                 name: "r",
                 ..recipe
             }
-            .folder()
+            .directory()
         );
-        let folders: std::collections::BTreeSet<String> = others
+        let directories: std::collections::BTreeSet<String> = others
             .iter()
-            .map(Recipe::folder)
-            .chain([recipe.folder()])
+            .map(Recipe::directory)
+            .chain([recipe.directory()])
             .collect();
-        assert_eq!(folders.len(), 5);
+        assert_eq!(directories.len(), 5);
     }
 
     #[test]
@@ -340,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_takes_the_end() {
+    fn tail_returns_the_last_lines() {
         assert_eq!(tail("a\nb\nc\n", 2), "b\nc");
         assert_eq!(tail("a", 5), "a");
     }
@@ -352,7 +359,7 @@ mod external {
 
     #[test]
     #[ignore = "requires bash and curl; `make e2e` runs this test"]
-    fn a_release_is_taken_only_with_its_checksum() {
+    fn a_release_download_requires_a_matching_checksum() {
         let mirror = tempfile::tempdir().unwrap();
         let release = mirror.path().join("v1.37.2+k3s1");
         fs::create_dir(&release).unwrap();
@@ -360,7 +367,7 @@ mod external {
         let url = format!("file://{}", mirror.path().display());
         let arguments = ["v1.37.2+k3s1", &url];
         let recipe = k3s_release(&arguments);
-        let make = |sum: &str| {
+        let build = |sum: &str| {
             fs::write(
                 release.join("sha256sum-amd64.txt"),
                 format!(
@@ -372,13 +379,13 @@ mod external {
             let cache = tempfile::tempdir().unwrap();
             let tree = cache.path().join("tree");
             recipe
-                .make(cache.path(), &tree)
+                .build(cache.path(), &tree)
                 .map(|()| fs::read_to_string(tree.join("usr/local/bin/k3s")).unwrap())
         };
-        let refused = format!("{:#}", make(&"0".repeat(64)).unwrap_err());
+        let refused = format!("{:#}", build(&"0".repeat(64)).unwrap_err());
         assert!(refused.contains("checksum"), "{refused}");
         assert_eq!(
-            make(&in_hex(&Sha256::digest("a program"))).unwrap(),
+            build(&in_hex(&Sha256::digest("a program"))).unwrap(),
             "a program"
         );
     }

@@ -1,25 +1,25 @@
-//! Tables, for people and for the documentation.
+//! Formats measurements as tables, for the terminal and for the documentation.
 
 use std::time::Duration;
 
-/// The cell for a value that was not measured.
+/// The text of a table cell for a value that was not measured.
 pub const NOT_MEASURED: &str = "not measured";
-/// Shorter times cannot be distinguished from zero.
-const RESOLUTION: Duration = Duration::from_millis(10);
+/// The duration below which a report treats a measured time as zero and prints `none`.
+const ZERO_THRESHOLD: Duration = Duration::from_millis(10);
 
-/// A table: a title, the head, and rows of as many cells.
+/// A table with a title, a header and rows. Each row has as many cells as the header.
 #[derive(Debug)]
 pub struct Table {
-    /// What it is about.
+    /// The title that is printed above the table.
     pub title: &'static str,
-    /// The columns.
+    /// The column headers of the table.
     pub head: Vec<String>,
-    /// The cells.
+    /// The rows of the table, each with one cell per column.
     pub rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// As Markdown, or with columns of equal width.
+    /// Renders the table as Markdown if `markdown` is true, and otherwise as aligned plain text.
     pub fn text(&self, markdown: bool) -> String {
         let lines = || std::iter::once(&self.head).chain(&self.rows);
         if markdown {
@@ -60,7 +60,8 @@ pub fn mebibytes(kibibytes: u64) -> String {
     format!("{}.{} MiB", kibibytes / 1024, kibibytes % 1024 * 10 / 1024)
 }
 
-/// The median, and the range when there is one: `0.40 (0.38-0.44) s`.
+/// Formats the median and the range of `times`, for example `0.40 (0.38-0.44) s`. Omits the range
+/// if all times round to the same value.
 pub fn spread(times: &[Duration]) -> String {
     let mut seconds: Vec<f64> = times.iter().map(Duration::as_secs_f64).collect();
     seconds.sort_by(f64::total_cmp);
@@ -76,16 +77,16 @@ pub fn spread(times: &[Duration]) -> String {
     format!("{median:.2} ({first:.2}-{last:.2}) s")
 }
 
-/// The same, where nothing at all is worth a word: less than we could see, too.
+/// Formats `times` like [`spread`], but returns `none` if all times are too short to measure.
 pub fn gap(times: &[Duration]) -> String {
-    if times.iter().all(|time| *time < RESOLUTION) {
+    if times.iter().all(|time| *time < ZERO_THRESHOLD) {
         "none".to_owned()
     } else {
         spread(times)
     }
 }
 
-/// The median.
+/// Returns the median of `times`, or zero if the list is empty.
 pub fn median(times: &[Duration]) -> Duration {
     let mut times = times.to_vec();
     times.sort();
@@ -97,7 +98,7 @@ pub fn median(times: &[Duration]) -> Duration {
 pub fn median_and_worst(times: &[Duration]) -> String {
     match times.iter().max() {
         None => "-".to_owned(),
-        Some(worst) if *worst < RESOLUTION => "none".to_owned(),
+        Some(worst) if *worst < ZERO_THRESHOLD => "none".to_owned(),
         Some(worst) => format!(
             "{:.2} / {:.2} s",
             median(times).as_secs_f64(),
@@ -106,8 +107,8 @@ pub fn median_and_worst(times: &[Duration]) -> String {
     }
 }
 
-/// The median of plain numbers; 0 of none.
-pub fn middle(numbers: &[f64]) -> f64 {
+/// Returns the median of `numbers`, or 0 if the list is empty.
+pub fn median_f64(numbers: &[f64]) -> f64 {
     let mut sorted = numbers.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len() / 2).copied().unwrap_or_default()
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms() {
+    fn renders_plain_text_and_markdown() {
         let table = Table {
             title: "T",
             head: row(["a", "b"]),

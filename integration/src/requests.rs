@@ -11,16 +11,16 @@ use anyhow::{Result, anyhow, ensure};
 
 use crate::Probe;
 use crate::clock::now;
-use crate::outage::Get;
+use crate::outage::Request;
 
-/// The time between the starts of two requests.
+/// The default time between the starts of two HTTP requests from the probe to an application.
 pub const INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout for connecting and for reading. Linux repeats a lost SYN after 1 s, so a request
-/// survives one lost packet.
+/// The timeout of an HTTP request to an application, for connecting and for each read. Linux
+/// repeats a lost SYN after 1 s, so a request survives one lost packet.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The requests to each address.
-pub type Requests = BTreeMap<SocketAddr, Vec<Get>>;
+/// The recorded HTTP requests, grouped by destination address.
+pub type Requests = BTreeMap<SocketAddr, Vec<Request>>;
 
 /// Sends `GET /` to `address` over a new connection from the calling thread's network.
 ///
@@ -45,7 +45,7 @@ pub fn during<T>(
     probe: &Probe,
     address: SocketAddr,
     work: impl FnOnce() -> Result<T>,
-) -> Result<(T, Vec<Get>)> {
+) -> Result<(T, Vec<Request>)> {
     let (result, requests) = to_each_during(probe, &[address], INTERVAL, work)?;
     Ok((result, requests.into_values().flatten().collect()))
 }
@@ -71,9 +71,9 @@ pub fn to_each_during<T>(
                 for &address in addresses {
                     let sender = sender.clone();
                     scope.spawn(move || {
-                        let asked = now();
-                        let answered = get(address).is_ok();
-                        sender.send((address, Get { asked, answered }))
+                        let sent_at = now();
+                        let succeeded = get(address).is_ok();
+                        sender.send((address, Request { sent_at, succeeded }))
                     });
                 }
             }
@@ -93,17 +93,18 @@ pub fn to_each_during<T>(
     })
 }
 
-/// Returns the period in which a load balancer sends no requests to a node. The period starts with
-/// the `cordon`, and ends with the first successful request after the cordon, at most `grace` later.
+/// Returns the period in which a load balancer sends no requests to a node. The period starts when
+/// the `cordon` starts. The period ends with the first successful request after the cordon ends,
+/// but at most `grace` after the end of the cordon.
 pub fn out_of_service(
-    requests: &[Get],
+    requests: &[Request],
     cordon: &Range<Duration>,
     grace: Duration,
 ) -> Range<Duration> {
     let recovered = requests
         .iter()
-        .filter(|request| request.answered && request.asked >= cordon.end)
-        .map(|request| request.asked)
+        .filter(|request| request.succeeded && request.sent_at >= cordon.end)
+        .map(|request| request.sent_at)
         .fold(cordon.end + grace, Duration::min);
     cordon.start..recovered
 }
@@ -115,9 +116,9 @@ mod tests {
     /// Returns the seconds out of service for a cordon from second 2 to second 4. `results` has one
     /// character per second, and `x` is a failure.
     fn seconds_out_of_service(results: &str) -> Range<u64> {
-        let request = |(second, result): (u64, char)| Get {
-            asked: Duration::from_secs(second),
-            answered: result != 'x',
+        let request = |(second, result): (u64, char)| Request {
+            sent_at: Duration::from_secs(second),
+            succeeded: result != 'x',
         };
         let requests: Vec<_> = (0..).zip(results.chars()).map(request).collect();
         let cordon = Duration::from_secs(2)..Duration::from_secs(4);

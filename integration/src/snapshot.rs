@@ -1,5 +1,5 @@
-//! A host as it is at one moment, to be compared with how it is at another: its files, its units,
-//! its firewall.
+//! Snapshots of a host's files, systemd units and firewall, for comparing the host at two points in
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow};
 use sha2::{Digest as _, Sha256};
 
-use crate::disk;
 use crate::host::Host;
-use crate::random::in_hex;
+use crate::sandbox::disk;
+use crate::util::random::in_hex;
 
-/// What is left out of [`Host::tree_snapshot`], each with all below it: what the kernel makes up,
-/// what lasts no longer than a boot, and what an idle host's own housekeeping writes.
+/// The paths that [`Host::tree_snapshot`] excludes recursively. The list covers virtual file
+/// systems, data that is lost on reboot, and files that change on an idle host.
 pub const EXCLUDED: [&str; 13] = [
     "/proc",
     "/sys",
@@ -33,24 +33,24 @@ pub const EXCLUDED: [&str; 13] = [
     "/etc/.pwd.lock",
 ];
 
-/// Named parts of a host, each with its state in words.
+/// A map from the name of a file, unit or firewall object to a description of its state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot(BTreeMap<String, String>);
 
 impl Snapshot {
-    /// The state of one part.
+    /// Returns the state of the entry `name`, or `None` if the snapshot has no such entry.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    /// All parts, in order.
+    /// Returns the name and state of each entry, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0
             .iter()
             .map(|(name, state)| (name.as_str(), state.as_str()))
     }
 
-    /// Only the parts that `keep` wants.
+    /// Retains only the entries for whose name `keep` returns `true`.
     #[must_use]
     pub fn filter(mut self, keep: impl Fn(&str) -> bool) -> Self {
         self.0.retain(|name, _| keep(name));
@@ -70,7 +70,7 @@ impl Snapshot {
         self
     }
 
-    /// What is different later.
+    /// Returns the differences between this snapshot and a `later` snapshot.
     pub fn diff(&self, later: &Snapshot) -> Diff {
         let names: BTreeSet<&String> = self.0.keys().chain(later.0.keys()).collect();
         let change = |name: &String| {
@@ -85,28 +85,29 @@ impl Snapshot {
     }
 }
 
-/// One part that is not as it was.
+/// A file, systemd unit or firewall object whose state differs between two snapshots of a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// A path, a unit, or a zone of the firewall.
+    /// The path, unit or firewall zone that changed.
     pub name: String,
-    /// How it was; `None` if it was not there.
+    /// The state of the entry in the earlier snapshot, or `None` if the entry was added.
     pub before: Option<String>,
-    /// How it is; `None` if it is gone.
+    /// The state of the entry in the later snapshot, or `None` if the entry was removed.
     pub after: Option<String>,
 }
 
-/// All that is not as it was; as text a line each, with `+`, `-` or `~`.
+/// All differences between two snapshots. `Display` prints a line per change, prefixed with `+`,
+/// `-` or `~`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diff(Vec<Change>);
 
 impl Diff {
-    /// Whether nothing changed.
+    /// Returns whether the two snapshots are equal.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each change.
+    /// Returns the entries that differ between the two snapshots, sorted by name.
     pub fn changes(&self) -> &[Change] {
         &self.0
     }
@@ -138,10 +139,12 @@ impl fmt::Display for Diff {
 }
 
 impl Host {
-    /// Every path of the host (up or down) but [`EXCLUDED`], with type, mode, owner and content: a
-    /// link's target, a file's hash. Times are left out.
+    /// Returns a snapshot of every path on the host except [`EXCLUDED`]. The host can be up or
+    /// down. An entry contains the type, mode, owner, and the link target or file hash, but no
+    /// timestamps.
     ///
-    /// A file that is as in the base that hosts share has `base` in its hash's place.
+    /// A file that is identical to the file in the shared base layers shows `base` instead of a
+    /// hash.
     pub fn tree_snapshot(&self) -> Result<Snapshot> {
         let (layout, plan) = self.disk();
         disk::mount(layout, plan)?;
@@ -159,10 +162,10 @@ impl Host {
         })?))
     }
 
-    /// Every unit of the host's systemd but scopes, slices and devices, with what is enabled, what
-    /// is active, the main process and how often it was restarted. Services that only the bus
-    /// starts, when somebody asks for them (polkit, hostnamed), count as idle: they come and go
-    /// without anybody's doing.
+    /// Returns a snapshot of the host's systemd units, excluding scopes, slices, devices and
+    /// mounts. An entry contains the enablement state, the active state, the main PID and the
+    /// restart count. Services that only D-Bus activates (polkit, hostnamed) count as inactive,
+    /// because such services start and stop on demand.
     pub fn unit_snapshot(&self) -> Result<Snapshot> {
         let files = self.run([
             "systemctl",
@@ -197,23 +200,23 @@ impl Host {
         if state != "active" {
             return Ok(Snapshot(BTreeMap::from([("state".to_owned(), state)])));
         }
-        let asked = self
+        let output = self
             .exec_with(["python3", "-"], include_bytes!("firewall.py"))?
             .checked();
-        let text = asked.with_context(|| format!("cannot query firewalld on {}", self.name()))?;
+        let text = output.with_context(|| format!("cannot query firewalld on {}", self.name()))?;
         Ok(Snapshot(
-            serde_json::from_str(&text).context("firewalld's answer")?,
+            serde_json::from_str(&text).context("cannot parse the firewalld configuration")?,
         ))
     }
 }
 
-/// What a unit is that systemd has not loaded.
-const IDLE: &str = ", inactive (dead)";
+/// The state suffix of a unit that systemd has not loaded.
+const INACTIVE_SUFFIX: &str = ", inactive (dead)";
 
 fn units(files: &str, shown: &str) -> BTreeMap<String, String> {
-    let passing = |name: &str| {
+    let is_transient = |name: &str| {
         let kinds = ["scope", "slice", "device", "mount", "automount", "swap"];
-        // Templates' instances and units of a moment come and go with logins.
+        // Template instances and transient units appear and disappear with logins.
         name.rsplit_once('.')
             .is_none_or(|(_, kind)| kinds.contains(&kind))
             || name.starts_with("user")
@@ -223,9 +226,9 @@ fn units(files: &str, shown: &str) -> BTreeMap<String, String> {
     for line in files.lines() {
         let mut words = line.split_whitespace();
         if let (Some(name), Some(state)) = (words.next(), words.next())
-            && !passing(name)
+            && !is_transient(name)
         {
-            units.insert(name.to_owned(), format!("{state}{IDLE}"));
+            units.insert(name.to_owned(), format!("{state}{INACTIVE_SUFFIX}"));
         }
     }
     for block in shown.split("\n\n") {
@@ -234,10 +237,11 @@ fn units(files: &str, shown: &str) -> BTreeMap<String, String> {
                 .lines()
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
         };
-        let Some(name) = property("Id").filter(|name| !passing(name)) else {
+        let Some(name) = property("Id").filter(|name| !is_transient(name)) else {
             continue;
         };
-        // systemd loads and unloads what does nothing as it likes, also what is only referred to.
+        // Ignore units without a unit file. systemd loads and unloads inactive units at any time,
+        // including units that are only referenced.
         let Some(state) = units.get_mut(name) else {
             continue;
         };
@@ -245,7 +249,7 @@ fn units(files: &str, shown: &str) -> BTreeMap<String, String> {
             continue;
         }
         let value = |name: &str| property(name).filter(|value| *value != "0");
-        state.truncate(state.len() - IDLE.len());
+        state.truncate(state.len() - INACTIVE_SUFFIX.len());
         state.extend([
             ", ",
             property("ActiveState").unwrap_or("?"),
@@ -270,18 +274,18 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     fn all(mut self, root: &Path, direct: &[(&str, PathBuf)]) -> Result<BTreeMap<String, String>> {
-        self.folder(root, Path::new("/"))?;
-        for (name, folder) in direct {
-            self.folder(folder, &Path::new("/var/lib").join(name))?;
+        self.directory(root, Path::new("/"))?;
+        for (name, directory) in direct {
+            self.directory(directory, &Path::new("/var/lib").join(name))?;
         }
         Ok(self.found)
     }
 
-    /// Notes all in `folder`, which the host sees at `path`.
-    fn folder(&mut self, folder: &Path, path: &Path) -> Result<()> {
-        let entries = match fs::read_dir(folder) {
+    /// Recursively records the entries of `directory`, which is located at `path` on the host.
+    fn directory(&mut self, directory: &Path, path: &Path) -> Result<()> {
+        let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
-            Err(error) if gone(&error) => return Ok(()),
+            Err(error) if is_not_found(&error) => return Ok(()),
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot list {}", path.display()));
             }
@@ -293,7 +297,7 @@ impl Walk<'_> {
                 continue;
             }
             match self.entry(&entry.path(), &path) {
-                Err(error) if error.downcast_ref().is_some_and(gone) => {}
+                Err(error) if error.downcast_ref().is_some_and(is_not_found) => {}
                 result => result.with_context(|| format!("cannot read {}", path.display()))?,
             }
         }
@@ -304,8 +308,8 @@ impl Walk<'_> {
         let meta = fs::symlink_metadata(file)?;
         let kind = meta.file_type();
         let state = if kind.is_dir() {
-            self.folder(file, path)?;
-            "folder".to_owned()
+            self.directory(file, path)?;
+            "directory".to_owned()
         } else if kind.is_symlink() {
             format!("link to {}", fs::read_link(file)?.display())
         } else if kind.is_file() {
@@ -332,31 +336,33 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// A hash, or `base` if it is as below: only what the host wrote needs to be read.
+    /// Returns the hash of a file, or `base` if the file equals the file in the lower layers. Reads
+    /// only the files that the host has written.
     fn content(&self, file: &Path, path: &Path, len: u64) -> Result<String> {
-        let inside = path.strip_prefix("/")?;
-        let below = || {
+        let relative = path.strip_prefix("/")?;
+        let lower = || {
             self.layers
                 .iter()
-                .map(|layer| layer.join(inside))
-                .find(|below| below.symlink_metadata().is_ok())
+                .map(|layer| layer.join(relative))
+                .find(|lower| lower.symlink_metadata().is_ok())
         };
-        let written = self.upper.join(inside).symlink_metadata().is_ok();
-        let below = below().filter(|below| {
-            below
+        let written = self.upper.join(relative).symlink_metadata().is_ok();
+        let lower = lower().filter(|lower| {
+            lower
                 .metadata()
                 .is_ok_and(|meta| meta.is_file() && meta.len() == len)
         });
-        match below {
+        match lower {
             Some(_) if !written => Ok("base".to_owned()),
-            Some(below) if hash(&below)? == hash(file)? => Ok("base".to_owned()),
+            Some(lower) if hash(&lower)? == hash(file)? => Ok("base".to_owned()),
             _ => hash(file),
         }
     }
 }
 
-/// A file may go away while the host runs.
-fn gone(error: &std::io::Error) -> bool {
+/// Returns whether an error means that a file is missing. A running host can delete a file during
+/// the walk.
+fn is_not_found(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::NotFound
 }
 
@@ -368,7 +374,7 @@ fn hash(file: &Path) -> Result<String> {
         let read = content.read(&mut block)?;
         let read = block
             .get(..read)
-            .ok_or_else(|| anyhow!("read more than there is room for"))?;
+            .ok_or_else(|| anyhow!("the read exceeded the buffer size"))?;
         if read.is_empty() {
             return Ok(in_hex(&hash.finalize()));
         }
@@ -390,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_diff_names_what_came_went_and_changed() {
+    fn a_diff_lists_added_removed_and_changed_entries() {
         let before = snapshot(&[("/a", "1"), ("/b", "1"), ("/c", "1")]);
         let after = snapshot(&[("/b", "2"), ("/c", "1"), ("/d", "1")]);
         assert_eq!(
@@ -401,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn units_have_both_states() {
+    fn units_include_the_enablement_and_active_state() {
         let files = "ssh.service enabled enabled\nkeepalived.service disabled enabled\nsession-1.scope transient -\n\
                      polkit.service static -\nsystemd-logind.service static -\n";
         let shown = "Id=ssh.service\nActiveState=active\nSubState=running\nMainPID=7\nNRestarts=0\n\nId=init.scope\nActiveState=active\n\n\

@@ -1,5 +1,5 @@
-//! Disk templates: what the hosts of an earlier lab came to, for labs that begin there. Making a
-//! cluster takes a minute; its hosts boot in seconds.
+//! Disk templates, which let a new lab start from the host disks of an earlier lab. Creating a
+//! cluster takes a minute, but hosts boot from a template in seconds.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,80 +9,75 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context as _, Result};
 use sha2::{Digest as _, Sha256};
 
+use crate::host::Host;
 use crate::layout::{LabLayout, Plan};
-use crate::lock::Lock;
-use crate::random::in_hex;
-use crate::run::run;
-use crate::{Lab, disk, paths};
+use crate::paths;
+use crate::sandbox::disk;
+use crate::util::lock::Lock;
+use crate::util::random::in_hex;
+use crate::util::run::run;
 
-/// How a template is made.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Preparation {
-    /// Names the template, with the programs under test and the trees of the hosts.
-    pub(crate) name: &'static str,
-    /// Brings a lab of bare hosts to where others begin.
-    pub(crate) prepare: fn(&Lab) -> Result<()>,
-}
-
-/// The disks of a lab's hosts, in the cache.
+/// A cached copy of the disks of a lab's hosts.
 #[derive(Debug)]
 pub(crate) struct Template {
-    folder: PathBuf,
-    /// Who makes or removes a template waits until nobody reads one.
+    directory: PathBuf,
+    /// The lock that prevents other processes from creating or removing the template while the
+    /// template is in use.
     _lock: Lock,
 }
 
 impl Template {
-    /// The template, made now if there is none yet; `bare` boots the lab that it is made from.
+    /// Returns the cached template, and creates the template if necessary. `populate` must
+    /// store the disks of a new template in the given directory, with [`save_disk`].
     pub(crate) fn get(
-        preparation: Preparation,
+        name: &str,
         plan: &Plan,
-        programs: &[(String, PathBuf)],
-        bare: impl FnOnce() -> Result<Lab>,
+        binaries: &[(String, PathBuf)],
+        populate: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<Self> {
-        let prefix = format!("template-{}-", preparation.name);
+        let prefix = format!("template-{name}-");
         let cache = paths::cache()?;
         let lock = Lock::wait(&cache.join(format!("{prefix}lock")))?;
-        let folder = cache.join(format!("{prefix}{}", fingerprint(plan, programs)?));
-        if !folder.exists() {
+        let directory = cache.join(format!("{prefix}{}", fingerprint(plan, binaries)?));
+        if !directory.exists() {
             remove_older(&cache, &prefix)?;
-            make(preparation, &folder, bare)
-                .with_context(|| format!("cannot make the lab's template {}", preparation.name))?;
+            create(&directory, populate)
+                .with_context(|| format!("cannot create the lab's template {name}"))?;
         }
         Ok(Self {
-            folder,
+            directory,
             _lock: lock,
         })
     }
 
-    /// Gives a host of the lab its disk.
+    /// Copies the template's disk for `host` into the lab.
     pub(crate) fn fill(&self, layout: &LabLayout, host: &str) -> Result<()> {
-        copy(&self.folder.join(host), &layout.host(host))
+        copy(&self.directory.join(host), &layout.host(host))
     }
 }
 
-fn make(preparation: Preparation, folder: &Path, bare: impl FnOnce() -> Result<Lab>) -> Result<()> {
+/// Copies the disk of `host`, which must be shut down, into the `directory` of a new template.
+pub(crate) fn save_disk(host: &Host, directory: &Path) -> Result<()> {
+    let (layout, plan) = host.disk();
+    let (from, to) = (layout.host(&plan.name()), directory.join(plan.name()));
+    for part in disk::PARTS {
+        copy(&from.join(part), &to.join(part))?;
+    }
+    Ok(())
+}
+
+fn create(directory: &Path, populate: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let work = tempfile::Builder::new().prefix("making-").tempdir_in(
-        folder
+        directory
             .parent()
             .context("the cache directory has no parent")?,
     )?;
-    let lab = bare()?;
-    (preparation.prepare)(&lab)?;
-    lab.shut_down()?;
-    for host in lab.hosts() {
-        let (layout, plan) = host.disk();
-        let (from, to) = (layout.host(&plan.name()), work.path().join(plan.name()));
-        for part in disk::PARTS {
-            copy(&from.join(part), &to.join(part))?;
-        }
-    }
-    lab.down()?;
-    fs::rename(work.path(), folder)
-        .with_context(|| format!("cannot put {} in place", folder.display()))
+    populate(work.path())?;
+    fs::rename(work.path(), directory)
+        .with_context(|| format!("cannot move the template to {}", directory.display()))
 }
 
-/// Removes the templates of programs that are not under test any more.
+/// Removes the templates that were created for earlier builds of the binaries under test.
 fn remove_older(cache: &Path, prefix: &str) -> Result<()> {
     for entry in fs::read_dir(cache)? {
         let entry = entry?;
@@ -93,23 +88,24 @@ fn remove_older(cache: &Path, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the hosts are made of: the trees by their names, the programs by size and time.
-fn fingerprint(plan: &Plan, programs: &[(String, PathBuf)]) -> Result<String> {
+/// Returns a hash of the inputs of a template: the paths of the trees, and the size and
+/// modification time of each binary.
+fn fingerprint(plan: &Plan, binaries: &[(String, PathBuf)]) -> Result<String> {
     let mut hash = Sha256::new();
     for host in &plan.hosts {
         hash.update(format!("{:?}\n", host.layers));
     }
-    for (name, program) in programs {
-        let meta = fs::metadata(program)
-            .with_context(|| format!("cannot look at {}", program.display()))?;
+    for (name, binary) in binaries {
+        let meta =
+            fs::metadata(binary).with_context(|| format!("cannot stat {}", binary.display()))?;
         let changed = meta.modified()?.duration_since(UNIX_EPOCH)?;
         hash.update(format!("{name} {} {changed:?}\n", meta.len()));
     }
     Ok(in_hex(&hash.finalize())[..16].to_owned())
 }
 
-/// Copies a folder. Large files that nobody changes in place, such as images and their layers, are
-/// linked: they are most of a disk.
+/// Copies a directory. Large files that are never modified in place, such as images and their
+/// layers, are hard-linked. Such files make up most of a disk.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     const SCRIPT: &str = r#"
         mkdir -p "$2"
@@ -130,9 +126,9 @@ mod external {
 
     #[test]
     #[ignore = "requires bash and GNU cp; `make e2e` runs this test"]
-    fn what_may_change_in_place_is_copied_and_the_rest_linked() {
-        let folder = tempfile::tempdir().unwrap();
-        let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+    fn copies_mutable_files_and_links_large_immutable_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let (from, to) = (directory.path().join("from"), directory.path().join("to"));
         let large = vec![1; 2 << 20];
         for (path, content) in [
             ("images/a.tar", &large[..]),

@@ -1,4 +1,5 @@
-//! Who holds the VIP, seen from inside each host's network: only there a socket can be bound to it.
+//! Tracks which hosts hold the VIP. A thread in each host's network namespace tries to bind a
+//! socket to the VIP, which succeeds only if the host holds the VIP.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -7,42 +8,45 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use crate::Host;
 use crate::clock::now;
 use crate::outage::Change;
-use crate::{Host, net};
+use crate::sandbox::net;
 
-const TICK: Duration = Duration::from_millis(5);
-/// A host that was off gets another network.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The interval for checking whether a host has a new network namespace, which happens on each
+/// boot.
+const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A look at all hosts each 5 ms, until this value ends.
+/// A background monitor that checks every 5 ms which hosts hold the VIP. Dropping the value stops
+/// the monitor.
 #[derive(Debug)]
 pub struct Watch {
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     changes: Arc<Mutex<Vec<Change>>>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Watch {
-    /// Begins to watch.
+    /// Starts monitoring which of `hosts` hold `vip`.
     pub fn start(hosts: &[Host], vip: IpAddr) -> Self {
-        let (over, changes) = (
+        let (stopped, changes) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(Mutex::new(Vec::new())),
         );
-        let look = |host: &Host| {
-            let (host, over, changes) = (host.clone(), over.clone(), changes.clone());
-            std::thread::spawn(move || watch(&host, vip, &over, &changes))
+        let spawn_watcher = |host: &Host| {
+            let (host, stopped, changes) = (host.clone(), stopped.clone(), changes.clone());
+            std::thread::spawn(move || watch(&host, vip, &stopped, &changes))
         };
-        let threads = hosts.iter().map(look).collect();
+        let threads = hosts.iter().map(spawn_watcher).collect();
         Self {
-            over,
+            stopped,
             changes,
             threads,
         }
     }
 
-    /// All that was seen so far.
+    /// Returns all VIP changes that were observed so far.
     pub fn changes(&self) -> Vec<Change> {
         self.changes
             .lock()
@@ -50,7 +54,7 @@ impl Watch {
             .unwrap_or_default()
     }
 
-    /// The hosts that hold the VIP now.
+    /// Returns the names of the hosts that currently hold the VIP.
     pub fn holders(&self) -> Vec<String> {
         let mut holders = Vec::new();
         for change in self.changes() {
@@ -65,28 +69,28 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
     }
 }
 
-fn watch(host: &Host, vip: IpAddr, over: &AtomicBool, changes: &Mutex<Vec<Change>>) {
-    let (mut inside, mut looked, mut held) = (None, Duration::ZERO, false);
-    while !over.load(Ordering::Relaxed) {
+fn watch(host: &Host, vip: IpAddr, stopped: &AtomicBool, changes: &Mutex<Vec<Change>>) {
+    let (mut entered, mut checked_at, mut held) = (None, Duration::ZERO, false);
+    while !stopped.load(Ordering::Relaxed) {
         let at = now();
-        if at.saturating_sub(looked) > LOOK_AGAIN {
-            looked = at;
-            // A host that is down keeps its last network; the lab takes its interface away, and the
-            // VIP with it.
-            if let Some(leader) = host.leader().filter(|leader| inside != Some(*leader))
+        if at.saturating_sub(checked_at) > NAMESPACE_CHECK_INTERVAL {
+            checked_at = at;
+            // While a host is down, the thread stays in the last network namespace. The lab deletes
+            // the interface in that namespace, which also removes the VIP.
+            if let Some(leader) = host.leader().filter(|leader| entered != Some(*leader))
                 && net::enter(Path::new(&format!("/proc/{leader}/ns/net"))).is_ok()
             {
-                inside = Some(leader);
+                entered = Some(leader);
             }
         }
-        let holds = inside.is_some() && UdpSocket::bind((vip, 0)).is_ok();
+        let holds = entered.is_some() && UdpSocket::bind((vip, 0)).is_ok();
         if holds != held
             && let Ok(mut changes) = changes.lock()
         {
@@ -97,6 +101,6 @@ fn watch(host: &Host, vip: IpAddr, over: &AtomicBool, changes: &Mutex<Vec<Change
                 holds,
             });
         }
-        std::thread::sleep(TICK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -9,44 +9,46 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::api::{Api, PATIENCE, save_credentials};
+use crate::api::{Api, REQUEST_TIMEOUT, save_credentials};
 use crate::clock::now;
-use crate::outage::{Get, is_fine_for, longest_pause};
+use crate::outage::{Request, all_succeeded_for, longest_pause};
 use crate::{Host, Probe};
 
-/// From one question, and one write, to the next, where nobody wants them closer.
-pub const GAP: Duration = Duration::from_millis(100);
+/// The default time between two reads, and between two writes, of the test client for the
+/// Kubernetes API.
+pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One write.
+/// The result of a request that creates a `ConfigMap`.
 #[derive(Debug, Clone)]
 pub struct Write {
-    /// The object's name.
+    /// The name of the `ConfigMap` that the request creates.
     pub name: String,
-    /// When, and whether it was acknowledged.
-    pub get: Get,
-    /// When that was known.
-    pub ended: Duration,
-    /// Why not.
-    pub why: Option<String>,
+    /// The start time of the write, and whether the API acknowledged the write.
+    pub request: Request,
+    /// The time at which the API write succeeded or failed, according to [`crate::clock`].
+    pub completed_at: Duration,
+    /// The reason why the write failed, or `None` if the write succeeded.
+    pub error: Option<String>,
 }
 
-/// A stream of writes, each of a new `ConfigMap`, and of questions that need no etcd, whatever
-/// became of those before. It ends with this value.
+/// A background client that sends writes and reads at a fixed interval, without waiting for earlier
+/// requests. Each write creates a `ConfigMap`. The reads do not depend on etcd. Dropping the value
+/// stops the client.
 #[derive(Debug)]
 pub struct Writes {
-    /// Where the objects are.
+    /// The Kubernetes namespace in which the test client creates a `ConfigMap` for each write.
     namespace: String,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     all: Arc<Mutex<Vec<Write>>>,
-    questions: Arc<Mutex<Vec<Get>>>,
+    reads: Arc<Mutex<Vec<Request>>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Writes {
-    /// Begins to write, from a place that is none of the hosts, with the credentials of a server's
-    /// administrator.
+    /// Starts sending requests from the probe to `api`, with the administrator's credentials from
+    /// `server`.
     pub fn start(probe: &Probe, server: &Host, api: SocketAddr) -> Result<Self> {
-        Self::start_every(GAP, probe, server, api)
+        Self::start_every(WRITE_INTERVAL, probe, server, api)
     }
 
     /// Like [`Writes::start`], but verifies the certificate for `server_name` instead of the IP
@@ -57,98 +59,104 @@ impl Writes {
         api: SocketAddr,
         server_name: &str,
     ) -> Result<Self> {
-        Self::spawn(GAP, probe, server, api, server_name)
+        Self::spawn(WRITE_INTERVAL, probe, server, api, server_name)
     }
 
-    /// The same with another time between two writes: each costs both sides a TLS handshake.
+    /// Like [`Writes::start`], but with a custom `interval` between two writes. Each request costs
+    /// the client and the server a TLS handshake.
     pub fn start_every(
-        gap: Duration,
+        interval: Duration,
         probe: &Probe,
         server: &Host,
         api: SocketAddr,
     ) -> Result<Self> {
-        Self::spawn(gap, probe, server, api, &api.ip().to_string())
+        Self::spawn(interval, probe, server, api, &api.ip().to_string())
     }
 
     fn spawn(
-        gap: Duration,
+        interval: Duration,
         probe: &Probe,
         server: &Host,
         api: SocketAddr,
         server_name: &str,
     ) -> Result<Self> {
-        // one for each address that is written through
+        // Each API address gets a separate namespace.
         let namespace = format!("writes-{}", api.ip()).replace(['.', ':'], "-");
         server.run(["k3s", "kubectl", "create", "namespace", &namespace])?;
-        let folder = tempfile::tempdir()?;
-        save_credentials(server, folder.path())?;
-        let api = Api::with_server_name(api, server_name, folder.path())?;
-        let (over, all, questions) = (Arc::<AtomicBool>::default(), Arc::default(), Arc::default());
+        let directory = tempfile::tempdir()?;
+        save_credentials(server, directory.path())?;
+        let api = Api::with_server_name(api, server_name, directory.path())?;
+        let (stopped, all, reads) = (Arc::<AtomicBool>::default(), Arc::default(), Arc::default());
         let client = Client {
             namespace: namespace.clone(),
-            gap,
+            interval,
             probe: probe.clone(),
             api,
-            over: over.clone(),
+            stopped: stopped.clone(),
             all: Arc::clone(&all),
-            questions: Arc::clone(&questions),
+            reads: Arc::clone(&reads),
         };
         let thread = std::thread::spawn(move || {
             if let Err(error) = client.run() {
-                eprintln!("the client ended: {error:#}");
+                eprintln!("the API client failed: {error:#}");
             }
         });
         Ok(Self {
             namespace,
-            over,
+            stopped,
             all,
-            questions,
+            reads,
             thread: Some(thread),
         })
     }
 
-    /// What the API server was asked that it answers by itself.
-    pub fn questions(&self) -> Vec<Get> {
-        self.questions
+    /// Returns the completed read requests, which the API server handles without etcd.
+    pub fn read_requests(&self) -> Vec<Request> {
+        self.reads
             .lock()
-            .map(|questions| questions.clone())
+            .map(|reads| reads.clone())
             .unwrap_or_default()
     }
 
-    /// All that have come to an end.
+    /// Returns all completed writes, both successful and failed.
     pub fn all(&self) -> Vec<Write> {
         self.all.lock().map(|all| all.clone()).unwrap_or_default()
     }
 
-    /// The same as questions and answers.
-    pub fn gets(&self) -> Vec<Get> {
-        self.all().into_iter().map(|write| write.get).collect()
+    /// Returns the start time and success of each completed write.
+    pub fn write_requests(&self) -> Vec<Request> {
+        self.all().into_iter().map(|write| write.request).collect()
     }
 
-    /// The longest time in `from..until` in which no write was acknowledged: what waited for a new
-    /// leader and was then accepted counts too.
+    /// Returns the longest time in `from..until` during which no write was acknowledged. The time
+    /// includes writes that waited for a new etcd leader and then succeeded.
     pub fn longest_pause(&self, from: Duration, until: Duration) -> Duration {
-        let acknowledged = self.all().into_iter().filter(|write| write.get.answered);
-        longest_pause(acknowledged.map(|write| write.ended), from, until)
-    }
-
-    /// Why writes since then were not acknowledged, and how many.
-    pub fn why_not(&self, since: Duration) -> BTreeMap<String, usize> {
-        let mut reasons = BTreeMap::new();
-        for why in self
+        let acknowledged = self
             .all()
             .into_iter()
-            .filter(|write| write.get.asked >= since)
-            .filter_map(|write| write.why)
+            .filter(|write| write.request.succeeded);
+        longest_pause(acknowledged.map(|write| write.completed_at), from, until)
+    }
+
+    /// Returns the number of failed writes for each error message, counting the writes that were
+    /// sent at or after `since`.
+    pub fn failure_reasons(&self, since: Duration) -> BTreeMap<String, usize> {
+        let mut reasons = BTreeMap::new();
+        for reason in self
+            .all()
+            .into_iter()
+            .filter(|write| write.request.sent_at >= since)
+            .filter_map(|write| write.error)
         {
-            *reasons.entry(why).or_default() += 1;
+            *reasons.entry(reason).or_default() += 1;
         }
         reasons
     }
 
-    /// Fails unless every write that was acknowledged is there, asked on this server.
-    pub fn are_kept(&self, server: &Host) -> Result<()> {
-        // before the list: what is acknowledged later need not be in it
+    /// Verifies on `server` that every acknowledged write is stored. Fails if a write was lost.
+    pub fn verify_persisted(&self, server: &Host) -> Result<()> {
+        // Read the writes before listing the objects, because a later write can be missing from the
+        // list.
         let written = self.all();
         let listed = server.run([
             "k3s",
@@ -160,13 +168,13 @@ impl Writes {
             "-o",
             "name",
         ])?;
-        let there: BTreeSet<&str> = listed
+        let existing: BTreeSet<&str> = listed
             .lines()
             .filter_map(|line| line.strip_prefix("configmap/"))
             .collect();
         let lost: Vec<&str> = written
             .iter()
-            .filter(|w| w.get.answered && !there.contains(&*w.name))
+            .filter(|w| w.request.succeeded && !existing.contains(&*w.name))
             .map(|w| &*w.name)
             .collect();
         ensure!(
@@ -178,28 +186,31 @@ impl Writes {
         Ok(())
     }
 
-    /// Whether all writes of a while were acknowledged, and none of them is from before `since`.
-    pub fn go_well_for(&self, time: Duration, since: Duration) -> bool {
-        now() >= since + time + PATIENCE && is_fine_for(&self.gets(), time, PATIENCE, now())
+    /// Returns whether all writes succeeded during the last `period`, and that period started after
+    /// `since`.
+    pub fn succeeded_for(&self, period: Duration, since: Duration) -> bool {
+        now() >= since + period + REQUEST_TIMEOUT
+            && all_succeeded_for(&self.write_requests(), period, REQUEST_TIMEOUT, now())
     }
 }
 
 impl Drop for Writes {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-/// The same in a thread of its own: only there the network is the probe's.
+/// The state of the thread that sends the API reads and writes. The client needs a dedicated
+/// thread, because only that thread enters the probe's network namespace.
 struct Client {
     namespace: String,
-    gap: Duration,
+    interval: Duration,
     probe: Probe,
     api: Api,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     all: Arc<Mutex<Vec<Write>>>,
-    questions: Arc<Mutex<Vec<Get>>>,
+    reads: Arc<Mutex<Vec<Request>>>,
 }
 
 impl Client {
@@ -210,14 +221,14 @@ impl Client {
             .build()
             .context("cannot start tokio")?;
         runtime.block_on(async {
-            let mut tick = tokio::time::interval(self.gap);
+            let mut tick = tokio::time::interval(self.interval);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
             for n in 0_u64.. {
                 tick.tick().await;
-                if self.over.load(Ordering::Relaxed) {
+                if self.stopped.load(Ordering::Relaxed) {
                     break;
                 }
-                tokio::spawn(ask(self.api.clone(), self.questions.clone()));
+                tokio::spawn(read(self.api.clone(), self.reads.clone()));
                 let objects = format!("/api/v1/namespaces/{}/configmaps", self.namespace);
                 tokio::spawn(write(self.api.clone(), objects, n, self.all.clone()));
             }
@@ -226,30 +237,30 @@ impl Client {
     }
 }
 
-async fn ask(api: Api, questions: Arc<Mutex<Vec<Get>>>) {
-    let asked = now();
-    let answered = api.ask("GET", "/version", "").await.is_ok();
-    if let Ok(mut questions) = questions.lock() {
-        questions.push(Get { asked, answered });
+async fn read(api: Api, reads: Arc<Mutex<Vec<Request>>>) {
+    let sent_at = now();
+    let succeeded = api.send("GET", "/version", "").await.is_ok();
+    if let Ok(mut reads) = reads.lock() {
+        reads.push(Request { sent_at, succeeded });
     }
 }
 
 async fn write(api: Api, objects: String, n: u64, all: Arc<Mutex<Vec<Write>>>) {
-    let (asked, name) = (now(), format!("write-{n:07}"));
+    let (sent_at, name) = (now(), format!("write-{n:07}"));
     let body = format!(
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}},"data":{{"n":"{n}"}}}}"#
     );
-    let answer = api.ask("POST", &objects, &body).await;
+    let result = api.send("POST", &objects, &body).await;
     if let Ok(mut all) = all.lock() {
-        let why = answer.err().map(|error| error.root_cause().to_string());
+        let error = result.err().map(|error| error.root_cause().to_string());
         all.push(Write {
             name,
-            get: Get {
-                asked,
-                answered: why.is_none(),
+            request: Request {
+                sent_at,
+                succeeded: error.is_none(),
             },
-            ended: now(),
-            why,
+            completed_at: now(),
+            error,
         });
     }
 }

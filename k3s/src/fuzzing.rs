@@ -1,17 +1,21 @@
-//! Readers of what k3s, etcd and administrators write, for the fuzz targets.
+//! Entry points for the fuzz targets. The functions exercise the parsers for input from k3s, etcd
+//! and administrators.
 
-use cluster::Role;
+use cluster::{K3sVersion, Role};
 use prost::Message as _;
 
-use crate::etcd::{StartedBeside, proto};
-use crate::skew::{RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join};
-use crate::{
-    ClusterNetwork, ComparableVersion, EnvFile, K3sFlags, Member, MemberHealth, MemberState,
-    diagnose_log,
+use crate::etcd::client::{InitialCluster, proto};
+use crate::upgrade::skew::{
+    RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
 };
-use crate::{binary, crash_loop, packet_filter, remove, role_flags, shared_files, unit};
+use crate::{ClusterNetwork, EnvFile, K3sFlags, Member, MemberHealth, MemberState, diagnose_log};
+use crate::{
+    install::binary, install::unit, removal::packet_filter, removal::remove, secrets::shared_files,
+    service::crash_loop, settings::role_flags,
+};
 
-/// Reads flags as they are printed, and merges them with others. An environment has no zero bytes.
+/// Checks that k3s flags survive formatting and parsing, and that merging is idempotent. Skips
+/// input with NUL bytes, which an environment variable cannot contain.
 pub fn read_flags(text: &str) {
     if text.contains('\0') {
         return;
@@ -29,7 +33,8 @@ pub fn read_flags(text: &str) {
     assert!(flags.iter().all(|flag| merged.iter().all(|f| f != flag)));
 }
 
-/// Sets a variable in an environment file: the input's first line is its value, the rest the file.
+/// Fuzzes `EnvFile` by setting a variable in an environment file and checking the result. The first
+/// line of the input is the value, and the rest is the file.
 pub fn read_env_file(text: &str) {
     let (value, text) = text.split_once('\n').unwrap_or_default();
     if text.contains('\0') {
@@ -49,11 +54,11 @@ pub fn read_env_file(text: &str) {
     assert_eq!(again.get("K3S_TOKEN"), None);
 }
 
-/// Compares versions, and asks whether one may follow the other: what a node says that it runs may
-/// be anything.
+/// Fuzzes the comparison of k3s versions and the version skew checks, because a node can report an
+/// arbitrary version.
 pub fn compare_versions(text: &str) {
     let versions = text.split_whitespace().take(3);
-    let versions: Vec<ComparableVersion> = versions.filter_map(|v| v.parse().ok()).collect();
+    let versions: Vec<K3sVersion> = versions.filter_map(|v| v.parse().ok()).collect();
     let [own, other, ..] = versions.as_slice() else {
         return;
     };
@@ -71,33 +76,35 @@ pub fn compare_versions(text: &str) {
     let _ = may_change_etcd(own, &[]);
 }
 
-/// Reads what k3s and the tools beside it print and keep.
+/// Fuzzes the parsers for the output and the files of k3s and related tools by passing `text` to
+/// each parser.
 pub fn read_output(text: &str) {
-    let _ = StartedBeside::parse(text);
+    let _ = InitialCluster::parse(text);
     shared_files::parse_secrets(&shared_files::SharedFiles::parse(text.as_bytes()));
     ClusterNetwork::from_config(text.as_bytes());
     unit::exec_flags(text);
-    role_flags::flag_complaint(text);
+    role_flags::parse_usage_error(text);
     binary::checksum_of(text, "k3s");
     remove::unescape_mount(text);
     packet_filter::removal_of_k3s(text);
     let lines: Vec<String> = text.lines().map(str::to_owned).collect();
     diagnose_log(&lines);
-    crash_loop::last_words(&lines);
+    crash_loop::repeated_exit_message(&lines);
 }
 
-/// Reads answers of etcd: a list of members, or the health of one.
-pub fn read_etcd_answer(bytes: &[u8]) {
+/// Fuzzes the handling of etcd responses. Decodes the input as a member list and as a member
+/// status, and evaluates each member.
+pub fn read_etcd_response(bytes: &[u8]) {
     let health = proto::Status::decode(bytes).map(MemberHealth::from);
     let Ok(list) = proto::MemberList::decode(bytes) else {
         return;
     };
     for member in list.members.into_iter().map(Member::from) {
-        let answer = health.clone().map_err(|e| crate::EtcdError::Unusable {
+        let result = health.clone().map_err(|e| crate::EtcdError::Unusable {
             path: "answer".into(),
-            why: e.to_string(),
+            reason: e.to_string(),
         });
-        let state = MemberState::new(member, answer);
+        let state = MemberState::new(member, result);
         let _ = (state.kind(), state.health());
         let own = "v1.37.2+k3s1".parse().expect("a version");
         let _ = may_change_etcd(&own, &[state]);

@@ -14,8 +14,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cluster::json::{lenient, lenient_list, read_or_default};
 use engine::{
-    Context as _, Error, Host, Result, StateChange, Step, StepState, folder_entries, run_command,
+    Context as _, Error, Host, Result, StateChange, Step, StepState, directory_entries, run_command,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -29,45 +30,52 @@ const CACHE: &str = "/var/lib/cni/results";
 /// The default directory of CNI plugins.
 const DEFAULT_PLUGINS: &str = "/opt/cni/bin";
 const PLUGIN: &str = "portmap";
-/// The chain in the table `nat` whose rules have the ID of a pod sandbox in their comments.
+/// The iptables chain in the table `nat` that contains the hostPort rules. Each rule has the ID of
+/// a pod sandbox in its comment.
 const CHAIN: &str = "CNI-HOSTPORT-DNAT";
-/// The delay between the two checks. A terminating pod loses its rules before its cache entry, and
-/// a restored rule of such a pod would shadow the hostPort of the next pod.
+/// The delay before missing hostPort rules are checked a second time. A terminating pod loses its
+/// rules before its CNI cache entry, and a restored rule of such a pod would shadow the hostPort of
+/// the next pod.
 const RECHECK_DELAY: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running pod whose hostPorts have no iptables rules.
 #[derive(Debug, Clone)]
 pub struct LostHostPorts {
-    /// The pod, as `NAMESPACE/NAME`.
+    /// The pod whose hostPort rules are missing, as `NAMESPACE/NAME`.
     pub pod: String,
     ports: Vec<String>,
     call: PortmapCall,
 }
 
-/// The call with which the container runtime created the rules of a pod.
+/// The parameters with which the container runtime called the CNI plugin `portmap` to create the
+/// hostPort rules of a pod.
 #[derive(Debug, Clone)]
 struct PortmapCall {
     cache_file: PathBuf,
     container_id: String,
     netns: PathBuf,
     interface: String,
-    /// `iptables`, or `ip6tables` for a pod without an IPv4 address.
+    /// The binary that lists the hostPort rules of the pod: `iptables`, or `ip6tables` for a pod
+    /// that has only IPv6 addresses.
     iptables: &'static str,
-    /// The standard input of the plugin, as in section 3 of the CNI specification.
+    /// The JSON request that the CNI plugin `portmap` reads from standard input, as in section 3 of
+    /// the CNI specification.
     request: Value,
 }
 
-/// The relevant fields of a file in [`CACHE`].
+/// The relevant fields of a libcni cache file in [`CACHE`], which records the CNI call for one
+/// network interface of a pod.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct CacheEntry {
     container_id: String,
     if_name: String,
     network_name: String,
-    /// The network configuration list, in base64.
+    /// The CNI network configuration list of the cached call, as base64-encoded JSON.
     config: String,
-    /// Older versions of libcni omit this field.
+    /// The path of the network namespace of the pod. `None` with older versions of libcni, which
+    /// omit this field.
     netns: Option<PathBuf>,
     #[serde(default)]
     cni_args: Vec<(String, String)>,
@@ -96,7 +104,7 @@ pub async fn lost_host_ports() -> Result<Vec<LostHostPorts>> {
 
 /// Returns every running pod that has hostPorts, sorted by name.
 fn read_cache(directory: &Path) -> Vec<LostHostPorts> {
-    let mut pods: Vec<LostHostPorts> = folder_entries(directory)
+    let mut pods: Vec<LostHostPorts> = directory_entries(directory)
         .filter_map(|entry| {
             // The container runtime can write or delete an entry at any time.
             let content = std::fs::read(entry.path()).ok()?;
@@ -125,7 +133,8 @@ async fn without_rules(mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts
     Ok(pods)
 }
 
-/// Returns a listing that includes all rules of [`CHAIN`].
+/// Returns the output of `iptables -S` for the hostPort chain [`CHAIN`], or for the whole table
+/// `nat` if the chain cannot be listed.
 async fn list_rules(iptables: &str) -> Result<String> {
     let chain = run_command(iptables, &["-w", "-t", "nat", "-S", CHAIN], COMMAND_TIMEOUT).await?;
     if chain.success() {
@@ -178,6 +187,71 @@ fn plugin_directories(containerd_config: &str) -> Vec<PathBuf> {
         .collect()
 }
 
+/// A CNI network configuration. The plugins remain JSON, because a repeated call needs all fields.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct NetworkConfigList {
+    cni_version: Value,
+    #[serde(deserialize_with = "lenient_list")]
+    plugins: Vec<Value>,
+}
+
+/// The settings of a plugin in a CNI network configuration.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PluginConfig {
+    #[serde(rename = "type", deserialize_with = "lenient")]
+    kind: String,
+    #[serde(deserialize_with = "lenient")]
+    capabilities: PluginCapabilities,
+    #[serde(deserialize_with = "lenient")]
+    backend: String,
+}
+
+/// The runtime arguments that a CNI plugin accepts.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PluginCapabilities {
+    #[serde(deserialize_with = "lenient")]
+    port_mappings: bool,
+}
+
+/// The result of a successful CNI call.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CniResult {
+    #[serde(deserialize_with = "lenient")]
+    cni_version: Option<Value>,
+    #[serde(deserialize_with = "lenient_list")]
+    interfaces: Vec<CniInterface>,
+    #[serde(deserialize_with = "lenient_list")]
+    ips: Vec<CniAddress>,
+}
+
+/// A network interface in a CNI result. `sandbox` is the path of the network namespace of the pod.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CniInterface {
+    #[serde(deserialize_with = "lenient")]
+    sandbox: Option<String>,
+}
+
+/// An IP address in a CNI result, in CIDR notation.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CniAddress {
+    #[serde(deserialize_with = "lenient")]
+    address: Option<String>,
+}
+
+/// The output of a failed CNI call.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CniError {
+    #[serde(deserialize_with = "lenient")]
+    msg: Option<String>,
+}
+
 impl LostHostPorts {
     /// Parses a cache entry. Returns `None` unless `portmap` has created iptables rules for the pod.
     fn parse(cache_file: PathBuf, content: &[u8]) -> Option<Self> {
@@ -187,27 +261,27 @@ impl LostHostPorts {
         if ports.is_empty() {
             return None;
         }
-        let list: Value = serde_json::from_slice(&STANDARD.decode(&entry.config).ok()?).ok()?;
-        let plugin = items(&list["plugins"]).find(|plugin| {
-            plugin["type"] == PLUGIN
-                && plugin["capabilities"]["portMappings"] == true
-                && plugin["backend"] != "nftables"
+        let config = STANDARD.decode(&entry.config).ok()?;
+        let list: NetworkConfigList = serde_json::from_slice(&config).ok()?;
+        let plugin = list.plugins.iter().find(|plugin| {
+            let plugin: PluginConfig = read_or_default(plugin);
+            plugin.kind == PLUGIN
+                && plugin.capabilities.port_mappings
+                && plugin.backend != "nftables"
         })?;
-        let result = &entry.result;
-        let version = result.get("cniVersion").unwrap_or(&list["cniVersion"]);
+        let result: CniResult = read_or_default(&entry.result);
+        let version = result.cni_version.unwrap_or(list.cni_version);
         let mut request = plugin.as_object()?.clone();
         for (key, value) in [
             ("name", json!(entry.network_name)),
-            ("cniVersion", version.clone()),
-            ("prevResult", result.clone()),
+            ("cniVersion", version),
+            ("prevResult", entry.result.clone()),
             ("runtimeConfig", json!({ "portMappings": mappings })),
         ] {
             request.insert(key.to_owned(), value);
         }
-        let sandbox = items(&result["interfaces"]).find_map(|link| link["sandbox"].as_str());
-        let addresses: Vec<&str> = items(&result["ips"])
-            .filter_map(|ip| ip["address"].as_str())
-            .collect();
+        let sandbox = result.interfaces.into_iter().find_map(|link| link.sandbox);
+        let addresses: Vec<String> = result.ips.into_iter().filter_map(|ip| ip.address).collect();
         let ipv6_only = !addresses.is_empty() && addresses.iter().all(|ip| ip.contains(':'));
         let args: BTreeMap<String, String> = entry.cni_args.into_iter().collect();
         let (namespace, name) = (args.get("K8S_POD_NAMESPACE")?, args.get("K8S_POD_NAME")?);
@@ -225,7 +299,8 @@ impl LostHostPorts {
         })
     }
 
-    /// Creates the rules again with the CNI plugin `portmap`. The pod keeps running.
+    /// Recreates the missing hostPort rules of the pod by calling the CNI plugin `portmap` again.
+    /// The pod keeps running.
     ///
     /// # Errors
     /// Fails if the plugin is missing, fails, or takes longer than 30 seconds.
@@ -260,7 +335,8 @@ fn describe_mapping(mapping: &Value) -> Option<String> {
 }
 
 impl PortmapCall {
-    /// True if the pod still exists. A cache entry can outlive its pod after a reboot.
+    /// Returns true if the CNI cache file and the network namespace of the pod still exist. A cache
+    /// file alone can outlive its pod after a reboot.
     fn is_current(&self) -> bool {
         self.cache_file.exists() && self.netns.exists()
     }
@@ -309,9 +385,9 @@ impl PortmapCall {
             return Ok(());
         }
         // A CNI plugin reports an error as JSON on its standard output.
-        let reported: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let reported: CniError = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let cause = reported["msg"].as_str().unwrap_or(&stderr).trim();
+        let cause = reported.msg.as_deref().unwrap_or(&stderr).trim();
         Err(Error::failed(format!("portmap failed: {cause}")))
     }
 }

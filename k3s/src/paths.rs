@@ -1,29 +1,19 @@
 //! The paths and unit names of k3s on this host.
 //!
-//! The functions follow [`Installation::current`]. They return the defaults if no installation has
-//! been discovered.
+//! The functions use [`Installation::current`], and return the defaults if no installation has been
+//! discovered.
 
 use std::path::PathBuf;
 
 use cluster::Role;
 
+pub use crate::fixed_paths::{
+    DEFAULT_BINARY, DEFAULT_CONFIG, DEFAULT_DATA, KUBECONFIG, KUBELET, REGISTRIES, env,
+};
 use crate::{Installation, Origin};
 
-/// The kubelet's directory, which is independent of the data directory of k3s.
-pub const KUBELET: &str = "/var/lib/kubelet";
-/// The configuration of registry mirrors and credentials.
-pub const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
-/// The administrator's kubeconfig on a server. If `write-kubeconfig` names another path, k3s
-/// creates a symbolic link here.
-pub const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
-/// The default of the k3s setting `data-dir`.
-pub const DEFAULT_DATA: &str = "/var/lib/rancher/k3s";
-/// The path at which smartup installs the k3s binary.
-pub const DEFAULT_BINARY: &str = "/usr/local/bin/k3s";
-/// The default of the k3s setting `config`.
-pub const DEFAULT_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
-
-/// The units that smartup, Virtuozzo's manual and the k3s installer create.
+/// The names of the systemd units for k3s that smartup, Virtuozzo's manual and the k3s installer
+/// create.
 const STANDARD_UNITS: [&str; 3] = ["k3s-server.service", "k3s-agent.service", "k3s.service"];
 
 /// Returns the data directory of k3s.
@@ -36,8 +26,8 @@ pub fn config_file() -> PathBuf {
     Installation::current().map_or_else(|| DEFAULT_CONFIG.into(), |k3s| k3s.config_file.clone())
 }
 
-/// Returns the binary that smartup installs and upgrades: the unit's binary on an adopted host,
-/// otherwise [`DEFAULT_BINARY`].
+/// Returns the path of the k3s binary that smartup installs and upgrades: the binary of the k3s
+/// unit on an adopted host, otherwise [`DEFAULT_BINARY`].
 pub fn binary() -> PathBuf {
     Installation::current()
         .filter(|k3s| k3s.origin == Origin::Adopted)
@@ -49,12 +39,14 @@ pub fn images() -> PathBuf {
     data().join("agent/images")
 }
 
-/// Returns the list of imported image archives. k3s maintains the list only if the file exists.
+/// Returns the path of the file in which k3s records the image archives that it has imported. k3s
+/// maintains the file only if the file already exists.
 pub fn imported() -> PathBuf {
     images().join(".cache.json")
 }
 
-/// Returns the file with the passwords of servers and agent nodes.
+/// Returns the path of the k3s file `server/cred/passwd`, which contains the passwords with which
+/// servers and agent nodes authenticate.
 pub fn passwd() -> PathBuf {
     data().join("server/cred/passwd")
 }
@@ -75,7 +67,8 @@ pub fn server_certificates() -> PathBuf {
     data().join("server/tls")
 }
 
-/// Returns the directory with the certificates that every node has.
+/// Returns the k3s directory `agent`, which contains the certificates that both servers and agent
+/// nodes have.
 pub fn node_certificates() -> PathBuf {
     data().join("agent")
 }
@@ -95,7 +88,7 @@ pub fn etcd() -> PathBuf {
     data().join("server/db/etcd")
 }
 
-/// Returns the directory whose manifests a server applies.
+/// Returns the directory whose manifests a k3s server applies to the cluster automatically.
 pub fn manifests() -> PathBuf {
     data().join("server/manifests")
 }
@@ -111,7 +104,8 @@ pub fn kubelet_kubeconfig() -> PathBuf {
     data().join("agent/kubelet.kubeconfig")
 }
 
-/// Returns the cluster's CA certificate. The file exists after k3s has joined in `role`.
+/// Returns the path of the cluster's CA certificate on a host with `role`. The file exists after
+/// k3s has joined the cluster in that role.
 pub fn ca(role: Role) -> PathBuf {
     match role {
         Role::Server => server_ca(),
@@ -127,13 +121,8 @@ pub fn kubeconfig(role: Role) -> PathBuf {
     }
 }
 
-/// Returns the environment file of a managed unit (Virtuozzo's manual, section 7.4.1).
-pub fn env(role: Role) -> PathBuf {
-    format!("/etc/k3s/k3s-{role}.env").into()
-}
-
-/// Returns the unit that runs k3s in `role`. The default is `k3s-ROLE.service` (Virtuozzo's manual,
-/// section 7.4.1).
+/// Returns the name of the systemd unit that runs k3s in `role`. The default is `k3s-ROLE.service`
+/// (Virtuozzo's manual, section 7.4.1).
 pub fn unit(role: Role) -> String {
     Installation::of_role(role).unit.clone()
 }

@@ -8,7 +8,8 @@ use templates::keepalived::CheckScript;
 const LIVE: &str = "/livez?exclude=etcd";
 const READY: &str = "/readyz";
 
-/// Replaces `curl`. Prints the path of each request, and exits with the next digit of `$codes`.
+/// A shell function that replaces `curl`. The function prints the path of each request, and exits
+/// with the next digit of `$codes`.
 const FAKE_CURL: &str = r#"
 curl() {
     for url; do :; done
@@ -20,28 +21,32 @@ curl() {
 }
 "#;
 
-/// The files and the requests after one run.
+/// The file contents and the requests after one run of the check script.
 #[derive(Debug)]
 struct Run {
     succeeded: bool,
     requests: Vec<String>,
     heartbeat: Option<String>,
+    unready: String,
     verdict: String,
 }
 
-/// Runs the script. `codes` has one exit code of `curl` for each request.
+/// Runs keepalived's check script with a fake `curl`. `codes` has one digit for each request, which
+/// is the exit code of `curl`.
 fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Run {
     let directory = tempfile::tempdir().unwrap();
-    let [heartbeat_file, verdict_file] =
-        ["heartbeat", "verdict"].map(|name| directory.path().join(name));
+    let [heartbeat_file, unready_file, verdict_file] =
+        ["heartbeat", "unready", "verdict"].map(|name| directory.path().join(name));
     if let Some(heartbeat) = heartbeat {
         fs::write(&heartbeat_file, heartbeat).unwrap();
     }
+    fs::write(&unready_file, verdict).unwrap();
     fs::write(&verdict_file, verdict).unwrap();
     let script = CheckScript {
         port: 9443,
         tls_dir: "/tls",
         heartbeat_file: heartbeat_file.to_str().unwrap(),
+        unready_file: unready_file.to_str().unwrap(),
         verdict_file: verdict_file.to_str().unwrap(),
     };
     let output = Command::new("/bin/sh")
@@ -60,24 +65,26 @@ fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Ru
         succeeded: output.status.success(),
         requests: stdout.lines().map(str::to_owned).collect(),
         heartbeat: fs::read_to_string(heartbeat_file).ok(),
+        unready: fs::read_to_string(unready_file).unwrap(),
         verdict: fs::read_to_string(verdict_file).unwrap(),
     }
 }
 
 #[test]
 fn with_a_heartbeat_the_backstop_only_empties_the_heartbeat() {
-    let run = run(&["backstop"], Some("alive\n"), "2\n", "");
+    let run = run(&["backstop"], Some("alive\n"), "1\n", "");
     assert!(run.succeeded && run.requests.is_empty(), "{run:?}");
     assert_eq!(run.heartbeat.as_deref(), Some(""));
-    assert_eq!(run.verdict, "2\n");
+    assert_eq!(run.verdict, "1\n");
 }
 
 #[test]
 fn without_a_heartbeat_the_backstop_clears_a_stale_verdict() {
     for heartbeat in [None, Some("")] {
-        let run = run(&["backstop"], heartbeat, "2\n", "00");
+        let run = run(&["backstop"], heartbeat, "1\n", "00");
         assert!(run.succeeded, "{run:?}");
         assert_eq!(run.requests, [LIVE, READY]);
+        assert_eq!(run.unready, "0\n");
         assert_eq!(run.verdict, "0\n");
     }
 }
@@ -87,7 +94,7 @@ fn only_two_failed_liveness_checks_release_the_vip_immediately() {
     for (codes, verdict, succeeded) in [
         ("700", "0\n", true),
         ("07", "0\n", false),
-        ("777", "2\n", false),
+        ("777", "1\n", false),
     ] {
         let run = run(&["backstop"], None, "", codes);
         assert_eq!(run.requests.len(), codes.len(), "{run:?}");
@@ -99,10 +106,10 @@ fn only_two_failed_liveness_checks_release_the_vip_immediately() {
 #[test]
 fn without_an_argument_the_script_checks_readiness_and_changes_nothing() {
     for (codes, succeeded) in [("0", true), ("7", false)] {
-        let run = run(&[], Some("alive\n"), "2\n", codes);
+        let run = run(&[], Some("alive\n"), "1\n", codes);
         assert_eq!(run.succeeded, succeeded);
         assert_eq!(run.requests, [READY]);
         assert_eq!(run.heartbeat.as_deref(), Some("alive\n"));
-        assert_eq!(run.verdict, "2\n");
+        assert_eq!(run.verdict, "1\n");
     }
 }

@@ -8,6 +8,7 @@ use engine::{Error, Result, write_atomically};
 use ipnet::IpNet;
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
+use crate::verdict::TrackFiles;
 use crate::version::KeepalivedRelease;
 
 /// Paths of keepalived's files.
@@ -26,7 +27,9 @@ pub mod paths {
     pub const STATE_FOLDER: &str = "/run/keepalived-smartup";
     /// 0 = k3s runs and is ready, 1 = it does not. On a tmpfs: absent after a boot.
     pub const STATE: &str = "/run/keepalived-smartup/api-down";
-    /// The health of the API server, as a [`Verdict`](crate::Verdict).
+    /// Contains 1 while the API server is not ready. See [`TrackFiles`](crate::TrackFiles).
+    pub const UNREADY: &str = "/run/keepalived-smartup/api-unready";
+    /// Contains 1 while the server must not hold the VIP.
     /// The node filter's daemon writes this file. Without a [`HEARTBEAT`], [`CHECK`] does.
     pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
     /// The daemon fills this file every second, and [`CHECK`] empties the file every 5 s.
@@ -65,7 +68,7 @@ impl KeepalivedSettings {
 
     /// Renders `keepalived.conf` in the syntax of `release`.
     pub(crate) fn render_config(&self, release: KeepalivedRelease) -> Result<String> {
-        self.render_config_with_paths(release, paths::CHECK, paths::STATE, paths::VERDICT)
+        self.render_config_with_paths(release, paths::CHECK, paths::STATE, &TrackFiles::default())
     }
 
     /// Writes the configuration and the health check into `directory` for
@@ -78,13 +81,13 @@ impl KeepalivedSettings {
         release: KeepalivedRelease,
         directory: &Path,
     ) -> Result<PathBuf> {
-        let [config, check, state, verdict] =
-            ["keepalived.conf", "check", "state", "verdict"].map(|name| directory.join(name));
+        let [config, check, state] =
+            ["keepalived.conf", "check", "state"].map(|name| directory.join(name));
         let text = self.render_config_with_paths(
             release,
             &check.to_string_lossy(),
             &state.to_string_lossy(),
-            &verdict.to_string_lossy(),
+            &TrackFiles::in_directory(directory),
         )?;
         write_atomically(&check, self.check_script()?.as_bytes(), 0o755)?;
         write_atomically(&config, text.as_bytes(), 0o600)?;
@@ -96,7 +99,7 @@ impl KeepalivedSettings {
         release: KeepalivedRelease,
         check_script: &str,
         state_file: &str,
-        verdict_file: &str,
+        track_files: &TrackFiles,
     ) -> Result<String> {
         let peers: Vec<String> = self
             .vrrp
@@ -109,7 +112,8 @@ impl KeepalivedSettings {
             track_file: release.track_file(),
             realtime_limit: release.realtime_limit(),
             state_file,
-            verdict_file,
+            unready_file: &track_files.unready.to_string_lossy(),
+            verdict_file: &track_files.unhealthy.to_string_lossy(),
             check_script,
             interface: self.interface.as_str(),
             router_id: self.vrrp.router_id.get(),
@@ -139,6 +143,7 @@ impl KeepalivedSettings {
             port: self.port.get(),
             tls_dir: &self.k3s_tls_dir.to_string_lossy().replace('\'', r"'\''"),
             heartbeat_file: paths::HEARTBEAT,
+            unready_file: paths::UNREADY,
             verdict_file: paths::VERDICT,
         }
         .render()
@@ -248,7 +253,7 @@ pub(crate) mod tests {
             .filter(|word| word.starts_with('/'))
             .map(Path::new)
             .collect();
-        assert_eq!(paths.len(), 3, "the script and two track files: {text}");
+        assert_eq!(paths.len(), 4, "the script and three track files: {text}");
         for path in paths {
             assert_eq!(path.parent(), Some(directory.path()), "{text}");
         }

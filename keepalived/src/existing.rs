@@ -1,28 +1,33 @@
-//! Examination of an existing keepalived configuration, before smartup's is put in its place.
+//! Classifies an existing keepalived configuration before smartup replaces the file.
 
 use std::net::IpAddr;
 
 use cluster::{AdvertInterval, AuthPass, RouterId, VrrpSettings, VrrpVersion};
 
-/// Existing configuration of keepalived, as far as it matters here.
+/// The classification of an existing keepalived configuration.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ExistingConfig {
-    /// Nothing but comments.
+    /// The existing keepalived configuration is empty, or contains only comments.
     Empty,
-    /// The sample that keepalived itself and distributions ship.
+    /// The existing keepalived configuration is the sample that keepalived and the distributions
+    /// ship.
     Sample,
-    /// A single instance for the same VIP: the cluster's own, made by hand.
+    /// The existing keepalived configuration was written manually for this cluster, and has a
+    /// single VRRP instance with the same VIP. Contains the name of the instance.
     SameVip(String),
-    /// Something that serves others: what it is, by name.
+    /// The existing keepalived configuration belongs to another service. Contains the keyword and
+    /// name of each block.
     Foreign(Vec<String>),
 }
 
-/// The addresses of keepalived's own sample (its source, doc/samples/keepalived.conf.sample).
+/// The virtual IP addresses in keepalived's sample configuration
+/// (`doc/samples/keepalived.conf.sample` in the keepalived source).
 const SAMPLE_VIPS: [&str; 3] = ["192.168.200.16", "192.168.200.17", "192.168.200.18"];
 const SAMPLE_SERVERS: [&str; 3] = ["192.168.200.100", "10.10.10.2", "10.10.10.3"];
 
-/// Blocks that do something, and how many words of their name are of interest.
-const NAMED: [(&str, usize); 7] = [
+/// The keywords that configure a service in `keepalived.conf`, each with the number of following
+/// words that form the name of the block.
+const BLOCK_KEYWORDS: [(&str, usize); 7] = [
     ("vrrp_instance", 1),
     ("vrrp_sync_group", 1),
     ("virtual_server", 2),
@@ -39,7 +44,7 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
     }
     let mut found = Vec::new();
     for (n, word) in words.iter().enumerate() {
-        if let Some((keyword, count)) = NAMED.iter().find(|(k, _)| k == word) {
+        if let Some((keyword, count)) = BLOCK_KEYWORDS.iter().find(|(k, _)| k == word) {
             let name: Vec<&str> = words[n + 1..]
                 .iter()
                 .take(*count)
@@ -80,16 +85,16 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
     )
 }
 
-/// The address in a word such as `10.0.0.10/24`.
+/// Parses the IP address in a word such as `10.0.0.10/24`.
 fn parse_address(word: &str) -> Option<IpAddr> {
     word.split('/').next()?.parse().ok()
 }
 
-/// VRRP settings of a configuration made by hand; None when smartup cannot say the same: version 2
-/// without a password, a value out of range, IPv6 with a password.
+/// Parses the VRRP settings of a manually written configuration. Returns `None` if smartup cannot
+/// represent the settings, for example version 2 without a password, or a value out of range.
 ///
-/// keepalived's defaults (keepalived.conf(5)): version 2, id none, an advert each second; of a
-/// password the first 8 characters count.
+/// Missing values take the defaults from keepalived.conf(5): version 2, and one advertisement per
+/// second. The router ID has no default. keepalived uses only the first 8 characters of a password.
 pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
     let words = split_words(text);
     let router_id = RouterId::try_from(
@@ -131,7 +136,7 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
     })
 }
 
-/// The word after the first `key`.
+/// Returns the word after the first occurrence of `key`.
 fn word_after<'t>(words: &[&'t str], key: &str) -> Option<&'t str> {
     words
         .iter()
@@ -140,17 +145,18 @@ fn word_after<'t>(words: &[&'t str], key: &str) -> Option<&'t str> {
         .copied()
 }
 
-/// `1`, `0.1` or `0.25` seconds, in hundredths.
+/// Converts a number of seconds, such as `1`, `0.1` or `0.25`, to centiseconds.
 fn parse_centiseconds(text: &str) -> Option<u16> {
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
-    let part = format!("{part:0<2}");
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let fraction = format!("{fraction:0<2}");
     let whole: u16 = whole.parse().ok()?;
     whole
         .checked_mul(100)?
-        .checked_add(part.get(..2)?.parse().ok()?)
+        .checked_add(fraction.get(..2)?.parse().ok()?)
 }
 
-/// The words outside of comments; braces stand alone.
+/// Splits a keepalived configuration into words, and drops the comments. Each brace is a separate
+/// word.
 fn split_words(text: &str) -> Vec<&str> {
     text.lines()
         .map(|line| line.split(['#', '!']).next().unwrap_or_default())
@@ -165,7 +171,7 @@ fn split_words(text: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The addresses in all `virtual_ipaddress` blocks.
+/// Returns the addresses in all `virtual_ipaddress` blocks.
 fn virtual_addresses<'a>(words: &[&'a str]) -> Vec<&'a str> {
     let mut found = Vec::new();
     let mut inside = false;
@@ -198,37 +204,38 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spoken_by_hand_can_be_taken_over() {
-        let by_hand = "vrrp_instance VI_1 {\n state MASTER\n virtual_router_id 51\n authentication {\n auth_type PASS\n \
+    fn parses_the_vrrp_settings_of_a_manual_config() {
+        let manual = "vrrp_instance VI_1 {\n state MASTER\n virtual_router_id 51\n authentication {\n auth_type PASS\n \
             auth_pass mypassword\n }\n unicast_peer {\n 10.0.0.12\n 10.0.0.13\n }\n virtual_ipaddress {\n 10.0.0.10\n }\n}\n";
-        let vrrp = parse_vrrp_settings(by_hand).unwrap();
+        let vrrp = parse_vrrp_settings(manual).unwrap();
         assert_eq!(
             (vrrp.router_id.get(), vrrp.advert, vrrp.unicast.len()),
             (51, AdvertInterval::SECOND, 2)
         );
         assert!(matches!(&vrrp.version, VrrpVersion::V2(p) if p.expose() == "mypasswo"));
-        assert!(parse_vrrp_settings(&by_hand.replace("auth_type PASS", "")).is_none());
-        let three = parse_vrrp_settings(&format!(
-            "global_defs {{\n vrrp_version 3\n}}\n{by_hand}\nadvert_int 0.25\n"
+        assert!(parse_vrrp_settings(&manual.replace("auth_type PASS", "")).is_none());
+        let version_3 = parse_vrrp_settings(&format!(
+            "global_defs {{\n vrrp_version 3\n}}\n{manual}\nadvert_int 0.25\n"
         ))
         .unwrap();
         assert_eq!(
-            (three.version.number(), three.advert.centiseconds()),
+            (version_3.version.number(), version_3.advert.centiseconds()),
             (3, 25)
         );
-        // what smartup writes itself is read as it was meant
+        // The configuration that smartup renders must parse back to the same settings.
         for ours in [
             settings(false, None, &[]),
             settings(false, Some("mypasswd"), &["10.0.0.11", "10.0.0.12"]),
         ] {
-            let read = parse_vrrp_settings(&ours.render_config(KeepalivedRelease::NEWEST).unwrap())
-                .unwrap();
-            assert!(read.agrees_with(&ours.vrrp), "{read:?}");
+            let parsed =
+                parse_vrrp_settings(&ours.render_config(KeepalivedRelease::NEWEST).unwrap())
+                    .unwrap();
+            assert!(parsed.agrees_with(&ours.vrrp), "{parsed:?}");
         }
     }
 
     #[test]
-    fn nothing_but_comments() {
+    fn a_config_with_only_comments_is_empty() {
         assert_eq!(
             examine_config("! Configuration File for keepalived\n\n# nothing\n", vip()),
             ExistingConfig::Empty
@@ -236,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_distributions_sample() {
+    fn recognizes_the_sample_config() {
         let text = "! Configuration File for keepalived\nglobal_defs {\n notification_email {\n acassen@firewall.loc\n }\n}\n\
             vrrp_instance VI_1 {\n state MASTER\n interface eth0\n virtual_ipaddress {\n 192.168.200.16\n 192.168.200.17\n }\n}\n\
             virtual_server 192.168.200.100 443 {\n real_server 192.168.201.100 443 {\n }\n}\nvirtual_server 10.10.10.2 1358 {\n}\n";
@@ -253,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_references_sample_filled_in() {
+    fn recognizes_a_config_from_the_virtuozzo_manual() {
         let text = "global_defs {\n router_id LVS_DEVEL\n}\nvrrp_script check_apiserver {\n script \"/etc/keepalived/check_apiserver.sh\"\n}\n\
             vrrp_instance VI_1 {\n state MASTER\n virtual_router_id 51\n authentication {\n auth_pass mypasswd\n }\n\
             virtual_ipaddress {\n 10.0.0.10\n }\n track_script {\n check_apiserver\n }\n}\n";
@@ -278,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_for_another_vip_is_foreign() {
+    fn a_generated_config_for_another_vip_is_foreign() {
         let ours = settings(false, None, &["10.0.0.12"])
             .render_config(KeepalivedRelease::NEWEST)
             .unwrap();
@@ -293,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_included_elsewhere_counts() {
+    fn includes_and_unrelated_blocks_are_foreign() {
         assert_eq!(
             examine_config("include /etc/keepalived/conf.d/*.conf", vip()),
             ExistingConfig::Foreign(vec!["include /etc/keepalived/conf.d/*.conf".into()])
@@ -313,7 +320,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn takes_any_text(text: String) {
+        fn arbitrary_text_does_not_panic(text: String) {
             let _ = examine_config(&text, vip());
         }
     }

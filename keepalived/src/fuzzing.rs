@@ -1,11 +1,12 @@
-//! Configurations and output of keepalived, for the fuzz targets.
+//! The fuzzing entry point for the parsers of keepalived's configuration and version output.
 
 use std::net::Ipv4Addr;
 
 use crate::existing::{examine_config, parse_vrrp_settings};
 use crate::version::parse_release;
 
-/// Reads a configuration that somebody has made by hand, and keepalived's version.
+/// Parses `text` as a manually written keepalived configuration, and as the output of
+/// `keepalived --version`.
 pub fn read_config(text: &str) {
     examine_config(text, Ipv4Addr::new(10, 0, 0, 10).into());
     if let Some(vrrp) = parse_vrrp_settings(text) {

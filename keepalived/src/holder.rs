@@ -1,4 +1,4 @@
-//! Finding the host that holds the VIP, from the wire.
+//! Finds the host that holds the VIP by probing the layer 2 network.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,64 +8,70 @@ use cluster::{InterfaceName, VrrpSettings};
 use engine::{Context as _, Error, Result, run_command};
 use serde::Deserialize;
 
-use crate::wire::{self, ClaimKind, HeardRouter, MacAddress, ProbePace};
+use crate::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
 
-/// Hosts that have the VIP, as seen from the wire: more than one is a split brain, or a holder that
-/// was cut off and came back.
+/// The hosts on the layer 2 network that hold the VIP. More than one host indicates a split brain,
+/// or a former VRRP master that has just recovered from a network partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VipHolders {
-    /// The hosts that announce it, by the address they announce it from.
-    pub announced_by: BTreeSet<IpAddr>,
-    /// The hosts that answer for it.
-    pub answered_by: BTreeSet<MacAddress>,
+    /// The source addresses of the VRRP advertisements for the VIP.
+    pub advertised_by: BTreeSet<IpAddr>,
+    /// The MAC addresses that reply to ARP or neighbor discovery for the VIP.
+    pub claimed_by: BTreeSet<MacAddress>,
 }
 
-/// Finds who else on the wire has the VIP, by asking and by listening; this host itself is not
-/// found. Takes a little more than a second. `vrrp` is None where it is not known, as on agents.
+/// Returns the other hosts on the layer 2 network that hold the VIP. Probes the VIP and listens for
+/// VRRP advertisements, which takes at least 1.2 s. Pass `None` as `vrrp` if the VRRP settings are
+/// unknown, as on agent nodes.
 ///
 /// # Errors
-/// When the wire cannot be used.
+/// Fails if the interface cannot be used to send or receive raw packets.
 pub async fn find_vip_holders(
     interface: &InterfaceName,
     vip: IpAddr,
     vrrp: Option<&VrrpSettings>,
 ) -> Result<VipHolders> {
-    let (claims, heard) = tokio::try_join!(
+    let (claims, routers) = tokio::try_join!(
         wire::who_has(interface, vip, ProbePace::Careful),
-        wire::listen_for_adverts(interface, vip.is_ipv6(), listen_limit(vrrp), |_| false)
+        wire::listen_for_advertisements(interface, vip.is_ipv6(), listen_duration(vrrp), |_| false)
     )?;
-    let claims = wire::without_sibling_nics(interface, vip, claims, &heard).await?;
+    let claims = wire::without_sibling_nics(interface, vip, claims, &routers).await?;
     Ok(VipHolders {
-        announced_by: heard
+        advertised_by: routers
             .iter()
             .filter(|h| claims_vip(h, vip))
-            .map(|h| h.advert.source)
+            .map(|h| h.advertisement.source)
             .collect(),
-        answered_by: claims
+        claimed_by: claims
             .into_iter()
-            .filter(|c| c.how == ClaimKind::Answers)
+            .filter(|c| c.kind == ClaimKind::Holds)
             .map(|c| c.mac)
             .collect(),
     })
 }
 
-/// The other host that holds the VIP, by its node's own address; None when nobody does. Where
-/// adverts are heard it takes one advert interval, otherwise a little more than two seconds.
+/// Returns the node address of the other host that holds the VIP, or `None` if no other host holds
+/// the VIP. Takes one advertisement interval if a VRRP advertisement arrives, and about 1.5 s
+/// otherwise.
 ///
 /// # Errors
-/// When the wire cannot be used, or somebody answers whose address is not known.
+/// Fails if the interface cannot be used to send or receive raw packets, or if the IP address of
+/// the replying host is unknown.
 pub async fn find_vip_holder(
     interface: &InterfaceName,
     vip: IpAddr,
     vrrp: Option<&VrrpSettings>,
 ) -> Result<Option<IpAddr>> {
-    let heard = wire::listen_for_adverts(interface, vip.is_ipv6(), listen_limit(vrrp), move |h| {
-        claims_vip(h, vip)
-    })
+    let routers = wire::listen_for_advertisements(
+        interface,
+        vip.is_ipv6(),
+        listen_duration(vrrp),
+        move |h| claims_vip(h, vip),
+    )
     .await?;
-    if let Some(h) = heard.iter().find(|h| claims_vip(h, vip)) {
-        // a link-local address names no node
-        return match h.advert.source {
+    if let Some(h) = routers.iter().find(|h| claims_vip(h, vip)) {
+        // A link-local address is not a node address.
+        return match h.advertisement.source {
             IpAddr::V6(a) if a.is_unicast_link_local() => {
                 find_neighbour(interface, vip, h.mac).await.map(Some)
             }
@@ -75,24 +81,26 @@ pub async fn find_vip_holder(
     match wire::who_has(interface, vip, ProbePace::Quick)
         .await?
         .into_iter()
-        .find(|c| c.how == ClaimKind::Answers)
+        .find(|c| c.kind == ClaimKind::Holds)
     {
         None => Ok(None),
         Some(claim) => find_neighbour(interface, vip, claim.mac).await.map(Some),
     }
 }
 
-fn claims_vip(heard: &HeardRouter, vip: IpAddr) -> bool {
-    heard.advert.addresses.contains(&vip) && heard.advert.priority > 0
+fn claims_vip(router: &ObservedRouter, vip: IpAddr) -> bool {
+    router.advertisement.addresses.contains(&vip) && router.advertisement.priority > 0
 }
 
-fn listen_limit(vrrp: Option<&VrrpSettings>) -> Duration {
-    let least = Duration::from_millis(1200);
-    vrrp.map_or(least, |v| least.max(v.advert.as_duration().mul_f32(1.2)))
+fn listen_duration(vrrp: Option<&VrrpSettings>) -> Duration {
+    let minimum = Duration::from_millis(1200);
+    vrrp.map_or(minimum, |v| {
+        minimum.max(v.advert.as_duration().mul_f32(1.2))
+    })
 }
 
-/// The address of a neighbour with this hardware address, from the kernel's own table: nodes talk
-/// to each other.
+/// Looks up the IP address for a MAC address in the kernel's neighbor table. The table normally has
+/// an entry for each node, because the nodes exchange traffic.
 async fn find_neighbour(interface: &InterfaceName, vip: IpAddr, mac: MacAddress) -> Result<IpAddr> {
     let family = if vip.is_ipv6() { "-6" } else { "-4" };
     let out = run_command(
@@ -122,14 +130,14 @@ fn pick_neighbour(json: &str, vip: IpAddr, mac: MacAddress) -> Result<Option<IpA
     }
     let entries: Vec<NeighbourEntry> =
         serde_json::from_str(json).context("cannot parse the output of `ip -j neigh`")?;
-    let of_mac = entries
+    let addresses = entries
         .into_iter()
         .filter(|e| e.lladdr.as_deref() == Some(mac.to_string().as_str()))
         .filter_map(|e| e.dst);
-    Ok(of_mac.filter(|a| *a != vip && !is_link_local(*a)).min())
+    Ok(addresses.filter(|a| *a != vip && !is_link_local(*a)).min())
 }
 
-/// True if this is a link-local IPv6 address.
+/// Returns true if `address` is a link-local IPv6 address.
 fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(a) if a.is_unicast_link_local())
 }
@@ -139,10 +147,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_neighbour_is_named_by_its_own_address() {
+    fn picks_the_node_address_of_a_neighbour() {
         let json = r#"[{"dst":"10.0.0.10","lladdr":"02:79:00:00:00:01","state":["REACHABLE"]},{"dst":"10.0.0.13","state":["FAILED"]},
             {"dst":"10.0.0.12","lladdr":"02:79:00:00:00:02","state":["STALE"]},{"dst":"10.0.0.11","lladdr":"02:79:00:00:00:01","state":["STALE"]}]"#;
-        let of = |mac| {
+        let lookup = |mac| {
             pick_neighbour(
                 json,
                 "10.0.0.10".parse().unwrap(),
@@ -150,8 +158,8 @@ mod tests {
             )
             .unwrap()
         };
-        assert_eq!(of(1), Some("10.0.0.11".parse().unwrap()));
-        assert_eq!(of(3), None);
+        assert_eq!(lookup(1), Some("10.0.0.11".parse().unwrap()));
+        assert_eq!(lookup(3), None);
         let json = r#"[{"dst":"fe80::1","lladdr":"02:79:00:00:00:01"},{"dst":"fd00::11","lladdr":"02:79:00:00:00:01"}]"#;
         assert_eq!(
             pick_neighbour(

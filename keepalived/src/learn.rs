@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use cluster::{AdvertInterval, InterfaceName, RouterId};
 
-use crate::wire::{self, VrrpAdvert};
+use crate::wire::{self, VrrpAdvertisement};
 
-/// Three times the default advertisement interval of keepalived.
+/// The maximum time to wait for a VRRP advertisement: three times the default advertisement
+/// interval of keepalived.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the router ID and the interval with which another host advertises `vip`. Listens for at
@@ -19,19 +20,23 @@ pub async fn learn_vrrp(
     interface: &InterfaceName,
     vip: IpAddr,
 ) -> Option<(RouterId, AdvertInterval)> {
-    let heard = wire::listen_for_adverts(interface, vip.is_ipv6(), LISTEN_TIMEOUT, move |router| {
-        settings_for(&router.advert, vip).is_some()
-    });
-    let heard = heard.await.ok()?;
-    heard
+    let routers =
+        wire::listen_for_advertisements(interface, vip.is_ipv6(), LISTEN_TIMEOUT, move |router| {
+            settings_for(&router.advertisement, vip).is_some()
+        });
+    let routers = routers.await.ok()?;
+    routers
         .iter()
-        .find_map(|router| settings_for(&router.advert, vip))
+        .find_map(|router| settings_for(&router.advertisement, vip))
 }
 
-fn settings_for(advert: &VrrpAdvert, vip: IpAddr) -> Option<(RouterId, AdvertInterval)> {
-    let router_id = RouterId::try_from(advert.router_id).ok()?;
-    let interval = AdvertInterval::try_from(advert.interval).ok()?;
-    advert
+fn settings_for(
+    advertisement: &VrrpAdvertisement,
+    vip: IpAddr,
+) -> Option<(RouterId, AdvertInterval)> {
+    let router_id = RouterId::try_from(advertisement.router_id).ok()?;
+    let interval = AdvertInterval::try_from(advertisement.interval).ok()?;
+    advertisement
         .addresses
         .contains(&vip)
         .then_some((router_id, interval))
@@ -44,7 +49,7 @@ mod tests {
     #[test]
     fn only_a_valid_advertisement_of_the_vip_counts() {
         let vip = IpAddr::from([10, 0, 0, 10]);
-        let mut advert = VrrpAdvert {
+        let mut advertisement = VrrpAdvertisement {
             source: IpAddr::from([10, 0, 0, 11]),
             version: 2,
             router_id: 51,
@@ -53,10 +58,10 @@ mod tests {
             addresses: vec![vip],
             password: None,
         };
-        let (router_id, interval) = settings_for(&advert, vip).unwrap();
+        let (router_id, interval) = settings_for(&advertisement, vip).unwrap();
         assert_eq!((router_id.get(), interval), (51, AdvertInterval::SECOND));
-        assert!(settings_for(&advert, IpAddr::from([10, 0, 0, 9])).is_none());
-        advert.interval = 0;
-        assert!(settings_for(&advert, vip).is_none());
+        assert!(settings_for(&advertisement, IpAddr::from([10, 0, 0, 9])).is_none());
+        advertisement.interval = 0;
+        assert!(settings_for(&advertisement, vip).is_none());
     }
 }

@@ -1,18 +1,21 @@
-//! The floating address: the wire, VRRP settings, health check, and their steps.
+//! Manages the virtual IP (VIP) with keepalived: network probes, VRRP settings, the health check,
+//! and the setup steps.
 //!
-//! Every server runs keepalived with the same settings. One of them holds the VIP; it keeps it as
-//! long as it is healthy (`nopreempt`): a server that comes back does not take it from a healthy
-//! holder, so that connections through the VIP are not cut a second time. A server is healthy when
-//! - k3s's unit says that it runs, which keepalived learns at once through a file that it watches;
-//! - its API server has not failed to respond twice in a row, with one check per second;
-//! - its API server was ready within the last 14 seconds. No server is ready during an etcd
+//! Every server runs keepalived with the same settings. One server holds the VIP, and keeps the VIP
+//! while healthy (`nopreempt`). A recovered server does not take the VIP from a healthy server, so
+//! connections through the VIP are not interrupted a second time. A server is healthy if all of the
+//! following conditions are true:
+//! - The k3s unit reports that k3s is running. keepalived detects a change immediately by watching
+//!   a file.
+//! - The API server has not failed to respond twice in a row, with one check per second.
+//! - The API server was ready within the last 14 seconds. No server is ready during an etcd
 //!   election, which takes up to 10 seconds with the default timing of k3s.
 //!
 //! The node filter's daemon checks the last two conditions, and writes [`paths::VERDICT`]. If the
 //! daemon stops reporting, the script [`paths::CHECK`] takes over, with one check every 5 seconds.
 //!
-//! [`preflight`] looks at the wire before anything is changed, [`plan`] makes the steps, [`holder`]
-//! says who has the VIP.
+//! [`preflight`] and [`wire_preflight`] check the host and the network before any change, [`plan`]
+//! returns the setup steps, and [`find_vip_holder`] finds the server that holds the VIP.
 
 #[cfg(test)]
 mod check_script_tests;
@@ -23,6 +26,7 @@ pub mod fuzzing;
 mod holder;
 mod learn;
 mod networkd;
+pub mod paths;
 mod preflight;
 mod steps;
 mod verdict;
@@ -30,11 +34,11 @@ mod version;
 pub mod wire;
 mod wire_checks;
 
-pub use config::{KeepalivedSettings, paths};
+pub use config::KeepalivedSettings;
 pub use holder::{VipHolders, find_vip_holder, find_vip_holders};
 pub use learn::learn_vrrp;
 pub use networkd::networkd_plan;
-pub use preflight::{by_hand, preflight, wire_preflight};
+pub use preflight::{manual_vrrp_settings, preflight, wire_preflight};
 pub use steps::plan;
-pub use verdict::Verdict;
+pub use verdict::{TrackFiles, Verdict};
 pub use wire_checks::{WireObservation, check_wire};

@@ -10,16 +10,18 @@ use std::time::Duration;
 
 use cluster::InterfaceName;
 use engine::{
-    Error, FileStep, Host, ReloadUnitStep, Result, StepPlan, folder_entries, read_optional,
+    Error, FileStep, Host, ReloadUnitStep, Result, StepPlan, directory_entries, read_optional,
     run_command,
 };
 use templates::keepalived::NetworkdDropIn;
 
 const UNIT: &str = "systemd-networkd.service";
 const DROP_IN: &str = "90-smartup.conf";
-/// smartup writes below `/etc` even if the network file is in `/run`, as the files of netplan are.
+/// The directory below which smartup writes its drop-in for systemd-networkd. smartup writes below
+/// `/etc` even if the network file is in `/run`, as the files of netplan are.
 const CONFIG_DIRECTORY: &str = "/etc/systemd/network";
-/// The directories of systemd-networkd, in ascending priority.
+/// The directories from which systemd-networkd reads network files and drop-ins, in ascending
+/// priority.
 const DIRECTORIES: [&str; 4] = [
     "/usr/lib/systemd/network",
     "/usr/local/lib/systemd/network",
@@ -117,7 +119,7 @@ fn drop_in_directory(parent: &str, network_file: &Path) -> PathBuf {
 fn read_config(network_file: &Path) -> Result<Vec<(PathBuf, String)>> {
     let mut drop_ins = BTreeMap::new();
     for parent in DIRECTORIES {
-        for entry in folder_entries(&drop_in_directory(parent, network_file)) {
+        for entry in directory_entries(&drop_in_directory(parent, network_file)) {
             if entry.path().extension() == Some(OsStr::new("conf")) {
                 drop_ins.insert(entry.file_name(), entry.path());
             }
@@ -134,11 +136,14 @@ fn read_config(network_file: &Path) -> Result<Vec<(PathBuf, String)>> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// The administrator has not set `KeepConfiguration=`.
+    /// smartup writes its drop-in for systemd-networkd, because the administrator has not set
+    /// `KeepConfiguration=`.
     WriteDropIn,
-    /// The administrator has set the option, and the effective value keeps the VIP.
+    /// No drop-in is needed, because the administrator has set `KeepConfiguration=` and the
+    /// effective value keeps the VIP.
     AlreadyKept,
-    /// The administrator's file at `path` sets a value that does not keep the VIP.
+    /// The administrator has set `KeepConfiguration=`, and the effective value, from the file at
+    /// `path`, lets systemd-networkd remove the VIP.
     NotKept { path: PathBuf, value: String },
 }
 

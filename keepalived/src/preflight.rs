@@ -1,4 +1,4 @@
-//! keepalived's checks of a host and of the wire.
+//! The preflight checks for keepalived on the host, and for the VIP on the layer 2 network.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -8,45 +8,46 @@ use std::time::Duration;
 use cluster::{PreflightCheck, VrrpSettings};
 use engine::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result, read_optional};
 
-use crate::config::paths;
 use crate::existing::{ExistingConfig, examine_config, parse_vrrp_settings};
 use crate::version::{self, KeepalivedRelease};
-use crate::wire::{HeardRouter, ProbePace};
+use crate::wire::{ObservedRouter, ProbePace};
 use crate::wire_checks::{MIGRATION_HINT, WireObservation, check_wire, for_existing_server};
-use crate::{KeepalivedSettings, wire};
+use crate::{KeepalivedSettings, paths, wire};
 
-/// Routers announce each second by default, so a little more than a second hears them all; longer
-/// intervals once.
-const LISTEN: Duration = Duration::from_millis(1200);
+/// The minimum time to listen for VRRP advertisements. By default, a router advertises once per
+/// second, so this time covers all such routers. A longer configured interval extends the time.
+const MIN_LISTEN_DURATION: Duration = Duration::from_millis(1200);
 
-/// So many adverts of the VIP tell a joiner how the cluster speaks, and whether two hosts hold it.
-const ENOUGH: usize = 3;
+/// The number of VRRP advertisements for the VIP after which a joining server stops listening. This
+/// number is enough to learn the VRRP settings of the cluster, and to detect a split brain.
+const SUFFICIENT_ADVERTISEMENTS: usize = 3;
 
-/// The checks `keepalived` and `keepalived-config`.
+/// Runs the preflight checks `keepalived` and `keepalived-config`, which verify that a supported
+/// keepalived is installed or installable, and that no conflicting configuration exists.
 pub async fn preflight(host: &Host, settings: &KeepalivedSettings) -> Vec<PreflightFinding> {
     let release = version::installed_release().await;
     let mut found = vec![match &release {
         Ok(None) => match ImageTool::detect(Path::new("/")) {
             Some(tool) => PreflightFinding::fail(
                 PreflightCheck::Keepalived,
-                &tool.lacks_package("keepalived"),
+                &tool.missing_package_error("keepalived"),
             ),
             None => {
                 PreflightFinding::ok(PreflightCheck::Keepalived, "keepalived will be installed")
             }
         },
-        Ok(Some(r)) if *r >= KeepalivedRelease::LEAST => PreflightFinding::ok(
+        Ok(Some(r)) if *r >= KeepalivedRelease::MINIMUM => PreflightFinding::ok(
             PreflightCheck::Keepalived,
             format!("keepalived {}.{}.{} is installed", r.0, r.1, r.2),
         ),
         Ok(Some(r)) => {
-            let what = format!(
+            let message = format!(
                 "keepalived {}.{}.{} is too old to support the required health checks",
                 r.0, r.1, r.2
             );
             PreflightFinding::fail(
                 PreflightCheck::Keepalived,
-                &Error::failed(what).hint("install keepalived 2.0 or later"),
+                &Error::failed(message).hint("install keepalived 2.0 or later"),
             )
         }
         Err(e) => PreflightFinding::fail(PreflightCheck::Keepalived, e),
@@ -67,9 +68,9 @@ pub async fn preflight(host: &Host, settings: &KeepalivedSettings) -> Vec<Prefli
     found
 }
 
-/// The checks `vip`, `router-id` and, when `joining`, `vrrp-match`: a second and a bit for the
-/// first server, less for one that joins. The wire is left alone where this host's keepalived
-/// already takes part in the cluster.
+/// Runs the preflight checks `vip` and `router-id`, and also `vrrp-match` if `joining` is true.
+/// Takes slightly more than 1 s on the first server, and less on a joining server. Does not probe
+/// the network if keepalived on this host is already running for the cluster.
 pub async fn wire_preflight(
     host: &Host,
     settings: &KeepalivedSettings,
@@ -77,51 +78,52 @@ pub async fn wire_preflight(
 ) -> Vec<PreflightFinding> {
     let is_takeover = settings.k3s_tls_dir.join("server-ca.crt").exists()
         && !host.journal.has_written(Path::new(paths::CONFIG));
-    let check = |seen: &WireObservation| {
-        let found = check_wire(settings, joining, seen);
+    let check = |observation: &WireObservation| {
+        let found = check_wire(settings, joining, observation);
         if is_takeover {
             for_existing_server(found)
         } else {
             found
         }
     };
-    match takes_part(host, settings).await {
+    match is_running_for_cluster(host, settings).await {
         Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
         Ok(true) => vec![PreflightFinding::ok(
             PreflightCheck::Vip,
             "keepalived is already running for this VIP",
         )],
         Ok(false) => match observe_wire(host, settings, joining).await {
-            // the VIP may just have been on its way from one server to another: only who is there
-            // twice is a stranger
-            Ok(seen) if joining && has_refusal(&check(&seen)) => {
+            // A failover in progress can look like an address conflict. Report the conflict only if
+            // a second observation confirms the conflict.
+            Ok(observation) if joining && has_vip_failure(&check(&observation)) => {
                 observe_wire(host, settings, joining).await.map_or_else(
                     |e| vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
-                    |seen| check(&seen),
+                    |observation| check(&observation),
                 )
             }
-            Ok(seen) => check(&seen),
+            Ok(observation) => check(&observation),
             Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
         },
     }
 }
 
-fn has_refusal(found: &[PreflightFinding]) -> bool {
+fn has_vip_failure(found: &[PreflightFinding]) -> bool {
     found
         .iter()
         .any(|f| f.check == PreflightCheck::Vip && f.verdict == CheckVerdict::Fail)
 }
 
-async fn takes_part(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
-    Ok(
-        (host.journal.has_written(Path::new(paths::CONFIG)) || agrees_by_hand(host, settings)?)
-            && host.systemd.active_state(paths::UNIT).await? == "active",
-    )
+async fn is_running_for_cluster(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
+    Ok((host.journal.has_written(Path::new(paths::CONFIG))
+        || matches_manual_config(host, settings)?)
+        && host.systemd.active_state(paths::UNIT).await? == "active")
 }
 
-/// True if a configuration that was made by hand has the same VRRP settings.
-fn agrees_by_hand(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
-    by_hand(host, settings.vip.addr()).map(|v| v.is_some_and(|v| v.agrees_with(&settings.vrrp)))
+/// Returns true if a manually written keepalived configuration has the same VRRP settings as
+/// `settings`.
+fn matches_manual_config(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
+    manual_vrrp_settings(host, settings.vip.addr())
+        .map(|v| v.is_some_and(|v| v.agrees_with(&settings.vrrp)))
 }
 
 async fn observe_wire(
@@ -130,16 +132,17 @@ async fn observe_wire(
     joining: bool,
 ) -> Result<WireObservation> {
     let vip = settings.vip.addr();
-    // the leftover of a run of ours that was cut short is no stranger's
-    let here = host.facts.has_address(vip) && !host.journal.has_written(Path::new(paths::CONFIG));
-    let long_enough = LISTEN.max(settings.vrrp.advert.as_duration().mul_f32(1.2));
-    let adverts = AtomicUsize::new(0);
-    let enough = move |h: &HeardRouter| {
+    // A VIP that an interrupted run of smartup left on this host is not a conflict.
+    let has_unmanaged_vip =
+        host.facts.has_address(vip) && !host.journal.has_written(Path::new(paths::CONFIG));
+    let timeout = MIN_LISTEN_DURATION.max(settings.vrrp.advert.as_duration().mul_f32(1.2));
+    let count = AtomicUsize::new(0);
+    let is_done = move |h: &ObservedRouter| {
         joining
-            && h.advert.addresses.contains(&vip)
-            && adverts.fetch_add(1, Ordering::Relaxed) + 1 >= ENOUGH
+            && h.advertisement.addresses.contains(&vip)
+            && count.fetch_add(1, Ordering::Relaxed) + 1 >= SUFFICIENT_ADVERTISEMENTS
     };
-    let (claims, heard) = tokio::try_join!(
+    let (claims, routers) = tokio::try_join!(
         wire::who_has(
             &settings.interface,
             vip,
@@ -149,22 +152,23 @@ async fn observe_wire(
                 ProbePace::Careful
             }
         ),
-        wire::listen_for_adverts(&settings.interface, vip.is_ipv6(), long_enough, enough)
+        wire::listen_for_advertisements(&settings.interface, vip.is_ipv6(), timeout, is_done)
     )?;
-    let claims = wire::without_sibling_nics(&settings.interface, vip, claims, &heard).await?;
+    let claims = wire::without_sibling_nics(&settings.interface, vip, claims, &routers).await?;
     Ok(WireObservation {
-        here,
+        has_unmanaged_vip,
         claims,
-        heard,
+        routers,
     })
 }
 
-/// VRRP settings that this host's keepalived uses for the VIP, where it was set up by hand for it;
-/// None where it was not, or where smartup cannot say the same.
+/// Returns the VRRP settings of a manually written keepalived configuration for the VIP on this
+/// host. Returns `None` if there is no such configuration, or if smartup cannot represent the
+/// settings.
 ///
 /// # Errors
-/// When its configuration cannot be read.
-pub fn by_hand(host: &Host, vip: IpAddr) -> Result<Option<VrrpSettings>> {
+/// Fails if the configuration file cannot be read.
+pub fn manual_vrrp_settings(host: &Host, vip: IpAddr) -> Result<Option<VrrpSettings>> {
     let path = Path::new(paths::CONFIG);
     if host.journal.has_written(path) {
         return Ok(None);
@@ -180,11 +184,11 @@ pub fn by_hand(host: &Host, vip: IpAddr) -> Result<Option<VrrpSettings>> {
     )
 }
 
-/// Checks that keepalived's configuration may be replaced: it is smartup's, serves nobody, or there
-/// is none.
+/// Checks that smartup may replace the keepalived configuration. The file must be absent, written
+/// by smartup, unused, or set up for the same VIP with the same VRRP settings.
 ///
 /// # Errors
-/// Refused, with the names of what it serves.
+/// Returns `Refused` with the names of the configured blocks if the file is in use.
 pub(crate) fn check_replaceable(
     host: &Host,
     settings: &KeepalivedSettings,
@@ -203,23 +207,23 @@ pub(crate) fn check_replaceable(
     }
     match examine_config(&text, settings.vip.addr()) {
         ExistingConfig::Empty | ExistingConfig::Sample => Ok(()),
-        // taken over as it is on the wire, so that servers that have been changed and those that
-        // have not understand each other
+        // smartup takes over only with identical VRRP settings, so that migrated and unmigrated
+        // servers remain compatible.
         ExistingConfig::SameVip(_)
             if parse_vrrp_settings(&text).is_some_and(|v| v.agrees_with(&settings.vrrp)) =>
         {
             Ok(())
         }
         ExistingConfig::SameVip(name) if parse_vrrp_settings(&text).is_none() => {
-            let what = format!(
+            let message = format!(
                 "{} already configures this VIP, with VRRP settings that smartup does not support, \
                  such as version 2 without a password (vrrp_instance {name})",
                 paths::CONFIG
             );
-            Err(Error::refused(what).hint(MIGRATION_HINT))
+            Err(Error::refused(message).hint(MIGRATION_HINT))
         }
         ExistingConfig::SameVip(name) => {
-            let what = format!(
+            let message = format!(
                 "{} already configures this VIP, with VRRP settings that differ from the \
                  requested settings (vrrp_instance {name})",
                 paths::CONFIG
@@ -227,15 +231,15 @@ pub(crate) fn check_replaceable(
             let hint = "to avoid a split brain: (1) stop keepalived on every server, (2) move the \
                 configuration file elsewhere on every server, (3) run smartup on one server at a \
                 time";
-            Err(Error::refused(what).hint(hint))
+            Err(Error::refused(message).hint(hint))
         }
         ExistingConfig::Foreign(names) => {
-            let what = format!(
+            let message = format!(
                 "{} is in use by another service: {}",
                 paths::CONFIG,
                 names.join(", ")
             );
-            Err(Error::refused(what).hint(format!(
+            Err(Error::refused(message).hint(format!(
                 "use a different host as the server, or move the other service and its keepalived \
                  configuration off this host. If keepalived also serves the Kubernetes API, \
                  {MIGRATION_HINT}"

@@ -1,4 +1,4 @@
-//! The steps that make a host a holder of the VIP.
+//! The steps that set up keepalived on a server.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,22 +12,26 @@ use engine::{
 };
 
 use crate::KeepalivedSettings;
-use crate::config::{drop_in, k3s_drop_in, paths};
+use crate::config::{drop_in, k3s_drop_in};
+use crate::paths;
 use crate::preflight::check_replaceable;
 use crate::version::{self, KeepalivedRelease};
 
-/// The entry that keepalived 2.3.3 writes at its first start; 18 is the kernel's
-/// `RTPROT_KEEPALIVED`. smartup writes the entry first, so that `reset` can remove it, and because
-/// keepalived would create `/etc/iproute2` with mode 0600, which only root can read.
+/// The line that keepalived 2.3.3 writes to iproute2's list of address protocols at its first
+/// start. 18 is the kernel's `RTPROT_KEEPALIVED`. smartup writes the line first, so that `reset`
+/// can remove the line, and because keepalived would create `/etc/iproute2` with mode 0600, which
+/// only root can read.
 const ADDRESS_PROTOCOL: &str = "18\tkeepalived\t# added by keepalived\n";
 
-/// The steps that make this host a holder of the VIP: what is put in place, and the start.
-/// keepalived must be installed by then. k3s is to be started after the first part, since its
-/// unit's drop-in tells keepalived when the API is up; and before the second, since it is what
-/// takes time, but where keepalived runs already: there k3s is restarted after it.
+/// Returns two plans that set up keepalived on this host. The first plan writes the files, and the
+/// second plan starts keepalived. keepalived must be installed before the plans run.
+///
+/// Start k3s after the first plan, because a drop-in of the k3s unit notifies keepalived when the
+/// API is up. Start k3s before the second plan, because k3s is slow to start. If keepalived is
+/// already running, restart k3s after the second plan instead.
 ///
 /// # Errors
-/// None in practice.
+/// Fails if a template cannot be rendered.
 pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     let (mut plan, mut start) = (StepPlan::default(), StepPlan::default());
     plan.push(FileStep::new(paths::CHECK, settings.check_script()?).with_mode(0o755));
@@ -52,21 +56,22 @@ pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     Ok((plan, start))
 }
 
-/// keepalived's configuration: refused where another one would be lost, and tried with
-/// `keepalived -t` first.
+/// The step that writes `keepalived.conf`. The step refuses to overwrite a configuration that is in
+/// use, and first validates the new configuration with `keepalived --config-test`.
 struct ConfigStep {
     settings: KeepalivedSettings,
 }
 
 impl ConfigStep {
-    /// Returns the installed release. A dry run on a host without keepalived assumes the newest.
+    /// Returns the installed keepalived release. A dry run on a host without keepalived assumes the
+    /// newest release.
     async fn release() -> Result<KeepalivedRelease> {
         let installed = version::installed_release().await?;
         Ok(installed.unwrap_or(KeepalivedRelease::NEWEST))
     }
 
     fn config_file(&self, release: KeepalivedRelease) -> Result<FileStep> {
-        // keepalived skips a configuration that is executable
+        // keepalived skips an executable configuration file.
         let mode = if self.settings.has_password() {
             0o600
         } else {
@@ -84,7 +89,7 @@ impl ConfigStep {
     /// an empty or executable file, a source address that is not local, and a script that is not
     /// executable. The types and the other steps rule out those mistakes.
     async fn test_config(&self, release: KeepalivedRelease) -> Result<()> {
-        let Some(program) = version::find_program() else {
+        let Some(binary) = version::find_binary() else {
             return Ok(());
         };
         // keepalived rejects a script below a world-writable directory such as /tmp.
@@ -97,7 +102,7 @@ impl ConfigStep {
             .write_validation_copy(release, directory.path())?;
         let config = config.to_string_lossy();
         let out = run_command(
-            &program.to_string_lossy(),
+            &binary.to_string_lossy(),
             &["--config-test", "--use-file", &config],
             Duration::from_secs(20),
         )
@@ -152,7 +157,8 @@ fn mask_password(line: &str) -> String {
     }
 }
 
-/// systemd has read the drop-ins. It does not restart k3s for one.
+/// The step that reloads systemd if the drop-in of the keepalived unit or of the k3s unit has not
+/// been loaded. The step does not restart k3s.
 struct DropInsStep {
     k3s_unit: String,
     k3s_drop_in: PathBuf,
@@ -185,18 +191,18 @@ impl Step for DropInsStep {
     }
 }
 
-/// The state file says the truth where a unit runs already that began without its drop-in.
-/// Otherwise the units write it.
+/// The step that corrects the state file, from which keepalived reads whether k3s is running, if
+/// k3s or keepalived was started without its drop-in. Otherwise, the units write the file.
 struct StateFileStep {
     k3s_unit: String,
 }
 
 impl StateFileStep {
-    async fn wanted_state(&self, host: &Host) -> Result<Option<&'static str>> {
+    async fn desired_content(&self, host: &Host) -> Result<Option<&'static str>> {
         let path = Path::new(paths::STATE);
         if host.systemd.active_state(&self.k3s_unit).await? == "active" {
-            let right = read_optional(path)?.is_some_and(|f| f.content.trim_ascii() == b"0");
-            return Ok((!right).then_some("0\n"));
+            let is_correct = read_optional(path)?.is_some_and(|f| f.content.trim_ascii() == b"0");
+            return Ok((!is_correct).then_some("0\n"));
         }
         let keepalived_runs = host.systemd.is_running(paths::UNIT).await?;
         Ok((keepalived_runs && !path.exists()).then_some("1\n"))
@@ -210,7 +216,7 @@ impl Step for StateFileStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        Ok(match self.wanted_state(host).await? {
+        Ok(match self.desired_content(host).await? {
             None => StepState::InSync,
             Some("0\n") => StepState::drifted(format!("mark k3s as running in {}", paths::STATE)),
             Some(_) => StepState::drifted(format!("mark k3s as not running in {}", paths::STATE)),
@@ -218,25 +224,25 @@ impl Step for StateFileStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let Some(text) = self.wanted_state(host).await? else {
+        let Some(text) = self.desired_content(host).await? else {
             return Ok(());
         };
-        let folder = Path::new(paths::STATE_FOLDER);
-        fs::create_dir_all(folder)
-            .and_then(|()| fs::set_permissions(folder, fs::Permissions::from_mode(0o755)))
-            .context(format!("cannot create directory {}", folder.display()))?;
+        let directory = Path::new(paths::STATE_DIRECTORY);
+        fs::create_dir_all(directory)
+            .and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)))
+            .context(format!("cannot create directory {}", directory.display()))?;
         write_atomically(Path::new(paths::STATE), text.as_bytes(), 0o644)?;
         if host.selinux() != SeLinux::Disabled {
             let out = run_command(
                 "restorecon",
-                &["-R", paths::STATE_FOLDER],
+                &["-R", paths::STATE_DIRECTORY],
                 Duration::from_secs(30),
             )
             .await?;
             if !out.success() {
                 return Err(Error::failed(format!(
                     "cannot restore the SELinux context of {}: {}",
-                    paths::STATE_FOLDER,
+                    paths::STATE_DIRECTORY,
                     out.last_lines(3)
                 )));
             }
@@ -251,7 +257,7 @@ mod tests {
     use crate::config::tests::settings;
 
     #[test]
-    fn each_step_has_a_name_of_its_own() {
+    fn keepalived_step_names_are_unique() {
         let (files, start) = plan(&settings(false, None, &[])).unwrap();
         let names: Vec<_> = files.0.iter().chain(&start.0).map(|s| s.name()).collect();
         assert_eq!(
@@ -295,10 +301,10 @@ mod tests {
     }
 
     #[test]
-    fn the_script_is_a_shells() {
+    fn the_check_script_has_valid_shell_syntax() {
         let script = settings(false, None, &[]).check_script().unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("check");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("check");
         fs::write(&path, script).unwrap();
         assert!(
             std::process::Command::new("sh")

@@ -1,36 +1,71 @@
-//! The values of the track file in which a server reports the health of its API server.
+//! The track files in which a server reports the health of its API server to keepalived.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// The content of [`paths::VERDICT`](crate::paths::VERDICT). keepalived multiplies the value by
-/// -253 and adds the product to the VRRP priority. A product below -253 causes the FAULT state.
+use crate::paths;
+
+/// The health of the local API server, as keepalived sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The API server is ready.
+    /// The local API server is ready, so this server can hold the VIP with its normal VRRP
+    /// priority.
     Healthy,
     /// The API server is not ready. The server keeps the VIP unless another server also holds the
     /// VIP, which is the case when a network partition heals.
     Unready,
-    /// The server releases the VIP.
+    /// The local API server is unhealthy, so this server releases the VIP.
     Unhealthy,
 }
 
-impl Verdict {
-    /// Returns the text of the track file.
-    pub fn content(self) -> &'static str {
-        match self {
-            Self::Healthy => "0\n",
-            Self::Unready => "1\n",
-            Self::Unhealthy => "2\n",
+/// The paths of the two keepalived track files that encode a [`Verdict`]. Each file contains 0
+/// or 1.
+#[derive(Debug, Clone)]
+pub struct TrackFiles {
+    /// The track file that makes keepalived lower the VRRP priority to 1 while the file contains 1.
+    pub unready: PathBuf,
+    /// The track file that puts keepalived into the FAULT state while the file contains 1.
+    pub unhealthy: PathBuf,
+}
+
+impl Default for TrackFiles {
+    /// Returns the files that the installed `keepalived.conf` tracks.
+    fn default() -> Self {
+        Self {
+            unready: paths::UNREADY.into(),
+            unhealthy: paths::VERDICT.into(),
+        }
+    }
+}
+
+impl TrackFiles {
+    /// Returns track files in another directory, for validation and for tests.
+    pub fn in_directory(directory: &Path) -> Self {
+        Self {
+            unready: directory.join("api-unready"),
+            unhealthy: directory.join("api-unhealthy"),
         }
     }
 
-    /// Reads a track file. Like keepalived, treats an empty or missing file as healthy.
-    pub fn read(path: &Path) -> Self {
-        let content = std::fs::read_to_string(path).unwrap_or_default();
-        [Self::Unready, Self::Unhealthy]
-            .into_iter()
-            .find(|verdict| verdict.content().trim() == content.trim())
-            .unwrap_or(Self::Healthy)
+    /// Returns each file with the text that encodes `verdict`. Write the files in the returned
+    /// order, so that a recovering server regains its priority before the next election.
+    pub fn contents(&self, verdict: Verdict) -> [(&Path, &'static str); 2] {
+        let text = |is_set| if is_set { "1\n" } else { "0\n" };
+        [
+            (&self.unready, text(verdict != Verdict::Healthy)),
+            (&self.unhealthy, text(verdict == Verdict::Unhealthy)),
+        ]
+    }
+
+    /// Reads the health verdict for the local API server from the track files. Like keepalived,
+    /// treats an empty or missing file as 0.
+    pub fn read(&self) -> Verdict {
+        let is_set = |path| std::fs::read_to_string(path).is_ok_and(|text| text.trim() == "1");
+        if is_set(&self.unhealthy) {
+            Verdict::Unhealthy
+        } else if is_set(&self.unready) {
+            Verdict::Unready
+        } else {
+            Verdict::Healthy
+        }
     }
 }

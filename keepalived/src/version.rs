@@ -1,22 +1,26 @@
-//! Releases of keepalived.
+//! Detects the installed keepalived release, and selects the configuration keywords for that
+//! release.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use engine::{Error, Result, run_command};
 
-/// A release of keepalived.
+/// A keepalived version as major, minor and patch number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeepalivedRelease(pub u16, pub u16, pub u16);
 
 impl KeepalivedRelease {
-    /// The least that tracks files and scripts as smartup needs it.
-    pub const LEAST: Self = Self(2, 0, 0);
-    /// Release that is assumed where none is installed yet.
+    /// The oldest keepalived release that tracks files and scripts in the way that smartup
+    /// requires.
+    pub const MINIMUM: Self = Self(2, 0, 0);
+    /// A placeholder that is newer than every keepalived release. smartup assumes this release if
+    /// keepalived is not installed yet.
     pub const NEWEST: Self = Self(u16::MAX, 0, 0);
 
-    /// The block's keyword: `vrrp_track_file` up to 2.0.20, which later releases only tolerate (its
-    /// source, `add_track_file_keywords`).
+    /// Returns the keyword of a track file block. Releases up to 2.0.20 use `vrrp_track_file`,
+    /// which later releases accept only for compatibility (`add_track_file_keywords` in the
+    /// keepalived source).
     pub fn track_file(self) -> &'static str {
         if self < Self(2, 1, 0) {
             "vrrp_track_file"
@@ -25,8 +29,8 @@ impl KeepalivedRelease {
         }
     }
 
-    /// The keyword that limits its real-time share; spelt otherwise up to 2.0.20 (its source,
-    /// `init_global_keywords`).
+    /// Returns the keyword that limits the real-time CPU time of keepalived. Releases up to 2.0.20
+    /// use a different spelling (`init_global_keywords` in the keepalived source).
     pub fn realtime_limit(self) -> &'static str {
         if self < Self(2, 1, 0) {
             "vrrp_rlimit_rtime"
@@ -36,35 +40,35 @@ impl KeepalivedRelease {
     }
 }
 
-/// Path of the program; None when it is not installed. Users' PATH often lacks the folders of
-/// daemons.
-pub(crate) fn find_program() -> Option<PathBuf> {
+/// Returns the path of the keepalived binary, or `None` if keepalived is not installed. Searches
+/// fixed directories, because a user's `PATH` often lacks the `sbin` directories.
+pub(crate) fn find_binary() -> Option<PathBuf> {
     ["/usr/sbin", "/sbin", "/usr/local/sbin", "/usr/bin"]
         .iter()
         .map(|d| Path::new(d).join("keepalived"))
         .find(|p| p.exists())
 }
 
-/// The installed release; None when there is none.
+/// Returns the installed keepalived release, or `None` if keepalived is not installed.
 ///
 /// # Errors
-/// When it does not run, or says what is not understood.
+/// Fails if `keepalived --version` cannot be run, or if the output cannot be parsed.
 pub(crate) async fn installed_release() -> Result<Option<KeepalivedRelease>> {
-    let Some(program) = find_program() else {
+    let Some(binary) = find_binary() else {
         return Ok(None);
     };
     let out = run_command(
-        &program.to_string_lossy(),
+        &binary.to_string_lossy(),
         &["--version"],
         Duration::from_secs(10),
     )
     .await?;
-    // it speaks on standard error
+    // keepalived prints its version to stderr.
     let text = format!("{}{}", out.stderr, out.stdout);
     parse_release(&text).map(Some).ok_or_else(|| {
         Error::failed(format!(
             "cannot parse the output of `{} --version`: {}",
-            program.display(),
+            binary.display(),
             out.last_lines(1)
         ))
     })
@@ -91,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_keepalived_says() {
+    fn parses_the_keepalived_version_output() {
         assert_eq!(
             parse_release("Keepalived v2.2.7 (01/16,2022)\n\nCopyright(C)"),
             Some(KeepalivedRelease(2, 2, 7))
@@ -106,19 +110,19 @@ mod tests {
         );
         assert_eq!(parse_release("command not found"), None);
         assert!(
-            parse_release("Keepalived v1.3.5 (03/19,2017)").unwrap() < KeepalivedRelease::LEAST
+            parse_release("Keepalived v1.3.5 (03/19,2017)").unwrap() < KeepalivedRelease::MINIMUM
         );
     }
 
     #[test]
     fn keywords_changed_after_2_0() {
-        let of = |r: KeepalivedRelease| (r.track_file(), r.realtime_limit());
+        let keywords = |r: KeepalivedRelease| (r.track_file(), r.realtime_limit());
         assert_eq!(
-            of(KeepalivedRelease(2, 0, 20)),
+            keywords(KeepalivedRelease(2, 0, 20)),
             ("vrrp_track_file", "vrrp_rlimit_rtime")
         );
         assert_eq!(
-            of(KeepalivedRelease(2, 1, 0)),
+            keywords(KeepalivedRelease(2, 1, 0)),
             ("track_file", "vrrp_rlimit_rttime")
         );
         assert_eq!(KeepalivedRelease::NEWEST.track_file(), "track_file");
@@ -126,7 +130,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn takes_anything(text: String) {
+        fn arbitrary_text_does_not_panic(text: String) {
             let _ = parse_release(&format!("Keepalived v{text}"));
         }
     }

@@ -1,4 +1,5 @@
-//! Verdicts on what was seen on the wire. Pure.
+//! Evaluates an observation of the layer 2 network for the preflight checks. This module performs
+//! no I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,42 +8,44 @@ use cluster::{PreflightCheck, VrrpVersion};
 use engine::{CheckVerdict, Error, HostOption, PreflightFinding};
 
 use crate::KeepalivedSettings;
-use crate::wire::{AddressClaim, ClaimKind, HeardRouter, MacAddress, VrrpAdvert};
+use crate::wire::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, VrrpAdvertisement};
 
-/// Observation of the wire before this host became a server of the cluster.
+/// The VIP claims and VRRP advertisements that a host observes on the layer 2 network before the
+/// host becomes a server of the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct WireObservation {
-    /// True if this host has the VIP already, though smartup did not put it there.
-    pub here: bool,
-    /// Claims to the VIP.
+    /// True if the VIP is already assigned to this host, but is not managed by smartup.
+    pub has_unmanaged_vip: bool,
+    /// The hosts that hold the VIP or probe for the VIP.
     pub claims: Vec<AddressClaim>,
-    /// The VRRP routers of the VIP's family.
-    pub heard: Vec<HeardRouter>,
+    /// The VRRP routers that advertise addresses of the same IP family as the VIP.
+    pub routers: Vec<ObservedRouter>,
 }
 
-/// The checks `vip` and `router-id`, and on a join `vrrp-match`.
+/// Evaluates an observation of the layer 2 network, and returns the findings of the preflight
+/// checks `vip` and `router-id`, and also of `vrrp-match` if `joining` is true.
 ///
-/// The first server needs a VIP that nobody has. A server that joins expects the others to announce
-/// it, all alike and as its ticket says: two versions, passwords or (in version 2) intervals at
-/// once make every server take the VIP.
+/// The first server requires an unused VIP. For a joining server, the existing servers must
+/// advertise the VIP with the VRRP settings from the join token. If the versions, the passwords or
+/// (in version 2) the intervals differ, every server claims the VIP.
 pub fn check_wire(
     settings: &KeepalivedSettings,
     joining: bool,
-    seen: &WireObservation,
+    observation: &WireObservation,
 ) -> Vec<PreflightFinding> {
     let vip = settings.vip.addr();
-    let (ours, others): (Vec<&HeardRouter>, Vec<&HeardRouter>) = seen
-        .heard
+    let (vip_routers, other_routers): (Vec<&ObservedRouter>, Vec<&ObservedRouter>) = observation
+        .routers
         .iter()
-        .partition(|h| h.advert.addresses.contains(&vip));
+        .partition(|h| h.advertisement.addresses.contains(&vip));
     let mut found = vec![if joining {
-        vip_of_a_joiner(settings, seen, &ours)
+        check_vip_for_join(settings, observation, &vip_routers)
     } else {
-        vip_of_the_first(vip, seen, &ours)
+        check_vip_for_init(vip, observation, &vip_routers)
     }];
-    found.push(router_id(settings, &others));
+    found.push(router_id(settings, &other_routers));
     if joining {
-        found.push(vrrp_match(settings, &ours));
+        found.push(vrrp_match(settings, &vip_routers));
     }
     found
 }
@@ -67,44 +70,44 @@ pub(crate) fn for_existing_server(mut found: Vec<PreflightFinding>) -> Vec<Prefl
     found
 }
 
-fn already_here(vip: IpAddr) -> PreflightFinding {
-    let what =
+fn vip_already_assigned(vip: IpAddr) -> PreflightFinding {
+    let message =
         format!("the VIP {vip} is already assigned to this host, but is not managed by smartup");
     PreflightFinding::fail(
         PreflightCheck::Vip,
-        &Error::refused(what).hint(
+        &Error::refused(message).hint(
             "remove the address from the interface and from the network configuration, or choose \
              a different VIP",
         ),
     )
 }
 
-/// Advice for servers that would not speak to a new one.
-const INTRODUCE: &str = "add this host to the unicast VRRP peers of every existing server first: \
+/// The hint for a joining server that is missing from the unicast peers of the existing servers.
+const UNICAST_PEER_HINT: &str = "add this host to the unicast VRRP peers of every existing server first: \
     run `smartup apply` for all hosts. Without cluster.yaml: (1) run `smartup init` on the first \
     server with --unicast-peer and all server addresses, (2) run `smartup join` again with a new \
     join token on the other existing servers, which updates their peer lists, (3) run `smartup \
     join` on this host";
 
-fn vip_of_the_first(
+fn check_vip_for_init(
     vip: IpAddr,
-    seen: &WireObservation,
-    ours: &[&HeardRouter],
+    observation: &WireObservation,
+    vip_routers: &[&ObservedRouter],
 ) -> PreflightFinding {
-    if seen.here {
-        return already_here(vip);
+    if observation.has_unmanaged_vip {
+        return vip_already_assigned(vip);
     }
-    if !ours.is_empty() {
-        let what = format!(
+    if !vip_routers.is_empty() {
+        let message = format!(
             "the VIP {vip} is already in use by a VRRP router: {}",
-            join_routers(ours)
+            join_routers(vip_routers)
         );
         let hint = "run `smartup join --role server` to join the existing cluster, or choose a different \
              VIP for a new cluster";
-        return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(what).hint(hint));
+        return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(message).hint(hint));
     }
-    if !seen.claims.is_empty() {
-        return vip_taken(vip, &seen.claims);
+    if !observation.claims.is_empty() {
+        return vip_taken(vip, &observation.claims);
     }
     PreflightFinding::ok(
         PreflightCheck::Vip,
@@ -112,46 +115,50 @@ fn vip_of_the_first(
     )
 }
 
-/// Another joiner's probe is no claim: several servers may join at the same moment.
-fn vip_of_a_joiner(
+/// Returns the `vip` finding for a joining server. Ignores the probes of other hosts, because
+/// several servers can join at the same time.
+fn check_vip_for_join(
     settings: &KeepalivedSettings,
-    seen: &WireObservation,
-    ours: &[&HeardRouter],
+    observation: &WireObservation,
+    vip_routers: &[&ObservedRouter],
 ) -> PreflightFinding {
     let vip = settings.vip.addr();
-    if seen.here {
-        return already_here(vip);
+    if observation.has_unmanaged_vip {
+        return vip_already_assigned(vip);
     }
-    let announcers: BTreeSet<MacAddress> = ours.iter().map(|h| h.mac).collect();
-    let answers: Vec<AddressClaim> = seen
+    let advertisers: BTreeSet<MacAddress> = vip_routers.iter().map(|h| h.mac).collect();
+    let replies: Vec<AddressClaim> = observation
         .claims
         .iter()
-        .filter(|c| c.how == ClaimKind::Answers)
+        .filter(|c| c.kind == ClaimKind::Holds)
         .cloned()
         .collect();
-    let strangers: Vec<AddressClaim> = answers
+    let conflicts: Vec<AddressClaim> = replies
         .iter()
-        .filter(|c| !announcers.contains(&c.mac))
+        .filter(|c| !advertisers.contains(&c.mac))
         .cloned()
         .collect();
-    if answers.is_empty() && ours.is_empty() {
+    if replies.is_empty() && vip_routers.is_empty() {
         return PreflightFinding::ok(
             PreflightCheck::Vip,
             format!("the VIP {vip} is not in use on the local network"),
         );
     }
-    if !settings.vrrp.unicast.is_empty() && ours.is_empty() {
-        let what = format!(
+    if !settings.vrrp.unicast.is_empty() && vip_routers.is_empty() {
+        let message = format!(
             "the VIP {vip} is held by {}, which does not send VRRP advertisements to this host, \
              so both hosts would claim the VIP",
-            join_macs(&answers)
+            join_macs(&replies)
         );
-        return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(what).hint(INTRODUCE));
+        return PreflightFinding::fail(
+            PreflightCheck::Vip,
+            &Error::refused(message).hint(UNICAST_PEER_HINT),
+        );
     }
-    if ours.is_empty() {
-        let what = format!(
+    if vip_routers.is_empty() {
+        let message = format!(
             "the VIP {vip} is held by {}, but no VRRP advertisements were received for the VIP",
-            join_macs(&answers)
+            join_macs(&replies)
         );
         let hint = format!(
             "check that no unrelated host uses the VIP. If the network blocks multicast \
@@ -159,26 +166,26 @@ fn vip_of_a_joiner(
              cannot receive VRRP traffic from each other would all claim the VIP",
             HostOption::Unicast
         );
-        return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(what).hint(hint));
+        return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(message).hint(hint));
     }
-    if !strangers.is_empty() {
-        return vip_taken(vip, &strangers);
+    if !conflicts.is_empty() {
+        return vip_taken(vip, &conflicts);
     }
-    let holders: BTreeSet<IpAddr> = ours
+    let holders: BTreeSet<IpAddr> = vip_routers
         .iter()
-        .filter(|h| h.advert.priority > 0)
-        .map(|h| h.advert.source)
+        .filter(|h| h.advertisement.priority > 0)
+        .map(|h| h.advertisement.source)
         .collect();
     if holders.len() > 1 {
         let all: Vec<String> = holders.iter().map(ToString::to_string).collect();
-        let what = format!(
+        let message = format!(
             "split brain: {} hosts advertise the VIP {vip}: {}",
             holders.len(),
             all.join(", ")
         );
         return PreflightFinding::warn(
             PreflightCheck::Vip,
-            what,
+            message,
             "check that the firewalls of these hosts allow VRRP (IP protocol 112)",
         );
     }
@@ -188,60 +195,63 @@ fn vip_of_a_joiner(
     )
 }
 
-fn vip_taken(vip: IpAddr, by: &[AddressClaim]) -> PreflightFinding {
-    let verb = if by.iter().all(|c| c.how == ClaimKind::Probes) {
+fn vip_taken(vip: IpAddr, claims: &[AddressClaim]) -> PreflightFinding {
+    let verb = if claims.iter().all(|c| c.kind == ClaimKind::Probes) {
         "is being claimed"
     } else {
         "is already in use"
     };
-    let what = format!(
+    let message = format!(
         "the VIP {vip} {verb} by another host (MAC address {})",
-        join_macs(by)
+        join_macs(claims)
     );
     PreflightFinding::fail(
         PreflightCheck::Vip,
-        &Error::refused(what)
+        &Error::refused(message)
             .hint("choose an unused address as the VIP, or remove the address from the other host"),
     )
 }
 
-fn router_id(settings: &KeepalivedSettings, others: &[&HeardRouter]) -> PreflightFinding {
+fn router_id(settings: &KeepalivedSettings, other_routers: &[&ObservedRouter]) -> PreflightFinding {
     let id = settings.vrrp.router_id;
-    let same: Vec<&HeardRouter> = others
+    let conflicting: Vec<&ObservedRouter> = other_routers
         .iter()
-        .filter(|h| h.advert.router_id == id.get())
+        .filter(|h| h.advertisement.router_id == id.get())
         .copied()
         .collect();
-    if same.is_empty() {
+    if conflicting.is_empty() {
         return PreflightFinding::ok(
             PreflightCheck::RouterId,
             format!("VRRP router ID {id} is not used by another router on the local network"),
         );
     }
-    let what = format!(
+    let message = format!(
         "VRRP router ID {id} is already in use: {}",
-        join_routers(&same)
+        join_routers(&conflicting)
     );
     let hint = "change the router ID of the other VRRP router, or choose a different VIP. smartup \
         derives the router ID from the VIP (for IPv4, from the last octet)";
-    PreflightFinding::fail(PreflightCheck::RouterId, &Error::refused(what).hint(hint))
+    PreflightFinding::fail(
+        PreflightCheck::RouterId,
+        &Error::refused(message).hint(hint),
+    )
 }
 
-fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> PreflightFinding {
+fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) -> PreflightFinding {
     let vip = settings.vip.addr();
     let vrrp = &settings.vrrp;
-    let differing: Vec<&HeardRouter> = ours
+    let differing: Vec<&ObservedRouter> = vip_routers
         .iter()
-        .filter(|h| !settings_match(settings, &h.advert))
+        .filter(|h| !settings_match(settings, &h.advertisement))
         .copied()
         .collect();
     if !differing.is_empty() {
         let wrong_password = differing.iter().any(|h| {
-            h.advert.version == vrrp.version.number()
-                && h.advert.password.is_some()
-                && !password_is(settings, &h.advert)
+            h.advertisement.version == vrrp.version.number()
+                && h.advertisement.password.is_some()
+                && !password_matches(settings, &h.advertisement)
         });
-        let mut what = format!(
+        let mut message = format!(
             "the VRRP settings of this host (version {}, router ID {}, interval {}s) do not match \
              the existing servers: {}",
             vrrp.version.number(),
@@ -250,15 +260,18 @@ fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> Preflight
             join_routers(&differing)
         );
         if wrong_password {
-            what.push_str("; the VRRP password differs");
+            message.push_str("; the VRRP password differs");
         }
         let hint = "to avoid a split brain, use the VRRP settings of the cluster: run `smartup \
             apply` with all servers in cluster.yaml, or join with a token from `smartup token \
             create --role server`. If the cluster was installed without smartup, run `smartup \
             join` with --vip, and pass the keepalived password with --auth-pass-file";
-        return PreflightFinding::fail(PreflightCheck::VrrpMatch, &Error::refused(what).hint(hint));
+        return PreflightFinding::fail(
+            PreflightCheck::VrrpMatch,
+            &Error::refused(message).hint(hint),
+        );
     }
-    if ours.is_empty() {
+    if vip_routers.is_empty() {
         let hint = "run `smartup status --local` on the servers to check that a server holds the \
             VIP. Also check that the network allows multicast";
         return PreflightFinding::warn(
@@ -280,16 +293,16 @@ fn vrrp_match(settings: &KeepalivedSettings, ours: &[&HeardRouter]) -> Preflight
     )
 }
 
-fn settings_match(settings: &KeepalivedSettings, advert: &VrrpAdvert) -> bool {
+fn settings_match(settings: &KeepalivedSettings, advertisement: &VrrpAdvertisement) -> bool {
     let vrrp = &settings.vrrp;
-    advert.version == vrrp.version.number()
-        && advert.router_id == vrrp.router_id.get()
-        && advert.interval == vrrp.advert.centiseconds()
-        && password_is(settings, advert)
+    advertisement.version == vrrp.version.number()
+        && advertisement.router_id == vrrp.router_id.get()
+        && advertisement.interval == vrrp.advert.centiseconds()
+        && password_matches(settings, advertisement)
 }
 
-fn password_is(settings: &KeepalivedSettings, advert: &VrrpAdvert) -> bool {
-    match (&settings.vrrp.version, &advert.password) {
+fn password_matches(settings: &KeepalivedSettings, advertisement: &VrrpAdvertisement) -> bool {
+    match (&settings.vrrp.version, &advertisement.password) {
         (VrrpVersion::V2(ours), Some(theirs)) => theirs.matches(ours.expose()),
         (VrrpVersion::V2(_), None) => false,
         (VrrpVersion::V3, _) => true,
@@ -304,12 +317,13 @@ fn join_macs(claims: &[AddressClaim]) -> String {
         .join(", ")
 }
 
-/// The routers that were heard, each once: its priority may have changed meanwhile.
-fn join_routers(heard: &[&HeardRouter]) -> String {
-    let lines: BTreeSet<String> = heard
+/// Describes the routers in one line. Lists each router once, even if the priority changed between
+/// advertisements.
+fn join_routers(routers: &[&ObservedRouter]) -> String {
+    let lines: BTreeSet<String> = routers
         .iter()
         .map(|h| {
-            let a = &h.advert;
+            let a = &h.advertisement;
             let addresses: Vec<String> = a.addresses.iter().map(ToString::to_string).collect();
             let seconds = f64::from(a.interval) / 100.0;
             format!(
@@ -332,17 +346,18 @@ mod tests {
 
     use super::*;
     use crate::config::tests::settings;
-    use crate::wire::HeardPassword;
+    use crate::wire::ObservedPassword;
 
     fn mac(n: u8) -> MacAddress {
         MacAddress([2, 0x79, 0, 0, 0, n])
     }
 
-    /// What the server 10.0.0.<n> announces with the settings of the others.
-    fn heard(n: u8) -> HeardRouter {
-        HeardRouter {
+    /// Returns a router at 10.0.0.`n` that advertises the VIP with the VRRP settings of the
+    /// cluster.
+    fn router(n: u8) -> ObservedRouter {
+        ObservedRouter {
             mac: mac(n),
-            advert: VrrpAdvert {
+            advertisement: VrrpAdvertisement {
                 source: IpAddr::from([10, 0, 0, n]),
                 version: 3,
                 router_id: 10,
@@ -354,36 +369,36 @@ mod tests {
         }
     }
 
-    fn answers(n: u8) -> AddressClaim {
+    fn reply(n: u8) -> AddressClaim {
         AddressClaim {
             mac: mac(n),
-            how: ClaimKind::Answers,
+            kind: ClaimKind::Holds,
         }
     }
 
-    fn probes(n: u8) -> AddressClaim {
+    fn probe(n: u8) -> AddressClaim {
         AddressClaim {
             mac: mac(n),
-            how: ClaimKind::Probes,
+            kind: ClaimKind::Probes,
         }
     }
 
-    fn of<'a>(found: &'a [PreflightFinding], name: &str) -> &'a PreflightFinding {
+    fn finding_of<'a>(found: &'a [PreflightFinding], name: &str) -> &'a PreflightFinding {
         found.iter().find(|f| f.check.name() == name).unwrap()
     }
 
-    fn refused(found: &[PreflightFinding], name: &str, what: &str) {
-        let f = of(found, name);
+    fn assert_refused(found: &[PreflightFinding], name: &str, message: &str) {
+        let f = finding_of(found, name);
         assert_eq!(
             (f.verdict, f.kind),
             (CheckVerdict::Fail, ErrorKind::Refused),
             "{}",
-            f.what
+            f.message
         );
-        assert!(f.what.contains(what), "{}", f.what);
+        assert!(f.message.contains(message), "{}", f.message);
     }
 
-    fn all_ok(found: &[PreflightFinding]) {
+    fn assert_all_ok(found: &[PreflightFinding]) {
         assert!(
             found.iter().all(|f| f.verdict == CheckVerdict::Ok),
             "{found:#?}"
@@ -391,60 +406,60 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_wire_is_for_the_first_server() {
+    fn the_first_server_accepts_an_unused_vip() {
         let s = settings(false, None, &[]);
-        all_ok(&check_wire(&s, false, &WireObservation::default()));
-        let other = HeardRouter {
-            advert: VrrpAdvert {
+        assert_all_ok(&check_wire(&s, false, &WireObservation::default()));
+        let other = ObservedRouter {
+            advertisement: VrrpAdvertisement {
                 router_id: 77,
                 addresses: vec!["10.0.0.77".parse().unwrap()],
-                ..heard(5).advert
+                ..router(5).advertisement
             },
-            ..heard(5)
+            ..router(5)
         };
-        all_ok(&check_wire(
+        assert_all_ok(&check_wire(
             &s,
             false,
             &WireObservation {
-                heard: vec![other],
+                routers: vec![other],
                 ..WireObservation::default()
             },
         ));
     }
 
     #[test]
-    fn the_first_server_takes_nobodys_address() {
+    fn the_first_server_rejects_a_vip_in_use() {
         let s = settings(false, None, &[]);
-        refused(
+        assert_refused(
             &check_wire(
                 &s,
                 false,
                 &WireObservation {
-                    claims: vec![answers(9)],
+                    claims: vec![reply(9)],
                     ..WireObservation::default()
                 },
             ),
             "vip",
             "in use by another host (MAC address 02:79:00:00:00:09)",
         );
-        refused(
+        assert_refused(
             &check_wire(
                 &s,
                 false,
                 &WireObservation {
-                    claims: vec![probes(9)],
+                    claims: vec![probe(9)],
                     ..WireObservation::default()
                 },
             ),
             "vip",
             "is being claimed",
         );
-        refused(
+        assert_refused(
             &check_wire(
                 &s,
                 false,
                 &WireObservation {
-                    here: true,
+                    has_unmanaged_vip: true,
                     ..WireObservation::default()
                 },
             ),
@@ -455,19 +470,19 @@ mod tests {
             &s,
             false,
             &WireObservation {
-                claims: vec![answers(12)],
-                heard: vec![heard(12)],
+                claims: vec![reply(12)],
+                routers: vec![router(12)],
                 ..WireObservation::default()
             },
         );
-        refused(
+        assert_refused(
             &found,
             "vip",
             "in use by a VRRP router: 10.0.0.12 (02:79:00:00:00:0c) advertises 10.0.0.10 with \
              router ID 10, version 3, interval 0.1s",
         );
         assert!(
-            of(&found, "vip")
+            finding_of(&found, "vip")
                 .hint
                 .as_ref()
                 .unwrap()
@@ -477,22 +492,22 @@ mod tests {
 
     #[test]
     fn a_foreign_router_with_our_id_is_refused() {
-        let foreign = HeardRouter {
-            advert: VrrpAdvert {
+        let foreign = ObservedRouter {
+            advertisement: VrrpAdvertisement {
                 version: 2,
                 interval: 100,
                 addresses: vec!["10.0.0.200".parse().unwrap()],
-                ..heard(5).advert
+                ..router(5).advertisement
             },
-            ..heard(5)
+            ..router(5)
         };
         for joining in [false, true] {
-            let seen = WireObservation {
-                heard: vec![foreign.clone()],
+            let observation = WireObservation {
+                routers: vec![foreign.clone()],
                 ..WireObservation::default()
             };
-            refused(
-                &check_wire(&settings(false, None, &[]), joining, &seen),
+            assert_refused(
+                &check_wire(&settings(false, None, &[]), joining, &observation),
                 "router-id",
                 "10.0.0.5 (02:79:00:00:00:05) advertises 10.0.0.200 with router ID 10, version 2, \
              interval 1s",
@@ -501,63 +516,63 @@ mod tests {
     }
 
     #[test]
-    fn a_joiner_finds_the_cluster() {
+    fn a_joining_server_accepts_the_advertised_vip() {
         let s = settings(false, None, &[]);
-        // another joiner probes at the same moment
-        all_ok(&check_wire(
+        // Another joining server probes at the same time.
+        assert_all_ok(&check_wire(
             &s,
             true,
             &WireObservation {
-                claims: vec![answers(12), probes(13)],
-                heard: vec![heard(12)],
+                claims: vec![reply(12), probe(13)],
+                routers: vec![router(12)],
                 ..WireObservation::default()
             },
         ));
     }
 
     #[test]
-    fn a_joiner_is_warned_when_nothing_is_heard() {
+    fn a_joining_server_reports_missing_advertisements() {
         let found = check_wire(
             &settings(false, None, &[]),
             true,
             &WireObservation::default(),
         );
-        assert_eq!(of(&found, "vrrp-match").verdict, CheckVerdict::Warn);
-        assert_eq!(of(&found, "vip").verdict, CheckVerdict::Ok);
+        assert_eq!(finding_of(&found, "vrrp-match").verdict, CheckVerdict::Warn);
+        assert_eq!(finding_of(&found, "vip").verdict, CheckVerdict::Ok);
         let found = check_wire(
             &settings(false, None, &[]),
             true,
             &WireObservation {
-                claims: vec![answers(12)],
+                claims: vec![reply(12)],
                 ..WireObservation::default()
             },
         );
-        refused(&found, "vip", "no VRRP advertisements");
+        assert_refused(&found, "vip", "no VRRP advertisements");
     }
 
     #[test]
-    fn with_unicast_the_others_know_a_joiner_first() {
+    fn a_joining_server_must_already_be_a_unicast_peer() {
         let s = settings(false, None, &["10.0.0.11", "10.0.0.12"]);
-        all_ok(&check_wire(
+        assert_all_ok(&check_wire(
             &s,
             true,
             &WireObservation {
-                claims: vec![answers(12)],
-                heard: vec![heard(12)],
+                claims: vec![reply(12)],
+                routers: vec![router(12)],
                 ..WireObservation::default()
             },
         ));
         let not_announced = WireObservation {
-            claims: vec![answers(12)],
+            claims: vec![reply(12)],
             ..WireObservation::default()
         };
-        refused(
+        assert_refused(
             &check_wire(&s, true, &not_announced),
             "vip",
             "does not send VRRP advertisements to this host",
         );
         assert_eq!(
-            of(
+            finding_of(
                 &check_wire(&s, true, &WireObservation::default()),
                 "vrrp-match"
             )
@@ -565,12 +580,12 @@ mod tests {
             CheckVerdict::Warn,
             "no server holds the VIP"
         );
-        refused(
+        assert_refused(
             &check_wire(
                 &s,
                 false,
                 &WireObservation {
-                    claims: vec![answers(12)],
+                    claims: vec![reply(12)],
                     ..WireObservation::default()
                 },
             ),
@@ -580,136 +595,136 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_with_the_vip_is_refused_beside_the_cluster() {
+    fn rejects_a_vip_that_an_unrelated_host_also_holds() {
         let found = check_wire(
             &settings(false, None, &[]),
             true,
             &WireObservation {
-                claims: vec![answers(9), answers(12)],
-                heard: vec![heard(12)],
+                claims: vec![reply(9), reply(12)],
+                routers: vec![router(12)],
                 ..WireObservation::default()
             },
         );
-        refused(&found, "vip", "02:79:00:00:00:09");
-        assert!(!of(&found, "vip").what.contains("00:0c"));
+        assert_refused(&found, "vip", "02:79:00:00:00:09");
+        assert!(!finding_of(&found, "vip").message.contains("00:0c"));
     }
 
     #[test]
-    fn two_holders_at_once_are_worth_a_warning() {
+    fn warns_if_two_servers_advertise_the_vip() {
         let both = WireObservation {
-            claims: vec![answers(12), answers(13)],
-            heard: vec![heard(12), heard(13)],
+            claims: vec![reply(12), reply(13)],
+            routers: vec![router(12), router(13)],
             ..WireObservation::default()
         };
         assert_eq!(
-            of(&check_wire(&settings(false, None, &[]), true, &both), "vip").verdict,
+            finding_of(&check_wire(&settings(false, None, &[]), true, &both), "vip").verdict,
             CheckVerdict::Warn
         );
-        let resigned = HeardRouter {
-            advert: VrrpAdvert {
+        let resigned = ObservedRouter {
+            advertisement: VrrpAdvertisement {
                 priority: 0,
-                ..heard(12).advert
+                ..router(12).advertisement
             },
-            ..heard(12)
+            ..router(12)
         };
-        all_ok(&check_wire(
+        assert_all_ok(&check_wire(
             &settings(false, None, &[]),
             true,
             &WireObservation {
-                heard: vec![resigned, heard(13)],
+                routers: vec![resigned, router(13)],
                 ..both
             },
         ));
     }
 
     #[test]
-    fn a_joiner_of_another_kind_is_refused() {
+    fn rejects_a_join_with_different_vrrp_settings() {
         let v3 = settings(false, None, &[]);
-        for (change, said) in [
+        for (advertisement, expected) in [
             (
-                VrrpAdvert {
+                VrrpAdvertisement {
                     version: 2,
                     interval: 100,
-                    ..heard(12).advert
+                    ..router(12).advertisement
                 },
                 "version 2, interval 1s",
             ),
             (
-                VrrpAdvert {
+                VrrpAdvertisement {
                     interval: 20,
-                    ..heard(12).advert
+                    ..router(12).advertisement
                 },
                 "interval 0.2s",
             ),
             (
-                VrrpAdvert {
+                VrrpAdvertisement {
                     router_id: 51,
-                    ..heard(12).advert
+                    ..router(12).advertisement
                 },
                 "with router ID 51",
             ),
         ] {
-            let seen = WireObservation {
-                heard: vec![HeardRouter {
-                    advert: change,
-                    ..heard(12)
+            let observation = WireObservation {
+                routers: vec![ObservedRouter {
+                    advertisement,
+                    ..router(12)
                 }],
                 ..WireObservation::default()
             };
-            let found = check_wire(&v3, true, &seen);
-            refused(&found, "vrrp-match", said);
-            let hint = of(&found, "vrrp-match").hint.as_deref().unwrap();
+            let found = check_wire(&v3, true, &observation);
+            assert_refused(&found, "vrrp-match", expected);
+            let hint = finding_of(&found, "vrrp-match").hint.as_deref().unwrap();
             assert!(hint.contains("--auth-pass-file"), "{hint}");
         }
     }
 
     #[test]
     fn an_existing_server_is_referred_to_the_migration() {
-        let check = |seen: &WireObservation| {
-            for_existing_server(check_wire(&settings(false, None, &[]), true, seen))
+        let check = |observation: &WireObservation| {
+            for_existing_server(check_wire(&settings(false, None, &[]), true, observation))
         };
-        all_ok(&check(&WireObservation::default()));
+        assert_all_ok(&check(&WireObservation::default()));
         let found = check(&WireObservation {
-            claims: vec![answers(12)],
+            claims: vec![reply(12)],
             ..WireObservation::default()
         });
-        let hint = of(&found, "vip").hint.as_deref().unwrap();
+        let hint = finding_of(&found, "vip").hint.as_deref().unwrap();
         assert!(hint.contains("adopt.md") && !hint.contains("multicast"));
     }
 
     #[test]
-    fn a_joiner_with_another_password_is_refused() {
+    fn rejects_a_join_with_a_different_vrrp_password() {
         let v2 = settings(false, Some("mypasswd"), &[]);
-        let with = |password: Option<&[u8; 8]>| {
-            let advert = VrrpAdvert {
+        let with_password = |password: Option<&[u8; 8]>| {
+            let advertisement = VrrpAdvertisement {
                 version: 2,
                 interval: 100,
-                password: password.map(|p| HeardPassword::of(*p)),
-                ..heard(12).advert
+                password: password.map(|p| ObservedPassword::of(*p)),
+                ..router(12).advertisement
             };
             WireObservation {
-                heard: vec![HeardRouter {
-                    advert,
-                    ..heard(12)
+                routers: vec![ObservedRouter {
+                    advertisement,
+                    ..router(12)
                 }],
                 ..WireObservation::default()
             }
         };
-        all_ok(&check_wire(&v2, true, &with(Some(b"mypasswd"))));
-        let found = check_wire(&v2, true, &with(Some(b"other\0\0\0")));
-        refused(&found, "vrrp-match", "the VRRP password differs");
+        assert_all_ok(&check_wire(&v2, true, &with_password(Some(b"mypasswd"))));
+        let found = check_wire(&v2, true, &with_password(Some(b"other\0\0\0")));
+        assert_refused(&found, "vrrp-match", "the VRRP password differs");
         assert!(
             !format!("{found:?}").contains("mypasswd")
                 && !format!("{found:?}").contains("other\\0")
         );
-        refused(
-            &check_wire(&v2, true, &with(None)),
+        assert_refused(
+            &check_wire(&v2, true, &with_password(None)),
             "vrrp-match",
             "version 2",
         );
     }
 
-    fn any_heard() -> impl Strategy<Value = HeardRouter> {
+    fn any_router() -> impl Strategy<Value = ObservedRouter> {
         (
             1_u8..5,
             2_u8..=3,
@@ -719,9 +734,9 @@ mod tests {
             9_u8..12,
         )
             .prop_map(
-                |(n, version, router_id, priority, interval, vip)| HeardRouter {
+                |(n, version, router_id, priority, interval, vip)| ObservedRouter {
                     mac: mac(n),
-                    advert: VrrpAdvert {
+                    advertisement: VrrpAdvertisement {
                         source: IpAddr::from([10, 0, 0, n]),
                         version,
                         router_id,
@@ -734,11 +749,11 @@ mod tests {
             )
     }
 
-    fn any_seen() -> impl Strategy<Value = WireObservation> {
-        let claim = (1_u8..5, any::<bool>()).prop_map(|(n, answers)| AddressClaim {
+    fn any_observation() -> impl Strategy<Value = WireObservation> {
+        let claim = (1_u8..5, any::<bool>()).prop_map(|(n, holds)| AddressClaim {
             mac: mac(n),
-            how: if answers {
-                ClaimKind::Answers
+            kind: if holds {
+                ClaimKind::Holds
             } else {
                 ClaimKind::Probes
             },
@@ -746,30 +761,30 @@ mod tests {
         (
             any::<bool>(),
             prop::collection::vec(claim, 0..4),
-            prop::collection::vec(any_heard(), 0..4),
+            prop::collection::vec(any_router(), 0..4),
         )
-            .prop_map(|(here, claims, heard)| WireObservation {
-                here,
+            .prop_map(|(has_unmanaged_vip, claims, routers)| WireObservation {
+                has_unmanaged_vip,
                 claims,
-                heard,
+                routers,
             })
     }
 
     proptest! {
         #[test]
-        fn the_first_server_starts_only_where_nobody_has_the_vip_or_the_id(seen in any_seen()) {
-            let found = check_wire(&settings(false, None, &[]), false, &seen);
+        fn the_first_server_requires_an_unused_vip_and_router_id(observation in any_observation()) {
+            let found = check_wire(&settings(false, None, &[]), false, &observation);
             let vip: IpAddr = "10.0.0.10".parse().unwrap();
-            let busy = seen.here || !seen.claims.is_empty() || seen.heard.iter().any(|h| h.advert.addresses.contains(&vip) || h.advert.router_id == 10);
-            prop_assert_eq!(found.iter().any(|f| f.verdict == CheckVerdict::Fail), busy);
+            let in_use = observation.has_unmanaged_vip || !observation.claims.is_empty() || observation.routers.iter().any(|h| h.advertisement.addresses.contains(&vip) || h.advertisement.router_id == 10);
+            prop_assert_eq!(found.iter().any(|f| f.verdict == CheckVerdict::Fail), in_use);
         }
 
         #[test]
-        fn nobody_joins_those_who_speak_otherwise(seen in any_seen()) {
-            let found = check_wire(&settings(false, None, &[]), true, &seen);
+        fn vrrp_match_fails_exactly_if_the_settings_differ(observation in any_observation()) {
+            let found = check_wire(&settings(false, None, &[]), true, &observation);
             let vip: IpAddr = "10.0.0.10".parse().unwrap();
-            let other = seen.heard.iter().any(|h| h.advert.addresses.contains(&vip) && (h.advert.version, h.advert.router_id, h.advert.interval) != (3, 10, 10));
-            prop_assert_eq!(of(&found, "vrrp-match").verdict == CheckVerdict::Fail, other);
+            let mismatch = observation.routers.iter().any(|h| h.advertisement.addresses.contains(&vip) && (h.advertisement.version, h.advertisement.router_id, h.advertisement.interval) != (3, 10, 10));
+            prop_assert_eq!(finding_of(&found, "vrrp-match").verdict == CheckVerdict::Fail, mismatch);
         }
     }
 }

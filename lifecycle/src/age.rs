@@ -143,22 +143,25 @@ pub(crate) mod tests {
         let both = AgeIdentity::parse_all(&both).unwrap();
         assert_eq!(decrypt(&encrypted, &both).unwrap(), b"s3cret");
         let error = decrypt(&encrypted, &both[..1]).unwrap_err();
-        assert!(error.what.contains("a different age key"), "{error}");
+        assert!(error.message.contains("a different age key"), "{error}");
         let error = decrypt(&encrypted[..encrypted.len() - 1], &both).unwrap_err();
-        assert!(error.what.contains("corrupt"), "{error}");
+        assert!(error.message.contains("corrupt"), "{error}");
     }
 
     #[test]
     fn encryption_requires_a_valid_recipient() {
         let error = encrypt(b"s3cret", &[AgeRecipient::from_public_key([0; 32])]).unwrap_err();
-        assert!(error.what.contains("not a valid age public key"), "{error}");
+        assert!(
+            error.message.contains("not a valid age public key"),
+            "{error}"
+        );
         assert!(encrypt(b"s3cret", &[]).is_err());
     }
 
     #[test]
     fn an_invalid_identity_file_is_not_printed() {
         let error = AgeIdentity::parse_all(RECIPIENT).unwrap_err();
-        assert!(!error.what.contains("age1"), "{error}");
+        assert!(!error.message.contains("age1"), "{error}");
         assert!(AgeIdentity::parse_all("# nothing\n").is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! The `ConfigMap` in which `smartup apply --watch` says how far a change of the cluster's file has
-//! come.
+//! The `ConfigMap` in which `smartup apply --watch` reports the progress of a change to
+//! cluster.yaml.
 
 use std::collections::BTreeMap;
 
@@ -13,40 +13,43 @@ use serde_json::{Value, json};
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "smartup-apply";
 
-/// The `ConfigMap`s of its namespace, as this server's administrator sees them.
+/// Returns the `ConfigMap` API for `kube-system`, with the admin credentials of this server.
 async fn config_maps() -> Result<Api<ConfigMap>> {
     let client = k3s::api_client(&k3s::paths::kubeconfig(Role::Server), None).await?;
     Ok(Api::namespaced(client, NAMESPACE))
 }
 
-fn failed(what: &str, e: &kube::Error) -> Error {
-    let why = k3s::describe_api_error(e);
-    Error::failed(format!("cannot {what} ConfigMap {NAMESPACE}/{NAME}: {why}"))
+fn api_error(action: &str, e: &kube::Error) -> Error {
+    let reason = k3s::describe_api_error(e);
+    Error::failed(format!(
+        "cannot {action} ConfigMap {NAMESPACE}/{NAME}: {reason}"
+    ))
 }
 
-/// Writes the status into the cluster that this server belongs to.
+/// Writes the status of `smartup apply --watch` to the cluster of this server.
 ///
 /// # Errors
-/// When its API does not answer, or refuses.
+/// Fails if the API is unreachable or rejects the request.
 pub async fn write_apply_status(status: &ApplyStatus) -> Result<()> {
     let object = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": NAME }, "data": status,
     });
-    let how = PatchParams::apply("smartup").force();
+    let params = PatchParams::apply("smartup").force();
     let written = config_maps()
         .await?
-        .patch(NAME, &how, &Patch::Apply(object))
+        .patch(NAME, &params, &Patch::Apply(object))
         .await;
-    written.map(drop).map_err(|e| failed("write", &e))
+    written.map(drop).map_err(|e| api_error("write", &e))
 }
 
-/// The status in the cluster that this server belongs to; None where nobody has written one.
+/// Reads the status of `smartup apply --watch` from the cluster of this server. Returns `None` if
+/// no status has been written.
 ///
 /// # Errors
-/// When its API does not answer, or somebody else wrote into it what is none.
+/// Fails if the API is unreachable, or if the `ConfigMap` does not contain a valid status.
 pub async fn read_apply_status() -> Result<Option<ApplyStatus>> {
     let found = config_maps().await?.get_opt(NAME).await;
-    let Some(object) = found.map_err(|e| failed("read", &e))? else {
+    let Some(object) = found.map_err(|e| api_error("read", &e))? else {
         return Ok(None);
     };
     parse_status(object.data.unwrap_or_default()).map(Some)
@@ -64,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_is_texts_that_are_read_back() {
+    fn a_status_round_trips_through_string_values() {
         let status = ApplyStatus {
             revision: "6f1c2aa91b3de0".into(),
             subject: "h4 gets a disk".into(),
@@ -72,7 +75,7 @@ mod tests {
             error: Some("h4: no route\nlog: …".into()),
             since: jiff::Timestamp::UNIX_EPOCH,
         };
-        // a ConfigMap takes nothing but texts
+        // A ConfigMap accepts only string values.
         let data: BTreeMap<String, String> = serde_json::from_value(json!(status)).unwrap();
         assert_eq!(parse_status(data).unwrap(), status);
         assert_eq!(

@@ -13,10 +13,12 @@ use crate::health;
 use crate::membership::Membership;
 use crate::setup::SetupParts;
 
-/// Time that the VIP may be with nobody when it is given away: several times what a failover takes.
-const HAND_OVER: Duration = Duration::from_secs(15);
+/// The timeout for another server to take over the VIP. The value is several times the duration of
+/// a normal failover.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns a client with the administrator's credentials. `url` overrides the local API.
+/// Returns a Kubernetes client with the administrator's credentials of this server. The client
+/// connects to `url`, or to the local API server if `url` is `None`.
 ///
 /// # Errors
 /// Refuses if this host is not a server.
@@ -37,21 +39,23 @@ pub async fn admin_client(url: Option<&str>) -> Result<Client> {
 pub async fn acquire_cluster_lease(
     host: &Host,
     client: &Client,
-    doing: &str,
+    operation: &str,
 ) -> Result<ClusterLease> {
     let holder = LeaseHolder {
         host: k3s::node_name(&host.facts)?.to_string(),
         pid: std::process::id(),
-        doing: doing.to_owned(),
+        operation: operation.to_owned(),
     };
-    let lease =
-        ClusterLease::acquire(client, &holder, |what| host.report_waiting("lease", what)).await?;
+    let lease = ClusterLease::acquire(client, &holder, |message| {
+        host.report_waiting("lease", message);
+    })
+    .await?;
     engine::audit_changes();
     Ok(lease)
 }
 
 /// Stops keepalived or the health endpoint, and waits until the API responds through the VIP or the
-/// endpoint. A load balancer gets [`health::WITHDRAWAL`] to notice the change.
+/// endpoint. A load balancer gets [`health::WITHDRAWAL_DELAY`] to notice the change.
 ///
 /// # Errors
 /// Fails if no other server serves the API before the deadline of `host`.
@@ -60,7 +64,7 @@ pub async fn withdraw_from_api(host: &Host, membership: &Membership) -> Result<(
         host.systemd.stop_unit(unit).await?;
     }
     if membership.serves_health() {
-        tokio::time::sleep(health::WITHDRAWAL).await;
+        tokio::time::sleep(health::WITHDRAWAL_DELAY).await;
     }
     let awaited = match membership.vip() {
         Some(_) => "another server to take over the VIP",
@@ -76,21 +80,23 @@ pub async fn withdraw_from_api(host: &Host, membership: &Membership) -> Result<(
     .await
 }
 
-/// Takes the cluster's lease for what stops a server. `except`: a node that is taken out of the
-/// cluster, and may be stuck in its update.
+/// Acquires the cluster Lease for an operation that stops a server. An update of the node `except`
+/// does not block the operation. For example, a node that is being removed may be stuck in an
+/// update.
 ///
 /// # Errors
-/// Refused when another operation is under way, or smart updates have another server; failed when
-/// the API does not answer.
+/// Returns `Refused` if another operation is in progress, or if the operator is updating another
+/// server. Fails if the API is unreachable.
 pub async fn acquire_server_lease(
     host: &Host,
     client: &Client,
-    doing: &str,
+    operation: &str,
     except: &str,
 ) -> Result<ClusterLease> {
-    let lease = acquire_cluster_lease(host, client, doing).await?;
-    // asked under the lease, so that they begin with none in between
-    match refuse_beside_updates(client, except).await {
+    let lease = acquire_cluster_lease(host, client, operation).await?;
+    // The check runs while the Lease is held, so that the operator cannot start an update after the
+    // check.
+    match refuse_during_updates(client, except).await {
         Ok(()) => Ok(lease),
         Err(e) => {
             lease.release().await;
@@ -100,7 +106,7 @@ pub async fn acquire_server_lease(
 }
 
 /// Refuses if smart updates are in progress on a server other than `except`.
-pub(crate) async fn refuse_beside_updates(client: &Client, except: &str) -> Result<()> {
+pub(crate) async fn refuse_during_updates(client: &Client, except: &str) -> Result<()> {
     let updating = operator::updating_nodes(client)
         .await
         .map_err(|e| unknown_updates_error(&e))?;
@@ -125,48 +131,51 @@ pub(crate) async fn refuse_beside_updates(client: &Client, except: &str) -> Resu
     }
 }
 
-/// Error for an API that does not say which nodes are being updated.
+/// Returns the error for a failed query of the nodes that are being updated.
 fn unknown_updates_error(error: &kube::Error) -> Error {
     k3s::api_failure("cannot determine which nodes are being updated", error)
         .hint("run `smartup status --local` on a server to check the API")
 }
 
-/// A disruption of this host, from the lease that keeps other operations away to its release.
+/// A planned disruption of this host. On a server, the disruption holds the cluster Lease, which
+/// blocks other operations until [`Disruption::end`] is called.
 pub struct Disruption<'a> {
     membership: &'a Membership,
-    /// None on an agent, which nobody's quorum needs, where k3s goes on, and for a repair that
-    /// cannot wait.
+    /// The cluster Lease. `None` on an agent node, which does not affect quorum. Also `None` if k3s
+    /// keeps running, or for an urgent repair.
     lease: Option<ClusterLease>,
     handed_over: bool,
 }
 
 impl<'a> Disruption<'a> {
-    /// Takes the lease, on a server.
+    /// Starts a disruption. On a server, this function acquires the cluster Lease.
     ///
     /// # Errors
-    /// Refused when another operation is under way; failed when the API does not answer.
-    pub async fn begin(host: &Host, membership: &'a Membership, doing: &str) -> Result<Self> {
-        Self::begin_beside(host, membership, doing, "").await
+    /// Returns `Refused` if another operation is in progress or a server is being updated. Fails if
+    /// the API is unreachable.
+    pub async fn begin(host: &Host, membership: &'a Membership, operation: &str) -> Result<Self> {
+        Self::begin_except(host, membership, operation, "").await
     }
 
-    /// The same as a part of this node's own update by the operator.
+    /// Starts a disruption as part of the operator's update of this node. On a server, this
+    /// function acquires the cluster Lease. The update of this node does not block the disruption.
     ///
     /// # Errors
-    /// As [`Disruption::begin`].
+    /// Fails for the same reasons as [`Disruption::begin`].
     pub async fn begin_within_update(
         host: &Host,
         membership: &'a Membership,
-        doing: &str,
+        operation: &str,
     ) -> Result<Self> {
         let name = k3s::node_name(&host.facts)?.to_string();
-        Self::begin_beside(host, membership, doing, &name).await
+        Self::begin_except(host, membership, operation, &name).await
     }
 
-    /// `updating`: the node that smart updates may have.
-    async fn begin_beside(
+    /// Starts a disruption, and ignores an update that is in progress on the node named `updating`.
+    async fn begin_except(
         host: &Host,
         membership: &'a Membership,
-        doing: &str,
+        operation: &str,
         updating: &str,
     ) -> Result<Self> {
         let lease = if membership.role == Role::Server {
@@ -179,7 +188,7 @@ impl<'a> Disruption<'a> {
             };
             let url = (!is_unpublished).then(|| membership.api_url());
             let client = admin_client(url.as_deref()).await?;
-            Some(acquire_server_lease(host, &client, doing, updating).await?)
+            Some(acquire_server_lease(host, &client, operation, updating).await?)
         } else {
             None
         };
@@ -189,31 +198,32 @@ impl<'a> Disruption<'a> {
         })
     }
 
-    /// Begins what may stop k3s here; without the lease where it does not run as a server. An API
-    /// that is away keeps nobody from it: it may be what mends it.
+    /// Starts a disruption for an operation that may stop k3s. The Lease is acquired only if a k3s
+    /// server is running on this host. Proceeds without the Lease if the API is unreachable,
+    /// because the operation may be the repair.
     ///
     /// # Errors
-    /// Refused when another operation is under way, or a server is being updated.
-    pub async fn begin_where_running(
+    /// Returns `Refused` if another operation is in progress or a server is being updated.
+    pub async fn begin_if_running(
         host: &Host,
         membership: &'a Membership,
-        doing: &str,
+        operation: &str,
     ) -> Result<Self> {
         let unit = k3s::paths::unit(Role::Server);
         if membership.role == Role::Agent || host.systemd.active_state(&unit).await? != "active" {
             return Ok(Self::without_lease(membership));
         }
-        match Self::begin(host, membership, doing).await {
+        match Self::begin(host, membership, operation).await {
             Err(e) if e.is(ErrorReason::ApiUnavailable) => {
-                let what = format!(
+                let message = format!(
                     "continuing without the Lease that blocks other smartup \
                     operations: {}",
                     e.chain()
                 );
-                host.reporter.warn(what, None);
+                host.reporter.warn(message, None);
                 Ok(Self::without_lease(membership))
             }
-            begun => begun,
+            result => result,
         }
     }
 
@@ -235,15 +245,16 @@ impl<'a> Disruption<'a> {
         if !restarts_k3s && !reloads_keepalived(host, parts).await? {
             return Ok(Self::without_lease(membership));
         }
-        let disruption = Self::begin_where_running(host, membership, "restarting k3s").await?;
+        let disruption = Self::begin_if_running(host, membership, "restarting k3s").await?;
         if restarts_k3s && let Err(e) = k3s::may_stop_here(host, membership.node_ip).await {
             return disruption.end(host, Err(e)).await;
         }
         Ok(disruption)
     }
 
-    /// One that keeps nobody away: of what stops no server, or repairs a cluster whose API may be
-    /// away because of what is repaired.
+    /// Starts a disruption without acquiring the cluster Lease, so other operations are not
+    /// blocked. Use this function if no server stops, or to repair a fault that may have made the
+    /// API unavailable.
     pub fn without_lease(membership: &'a Membership) -> Self {
         Self {
             membership,
@@ -252,31 +263,33 @@ impl<'a> Disruption<'a> {
         }
     }
 
-    /// Makes sure that k3s may stop here now: etcd bears it, and another server has the VIP, if
-    /// there is one that can.
+    /// Prepares this host for stopping k3s. On a server, checks that etcd keeps quorum, and moves
+    /// the VIP if this server holds the VIP and another healthy server exists.
     ///
     /// # Errors
-    /// Refused, with the sum, when etcd does not bear it; failed when nobody takes the VIP.
-    pub async fn give_way(&mut self, host: &Host) -> Result<()> {
+    /// Returns `Refused` if stopping this member would lose etcd quorum. Fails if no other server
+    /// takes over the VIP.
+    pub async fn prepare_to_stop(&mut self, host: &Host) -> Result<()> {
         if self.membership.role == Role::Agent {
             return Ok(());
         }
         k3s::may_stop_here(host, self.membership.node_ip).await?;
         if let Some(lease) = &self.lease {
-            lease.still_ours().await?;
+            lease.ensure_held().await?;
         }
         if self.membership.vip().is_none() {
             return Ok(());
         }
-        let others = k3s::etcd_members()
+        let has_other_voters = k3s::etcd_members()
             .await
             .is_ok_and(|m| m.iter().filter(|m| !m.learner && m.is_healthy()).count() > 1);
-        if !others || !self.membership.holds_vip(&HostFacts::gather().await?) {
+        if !has_other_voters || !self.membership.holds_vip(&HostFacts::gather().await?) {
             return Ok(());
         }
         self.handed_over = true;
-        let given = tokio::time::timeout(HAND_OVER, withdraw_from_api(host, self.membership)).await;
-        given.unwrap_or_else(|_| {
+        let handover =
+            tokio::time::timeout(HANDOVER_TIMEOUT, withdraw_from_api(host, self.membership)).await;
+        handover.unwrap_or_else(|_| {
             Err(Error::failed(
                 "no other server took over the VIP within 15s, so this server keeps the VIP",
             )
@@ -287,12 +300,12 @@ impl<'a> Disruption<'a> {
         })
     }
 
-    /// Ends it, however it went: this server may have the VIP again, and others their turn. Answers
-    /// what was `done`.
+    /// Ends the disruption and returns `result`, the outcome of the operation. Starts keepalived
+    /// again if the VIP was handed over, and releases the Lease, even if the operation failed.
     ///
     /// # Errors
-    /// The one of `done`; when keepalived does not start.
-    pub async fn end<T>(self, host: &Host, done: Result<T>) -> Result<T> {
+    /// Returns the error in `result`. Otherwise, fails if keepalived does not start.
+    pub async fn end<T>(self, host: &Host, result: Result<T>) -> Result<T> {
         let started = if self.handed_over {
             host.systemd.start_unit(keepalived::paths::UNIT).await
         } else {
@@ -301,7 +314,7 @@ impl<'a> Disruption<'a> {
         if let Some(lease) = self.lease {
             lease.release().await;
         }
-        done.and_then(|done| started.map(|()| done))
+        result.and_then(|value| started.map(|()| value))
     }
 }
 

@@ -1,13 +1,14 @@
-//! The lock that a run takes on its host.
+//! The lock that prevents concurrent smartup runs on a host.
 
 use std::path::Path;
 
 use engine::{Host, HostLock, Result};
 
-/// Takes the lock that keeps two runs on this host apart; a dry run takes none.
+/// Acquires the lock that prevents concurrent smartup runs on this host. Returns `None` without
+/// locking in a dry run, or if the user is not root.
 ///
 /// # Errors
-/// Refused when another run holds it.
+/// Returns `Refused` if another run holds the lock.
 pub fn lock_host(host: &Host, dry_run: bool) -> Result<Option<HostLock>> {
     if host.facts.root && !dry_run {
         HostLock::acquire(Path::new(HostLock::PATH)).map(Some)

@@ -1,4 +1,4 @@
-//! Membership of this host in its cluster, as smartup remembers it between runs.
+//! The cluster membership of this host, which smartup stores between runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,21 +16,21 @@ use k3s::{ClusterApi, ClusterNetwork, ClusterSettings};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// Membership of this host in a cluster, as it was set up. Kept in smartup's own folder, mode 0600,
-/// since it may hold the VRRP password.
+/// The settings with which this host was set up as a cluster member. The file is stored in
+/// smartup's state directory with mode 0600, because the settings can include the VRRP password.
 ///
-/// It is what `ticket` hands on, what `status` compares with, and the default of what a later run
-/// does not say: running `init` again without `--auth-pass-file` must not change the protocol under
-/// a running cluster.
+/// Join tokens are created from these settings, and `status` compares the host with these settings.
+/// The settings are also the defaults for later runs. For example, running `init` again without
+/// `--auth-pass-file` must not change the VRRP version of a running cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {
-    /// Server or agent.
+    /// The k3s role of this host (server or agent).
     pub role: Role,
-    /// True for a server that runs etcd alone.
+    /// True if this host is a witness, which is a server that runs only etcd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    /// True if this host started the cluster.
+    /// True if this host initialized the cluster.
     pub first: bool,
     /// The VIP or the endpoint. A VIP has a prefix length only on a host that runs keepalived. An
     /// endpoint always has a port.
@@ -38,46 +38,46 @@ pub struct Membership {
     /// The DNS name of the VIP, for the API certificate and for kubeconfigs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_name: Option<DnsName>,
-    /// The port on which the servers listen.
+    /// The TCP port on which the servers serve the Kubernetes API.
     pub port: TcpPort,
-    /// The interface of the node's address and of the pod network.
+    /// The network interface that has the node's IP address and carries the pod traffic.
     pub interface: InterfaceName,
     /// The name under which the node joined. `None` if the hostname was not a valid node name.
     pub node_name: Option<NodeName>,
-    /// The settings that must match between servers. `None` on an agent node.
+    /// The recorded k3s settings that must be the same on all servers. `None` on an agent node.
     pub cluster_settings: Option<ClusterSettings>,
-    /// This node's own address.
+    /// The IP address of this node.
     pub node_ip: IpAddr,
-    /// Container runtime.
+    /// The container runtime that k3s uses.
     pub runtime: ContainerRuntime,
-    /// The firewall mode and the additional ports.
+    /// The firewall settings of this host: the firewall mode and the additional ports.
     pub firewall: FirewallSettings,
     /// The CNI plugin that replaces flannel, if smartup knows its ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cni: Option<Cni>,
-    /// Pod and service networks.
+    /// The CIDRs of the pod and service networks.
     pub networks: Vec<IpNet>,
-    /// Services between nodes that not every cluster has.
+    /// The optional node-to-node services that this cluster uses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<NodeService>,
     /// The VRRP settings. `None` on a host that does not run keepalived.
     pub vrrp: Option<VrrpWire>,
-    /// Recipients for whom a server encrypts the tokens that it keeps with snapshots; nobody = it
-    /// does not.
+    /// The age recipients for which a server encrypts the tokens that are stored with snapshots. If
+    /// the list is empty, the server does not encrypt the tokens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshot_recipients: Vec<AgeRecipient>,
 }
 
 impl Membership {
-    /// Path of the file that it is written down in.
+    /// Returns the path of `membership.json`.
     pub(crate) fn path() -> PathBuf {
         Path::new(Host::STATE).join("membership.json")
     }
 
-    /// Loads what was written down; None on a host that smartup has not set up.
+    /// Loads the stored membership. Returns `None` if smartup has not set up this host.
     ///
     /// # Errors
-    /// When it cannot be read or is damaged.
+    /// Fails if the file is unreadable or corrupt.
     pub fn load() -> Result<Option<Self>> {
         let path = Self::path();
         let Some(file) = read_optional(&path)? else {
@@ -96,10 +96,11 @@ impl Membership {
             })
     }
 
-    /// Membership of this host, which has to have one.
+    /// Loads the stored membership of a host that must be a cluster member.
     ///
     /// # Errors
-    /// As [`Membership::load`]; refused on a host that smartup has not set up.
+    /// Returns `Refused` if smartup has not set up this host. Fails if the file is unreadable or
+    /// corrupt.
     pub fn require() -> Result<Self> {
         Self::load()?.ok_or_else(|| {
             Error::refused("smartup has not set up this host").hint(
@@ -110,15 +111,16 @@ impl Membership {
         })
     }
 
-    /// Forgets it, on a host that is no member any more.
+    /// Deletes the stored membership after this host has left the cluster.
     ///
     /// # Errors
-    /// When the file cannot be removed.
+    /// Fails if the file cannot be removed.
     pub fn forget() -> Result<()> {
         engine::remove_file(&Self::path())
     }
 
-    /// Returns the node name.
+    /// Returns the current name of this host's Node, after checking that the name is the one under
+    /// which the host joined.
     ///
     /// # Errors
     /// Refuses if the hostname or the k3s setting `node-name` has changed the name since the node
@@ -128,7 +130,8 @@ impl Membership {
         check_node_name(self.node_name.as_ref(), &current).map(|()| current)
     }
 
-    /// Checks that a server can use `address`. etcd identifies a member by its address.
+    /// Checks that `address` is the IP address with which this server joined, because etcd
+    /// identifies a member by its address. The check always passes on an agent node.
     ///
     /// # Errors
     /// Refuses if this host is a server that joined with another address.
@@ -141,15 +144,17 @@ impl Membership {
             || "the host no longer has that address".to_owned(),
             |address| format!("its address would change to {address}"),
         );
-        let what = format!("this server joined etcd with the address {recorded}, but {change}");
-        Err(Error::refused(what).hint(format!(
+        let description =
+            format!("this server joined etcd with the address {recorded}, but {change}");
+        Err(Error::refused(description).hint(format!(
             "make sure that the server's network interface has the address {recorded}, and do not \
              specify a different node IP. To change the address, remove the server with `smartup \
              remove -f cluster.yaml HOST` and join the server again"
         )))
     }
 
-    /// Returns true for a server that is not a witness.
+    /// Returns true if this host runs the Kubernetes API server, which means that the host is a
+    /// server and not a witness.
     pub fn runs_api(&self) -> bool {
         self.role == Role::Server && !self.witness
     }
@@ -175,7 +180,7 @@ impl Membership {
         if self.vrrp.is_some() {
             Some(keepalived::paths::UNIT)
         } else {
-            self.serves_health().then_some(crate::health::UNIT)
+            self.serves_health().then_some(crate::health::paths::UNIT)
         }
     }
 
@@ -200,10 +205,10 @@ impl Membership {
         }
     }
 
-    /// The step that writes it down.
+    /// Returns the step that writes the membership to `membership.json`.
     ///
     /// # Errors
-    /// None in practice.
+    /// Fails if the membership cannot be serialized.
     pub fn write_step(&self) -> Result<FileStep> {
         let mut text = serde_json::to_string_pretty(self)
             .map_err(|e| Error::failed("cannot serialize membership.json").because(e))?;
@@ -213,7 +218,8 @@ impl Membership {
             .with_mask(mask_password))
     }
 
-    /// Takes over what every node has to know of the cluster's network.
+    /// Sets the CIDRs and the node-to-node services of the cluster network in this membership. Does
+    /// not write `membership.json`.
     pub fn set_network(&mut self, network: ClusterNetwork) {
         self.networks = network.cidrs;
         self.services = network.services;
@@ -224,7 +230,7 @@ impl Membership {
         self.services.contains(&NodeService::ExternalCni)
     }
 
-    /// The cluster's network.
+    /// Returns the CIDRs and the node-to-node services of the cluster network.
     pub fn network(&self) -> ClusterNetwork {
         ClusterNetwork {
             cidrs: self.networks.clone(),
@@ -255,8 +261,9 @@ impl Membership {
         }
     }
 
-    /// k3s's settings that follow from it. The token is not kept here, but in k3s's environment.
-    /// On a server, [`Self::dns_name`] is added to `tls-san` in `config`.
+    /// Returns the k3s settings for this membership. The caller passes the token, which is stored
+    /// in the k3s environment file and not in the membership. On a server, [`Self::dns_name`] is
+    /// added to `tls-san` in `config`.
     pub fn k3s_settings(
         &self,
         token: cluster::JoinToken,
@@ -294,7 +301,7 @@ impl Membership {
     }
 }
 
-/// Returns the global addresses of the node's interface, without a floating API address.
+/// Returns the global addresses of the node's interface, excluding the VIP.
 pub(crate) fn node_addresses(facts: &HostFacts, settings: &k3s::K3sSettings) -> Vec<IpAddr> {
     let api = settings.api.host().ip();
     facts
@@ -306,7 +313,8 @@ pub(crate) fn node_addresses(facts: &HostFacts, settings: &k3s::K3sSettings) -> 
         .collect()
 }
 
-/// Returns the hash of the CA that k3s uses on this host, also if smartup did not set up k3s.
+/// Returns the SHA-256 of the CA certificate that k3s uses on this host in either role, even if
+/// smartup did not set up k3s. Returns `None` if the host has no such certificate.
 pub(crate) fn host_ca() -> Result<Option<String>> {
     Ok(ca_hash(Role::Server)?.or(ca_hash(Role::Agent)?))
 }
@@ -320,8 +328,9 @@ pub fn check_node_name(recorded: Option<&NodeName>, current: &NodeName) -> Resul
     let Some(recorded) = recorded.filter(|name| *name != current) else {
         return Ok(());
     };
-    let what = format!("this host joined as node {recorded}, but its node name is now {current}");
-    Err(Error::refused(what).hint(format!(
+    let description =
+        format!("this host joined as node {recorded}, but its node name is now {current}");
+    Err(Error::refused(description).hint(format!(
         "run `hostnamectl set-hostname {recorded}` on the host, or set the k3s setting \
          `node-name` to {recorded}. A node cannot be renamed while it is in the cluster. If \
          `kubectl get nodes` already lists {current}, also (1) restart k3s on the host, (2) \
@@ -329,7 +338,8 @@ pub fn check_node_name(recorded: Option<&NodeName>, current: &NodeName) -> Resul
     )))
 }
 
-/// Returns the SHA-256 of the CA certificate that k3s uses in `role`.
+/// Returns the hex-encoded SHA-256 of the CA certificate that k3s uses in `role`, or `None` if the
+/// file does not exist.
 pub(crate) fn ca_hash(role: Role) -> Result<Option<String>> {
     // The copy on an agent node can have an additional line break.
     Ok(engine::read_optional(&k3s::paths::ca(role))?
@@ -350,17 +360,17 @@ mod tests {
     use cluster::{AuthPass, HostOptions, JoinToken, VrrpSettings};
 
     use super::*;
-    use crate::planned_membership::tests::{endpoint, planned, vip};
+    use crate::setup::planned_membership::tests::{endpoint, planned, vip};
 
     #[test]
-    fn comes_back_as_it_was_and_hides_its_secret() {
+    fn a_membership_round_trips_and_masks_the_password() {
         let vrrp = VrrpSettings::for_vip(
             "10.0.0.10".parse().unwrap(),
             Some(AuthPass::parse("mypasswd").unwrap()),
             vec![],
         )
         .unwrap();
-        let m = Membership {
+        let membership = Membership {
             role: Role::Server,
             witness: false,
             first: true,
@@ -379,14 +389,20 @@ mod tests {
             vrrp: Some(VrrpWire::from_settings(&vrrp)),
             snapshot_recipients: vec![AgeRecipient::from_public_key([9; 32])],
         };
-        assert_eq!(m.api_unit(), Some(keepalived::paths::UNIT));
-        m.check_address(Some(m.node_ip)).unwrap();
-        assert!(m.check_address("10.0.0.12".parse().ok()).is_err());
-        let text = serde_json::to_string_pretty(&m).unwrap();
-        let back: Membership = serde_json::from_str(&text).unwrap();
-        assert_eq!(back.snapshot_recipients, m.snapshot_recipients);
+        assert_eq!(membership.api_unit(), Some(keepalived::paths::UNIT));
+        membership.check_address(Some(membership.node_ip)).unwrap();
+        assert!(membership.check_address("10.0.0.12".parse().ok()).is_err());
+        let text = serde_json::to_string_pretty(&membership).unwrap();
+        let restored: Membership = serde_json::from_str(&text).unwrap();
+        assert_eq!(restored.snapshot_recipients, membership.snapshot_recipients);
         assert_eq!(
-            back.vrrp.unwrap().to_settings().unwrap().version.number(),
+            restored
+                .vrrp
+                .unwrap()
+                .to_settings()
+                .unwrap()
+                .version
+                .number(),
             2
         );
         assert!(
@@ -401,7 +417,7 @@ mod tests {
     fn an_endpoint_replaces_keepalived_with_the_health_unit() {
         let mut options = HostOptions::new(Role::Server, endpoint("lb:6443"));
         let server = planned(&options).decide().unwrap();
-        assert_eq!(server.api_unit(), Some(crate::health::UNIT));
+        assert_eq!(server.api_unit(), Some(crate::health::paths::UNIT));
         assert_eq!(server.kubeconfig_url(), "https://lb:6443");
         let rules = server.firewall_rules();
         assert!(rules.health && !rules.vrrp);

@@ -15,22 +15,23 @@ use jiff::Timestamp;
 use k3s::restore::{RestoreMarker, RestoreStage};
 use tokio::sync::watch;
 
+use crate::binary_copy::BinaryCopyStep;
 use crate::error_log::ErrorLog;
 use crate::health;
 use crate::membership::Membership;
-use crate::program_copy::ProgramCopyStep;
 
-/// The path of the binary that the unit runs.
-const PROGRAM: &str = "/usr/local/sbin/smartup-node-filter";
-/// The delay before a failed watch is started again.
+/// The path of the copy of smartup that the systemd unit of the node filter runs.
+const BINARY_PATH: &str = "/usr/local/sbin/smartup-node-filter";
+/// The delay before the node filter's daemon restarts a Kubernetes watch that has failed or ended.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
-/// The time between two checks for a changed filter or ruleset.
+/// The maximum time between two checks for changes to the desired node filter or to the nftables
+/// ruleset.
 const FILTER_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest time between two checks for lost hostPort rules.
 const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the plan that installs nftables, and the plan that starts the filter. The second plan
-/// requires a running API. The plans are the same in every firewall mode.
+/// Returns the plan that installs nftables, and the plan that starts the node filter. The second
+/// plan requires a running API. The plans are the same in every firewall mode.
 ///
 /// # Errors
 /// Fails if the path of the running binary is unknown.
@@ -38,9 +39,9 @@ pub fn node_filter_plan(membership: &Membership) -> Result<(StepPlan, StepPlan)>
     let (mut package, mut filter) = (StepPlan::default(), StepPlan::default());
     package.push(NodeFilter::package_step());
     filter.push(NodeFilter::record_step());
-    filter.push(ProgramCopyStep::new(PROGRAM, NodeFilter::UNIT)?);
+    filter.push(BinaryCopyStep::new(BINARY_PATH, NodeFilter::UNIT)?);
     let k3s_unit = k3s::paths::unit(membership.role);
-    filter.push(NodeFilter::unit_step(PROGRAM, &k3s_unit)?);
+    filter.push(NodeFilter::unit_step(BINARY_PATH, &k3s_unit)?);
     filter.push(UnitStep {
         unit: NodeFilter::UNIT.into(),
         on_change: OnChange::Restart,
@@ -50,19 +51,22 @@ pub fn node_filter_plan(membership: &Membership) -> Result<(StepPlan, StepPlan)>
     Ok((package, filter))
 }
 
-/// The last known addresses of the cluster. The values are kept while the API is unavailable.
+/// The last known IP addresses from which the node filter is built. The values are kept while the
+/// API is unavailable.
 #[derive(Debug, Default)]
 struct ClusterAddresses {
     /// The addresses of all nodes. `None` until the API has responded.
     nodes: Option<BTreeSet<IpAddr>>,
-    /// The admitted servers, with their expiry. `None` until the API has responded.
+    /// The IP addresses of the joining servers that may connect to etcd, each with the time at
+    /// which the admission expires. `None` until the API has responded.
     admitted: Option<BTreeMap<IpAddr, Timestamp>>,
-    /// The interfaces of this host.
+    /// The network interfaces of this host, with their IP addresses.
     links: Vec<NetworkLink>,
 }
 
 impl ClusterAddresses {
-    /// Returns the filter, or `None` while a part of the addresses is unknown.
+    /// Returns the desired node filter for this host, or `None` while the addresses of the nodes or
+    /// of the admitted servers are unknown.
     fn filter(&self, membership: &Membership, now: Timestamp) -> Option<NodeFilter> {
         let mut nodes = self.nodes.clone()?;
         // The server that holds the VIP can use the VIP as its source address.
@@ -77,7 +81,9 @@ impl ClusterAddresses {
         })
     }
 
-    /// Returns the subnets of `interface`, and the servers whose admission has not expired.
+    /// Returns the additional source networks that may connect to etcd: the subnets of `interface`,
+    /// and the joining servers whose admission has not expired. Returns `None` while the admissions
+    /// are unknown.
     fn etcd_sources(&self, interface: &str, now: Timestamp) -> Option<Vec<IpNet>> {
         let admitted = self
             .admitted
@@ -195,13 +201,15 @@ async fn enforce_filter(mut addresses: watch::Receiver<ClusterAddresses>) {
     }
 }
 
-/// True while this server rejoins a restored cluster. The filter cannot learn the addresses of new
-/// servers before the local API runs, and that API requires the data that those servers send.
+/// Returns true while this server rejoins a restored cluster. The filter cannot learn the addresses
+/// of new servers before the local API runs, and that API requires the data that those servers
+/// send.
 fn is_rejoining(stage: &RestoreStage) -> bool {
     *stage == RestoreStage::Archived
 }
 
-/// Restores the hostPort rules after a flush. The CNI plugin only creates the rules of a new pod.
+/// Periodically restores the hostPort rules that a flush of the ruleset has removed, and never
+/// returns. The CNI plugin only creates the rules of a new pod.
 async fn restore_host_ports() {
     let (mut ruleset, mut errors) = (RulesetWatch::default(), ErrorLog::default());
     loop {
@@ -216,7 +224,8 @@ async fn restore_host_ports() {
     }
 }
 
-/// Tries every pod, and returns the last error.
+/// Restores the lost hostPort rules of every pod on this host. Continues after a failure, and
+/// returns the last error.
 async fn restore_host_ports_once() -> Result<()> {
     let mut outcome = Ok(());
     for lost in k3s::lost_host_ports().await? {

@@ -1,27 +1,30 @@
-//! The maintenance operator's image, made of the program that runs, and how this host gets it.
+//! Builds the operator image from the running binary, and imports the image on this host.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
 use engine::{Error, ErrorKind, Host, Result, RunMode, StepPlan, StepRun};
-use operator::image::{ImageStep, OperatorImage, StaticProgram};
+use fleet::upload::BinarySet;
+use operator::image::{ImageStep, OperatorImage, StaticBinary};
 
 use crate::lock::lock_host;
 use crate::membership::Membership;
 
-/// Time that a host may take to have the image: to write it, and to have containerd or docker
-/// import it.
+/// The timeout for a host to write the operator image and import the image into containerd or
+/// Docker.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
 
 static BUILD_ID: OnceLock<&str> = OnceLock::new();
 
-/// Sets the hash of the sources of this binary. Only the first call has an effect.
+/// Sets the build ID, which is the hash of the sources of this binary. Only the first call has an
+/// effect.
 pub fn set_build_id(id: &'static str) {
     BUILD_ID.get_or_init(|| id);
 }
 
-/// Returns the ID of [`set_build_id`], or `unknown` in unit tests, which set no ID.
+/// Returns the build ID of this binary from [`set_build_id`], or `unknown` in unit tests, which set
+/// no ID.
 pub fn build_id() -> &'static str {
     BUILD_ID.get().copied().unwrap_or("unknown")
 }
@@ -46,21 +49,31 @@ pub(crate) fn check_build(sender: &str) -> Result<()> {
     )))
 }
 
-/// The image of the program that runs.
+/// Returns the operator image for the running binary. The macOS client uses the Linux binary for
+/// the same CPU architecture from its archive instead.
 ///
 /// # Errors
-/// Refused when it is dynamically linked; failed when it cannot be read.
+/// Returns `Refused` if the binary is dynamically linked. Fails if the binary is missing or cannot
+/// be read.
 pub fn operator_image() -> Result<OperatorImage> {
-    Ok(OperatorImage::of_program(
-        StaticProgram::running_program()?,
+    let binary = if engine::platform::IS_LINUX {
+        StaticBinary::running_binary()?
+    } else {
+        let binaries = BinarySet::find(&[])?;
+        StaticBinary::read(&binaries.for_arch(std::env::consts::ARCH)?.path)?
+    };
+    Ok(OperatorImage::of_binary(
+        binary,
         env!("CARGO_PKG_VERSION"),
         build_id(),
     ))
 }
 
-/// The operator's image, which a host has from its first day: one that joins later needs it at
-/// once, and cannot tell. A smartup that was built for its own machine alone can be none, and gets
-/// as far as it can without: `enable-updates` says so.
+/// Returns the operator image that every setup imports. A joining host may need the image
+/// immediately, and cannot determine whether the cluster runs the operator.
+///
+/// Returns `None` if this binary is dynamically linked. The setup then continues without the image,
+/// and `enable-updates` reports the problem.
 pub(crate) fn operator_image_if_possible() -> Result<Option<OperatorImage>> {
     match operator_image() {
         Ok(image) => Ok(Some(image)),
@@ -72,11 +85,12 @@ pub(crate) fn operator_image_if_possible() -> Result<Option<OperatorImage>> {
     }
 }
 
-/// Puts the operator's image on this host, with the cluster's or the host's own `runtime`; answers
-/// whether it was not there.
+/// Imports the operator image on this host, and returns true if the host changed. If `runtime` is
+/// `None`, the container runtime from the membership of this host is used.
 ///
 /// # Errors
-/// Refused when smartup cannot be an image, or another run is under way here.
+/// Returns `Refused` if this binary is dynamically linked, or if another smartup run is in progress
+/// on this host.
 pub async fn install_operator_image(
     host: &Host,
     runtime: Option<ContainerRuntime>,

@@ -295,6 +295,7 @@ async fn undo_journal(host: &Host, options: UndoOptions) -> Result<Vec<UndoneCha
 /// verdict would keep the VIP away from this host in the next setup.
 fn remove_runtime_files() -> Result<()> {
     for path in [
+        keepalived::paths::UNREADY,
         keepalived::paths::VERDICT,
         keepalived::paths::HEARTBEAT,
         firewall::VERIFIED_RECORD,

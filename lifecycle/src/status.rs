@@ -1,4 +1,4 @@
-//! The status of the cluster and of this host, as seen from here.
+//! The status of this host, and of the cluster as this host sees it.
 
 use std::time::Duration;
 
@@ -19,42 +19,44 @@ use crate::doctor::on_link_vip;
 use crate::membership::Membership;
 use crate::table::format_table;
 
-/// Status of one host of several, put into words there.
+/// The status that a remote host renders and returns when several hosts are queried.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct HostStatus {
-    /// Report as `-o json` prints it.
+    /// The status report in the format of `-o json`.
     pub report: Value,
-    /// The cluster, as this host sees it.
+    /// The human-readable status of the cluster, as the host sees the cluster.
     pub cluster: String,
-    /// The host itself.
+    /// The human-readable status of the host.
     pub host: String,
 }
 
-/// All of it, as `-o json` prints it.
+/// The complete status of the host and its cluster, in the format of `-o json`.
 #[derive(Debug, Serialize)]
 pub struct StatusReport {
     host: ThisHost,
-    /// `None` if the cluster has an endpoint.
+    /// The address and the current holder of the VIP. `None` if the cluster has an endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     vip: Option<VipState>,
     api: ApiState,
     nodes: MaybeKnown<Vec<NodeInfo>>,
-    /// `None` on a server whose datastore is SQLite.
+    /// The states of the etcd members, or the reason why the states are unknown. `None` on a server
+    /// whose datastore is SQLite.
     #[serde(skip_serializing_if = "Option::is_none")]
     etcd: Option<MaybeKnown<Vec<k3s::MemberState>>>,
-    /// On a server, the last change of the file that `apply --watch` follows; None = none does.
+    /// The status of the last config change that `apply --watch` handled. `None` on an agent node,
+    /// or if `apply --watch` is not in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     apply: Option<MaybeKnown<ApplyStatus>>,
 }
 
 impl StatusReport {
     /// True if the API is reachable through the VIP or the endpoint.
-    pub fn api_answers(&self) -> bool {
+    pub fn is_api_reachable(&self) -> bool {
         self.api.reachable
     }
 }
 
-/// Value that was found out, or the reason why not.
+/// A value, or the reason why the value could not be determined.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum MaybeKnown<T> {
@@ -111,11 +113,11 @@ impl From<RuleState> for RuleReport {
 #[derive(Debug, Serialize)]
 struct VipState {
     address: String,
-    /// True if this host has it.
+    /// True if this host holds the VIP.
     local: bool,
-    /// The address of the host that says it has it; None = nobody was heard.
+    /// The address of the host that advertises the VIP, or `None` if no host was detected.
     node_ip: MaybeKnown<Option<std::net::IpAddr>>,
-    /// Name of the holder's node.
+    /// The name of the node that holds the VIP.
     node: Option<String>,
 }
 
@@ -128,25 +130,25 @@ struct ApiState {
     error: Option<String>,
 }
 
-/// Describes this host to one that asks many.
+/// Returns the status of this host as JSON and as text, for a client that queries several hosts.
 ///
 /// # Errors
-/// As [`gather_status`].
+/// Returns the same errors as [`gather_status`].
 pub async fn describe_host(stop: CancellationToken) -> Result<HostStatus> {
     let report = gather_status(stop).await?;
     let value = serde_json::to_value(&report).context("cannot serialize the status")?;
     Ok(HostStatus {
         report: value,
-        cluster: cluster_in_words(&report),
-        host: host_in_words(&report, "HOST  "),
+        cluster: format_cluster(&report),
+        host: format_host(&report, "HOST  "),
     })
 }
 
-/// Looks at the cluster from this host.
+/// Collects the status of this host and of its cluster.
 ///
 /// # Errors
-/// When smartup has not set up this host, or it cannot be looked at; what else cannot be found out
-/// is said in the report.
+/// Fails if smartup has not set up this host, or if the host cannot be inspected. Other failures
+/// appear in the report as unknown values.
 pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     let membership = Membership::load()?.ok_or_else(|| {
         Error::failed("smartup has not set up this host").hint(
@@ -190,8 +192,8 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
             }
         },
     );
-    let here = membership.holds_vip(&host.facts);
-    let holder = if here {
+    let is_local = membership.holds_vip(&host.facts);
+    let holder = if is_local {
         Ok(Some(membership.node_ip))
     } else {
         holder
@@ -233,7 +235,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
         },
         vip: membership.vip().map(|vip| VipState {
             address: vip.to_string(),
-            local: here,
+            local: is_local,
             node_ip: MaybeKnown::of(holder),
             node,
         }),
@@ -264,16 +266,16 @@ async fn rule_reports(host: &Host, membership: &Membership) -> Result<Vec<RuleRe
         .collect())
 }
 
-/// The report in words.
+/// Formats a status report as human-readable text.
 pub fn render_status(report: &StatusReport) -> String {
     format!(
         "{}\n\n{}",
-        cluster_in_words(report),
-        host_in_words(report, "THIS HOST  ")
+        format_cluster(report),
+        format_host(report, "THIS HOST  ")
     )
 }
 
-fn cluster_in_words(report: &StatusReport) -> String {
+fn format_cluster(report: &StatusReport) -> String {
     let StatusReport {
         vip,
         api,
@@ -284,7 +286,7 @@ fn cluster_in_words(report: &StatusReport) -> String {
     } = report;
     let mut text = vec![match &api.error {
         None => format!("API     {} is reachable", api.url),
-        Some(why) => format!("API     {} is UNREACHABLE: {why}", api.url),
+        Some(reason) => format!("API     {} is UNREACHABLE: {reason}", api.url),
     }];
     text.extend(vip.as_ref().map(|vip| match (&vip.node_ip, &vip.node) {
         (MaybeKnown::Yes(Some(_)), Some(node)) => {
@@ -339,12 +341,12 @@ fn cluster_in_words(report: &StatusReport) -> String {
     text.join("\n")
 }
 
-fn host_in_words(report: &StatusReport, title: &str) -> String {
+fn format_host(report: &StatusReport, title: &str) -> String {
     let host = &report.host;
     let mut text = vec![format!(
         "{title} {} ({}, {})",
         host.name,
-        host.role.in_file(host.witness),
+        host.role.config_name(host.witness),
         host.address
     )];
     for unit in &host.units {
@@ -361,8 +363,8 @@ fn host_in_words(report: &StatusReport, title: &str) -> String {
             cluster::pluralize(unit.restarts, "restart")
         ));
     }
-    text.extend(files_in_words(&host.files));
-    text.extend(firewall_in_words(&host.firewall));
+    text.extend(format_files(&host.files));
+    text.extend(format_firewall(&host.firewall));
     text.join("\n")
 }
 
@@ -378,20 +380,20 @@ fn node_row(n: &NodeInfo) -> Vec<String> {
     };
     vec![
         n.name.clone(),
-        n.role.in_file(n.witness).to_owned(),
+        n.role.config_name(n.witness).to_owned(),
         ready,
         n.version.clone(),
         n.address.clone(),
     ]
 }
 
-fn files_in_words(files: &[WrittenFile]) -> Vec<String> {
-    let right = files
+fn format_files(files: &[WrittenFile]) -> Vec<String> {
+    let unchanged = files
         .iter()
         .filter(|f| f.state == FileDrift::Unchanged)
         .count();
     let mut text = vec![format!(
-        "  managed files        {right} of {} unchanged since smartup wrote them",
+        "  managed files        {unchanged} of {} unchanged since smartup wrote them",
         files.len()
     )];
     text.extend(
@@ -399,18 +401,18 @@ fn files_in_words(files: &[WrittenFile]) -> Vec<String> {
             .iter()
             .filter(|f| f.state != FileDrift::Unchanged)
             .map(|f| {
-                let word = if f.state == FileDrift::Modified {
+                let label = if f.state == FileDrift::Modified {
                     "modified"
                 } else {
                     "MISSING "
                 };
-                format!("    {word} {}", f.path.display())
+                format!("    {label} {}", f.path.display())
             }),
     );
     text
 }
 
-fn firewall_in_words(firewall: &MaybeKnown<Vec<RuleReport>>) -> Vec<String> {
+fn format_firewall(firewall: &MaybeKnown<Vec<RuleReport>>) -> Vec<String> {
     let rules = match firewall {
         MaybeKnown::No { unknown } => {
             return vec![format!("  firewall             unknown: {unknown}")];
@@ -420,23 +422,23 @@ fn firewall_in_words(firewall: &MaybeKnown<Vec<RuleReport>>) -> Vec<String> {
         }
         MaybeKnown::Yes(rules) => rules,
     };
-    let right = rules
+    let present = rules
         .iter()
         .filter(|r| r.runtime == Some(true) && r.permanent == Some(true))
         .count();
     let mut text = vec![format!(
-        "  firewall             {right} of {} rules present",
+        "  firewall             {present} of {} rules present",
         rules.len()
     )];
     for rule in rules {
-        let word = match (rule.runtime, rule.permanent) {
+        let label = match (rule.runtime, rule.permanent) {
             (Some(true), Some(true)) => continue,
             (None, _) | (_, None) => "unknown (firewalld is not running)",
             (Some(false), Some(true)) => "MISSING from the runtime configuration",
             (Some(true), Some(false)) => "MISSING from the permanent configuration",
             (Some(false), Some(false)) => "MISSING",
         };
-        text.push(format!("    {word}: {}", rule.rule));
+        text.push(format!("    {label}: {}", rule.rule));
     }
     text
 }

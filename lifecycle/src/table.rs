@@ -1,13 +1,13 @@
-//! Tables for people.
+//! Formats tables for human-readable output.
 
 use comfy_table::{Table, presets};
 
-/// A table without lines, its head in capitals, as kubectl prints them.
-pub fn format_table(head: &[&str], rows: Vec<Vec<String>>) -> String {
+/// Formats a table in the style of kubectl, with an uppercase header and without borders.
+pub fn format_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table
         .load_style(presets::NOTHING)
-        .set_header(head.iter().map(|h| h.to_uppercase()));
+        .set_header(header.iter().map(|h| h.to_uppercase()));
     for row in rows {
         table.add_row(row);
     }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_are_plain() {
+    fn formats_a_table_without_borders() {
         let t = format_table(
             &["node", "ready"],
             vec![

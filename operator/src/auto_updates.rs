@@ -1,26 +1,26 @@
-//! The host's own automatic updates, held back while smart updates are there: two updaters on one
-//! host would be in each other's way.
+//! Disables the host's own automatic updates while smart updates are enabled, because two updaters
+//! on the same host would conflict.
 //!
-//! A drop-in gives their services a condition that never holds (systemd.unit(5),
-//! `ConditionPathExists=`): timers go on as they were, and start nothing, also after a boot. Of
-//! what the host had, nothing is changed, so that all is exactly as it was when the drop-in is
-//! gone. An update that runs already is not interrupted.
+//! A drop-in adds a condition that is never true to each updater service (systemd.unit(5),
+//! `ConditionPathExists=`). The timers keep running but start nothing, even after a reboot. No
+//! existing file is modified, so removing the drop-in restores the host exactly. A running update
+//! is not interrupted.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use engine::{
     Context as _, Host, HostLock, Journal, Result, Systemd, UndoRecord, UndoneChange,
-    remove_empty_folder, remove_file, write_atomically,
+    remove_empty_directory, remove_file, write_atomically,
 };
 use serde::{Deserialize, Serialize};
 
-/// Name under which [`undo_hold`] finds its entries in the journal.
-pub const BY: &str = "automatic updates";
+/// The component name of the journal entries that [`undo_hold`] reverts.
+pub const JOURNAL_COMPONENT: &str = "automatic updates";
 
-/// Debian's apt (unattended-upgrades), dnf 4 and 5, rpm-ostree, bootc and transactional-update.
-/// Services that only look for updates or download them are left alone, and so is Virtuozzo's
-/// `vzautoupdate.service`, which installs the vendor's own packages.
+/// The automatic update services of Debian's apt (unattended-upgrades), dnf 4 and 5, rpm-ostree,
+/// bootc and transactional-update. Services that only check for updates or download updates stay
+/// enabled. So does Virtuozzo's `vzautoupdate.service`, which installs the vendor's own packages.
 const SERVICES: [&str; 7] = [
     "apt-daily-upgrade.service",
     "dnf-automatic.service",
@@ -30,132 +30,139 @@ const SERVICES: [&str; 7] = [
     "bootc-fetch-apply-updates.service",
     "transactional-update.service",
 ];
-/// Folders of units (systemd.unit(5)).
-const UNITS: [&str; 4] = [
+/// The directories that contain systemd unit files (systemd.unit(5)).
+const UNIT_DIRECTORIES: [&str; 4] = [
     "etc/systemd/system",
     "usr/local/lib/systemd/system",
     "usr/lib/systemd/system",
     "lib/systemd/system",
 ];
 const DROP_IN: &str = "90-smartup.conf";
-const TEXT: &str =
+const DROP_IN_TEXT: &str =
     "# Managed by smartup. Disables this service, because smart updates patch this host.
 # `smartup disable` removes this file.
 [Unit]
 ConditionPathExists=!/
 ";
 
-/// Data of a hold in the journal.
+/// The journal data for a disabled automatic update service.
 #[derive(Debug, Serialize, Deserialize)]
 struct HeldRecord {
     service: String,
 }
 
-/// The services that the host below `root` has.
+/// Returns the automatic update services that are installed on the host mounted at `root`.
 fn present_services(root: &Path) -> impl Iterator<Item = &'static str> {
-    // not followed: a link's target is meant from the host's root
+    // Do not follow symlinks, because an absolute target refers to the host's root.
     SERVICES.into_iter().filter(move |s| {
-        UNITS
+        UNIT_DIRECTORIES
             .iter()
-            .any(|folder| root.join(folder).join(s).symlink_metadata().is_ok())
+            .any(|directory| root.join(directory).join(s).symlink_metadata().is_ok())
     })
 }
 
-fn drop_in_folder(root: &Path, service: &str) -> PathBuf {
-    root.join(UNITS[0]).join(format!("{service}.d"))
+fn drop_in_directory(root: &Path, service: &str) -> PathBuf {
+    root.join(UNIT_DIRECTORIES[0]).join(format!("{service}.d"))
 }
 
-/// The hold on a host's updaters, for as long as an agent lives.
+/// The state with which the update agent keeps the host's own automatic update services disabled.
 pub(crate) struct AutoUpdateHold<'a> {
     root: &'a Path,
-    /// True if systemd has read all drop-ins.
-    read: bool,
+    /// True if systemd has loaded all drop-ins that disable the automatic update services, so that
+    /// no daemon reload is needed.
+    reloaded: bool,
 }
 
 impl<'a> AutoUpdateHold<'a> {
-    /// On the host below `root`. What an agent before this one has written, systemd may not have
-    /// read.
+    /// Creates the hold on the automatic update services of the host mounted at `root`, without
+    /// disabling a service yet. Assumes that a daemon reload is needed if any such service is
+    /// installed, because systemd may not have loaded the drop-ins of a previous update agent.
     pub(crate) fn on_host(root: &'a Path) -> Self {
         Self {
             root,
-            read: present_services(root).next().is_none(),
+            reloaded: present_services(root).next().is_none(),
         }
     }
 
-    /// Holds back what is there and is not held yet; answers that.
+    /// Disables the installed automatic update services that are still enabled, and returns their
+    /// names. Reloads systemd if necessary.
     ///
     /// # Errors
-    /// As [`hold_services`]; or when systemd does not read its files.
+    /// Fails if [`hold_services`] fails or if the systemd daemon reload fails.
     pub(crate) async fn hold_new(&mut self) -> Result<Vec<&'static str>> {
         let new = hold_services(self.root)?;
-        self.read &= new.is_empty();
-        if !self.read {
+        self.reloaded &= new.is_empty();
+        if !self.reloaded {
             Systemd::connect_to_root(self.root)
                 .await?
                 .daemon_reload()
                 .await?;
-            self.read = true;
+            self.reloaded = true;
         }
         Ok(new)
     }
 }
 
-/// Holds back what is there on the host below `root`; answers what was not held before. systemd
-/// must read its files then.
+/// Writes the missing drop-ins for the automatic update services on the host mounted at `root`.
+/// Returns the newly disabled services. The caller must reload systemd afterwards.
 ///
 /// # Errors
-/// Refused while another run of smartup works on the host; failed when something cannot be written.
+/// Returns `Refused` if another smartup process holds the host lock. Fails if a file cannot be
+/// written.
 fn hold_services(root: &Path) -> Result<Vec<&'static str>> {
-    let free: Vec<&str> = present_services(root)
-        .filter(|s| !drop_in_folder(root, s).join(DROP_IN).exists())
+    let enabled: Vec<&str> = present_services(root)
+        .filter(|s| !drop_in_directory(root, s).join(DROP_IN).exists())
         .collect();
-    if free.is_empty() {
-        return Ok(free);
+    if enabled.is_empty() {
+        return Ok(enabled);
     }
-    let inside = |path: &str| root.join(path.trim_start_matches('/'));
-    let _lock = HostLock::acquire(&inside(HostLock::PATH))?;
-    let journal = Journal::open(inside(Host::STATE).join("journal.jsonl"))?;
-    for service in &free {
+    let host_path = |path: &str| root.join(path.trim_start_matches('/'));
+    let _lock = HostLock::acquire(&host_path(HostLock::PATH))?;
+    let journal = Journal::open(host_path(Host::STATE).join("journal.jsonl"))?;
+    for service in &enabled {
         let data = serde_json::to_value(HeldRecord {
             service: (*service).to_owned(),
         })
         .context("cannot serialize the journal entry")?;
         journal.record(UndoRecord::Other {
-            component: BY.into(),
+            component: JOURNAL_COMPONENT.into(),
             data,
         })?;
-        let folder = drop_in_folder(root, service);
-        fs::create_dir_all(&folder)
-            .context(format!("cannot create directory {}", folder.display()))?;
-        write_atomically(&folder.join(DROP_IN), TEXT.as_bytes(), 0o644)?;
+        let directory = drop_in_directory(root, service);
+        fs::create_dir_all(&directory)
+            .context(format!("cannot create directory {}", directory.display()))?;
+        write_atomically(&directory.join(DROP_IN), DROP_IN_TEXT.as_bytes(), 0o644)?;
     }
-    Ok(free)
+    Ok(enabled)
 }
 
-/// Lets a service go; answers whether it was held until now.
-fn let_go(root: &Path, service: &str) -> Result<bool> {
-    let folder = drop_in_folder(root, service);
-    let file = folder.join(DROP_IN);
+/// Removes the drop-in that disables an automatic update service. Returns true if the drop-in
+/// existed.
+fn release_service(root: &Path, service: &str) -> Result<bool> {
+    let directory = drop_in_directory(root, service);
+    let file = directory.join(DROP_IN);
     let held = file.exists();
     remove_file(&file)?;
-    remove_empty_folder(&folder)?;
+    remove_empty_directory(&directory)?;
     Ok(held)
 }
 
-/// Returns the services that [`release_services`] would release on the host below `root`.
+/// Returns the automatic update services that smartup has disabled on the host mounted at `root`.
+/// [`release_services`] re-enables these services.
 pub fn held_services(root: &Path) -> impl Iterator<Item = &'static str> {
-    let is_held = move |service: &&str| drop_in_folder(root, service).join(DROP_IN).exists();
+    let is_held = move |service: &&str| drop_in_directory(root, service).join(DROP_IN).exists();
     SERVICES.into_iter().filter(is_held)
 }
 
-/// Lets the host below `root` update itself as it did before; answers what was held until now.
+/// Re-enables the automatic update services on the host mounted at `root`. Returns the services
+/// that were disabled.
 ///
 /// # Errors
-/// When a file cannot be removed, or systemd does not read its files.
+/// Fails if a drop-in cannot be removed or if the systemd daemon reload fails.
 pub async fn release_services(root: &Path) -> Result<Vec<&'static str>> {
     let mut released = Vec::new();
     for service in SERVICES {
-        if let_go(root, service)? {
+        if release_service(root, service)? {
             released.push(service);
         }
     }
@@ -168,21 +175,21 @@ pub async fn release_services(root: &Path) -> Result<Vec<&'static str>> {
     Ok(released)
 }
 
-/// Takes back a hold.
+/// Reverts a journal entry by removing the drop-in that disables an automatic update service.
 ///
 /// # Errors
-/// When its file cannot be removed.
+/// Fails if the entry cannot be parsed or the drop-in cannot be removed.
 pub fn undo_hold(data: &serde_json::Value) -> Result<UndoneChange> {
     let held: HeldRecord = serde_json::from_value(data.clone()).context(
         "cannot parse the entry for the host's automatic updates in smartup's change \
             record",
     )?;
-    let what = format!("drop-in that disables {}", held.service);
-    // the end of a reset makes systemd read its files
-    Ok(if let_go(Path::new("/"), &held.service)? {
-        UndoneChange::reverted(format!("{what} removed"))
+    let description = format!("drop-in that disables {}", held.service);
+    // The reset reloads systemd at the end, so no reload is needed here.
+    Ok(if release_service(Path::new("/"), &held.service)? {
+        UndoneChange::reverted(format!("{description} removed"))
     } else {
-        UndoneChange::already_gone(what)
+        UndoneChange::already_gone(description)
     })
 }
 
@@ -191,15 +198,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holds_what_is_there_and_leaves_nothing_but_the_journal() {
+    fn disables_installed_services_and_release_leaves_only_the_journal() {
         let root = tempfile::tempdir().unwrap();
         let at = |path: &str| root.path().join(path);
-        for folder in [
+        for directory in [
             "run",
             "etc/systemd/system/dnf-automatic.service.d",
             "usr/lib/systemd/system",
         ] {
-            fs::create_dir_all(at(folder)).unwrap();
+            fs::create_dir_all(at(directory)).unwrap();
         }
         fs::write(at("usr/lib/systemd/system/apt-daily-upgrade.service"), "").unwrap();
         fs::write(
@@ -216,29 +223,29 @@ mod tests {
         assert_eq!(hold_services(root.path()).unwrap(), all);
         assert!(hold_services(root.path()).unwrap().is_empty());
         let written = at("etc/systemd/system/apt-daily-upgrade.service.d/90-smartup.conf");
-        assert_eq!(fs::read_to_string(&written).unwrap(), TEXT);
+        assert_eq!(fs::read_to_string(&written).unwrap(), DROP_IN_TEXT);
         let journal = || {
             Journal::open(at("var/lib/smartup/journal.jsonl"))
                 .unwrap()
                 .entries()
         };
         assert_eq!(journal().len(), 2);
-        assert!(all.iter().all(|s| let_go(root.path(), s).unwrap()));
+        assert!(all.iter().all(|s| release_service(root.path(), s).unwrap()));
         assert!(
             !written.parent().unwrap().exists()
                 && at("etc/systemd/system/dnf-automatic.service.d/mine.conf").exists()
         );
-        assert!(!let_go(root.path(), all[0]).unwrap());
-        // a second time is the same change
+        assert!(!release_service(root.path(), all[0]).unwrap());
+        // Disabling the same services again adds no journal entries.
         hold_services(root.path()).unwrap();
         assert_eq!(journal().len(), 2);
     }
 
     #[test]
-    fn waits_its_turn() {
+    fn refuses_while_the_host_lock_is_held() {
         let root = tempfile::tempdir().unwrap();
-        for folder in ["run", "lib/systemd/system"] {
-            fs::create_dir_all(root.path().join(folder)).unwrap();
+        for directory in ["run", "lib/systemd/system"] {
+            fs::create_dir_all(root.path().join(directory)).unwrap();
         }
         fs::write(
             root.path().join("lib/systemd/system/dnf-automatic.service"),

@@ -1,99 +1,77 @@
-//! Clients of the cluster that a pod is in.
+//! Kubernetes API clients with the in-cluster configuration.
 
 use std::time::Duration;
 
 use engine::{Context as _, Result};
-use hyper_util::client::legacy::{Client as Http, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
-use kube::client::ConfigExt as _;
 use kube::{Client, Config};
-use tower::ServiceBuilder;
 
-/// The API is behind a service address: a server that has just died is still one of those behind it
-/// for some seconds.
-const CONNECT: Duration = Duration::from_secs(2);
+/// The timeout for connecting to the API. The timeout is short because a failed server remains an
+/// endpoint of the `kubernetes` Service for several seconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A server whose power is cut says nothing, just as a watch without news. So its kernel is asked
-/// after so long, and again each [`AGAIN`]; after the third time it is dead (tcp(7),
-/// `TCP_KEEPIDLE`).
-const IDLE: Duration = Duration::from_secs(10);
-const AGAIN: Duration = Duration::from_secs(5);
-
-/// Clients of the cluster that this pod is in.
+/// The Kubernetes API clients for the cluster in which this pod runs.
 #[derive(Clone)]
 pub(crate) struct ClusterClients {
-    /// For questions, which are answered within seconds.
-    pub(crate) asking: Client,
-    /// For watches, which are silent for minutes.
-    pub(crate) watching: Client,
+    /// The Kubernetes API client for requests other than watches, with a read timeout of 5 seconds.
+    pub(crate) request_client: Client,
+    /// The Kubernetes API client for watches, which can be idle for minutes.
+    pub(crate) watch_client: Client,
     config: Config,
 }
 
 impl ClusterClients {
-    /// With the pod's own service account.
+    /// Creates clients that authenticate with the pod's service account.
     ///
     /// # Errors
-    /// When this is no pod.
+    /// Fails if the process does not run in a pod.
     pub(crate) fn in_cluster() -> Result<Self> {
-        let what = "cannot load the in-cluster configuration (this command must run in a pod)";
-        let mut config = Config::incluster().context(what)?;
-        config.connect_timeout = Some(CONNECT);
+        let message = "cannot load the in-cluster configuration (this command must run in a pod)";
+        let mut config = Config::incluster().context(message)?;
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.default_retry = false;
-        let mut asking = config.clone();
-        asking.read_timeout = Some(Duration::from_secs(5));
-        let config_of_servers = asking.clone();
+        let mut request_config = config.clone();
+        request_config.read_timeout = Some(Duration::from_secs(5));
+        let server_config = request_config.clone();
         Ok(Self {
-            asking: Client::try_from(asking).context(what)?,
-            watching: watch_client(config).context(what)?,
-            config: config_of_servers,
+            request_client: k3s::client_builder(request_config)
+                .context(message)?
+                .build(),
+            watch_client: k3s::keepalive_client_builder(config)
+                .context(message)?
+                .build(),
+            config: server_config,
         })
     }
 
-    /// For questions to one server's own API server. Its certificate is for the cluster's name,
-    /// whatever addresses it is for.
+    /// Returns a client for the API server on a specific server node. The client verifies the
+    /// certificate against `kubernetes.default.svc`, because the certificate may not include
+    /// `address`.
     ///
     /// # Errors
-    /// When the address is none.
-    pub(crate) fn of_server(&self, address: &str, port: u16) -> Result<Client> {
+    /// Fails if the address is invalid.
+    pub(crate) fn for_server(&self, address: &str, port: u16) -> Result<Client> {
         let host = if address.contains(':') {
             format!("[{address}]")
         } else {
             address.to_owned()
         };
-        let what = format!("cannot create a client for the API server at {host}:{port}");
+        let message = format!("cannot create a client for the API server at {host}:{port}");
         let mut config = self.config.clone();
-        config.cluster_url = format!("https://{host}:{port}").parse().context(&what)?;
+        config.cluster_url = format!("https://{host}:{port}").parse().context(&message)?;
         config.tls_server_name = Some("kubernetes.default.svc".into());
-        Client::try_from(config).context(what)
+        Ok(k3s::client_builder(config).context(message)?.build())
     }
-}
-
-/// Makes a client as [`Client::try_from`] does, but for the connection's keepalive.
-fn watch_client(config: Config) -> kube::Result<Client> {
-    let mut connector = HttpConnector::new();
-    connector.enforce_http(false);
-    connector.set_connect_timeout(config.connect_timeout);
-    connector.set_keepalive(Some(IDLE));
-    connector.set_keepalive_interval(Some(AGAIN));
-    connector.set_keepalive_retries(Some(3));
-    let http = Http::builder(TokioExecutor::new())
-        .build(config.rustls_https_connector_with_connector(connector)?);
-    let service = ServiceBuilder::new()
-        .layer(config.base_uri_layer())
-        .option_layer(config.auth_layer()?)
-        .map_err(tower::BoxError::from)
-        .service(http);
-    Ok(Client::new(service, config.default_namespace))
 }
 
 #[cfg(test)]
 impl ClusterClients {
-    /// Of an API that is made for a test; there are no servers behind it.
-    pub(crate) fn of_test(client: Client) -> Self {
+    /// Creates the clients for a test from the client of a mock API. Clients for individual servers
+    /// are not functional.
+    pub(crate) fn for_test(client: Client) -> Self {
         let config = Config::new(http::Uri::from_static("https://127.0.0.1:1"));
         Self {
-            asking: client.clone(),
-            watching: client,
+            request_client: client.clone(),
+            watch_client: client,
             config,
         }
     }

@@ -1,4 +1,4 @@
-//! The deployment job: ends when the operator works.
+//! The deployment Job, which completes when the operator is ready.
 
 use std::time::{Duration, Instant};
 
@@ -16,13 +16,14 @@ use updates::names;
 use crate::LEASE;
 use crate::client::ClusterClients;
 
-/// Interval between two looks.
-const LOOK: Duration = Duration::from_secs(2);
-/// A look at thousands of nodes takes a while: no more of the time than one part in so many is
-/// spent with it.
-const SELDOM: u32 = 10;
+/// The minimum interval between two checks of the operator's readiness by the deployment Job.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum ratio of the poll interval to the duration of a readiness check. The ratio limits
+/// the load in clusters with thousands of nodes, where a check is slow.
+const POLL_INTERVAL_FACTOR: u32 = 10;
 
-/// Of a `NodeUpdate`, what tells whether its agent has reported: all else is read over, not kept.
+/// The fields of a `NodeUpdate` that show whether the update agent has reported. All other fields
+/// are discarded during deserialization.
 #[derive(Debug, Clone, Deserialize)]
 struct ReportedUpdate {
     metadata: ObjectMeta,
@@ -35,19 +36,19 @@ struct ReportedBy {
     agent_version: String,
 }
 
-/// State of the operator.
+/// The observed state of the operator's CRDs, controller and update agents.
 struct OperatorState {
-    /// The names of the definitions that are established.
+    /// The names of the operator's CRDs that have the condition `Established`.
     established: Vec<String>,
-    /// True if a controller renewed the lease between the last look and this one.
-    leads: bool,
-    /// All nodes.
+    /// True if a controller has renewed the leader Lease since a previous check.
+    has_leader: bool,
+    /// The names of all nodes in the cluster. The deployment Job waits for a report from each node.
     nodes: Vec<String>,
-    /// The nodes whose agents are of the awaited version and have reported.
+    /// The names of the nodes whose update agent has reported with the expected version.
     reported: Vec<String>,
 }
 
-/// Text for the user: what is missing; None when the operator works. Pure.
+/// Returns a message about the first unmet readiness condition, or `None` if the operator is ready.
 fn missing_part(found: &OperatorState) -> Option<String> {
     if let Some(crd) = crds()
         .iter()
@@ -56,40 +57,44 @@ fn missing_part(found: &OperatorState) -> Option<String> {
     {
         return Some(format!("CRD {crd} is not established"));
     }
-    if !found.leads {
+    if !found.has_leader {
         return Some("the controller has no leader yet".into());
     }
-    let silent: Vec<&str> = found
+    let unreported: Vec<&str> = found
         .nodes
         .iter()
         .filter(|n| !found.reported.contains(n))
         .map(String::as_str)
         .collect();
-    if !silent.is_empty() || found.nodes.is_empty() {
-        const SHOWN: usize = 5;
-        let more = if silent.len() > SHOWN { ", …" } else { "" };
-        let names = silent[..silent.len().min(SHOWN)].join(", ");
+    if !unreported.is_empty() || found.nodes.is_empty() {
+        const MAX_LISTED_NODES: usize = 5;
+        let ellipsis = if unreported.len() > MAX_LISTED_NODES {
+            ", …"
+        } else {
+            ""
+        };
+        let names = unreported[..unreported.len().min(MAX_LISTED_NODES)].join(", ");
         return Some(format!(
-            "no report from the update agent on {} of {}: {names}{more}",
-            silent.len(),
+            "no report from the update agent on {} of {}: {names}{ellipsis}",
+            unreported.len(),
             cluster::pluralize(found.nodes.len(), "node")
         ));
     }
     None
 }
 
-/// Waits until the definitions are established, a controller leads, and the agents of all nodes
-/// have reported with this version, and says on the way what is missing. The Job's own deadline
-/// ends it otherwise.
+/// Waits until the CRDs are established, the controller has a leader, and the update agents of all
+/// nodes have reported `version`. Logs the unmet condition while waiting. The only timeout is the
+/// deadline of the Job.
 ///
 /// # Errors
-/// When this is no pod, or it is told to stop.
+/// Fails if the process does not run in a pod, or if `stop` is cancelled.
 pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
     let clients = ClusterClients::in_cluster()?;
     let mut lease = None;
     let mut last_status = String::new();
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let missing = match observe_operator(&clients, version, &mut lease).await {
             Ok(found) => missing_part(&found),
             Err(e) => Some(format!(
@@ -106,7 +111,7 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
             last_status = missing;
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK.max(began.elapsed() * SELDOM)) => {}
+            () = tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() * POLL_INTERVAL_FACTOR)) => {}
             () = stop.cancelled() => {
                 return Err(Error::failed(format!("interrupted while waiting for the operator: {last_status}")));
             }
@@ -117,13 +122,13 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
 async fn observe_operator(
     clients: &ClusterClients,
     version: &str,
-    before: &mut Option<LeaseSpec>,
+    previous_lease: &mut Option<LeaseSpec>,
 ) -> Result<OperatorState, kube::Error> {
-    let client = &clients.asking;
-    let definitions = Api::<CustomResourceDefinition>::all(client.clone());
+    let client = &clients.request_client;
+    let crd_api = Api::<CustomResourceDefinition>::all(client.clone());
     let mut established = Vec::new();
     for name in crds().iter().map(kube::ResourceExt::name_any) {
-        let conditions = definitions
+        let conditions = crd_api
             .get_opt(&name)
             .await?
             .and_then(|crd| crd.status?.conditions)
@@ -142,10 +147,11 @@ async fn observe_operator(
     let held = lease
         .as_ref()
         .is_some_and(|l| l.holder_identity.as_ref().is_some_and(|h| !h.is_empty()));
-    // that it changes is the sign of life; its time is another host's
-    let leads = held && before.is_some() && *before != lease;
-    if !leads {
-        *before = before.take().or(lease);
+    // Detect a live leader by a change of the Lease, because the timestamp in the Lease comes from
+    // another host's clock.
+    let has_leader = held && previous_lease.is_some() && *previous_lease != lease;
+    if !has_leader {
+        *previous_lease = previous_lease.take().or(lease);
     }
     let nodes = Api::<Node>::all(client.clone())
         .list_metadata(&ListParams::default())
@@ -161,18 +167,18 @@ async fn observe_operator(
         let all: ObjectList<ReportedUpdate> = client
             .request(request.map_err(kube::Error::BuildRequest)?)
             .await?;
-        let ours = all.items.into_iter().filter(|n| {
+        let matching = all.items.into_iter().filter(|n| {
             n.status
                 .as_ref()
                 .is_some_and(|s| s.agent_version == version)
         });
-        ours.filter_map(|n| n.metadata.name).collect()
+        matching.filter_map(|n| n.metadata.name).collect()
     } else {
         Vec::new()
     };
     Ok(OperatorState {
         established,
-        leads,
+        has_leader,
         nodes,
         reported,
     })
@@ -187,18 +193,18 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_missing_in_its_order() {
+    fn reports_the_first_unmet_readiness_condition() {
         let all: Vec<String> = crds().iter().map(kube::ResourceExt::name_any).collect();
         let mut found = OperatorState {
             established: names(&[]),
-            leads: false,
+            has_leader: false,
             nodes: names(&["a", "b"]),
             reported: names(&["b"]),
         };
         insta::assert_snapshot!(missing_part(&found).unwrap(), @"CRD updatemanagers.maintenance.virtuozzo.io is not established");
         found.established = all;
         insta::assert_snapshot!(missing_part(&found).unwrap(), @"the controller has no leader yet");
-        found.leads = true;
+        found.has_leader = true;
         insta::assert_snapshot!(missing_part(&found).unwrap(), @"no report from the update agent on 1 of 2 nodes: a");
         found.reported = names(&["a", "b", "gone"]);
         assert_eq!(missing_part(&found), None);

@@ -1,4 +1,5 @@
-//! A pod's HTTP server: `/healthz` and `/readyz` to the kubelet, `/metrics` to Prometheus.
+//! The HTTP server of the operator's pods. Serves `/healthz` and `/readyz` for the kubelet, and
+//! `/metrics` for Prometheus.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,23 +14,24 @@ use prometheus_client::registry::{Registry, Unit};
 use crate::PORT;
 use crate::probe_server::{self, ProbeResponse};
 
-/// A main loop that has not come round for this long hangs: the kubelet starts the pod anew.
-const HANGS: Duration = Duration::from_secs(300);
-/// Longest pause between two heartbeats of a main loop that waits.
+/// The time without a heartbeat from the main loop after which `/healthz` fails, so that the
+/// kubelet restarts the container.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
+/// The maximum interval between two heartbeats of an idle main loop.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Heartbeat and readiness of a process.
+/// The liveness, readiness and metrics that an operator pod serves over HTTP.
 pub(crate) struct Heartbeat {
-    began: Instant,
-    /// Seconds after `began`.
+    started_at: Instant,
+    /// The time of the main loop's last heartbeat.
     beat: Mutex<Instant>,
     ready: AtomicBool,
     registry: Registry,
 }
 
 impl Heartbeat {
-    /// Of a process of this version that has just started and is not ready; `registry` has its
-    /// metrics.
+    /// Creates the health state of a new process that is not ready yet. Adds `version` to the
+    /// metrics in `registry`.
     pub(crate) fn new(mut registry: Registry, version: &str) -> Arc<Self> {
         registry.register(
             "build",
@@ -37,35 +39,35 @@ impl Heartbeat {
             Info::new([("version", version.to_owned())]),
         );
         Arc::new(Self {
-            began: Instant::now(),
+            started_at: Instant::now(),
             beat: Mutex::new(Instant::now()),
             ready: AtomicBool::new(false),
             registry,
         })
     }
 
-    /// The main loop has come round.
+    /// Records a heartbeat to show that the main loop is making progress.
     pub(crate) fn beat(&self) {
         *self.beat.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Says that the process does what it is there for.
+    /// Marks the process as ready and records a heartbeat.
     pub(crate) fn set_ready(&self) {
         self.beat();
         self.ready.store(true, Ordering::Relaxed);
     }
 
-    /// Says that the process is told to stop, and does nothing new.
+    /// Marks the process as not ready because the process is shutting down.
     pub(crate) fn set_stopping(&self) {
         self.ready.store(false, Ordering::Relaxed);
     }
 
-    /// The answer to a path, at this time.
-    fn answer_path(&self, path: &str, now: Instant) -> (StatusCode, String) {
+    /// Returns the HTTP status and body for a request to `path` at the time `now`.
+    fn respond(&self, path: &str, now: Instant) -> (StatusCode, String) {
         let since = now
             .saturating_duration_since(*self.beat.lock().unwrap_or_else(PoisonError::into_inner));
         match path {
-            "/healthz" if since > HANGS => (
+            "/healthz" if since > LIVENESS_TIMEOUT => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!(
                     "the main loop has made no progress for {}s\n",
@@ -73,10 +75,10 @@ impl Heartbeat {
                 ),
             ),
             "/readyz" if !self.ready.load(Ordering::Relaxed) => {
-                let waits = now.saturating_duration_since(self.began).as_secs();
+                let uptime = now.saturating_duration_since(self.started_at).as_secs();
                 (
                     StatusCode::SERVICE_UNAVAILABLE,
-                    format!("not ready (started {waits}s ago)\n"),
+                    format!("not ready (started {uptime}s ago)\n"),
                 )
             }
             "/healthz" | "/readyz" => (StatusCode::OK, "ok\n".into()),
@@ -94,15 +96,15 @@ impl Heartbeat {
         }
     }
 
-    /// Answers for as long as the process lives.
+    /// Starts a background task that serves the probes and metrics until the process exits.
     ///
     /// # Errors
-    /// When the port is taken.
+    /// Fails if the port is in use.
     pub(crate) async fn serve(self: &Arc<Self>) -> Result<()> {
         let listener = probe_server::listen(PORT).await?;
         let heartbeat = Arc::clone(self);
         tokio::spawn(probe_server::serve(listener, move |path: &str| {
-            let (status, body) = heartbeat.answer_path(path, Instant::now());
+            let (status, body) = heartbeat.respond(path, Instant::now());
             let mut response = ProbeResponse::text(status, body);
             if path == "/metrics" {
                 response.content_type =
@@ -114,12 +116,12 @@ impl Heartbeat {
     }
 }
 
-/// A registry whose names begin with `smartup_`.
+/// Returns an empty metrics registry with the prefix `smartup_`.
 pub(crate) fn metrics_registry() -> Registry {
     Registry::with_prefix("smartup")
 }
 
-/// A metric that holds a time, in seconds since 1970.
+/// Registers and returns a gauge for a Unix timestamp in seconds.
 pub(crate) fn time_metric(registry: &mut Registry, name: &str, help: &str) -> Gauge {
     let gauge = Gauge::default();
     registry.register_with_unit(name, help, Unit::Seconds, gauge.clone());
@@ -131,33 +133,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loop_that_hangs_is_seen_and_one_that_waits_is_not() {
-        let pulse = Heartbeat::new(metrics_registry(), "1");
+    fn liveness_fails_for_a_stuck_loop_but_not_for_an_idle_loop() {
+        let heartbeat = Heartbeat::new(metrics_registry(), "1");
         let now = Instant::now();
         assert_eq!(
-            pulse.answer_path("/readyz", now).0,
+            heartbeat.respond("/readyz", now).0,
             StatusCode::SERVICE_UNAVAILABLE
         );
-        pulse.set_ready();
-        assert_eq!(pulse.answer_path("/readyz", now).0, StatusCode::OK);
+        heartbeat.set_ready();
+        assert_eq!(heartbeat.respond("/readyz", now).0, StatusCode::OK);
         assert_eq!(
-            pulse
-                .answer_path("/healthz", now + 2 * HEARTBEAT_INTERVAL)
+            heartbeat
+                .respond("/healthz", now + 2 * HEARTBEAT_INTERVAL)
                 .0,
             StatusCode::OK
         );
         assert_eq!(
-            pulse
-                .answer_path("/healthz", now + HANGS + HEARTBEAT_INTERVAL)
+            heartbeat
+                .respond("/healthz", now + LIVENESS_TIMEOUT + HEARTBEAT_INTERVAL)
                 .0,
             StatusCode::SERVICE_UNAVAILABLE
         );
-        assert_eq!(pulse.answer_path("/", now).0, StatusCode::NOT_FOUND);
-        pulse.set_stopping();
+        assert_eq!(heartbeat.respond("/", now).0, StatusCode::NOT_FOUND);
+        heartbeat.set_stopping();
         assert_eq!(
             (
-                pulse.answer_path("/readyz", now).0,
-                pulse.answer_path("/healthz", now).0
+                heartbeat.respond("/readyz", now).0,
+                heartbeat.respond("/healthz", now).0
             ),
             (StatusCode::SERVICE_UNAVAILABLE, StatusCode::OK)
         );

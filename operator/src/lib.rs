@@ -1,5 +1,6 @@
-//! The maintenance operator: its image, its manifest, what runs in its pods (controller, node
-//! agent, deployment job), and what the agent runs on its host.
+//! The operator for smart updates: the container image, the manifest, the code that runs in the
+//! pods (controller, update agent, deployment Job), and the tasks that the update agent runs on the
+//! host.
 
 mod agent;
 pub mod auto_updates;
@@ -18,25 +19,25 @@ pub use deployment_job::run_job;
 pub use manifest::{ManifestOptions, render_chart, render_manifest, render_plans_manifest};
 pub use pending_taint::set_pending_taint;
 
-/// smartup's version, with which the operator's begins.
+/// The smartup version, which is the prefix of the operator version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-pub use updates::names::CORDONED_FOR;
-/// The lease that the leading controller holds, in the operator's namespace.
+pub use updates::names::UPDATE_CORDON_REASON;
+/// The name of the controller's leader election Lease in the operator's namespace.
 pub const LEASE: &str = "smartup-controller";
-/// The agents' `DaemonSet`.
+/// The name of the `DaemonSet` of the update agents.
 const AGENTS: &str = "smartup-agent";
-/// Port where pods answer probes and show their metrics.
+/// The port on which the operator's pods serve probes and metrics.
 const PORT: u16 = 8080;
-/// Port of the status page, on the loopback address of the leading controller's pod.
+/// The port of the status page, on the loopback address of the controller pod that is the leader.
 pub const STATUS_PAGE_PORT: u16 = 8081;
 
-/// The pod that this runs in.
+/// The identity of the pod in which this process runs.
 #[derive(Debug, Clone)]
 pub struct PodContext {
-    /// Name of the pod.
+    /// The name of the operator pod in which this process runs.
     pub name: String,
-    /// The node that it is on.
+    /// The name of the node on which this operator pod runs.
     pub node: String,
-    /// The operator's version: the same for all pods of one manifest.
+    /// The operator version, which is the same for all pods of a manifest.
     pub version: String,
 }

@@ -1,4 +1,4 @@
-//! The manifest that is to be applied to the cluster.
+//! Renders the operator's Kubernetes manifest and Helm chart.
 
 use engine::{Context as _, Error, Result};
 use templates::operator::OptionalPart;
@@ -7,32 +7,33 @@ use updates::{PlanNamespace, api, names, upgrade_plan};
 use crate::image::ImageReference;
 use crate::{LEASE, PORT};
 
-/// Parts of the manifest that not every cluster takes, or needs.
+/// The optional parts of the operator manifest, which not every cluster supports or needs.
 #[derive(Debug, Clone, Default)]
 pub struct ManifestOptions {
-    /// True if the cluster has `ValidatingAdmissionPolicy` of admissionregistration.k8s.io/v1, as
-    /// it has from Kubernetes 1.30 on: an older one would refuse the documents.
+    /// True if the cluster supports `ValidatingAdmissionPolicy` in admissionregistration.k8s.io/v1,
+    /// which requires Kubernetes 1.30 or later. Older clusters reject the policies.
     pub admission_policy: bool,
-    /// True if the controller may delete pods, past their disruption budgets: the spec's
-    /// `drain.disableEviction` needs it, and nothing else.
+    /// True if the controller may delete pods, which bypasses PodDisruptionBudgets. Only
+    /// `drain.disableEviction` needs this permission.
     pub pod_deletion: bool,
-    /// True if the controller may make Jobs in its namespace, and so pods of any kind: the spec's
-    /// `preDrainJob` and `postUpdateJob` need it, and nothing else.
+    /// True if the controller may create Jobs, and therefore arbitrary pods, in the operator's
+    /// namespace. Only `preDrainJob` and `postUpdateJob` need this permission.
     pub job_hooks: bool,
-    /// Namespace of the Plans of system-upgrade-controller's API that the controller carries out;
-    /// None: it carries out none.
+    /// The namespace in which the controller runs upgrade Plans (`upgrade.cattle.io`). `None`
+    /// disables upgrade Plans.
     pub plans: Option<PlanNamespace>,
 }
 
-/// Objects that Plans need beside the operator, as YAML documents in their order. They stay when
-/// the operator goes: people keep their Plans there.
+/// Renders the objects that upgrade Plans need in addition to the operator, as YAML documents in
+/// apply order. The objects remain when the operator is uninstalled, because the user's Plans
+/// depend on the objects.
 ///
 /// # Errors
-/// Only by a mistake of smartup's own.
+/// Fails only because of a bug in smartup.
 pub fn render_plans_manifest(namespace: &PlanNamespace) -> Result<String> {
     let internal =
         "internal error: cannot render the manifest for upgrade Plans (please report this bug)";
-    let definition = serde_saphyr::to_string(&upgrade_plan::plan_definition()).context(internal)?;
+    let definition = serde_saphyr::to_string(&upgrade_plan::plan_crd()).context(internal)?;
     let manifest = templates::operator::PlansTemplate {
         version: crate::VERSION,
         namespace: namespace.as_str(),
@@ -43,10 +44,10 @@ pub fn render_plans_manifest(namespace: &PlanNamespace) -> Result<String> {
         .map_err(|e| Error::failed(internal).because(e))
 }
 
-/// All of it, as YAML documents in their order.
+/// Renders the operator manifest as YAML documents in apply order.
 ///
 /// # Errors
-/// Only by a mistake of smartup's own.
+/// Fails only because of a bug in smartup.
 pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Result<String> {
     render_documents(&VariableParts {
         version: image.version(),
@@ -60,10 +61,11 @@ pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Res
     })
 }
 
-/// A Helm chart with all of it but Plans: each file's path in the chart, and what is in it.
+/// Renders the operator as a Helm chart without support for upgrade Plans. Returns the path within
+/// the chart and the content of each file.
 ///
 /// # Errors
-/// Only by a mistake of smartup's own.
+/// Fails only because of a bug in smartup.
 pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)>> {
     let (repository, tag) = image.repository_and_tag();
     let chart = templates::operator::ChartTemplate {
@@ -96,19 +98,20 @@ pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)
     Ok(files)
 }
 
-/// The image reference that the chart's values specify.
+/// The Helm template expression that builds the operator's image reference from the chart's values.
 const IMAGE_BY_VALUE: &str =
     "{{ .Values.image.repository }}{{ with .Values.image.tag }}:{{ . }}{{ end }}";
 
-/// The pull policy in the chart's values. The default follows [`ImageReference::pull_policy`].
+/// The Helm template expression that takes the image pull policy from the chart's values. The
+/// default follows [`ImageReference::pull_policy`].
 const PULL_POLICY_BY_VALUE: &str = "{{ .Values.image.pullPolicy | default \
     (hasPrefix \"smartup.local/\" .Values.image.repository | ternary \"Never\" \"IfNotPresent\") }}";
 
-/// Begins what only clusters take that have admission policies.
+/// The Helm condition for the objects that require `ValidatingAdmissionPolicy` support.
 const IF_ADMISSION_POLICIES: &str = "{{- if .Capabilities.APIVersions.Has \
     \"admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy\" }}";
 
-/// The parts in which the manifest's documents differ.
+/// The template inputs that differ between variants of the operator manifest.
 struct VariableParts<'a> {
     version: &'a str,
     image: &'a str,
@@ -120,7 +123,7 @@ struct VariableParts<'a> {
     plans: Option<&'a str>,
 }
 
-/// Returns each CRD as YAML without a final line break.
+/// Returns each CRD of the operator as YAML without a final line break.
 fn render_crds() -> Result<Vec<String>> {
     let internal = "internal error: cannot render the CRDs (please report this bug)";
     let mut texts = Vec::new();
@@ -131,7 +134,7 @@ fn render_crds() -> Result<Vec<String>> {
     Ok(texts)
 }
 
-/// The documents, in their order.
+/// Renders the manifest template as YAML documents in apply order.
 fn render_documents(parts: &VariableParts<'_>) -> Result<String> {
     let internal = "internal error: cannot render the operator manifest (please report this bug)";
     let crds = if parts.is_chart {
@@ -184,7 +187,7 @@ mod tests {
         serde_saphyr::from_multiple(&render_manifest(&image, options).unwrap()).unwrap()
     }
 
-    /// The rules of a role as lines of `resources: verbs`.
+    /// Formats each rule of a role as `resources: verbs`.
     fn rules(role: &Value) -> Vec<String> {
         let words = |v: &Value| {
             v.as_array()
@@ -245,25 +248,31 @@ mod tests {
     }
 
     #[test]
-    fn the_controller_has_what_it_needs_and_no_more() {
+    fn the_controller_has_minimal_permissions() {
         let documents = documents(false);
-        let of = roles(&documents)
+        let descriptions = roles(&documents)
             .filter(|d| d["metadata"]["name"] == "smartup-controller")
             .map(|role| {
-                let only = role["rules"]
+                let resource_name = role["rules"]
                     .as_array()
                     .unwrap()
                     .iter()
                     .map(|r| r["resourceNames"][0].as_str());
-                let lines = rules(role).into_iter().zip(only).map(|(rule, only)| {
-                    only.map_or(rule.clone(), |only| format!("{rule} ({only} only)"))
-                });
-                let place = role["metadata"]["namespace"]
+                let lines =
+                    rules(role)
+                        .into_iter()
+                        .zip(resource_name)
+                        .map(|(rule, resource_name)| {
+                            resource_name.map_or(rule.clone(), |resource_name| {
+                                format!("{rule} ({resource_name} only)")
+                            })
+                        });
+                let namespace = role["metadata"]["namespace"]
                     .as_str()
                     .unwrap_or("everywhere");
-                format!("{place}:\n  {}", lines.collect::<Vec<_>>().join("\n  "))
+                format!("{namespace}:\n  {}", lines.collect::<Vec<_>>().join("\n  "))
             });
-        insta::assert_snapshot!(of.collect::<Vec<_>>().join("\n"), @r"
+        insta::assert_snapshot!(descriptions.collect::<Vec<_>>().join("\n"), @r"
         vz-maintenance-operator:
           updatemanagers: get,list,watch,patch
           updatemanagers/status: patch
@@ -288,34 +297,34 @@ mod tests {
     }
 
     #[test]
-    fn the_controller_may_do_more_only_where_it_is_asked_to() {
+    fn options_grant_the_controller_additional_permissions() {
         let documents = documents_with(&ManifestOptions {
             pod_deletion: true,
             job_hooks: true,
             ..ManifestOptions::default()
         });
-        let more = roles(&documents)
+        let extra_rules = roles(&documents)
             .flat_map(rules)
-            .filter(|r| ["pods: ", "jobs: "].iter().any(|what| r.contains(what)));
+            .filter(|r| ["pods: ", "jobs: "].iter().any(|prefix| r.contains(prefix)));
         assert_eq!(
-            more.collect::<Vec<_>>(),
+            extra_rules.collect::<Vec<_>>(),
             ["cronjobs: get", "jobs: get,create", "pods: list,delete"]
         );
     }
 
     #[test]
-    fn plans_are_objects_and_their_controller_has_what_it_needs() {
+    fn upgrade_plans_add_a_crd_and_controller_permissions() {
         let namespace: PlanNamespace = "upgrades".parse().unwrap();
         let text = render_plans_manifest(&namespace).unwrap();
         let documents: Vec<Value> = serde_saphyr::from_multiple(&text).unwrap();
         let definition = &documents[1]["spec"]["versions"][0];
         assert_eq!(documents[1]["metadata"]["name"], "plans.upgrade.cattle.io");
         assert!(!definition.to_string().contains("\"default\""));
-        let with = documents_with(&ManifestOptions {
+        let operator_documents = documents_with(&ManifestOptions {
             plans: Some(namespace),
             ..ManifestOptions::default()
         });
-        let role = roles(&with)
+        let role = roles(&operator_documents)
             .find(|role| role["metadata"]["namespace"] == "upgrades")
             .unwrap();
         assert_eq!(
@@ -331,13 +340,14 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_can_read_and_report_and_nothing_else() {
+    fn the_update_agent_can_only_read_and_report_status() {
         let documents = documents(true);
         let bound = |kind: &str| {
-            let of = |d: &&Value| d["kind"] == kind && d["subjects"][0]["name"] == "smartup-agent";
+            let is_agent_binding =
+                |d: &&Value| d["kind"] == kind && d["subjects"][0]["name"] == "smartup-agent";
             documents
                 .iter()
-                .filter(of)
+                .filter(is_agent_binding)
                 .map(|d| d["roleRef"]["name"].as_str().unwrap())
                 .collect::<Vec<_>>()
         };
@@ -368,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn all_pods_are_of_the_image_and_nobody_asks_a_registry_for_it() {
+    fn all_pods_use_the_local_image_and_never_pull() {
         let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
         for document in documents(false) {
             *kinds
@@ -414,16 +424,17 @@ mod tests {
         );
     }
 
-    /// What an admission policy says of a request that makes another object of one, by Kubernetes'
-    /// own language; None = it is not asked.
+    /// Evaluates the CEL expressions of an admission policy for a request that changes `before` to
+    /// `after`. Returns whether the request is admitted, or `None` if the policy does not match the
+    /// request.
     fn admitted(policy: &str, request: &Value, [before, after]: [&Value; 2]) -> Option<bool> {
         let documents = documents(true);
         let policy = documents
             .iter()
             .find(|d| d["kind"] == "ValidatingAdmissionPolicy" && d["metadata"]["name"] == policy)
             .unwrap();
-        let hold = |list: &str| {
-            let hold = |rule: &Value| {
+        let all_hold = |list: &str| {
+            let evaluate = |rule: &Value| {
                 let mut context = cel::Context::default();
                 context.add_variable("request", request).unwrap();
                 context.add_variable("oldObject", before).unwrap();
@@ -438,16 +449,20 @@ mod tests {
                     other => panic!("{other:?} of {rule}"),
                 }
             };
-            policy["spec"][list].as_array().unwrap().iter().all(hold)
+            policy["spec"][list]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(evaluate)
         };
-        hold("matchConditions").then(|| hold("validations"))
+        all_hold("matchConditions").then(|| all_hold("validations"))
     }
 
     #[test]
-    fn a_node_puts_no_marks_on_nodes() {
+    fn node_credentials_cannot_change_smartup_labels_or_annotations() {
         let node = |labels: Value, annotations: Value| json!({ "metadata": { "name": "n1", "labels": labels, "annotations": annotations } });
         let plain = json!({ "metadata": { "name": "n1" } });
-        let marks = [
+        let marked_nodes = [
             node(json!({ names::SUSPEND_LABEL: "" }), json!({})),
             node(json!({ names::POLICY_LABEL: "fast" }), json!({})),
             node(
@@ -457,32 +472,35 @@ mod tests {
             node(json!({}), json!({ names::REQUEST_ANNOTATION: "{}" })),
             node(json!({}), json!({ k3s::CORDON: "update" })),
         ];
-        let others = node(
+        let unrelated = node(
             json!({ "disk": "ssd" }),
             json!({ "flannel.alpha.coreos.com/x": "" }),
         );
-        let asked = |user: &str, objects| {
+        let admitted_for = |user: &str, objects| {
             let request = json!({ "name": "n1", "userInfo": { "username": user } });
             admitted("smartup-node", &request, objects)
         };
-        for mark in &marks {
-            for change in [[&plain, mark], [mark, &plain], [mark, &others]] {
+        for marked in &marked_nodes {
+            for change in [[&plain, marked], [marked, &plain], [marked, &unrelated]] {
                 assert_eq!(
-                    asked("system:k3s-controller", change),
+                    admitted_for("system:k3s-controller", change),
                     Some(false),
                     "{change:?}"
                 );
-                assert_eq!(asked("system:admin", change), None);
+                assert_eq!(admitted_for("system:admin", change), None);
             }
-            assert_eq!(asked("system:k3s-controller", [mark, mark]), Some(true));
+            assert_eq!(
+                admitted_for("system:k3s-controller", [marked, marked]),
+                Some(true)
+            );
         }
-        // k3s sets the labels of --node-label with the kubelet's credential, and waits until it
-        // could
-        let own = marks
+        // k3s sets the labels from `--node-label` with the kubelet's credential, and blocks until
+        // the request succeeds.
+        let by_kubelet = marked_nodes
             .each_ref()
-            .map(|mark| asked("system:node:n1", [&plain, mark]));
+            .map(|marked| admitted_for("system:node:n1", [&plain, marked]));
         assert_eq!(
-            own,
+            by_kubelet,
             [
                 Some(true),
                 Some(true),
@@ -491,7 +509,10 @@ mod tests {
                 Some(false)
             ]
         );
-        assert_eq!(asked("system:node:n1", [&plain, &others]), Some(true));
+        assert_eq!(
+            admitted_for("system:node:n1", [&plain, &unrelated]),
+            Some(true)
+        );
     }
 
     #[test]
@@ -524,34 +545,37 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_is_admitted_to_its_own_nodes_update() {
+    fn an_update_agent_can_only_write_its_own_node_update() {
         let admitted = |request: &Value| admitted("smartup-agent", request, [&Value::Null; 2]);
-        let of = |account: &str, extra: Value| {
+        let request_from = |account: &str, extra: Value| {
             let name = format!("system:serviceaccount:{}:{account}", names::NAMESPACE);
             json!({ "name": "n1", "operation": "UPDATE", "userInfo": { "username": name, "extra": extra } })
         };
-        let on = |node: &str| json!({ "authentication.kubernetes.io/node-name": [node], "authentication.kubernetes.io/pod-name": ["p"] });
-        assert_eq!(admitted(&of("smartup-agent", on("n1"))), Some(true));
-        for no in [
-            on("n2"),
+        let extra_for_node = |node: &str| json!({ "authentication.kubernetes.io/node-name": [node], "authentication.kubernetes.io/pod-name": ["p"] });
+        assert_eq!(
+            admitted(&request_from("smartup-agent", extra_for_node("n1"))),
+            Some(true)
+        );
+        for invalid in [
+            extra_for_node("n2"),
             json!({}),
             json!({ "authentication.kubernetes.io/pod-name": ["n1"] }),
-            on(""),
+            extra_for_node(""),
         ] {
             assert_eq!(
-                admitted(&of("smartup-agent", no.clone())),
+                admitted(&request_from("smartup-agent", invalid.clone())),
                 Some(false),
-                "{no}"
+                "{invalid}"
             );
         }
-        // a token of a Kubernetes that does not say where the pod is
-        let mut without = of("smartup-agent", Value::Null);
+        // Older Kubernetes versions do not include the pod's node name in the token.
+        let mut without = request_from("smartup-agent", Value::Null);
         without["userInfo"].as_object_mut().unwrap().remove("extra");
         assert_eq!(admitted(&without), Some(false));
         assert_eq!(
-            admitted(&of("smartup-controller", json!({}))),
+            admitted(&request_from("smartup-controller", json!({}))),
             None,
-            "others have roles of their own"
+            "the policy does not match other service accounts"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! The taint of nodes that wait for their drain: pods that leave other nodes had better not come to
-//! them, since they would have to move again.
+//! The `PreferNoSchedule` taint for nodes that are waiting to be drained. The taint keeps evicted
+//! pods from moving to a node where the pods would soon be evicted again.
 
 use engine::Result;
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -7,29 +7,30 @@ use kube::Client;
 use serde_json::{Value, json};
 use updates::names;
 
-/// Puts the taint on the node of that UID, or takes it off; other taints stay as they are.
+/// Adds the `PreferNoSchedule` taint for a pending drain to the node with the given name and UID if
+/// `pending` is true, and otherwise removes that taint. Other taints are preserved.
 ///
 /// # Errors
-/// When the API does not answer for some seconds, or refuses.
+/// Fails if the API is unreachable for several seconds or rejects the request.
 pub async fn set_pending_taint(
     client: &Client,
     node: &str,
     uid: &str,
     pending: bool,
 ) -> Result<()> {
-    let doing = if pending {
+    let action = if pending {
         "taint"
     } else {
         "remove a taint from"
     };
-    k3s::patch_node(client, node, Some(uid), doing, |node: &Node| {
+    k3s::patch_node(client, node, Some(uid), action, |node: &Node| {
         taints_patch(node, pending)
     })
     .await?;
     Ok(())
 }
 
-/// None: the node is as it is to be.
+/// Returns the patch that adds or removes the pending taint, or `None` if no change is needed.
 fn taints_patch(node: &Node, pending: bool) -> Option<Value> {
     let mut taints = node.spec.as_ref()?.taints.clone().unwrap_or_default();
     let before = taints.len();
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_taints_stay() {
+    fn preserves_other_taints() {
         let node = |taints: Value| -> Node {
             serde_json::from_value(json!({ "spec": { "taints": taints } })).unwrap()
         };

@@ -15,21 +15,22 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
 
-/// The time limit for a request and its response.
+/// The timeout for receiving a request and sending the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of open connections.
+/// The number of newer connections after which the probe server closes a connection. The value is
+/// therefore also the maximum number of open connections.
 const MAX_CONNECTIONS: usize = 64;
-/// The length of the kernel's queue of new connections.
+/// The length of the kernel's queue of connections that the probe server has not accepted yet.
 const BACKLOG: u32 = 1024;
 
-/// The response to one request.
+/// The HTTP response to a health check or metrics request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResponse {
-    /// The HTTP status.
+    /// The HTTP status code.
     pub status: StatusCode,
     /// The value of the header `Content-Type`.
     pub content_type: &'static str,
-    /// The body.
+    /// The body of the HTTP response.
     pub body: String,
 }
 
@@ -44,7 +45,8 @@ impl ProbeResponse {
     }
 }
 
-/// Listens on all addresses of both IP families, or only on IPv4 if the host lacks IPv6.
+/// Returns a TCP listener on `port` for all addresses of both IP families, or only for IPv4 if the
+/// host lacks IPv6.
 ///
 /// # Errors
 /// Fails if the port is in use.
@@ -66,9 +68,10 @@ fn listen_dual_stack(port: u16) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Serves one request per connection, and never returns. `respond` receives the request's path.
+/// Serves one HTTP request per connection, and never returns. `respond` receives the request's
+/// path.
 ///
-/// If 64 connections are open, a new connection closes the oldest. Idle connections therefore
+/// A connection is closed once 64 newer connections have been accepted. Idle connections therefore
 /// cannot block a health check.
 pub async fn serve<F>(listener: TcpListener, respond: F)
 where

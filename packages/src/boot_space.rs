@@ -1,4 +1,5 @@
-//! Room in `/boot`, which is small on many hosts and has files for each kernel.
+//! Checks the free space in `/boot`, which is small on many hosts and contains files for each
+//! kernel.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,14 +12,16 @@ use updates::UpdateImpact;
 use crate::{HostAccess, PackageTransaction};
 
 pub(crate) const BOOT: &str = "/boot";
-/// Folders below it are as deep as `/boot/ID/RELEASE/initrd` (kernel-install(8)).
+/// The maximum directory depth to search in `/boot`. The deepest layout is
+/// `/boot/ID/RELEASE/initrd` (kernel-install(8)).
 pub(crate) const DEPTH: u8 = 3;
 
-/// Checks that one more kernel like the running one has room in `/boot`, where a transaction
-/// installs one. Where it has not, the files of `removed`, releases that go before, make room.
+/// Checks that `/boot` has space for another kernel of the same size as the running kernel. Skips
+/// the check if the transaction installs no kernel. `removed` returns the kernel releases that are
+/// removed before the installation. The files of those releases count as free space.
 ///
 /// # Errors
-/// When it has not, or that cannot be found out.
+/// Fails if the space is insufficient, or if the free space cannot be determined.
 pub(crate) async fn check_boot_space(
     host: &HostAccess,
     transaction: &PackageTransaction,
@@ -33,7 +36,7 @@ pub(crate) async fn check_boot_space(
     }
     let boot = host.host_path(BOOT);
     let (sum, largest) = kernel_size(&boot, running, DEPTH);
-    // an initrd is written beside the one whose place it takes
+    // A new initrd is written next to the old initrd before the old file is replaced.
     let needed = sum.saturating_add(largest);
     if needed == 0 {
         return Ok(());
@@ -57,26 +60,32 @@ pub(crate) async fn check_boot_space(
     .hint("uninstall kernel packages that are no longer needed"))
 }
 
-/// Size in MiB, rounded up.
+/// Converts bytes to MiB, rounded up.
 pub(crate) fn whole_mebibytes(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20)
 }
 
-/// Bytes of all files that a release of the kernel has in a folder, and of the largest.
-fn kernel_size(folder: &Path, release: &str, depth: u8) -> (u64, u64) {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+/// Returns the total size of the files of a kernel release in `directory`, and the size of the
+/// largest such file. Both sizes are in bytes.
+fn kernel_size(directory: &Path, release: &str, depth: u8) -> (u64, u64) {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut size = (0_u64, 0_u64);
     for entry in entries {
         let Ok(metadata) = entry.metadata() else {
             continue;
         };
-        let is_its = entry.file_name().to_string_lossy().contains(release);
+        let matches_release = entry.file_name().to_string_lossy().contains(release);
         let (sum, largest) = match depth.checked_sub(1) {
             Some(depth) if metadata.is_dir() => {
-                // all within a folder of the release is its own
-                kernel_size(&entry.path(), if is_its { "" } else { release }, depth)
+                // Every file in a directory that is named after the release belongs to that
+                // release.
+                kernel_size(
+                    &entry.path(),
+                    if matches_release { "" } else { release },
+                    depth,
+                )
             }
-            _ if is_its && metadata.is_file() => (metadata.len(), metadata.len()),
+            _ if matches_release && metadata.is_file() => (metadata.len(), metadata.len()),
             _ => continue,
         };
         size = (size.0.saturating_add(sum), size.1.max(largest));
@@ -90,7 +99,7 @@ mod tests {
     use crate::PackageChange;
 
     #[test]
-    fn files_of_a_release_wherever_they_are() {
+    fn counts_the_files_of_a_release_in_subdirectories() {
         let root = tempfile::tempdir().unwrap();
         let boot = root.path();
         for (path, size) in [
@@ -108,14 +117,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_kernel_needs_room() {
+    async fn checks_boot_space_only_for_kernel_updates() {
         let root = tempfile::tempdir().unwrap();
         let host = HostAccess::through_prefix([], root.path());
-        let folder = host.host_path(BOOT);
-        fs::create_dir(&folder).unwrap();
-        // more than any disk has, and takes none
+        let directory = host.host_path(BOOT);
+        fs::create_dir(&directory).unwrap();
+        // The sparse files are larger than any disk, but use no disk space.
         for release in ["9.9", "8.8"] {
-            let image = fs::File::create(folder.join(format!("vmlinuz-{release}"))).unwrap();
+            let image = fs::File::create(directory.join(format!("vmlinuz-{release}"))).unwrap();
             image.set_len(1 << 43).unwrap();
         }
         let installs = |name: &str| PackageTransaction {

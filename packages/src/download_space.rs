@@ -12,7 +12,8 @@ const CACHE: &str = "/var/cache";
 /// unpack the packages, and etcd and the kubelet often share the file system.
 const RESERVE: u64 = 512 << 20;
 
-/// Checks that the file system of the cache has room for `download` bytes and the reserve.
+/// Checks that the file system of `/var/cache` has room for a package download of `download` bytes
+/// plus a reserve of 512 MiB.
 ///
 /// # Errors
 /// Returns `Refused` if the space is insufficient, and `Failed` if the free space is unknown.
@@ -71,7 +72,7 @@ mod tests {
             .await
             .unwrap_err();
         assert_eq!(error.kind, ErrorKind::Refused);
-        assert!(error.what.contains("2199023255552 MiB"), "{error}");
+        assert!(error.message.contains("2199023255552 MiB"), "{error}");
         PackageManager::Image(ImageUpdater::Bootc)
             .check_download_space(&host, &transaction)
             .await

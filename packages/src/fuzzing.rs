@@ -1,27 +1,28 @@
-//! Answers of package managers that a fuzz target makes up.
+//! Mock package manager output that a fuzz target generates.
 
 use std::sync::{Arc, Mutex};
 
 use engine::CommandOutput;
 
-/// Answers that commands get instead of being run; none: they are run.
+/// A queue of outputs that are returned instead of running commands. The last output repeats
+/// indefinitely. If the queue is empty, commands run normally.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct MadeUpAnswers(Arc<Mutex<Vec<CommandOutput>>>);
+pub(crate) struct MockResponses(Arc<Mutex<Vec<CommandOutput>>>);
 
-impl From<Vec<CommandOutput>> for MadeUpAnswers {
-    fn from(mut answers: Vec<CommandOutput>) -> Self {
-        answers.reverse();
-        Self(Arc::new(Mutex::new(answers)))
+impl From<Vec<CommandOutput>> for MockResponses {
+    fn from(mut responses: Vec<CommandOutput>) -> Self {
+        responses.reverse();
+        Self(Arc::new(Mutex::new(responses)))
     }
 }
 
-impl MadeUpAnswers {
+impl MockResponses {
     pub(crate) fn next(&self) -> Option<CommandOutput> {
-        let mut left = self.0.lock().ok()?;
-        if left.len() > 1 {
-            left.pop()
+        let mut remaining = self.0.lock().ok()?;
+        if remaining.len() > 1 {
+            remaining.pop()
         } else {
-            left.last().cloned()
+            remaining.last().cloned()
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Running commands on a host, from the host itself or from a pod on it.
+//! Runs commands on a host, either directly or from a pod on that host.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -12,18 +12,18 @@ use tokio::process::Command;
 
 use crate::progress::{CommandProgress, ProgressMark};
 
-/// Access to a host: how commands are run there, and where its files are.
+/// A handle for running commands on a host and for locating the files of that host.
 #[derive(Debug, Clone)]
 pub struct HostAccess {
     prefix: Vec<String>,
     root: PathBuf,
     progress: CommandProgress,
     #[cfg(fuzzing)]
-    answers: crate::fuzzing::MadeUpAnswers,
+    responses: crate::fuzzing::MockResponses,
 }
 
-/// Environment of every command, whatever runs it: nobody is there to answer, and what is printed
-/// is to be read by us.
+/// The environment variables of every command, regardless of the command prefix. The variables
+/// disable interactive prompts and make the output parseable.
 const ENVIRONMENT: [&str; 10] = [
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME=/root",
@@ -33,27 +33,28 @@ const ENVIRONMENT: [&str; 10] = [
     "DEBIAN_PRIORITY=critical",
     "APT_LISTCHANGES_FRONTEND=none",
     "UCF_FORCE_CONFFOLD=1",
-    // needrestart(1): its hook in apt does nothing
+    // This variable disables the apt hook of needrestart(1).
     "NEEDRESTART_SUSPEND=1",
-    // zypper(8): how many seconds another one is waited for
+    // zypper(8) waits this many seconds for the lock of another zypper process.
     "ZYPP_LOCK_TIMEOUT=120",
 ];
 
-/// Time in which the last output of a command arrives after its end; a daemon that it started may
-/// keep the pipe open for ever.
-const REST: Duration = Duration::from_secs(3);
+/// The maximum time to wait for remaining output after a command exits. A daemon that the command
+/// started can keep the pipe open indefinitely.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl HostAccess {
-    /// This very host.
+    /// Returns a handle for the local host. Commands run directly, and the root directory is `/`.
     pub fn this_host() -> Self {
         Self::through_prefix([], "/")
     }
 
-    /// A host whose commands are run by `prefix`, a program with its arguments that takes theirs
-    /// after its own and ends with them, and whose root is seen as the folder `root`.
+    /// Returns a handle that runs each command through the wrapper command `prefix`, and accesses
+    /// the host's root file system at the directory `root`. The command is appended to the
+    /// arguments of the wrapper. The wrapper must exit when the command exits.
     ///
-    /// What updates packages may restart what it runs in: a prefix had better start it in a control
-    /// group of its own.
+    /// A package update can restart the service or container of the caller, so the wrapper should
+    /// start the command in a separate cgroup.
     pub fn through_prefix(
         prefix: impl IntoIterator<Item = String>,
         root: impl Into<PathBuf>,
@@ -63,36 +64,39 @@ impl HostAccess {
             root: root.into(),
             progress: CommandProgress::default(),
             #[cfg(fuzzing)]
-            answers: crate::fuzzing::MadeUpAnswers::default(),
+            responses: crate::fuzzing::MockResponses::default(),
         }
     }
 
-    /// A host on which no command is run: each gets the next of these answers, and then the last.
+    /// Returns a handle for fuzzing that runs no commands. Each command returns the next output
+    /// from `responses`, and the last output repeats indefinitely.
     #[cfg(fuzzing)]
-    pub fn answering(root: impl Into<PathBuf>, answers: Vec<CommandOutput>) -> Self {
+    pub fn with_responses(root: impl Into<PathBuf>, responses: Vec<CommandOutput>) -> Self {
         Self {
-            answers: answers.into(),
+            responses: responses.into(),
             ..Self::through_prefix([], root)
         }
     }
 
-    /// Path of a host's file as seen from here; `path` is absolute.
+    /// Converts an absolute path on the host to the path at which this process can access the file.
     pub fn host_path(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Progress of the command that runs now.
+    /// Returns a snapshot of the output and CPU counters of the running command, for detecting a
+    /// hung command.
     pub fn progress_mark(&self) -> ProgressMark {
         self.progress.current_mark()
     }
 
-    /// Runs a command to its end, without standard input, in a process group of its own, which is
-    /// killed when the future is dropped. What it has started and left behind goes on.
+    /// Runs a command to completion in a new process group, without standard input. Dropping the
+    /// future kills the process group. If the command exits by itself, any remaining child
+    /// processes keep running.
     pub(crate) async fn run_command<S: AsRef<str>>(&self, argv: &[S]) -> Result<CommandOutput> {
         #[cfg(fuzzing)]
-        if let Some(answer) = self.answers.next() {
-            return Ok(answer);
+        if let Some(response) = self.responses.next() {
+            return Ok(response);
         }
         let words = self
             .prefix
@@ -102,6 +106,8 @@ impl HostAccess {
             .chain(ENVIRONMENT);
         let mut words = words.chain(argv.iter().map(AsRef::as_ref));
         let name = argv.first().map_or("", AsRef::as_ref);
+        let arguments: Vec<&str> = argv.iter().skip(1).map(AsRef::as_ref).collect();
+        engine::log_command(name, &arguments);
         let mut child = Command::new(words.next().unwrap_or_default())
             .args(words)
             .stdin(Stdio::null())
@@ -129,30 +135,30 @@ impl HostAccess {
             });
             tokio::select! {
                 read = &mut reading => (Some(read), child.wait().await),
-                status = child.wait() => (tokio::time::timeout(REST, reading).await.ok(), status),
+                status = child.wait() => (tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, reading).await.ok(), status),
             }
         };
         let reading = || format!("cannot read the output of {name}");
         read.transpose().context(reading())?;
         let code = status.context(reading())?.code();
-        // its children may go on, as daemons that it has started do
+        // Child processes, such as daemons that the command started, must keep running.
         group.disarm();
         self.progress.command_ended();
         tracing::debug!(command = name, code, "command finished");
         Ok(CommandOutput {
             code,
-            stdout: stdout.whole_text(name)?,
-            stderr: stderr.whole_text(name)?,
+            stdout: stdout.complete_text(name)?,
+            stderr: stderr.complete_text(name)?,
         })
     }
 
     async fn read_output(
         &self,
-        from: Option<impl AsyncRead + Unpin>,
-        all: &mut OutputTail,
+        pipe: Option<impl AsyncRead + Unpin>,
+        tail: &mut OutputTail,
     ) -> std::io::Result<()> {
-        let Some(from) = from else { return Ok(()) };
-        all.read_from(from, |written| {
+        let Some(pipe) = pipe else { return Ok(()) };
+        tail.read_from(pipe, |written| {
             if written.contains(&b'\n') {
                 self.progress.line_read();
             }
@@ -161,7 +167,7 @@ impl HostAccess {
     }
 }
 
-/// A process group that is killed when nobody waits for it any more.
+/// A guard that kills a process group when dropped, unless the guard was disarmed.
 struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
@@ -173,7 +179,7 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.0 {
-            // gone already: nothing to do
+            // An error means that the process group has already exited.
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }
@@ -187,7 +193,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A host where these scripts, which run in its root, are all the programs.
+    /// Returns a fake host whose only binaries are the given shell scripts. The scripts run in the
+    /// directory `root`.
     pub(crate) fn scripted(root: &Path, scripts: &[(&str, &str)]) -> HostAccess {
         for (name, script) in scripts {
             let path = root.join(name);
@@ -198,7 +205,7 @@ pub(crate) mod tests {
             .unwrap();
             fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
         }
-        // env, its variables, then the program
+        // The wrapper skips `env` and the variable assignments, and then runs the named script.
         let run = r#"shift; while case $1 in *=*) ;; *) false ;; esac; do shift; done; p=$1; shift; exec "$0/$p" "$@""#;
         HostAccess::through_prefix(
             ["sh", "-c", run, &root.to_string_lossy()].map(str::to_owned),
@@ -212,7 +219,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_prefix_runs_it_and_the_environment_is_ours() {
+    async fn runs_commands_through_the_prefix_with_a_fixed_environment() {
         let host =
             HostAccess::through_prefix(["env".into(), "LC_ALL=de_DE".into()], "/proc/1/root");
         let out = host
@@ -234,16 +241,16 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_daemon_that_is_left_behind_is_not_waited_for_and_stays() {
-        let began = Instant::now();
+    async fn neither_waits_for_nor_kills_a_started_daemon() {
+        let started = Instant::now();
         let out = HostAccess::this_host()
             .run_command(&["sh", "-c", "echo one; echo two >&2; sleep 40 & echo $!"])
             .await
             .unwrap();
         assert!(
-            began.elapsed() < Duration::from_secs(30),
+            started.elapsed() < Duration::from_secs(30),
             "{:?}",
-            began.elapsed()
+            started.elapsed()
         );
         let (one, daemon) = out.stdout.trim().split_once('\n').unwrap();
         assert_eq!(
@@ -256,42 +263,49 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn what_works_is_seen_and_what_is_dropped_is_killed() {
+    async fn reports_progress_and_kills_the_process_group_on_drop() {
         let host = HostAccess::this_host();
-        let folder = tempfile::tempdir().unwrap();
-        let pid = folder.path().join("pid");
-        // the pid is a grandchild's, which outlives its parent unless the whole group is killed
+        let directory = tempfile::tempdir().unwrap();
+        let pid = directory.path().join("pid");
+        // The PID belongs to a grandchild, which outlives the parent unless the whole process group
+        // is killed.
         let script = format!(
             "echo one; sh -c 'echo $$ > {0}; mv {0} {0}s; while :; do :; done'; true",
             pid.display()
         );
         let argv = ["sh", "-c", &script];
         let mut running = Box::pin(host.run_command(&argv));
-        let began = Instant::now();
+        let started = Instant::now();
         let mut before = host.progress_mark();
         let mut steps = 0;
         while steps < 3 {
-            assert!(began.elapsed() < Duration::from_secs(60), "it burns time");
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "no CPU progress was seen"
+            );
             tokio::select! {
                 _ = &mut running => unreachable!(),
                 () = tokio::time::sleep(Duration::from_millis(5)) => {}
             }
             let mark = host.progress_mark();
-            if mark.is_beyond(&before) && folder.path().join("pids").exists() {
+            if mark.has_advanced_since(&before) && directory.path().join("pids").exists() {
                 steps += 1;
             }
             before = mark;
         }
-        let grandchild: i32 = fs::read_to_string(folder.path().join("pids"))
+        let grandchild: i32 = fs::read_to_string(directory.path().join("pids"))
             .unwrap()
             .trim()
             .parse()
             .unwrap();
         assert!(alive(grandchild));
         drop(running);
-        let began = Instant::now();
+        let started = Instant::now();
         while alive(grandchild) {
-            assert!(began.elapsed() < Duration::from_secs(20), "it still runs");
+            assert!(
+                started.elapsed() < Duration::from_secs(20),
+                "the grandchild is running"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

@@ -1,12 +1,15 @@
-//! Hosts whose system is one image, which rpm-ostree or bootc replaces as a whole: the next image
-//! is put beside the running one, and started by a reboot.
+//! Updates hosts whose operating system is a single image, which rpm-ostree or bootc replaces
+//! atomically. The new image is staged next to the booted image, and a reboot activates the new
+//! image.
 //!
-//! Such a host has one package, its image: `system-image=42.20261201.3.0+967b7b8d624e`, with the
-//! version that the publisher gave it, and the beginning of its checksum where the tool says it of
-//! all images. So it can be young, approved or banned like any other.
+//! The image is modeled as the only package of the host, for example
+//! `system-image=42.20261201.3.0+967b7b8d624e`. The version consists of the publisher's version and
+//! a checksum prefix. The checksum is included only if the tool reports checksums for all images.
+//! Update delays, approvals and bans therefore apply to an image as to any other package.
 
 use std::collections::BTreeSet;
 
+use cluster::json::{lenient, lenient_list, read_or_default, status_of};
 use engine::{CommandOutput, Error, Result};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -19,27 +22,27 @@ use crate::output::{check_output, command_error};
 use crate::resolve::DryRun;
 use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade};
 
-/// Name of the package that an image is.
-const NAME: &str = "system-image";
-/// Marker before the digest of a difference: an image that has the version of the one before it,
-/// as with packages that are installed on top of it.
-const DIFFERENCE: &str = "+diff.";
-/// Number of digits of a checksum that tell images apart.
-const DIGITS: usize = 12;
-/// Exit code of rpm-ostree where there is nothing new.
-const UNCHANGED: i32 = 77;
+/// The name of the pseudo-package that represents the OS image.
+const IMAGE_PACKAGE_NAME: &str = "system-image";
+/// The marker that precedes a diff digest in an image version. The digest identifies an update that
+/// keeps the version of the booted image, such as an update of layered packages.
+const DIFF_MARKER: &str = "+diff.";
+/// The number of hexadecimal checksum digits that identify an image.
+const CHECKSUM_DIGITS: usize = 12;
+/// The exit code of `rpm-ostree upgrade --check` if no update is available.
+const EXIT_UNCHANGED: i32 = 77;
 
-/// Program that replaces a host's image.
+/// The tool that replaces the OS image of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ImageUpdater {
-    /// rpm-ostree: Fedora `CoreOS` and Atomic Desktops, RHEL for Edge.
+    /// rpm-ostree, used by Fedora `CoreOS`, Fedora Atomic Desktops and RHEL for Edge.
     RpmOstree,
-    /// bootc without rpm-ostree: image mode of Fedora and RHEL.
+    /// bootc without rpm-ostree, used by the image mode of Fedora and RHEL.
     Bootc,
 }
 
-/// An image, as one of the tools describes it.
+/// An OS image, as reported by rpm-ostree or bootc.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SystemImage {
     package: PackageName,
@@ -47,24 +50,24 @@ struct SystemImage {
     security: Option<SecurityFix>,
 }
 
-/// Images of a host.
+/// The booted, staged and available OS images of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ImageStatus {
-    /// The one that runs.
+    /// The OS image that the host is currently running.
     booted: Option<SystemImage>,
-    /// The one that the next boot starts, where that is another.
+    /// The new OS image that is staged for the next boot, if any.
     staged: Option<SystemImage>,
-    /// The one that the publisher has, where that is newer.
+    /// The newer OS image that the last update check found. `None` if the check found no update.
     available: Option<SystemImage>,
-    /// True if the next boot starts the image before the running one.
-    goes_back: bool,
+    /// True if a rollback is queued, so the next boot starts the previous OS image.
+    rollback_queued: bool,
 }
 
 impl ImageUpdater {
-    /// Asks the publisher for a newer image.
+    /// Checks the remote for a newer OS image. Returns at most one upgrade.
     pub(crate) async fn available(self, host: &HostAccess) -> Result<Vec<PackageUpgrade>> {
         let (argv, unchanged) = match self {
-            Self::RpmOstree => (["rpm-ostree", "upgrade", "--check"], Some(UNCHANGED)),
+            Self::RpmOstree => (["rpm-ostree", "upgrade", "--check"], Some(EXIT_UNCHANGED)),
             Self::Bootc => (["bootc", "upgrade", "--check"], None),
         };
         let out = host.run_command(&argv).await?;
@@ -73,7 +76,7 @@ impl ImageUpdater {
         }
         let status = self.status(host).await?;
         let installed = status.booted.map(|image| image.package);
-        // one that is staged already only waits for its reboot
+        // An image that is already staged needs only a reboot.
         let staged = status.staged.map(|image| image.package);
         let newer = status
             .available
@@ -109,7 +112,8 @@ impl ImageUpdater {
         parsed.ok_or_else(|| Error::failed("cannot determine the booted OS image"))
     }
 
-    /// The running image and the one that is staged.
+    /// Returns the pseudo-packages of the booted OS image and of the staged OS image, if an image
+    /// is staged.
     pub(crate) async fn installed(self, host: &HostAccess) -> Result<BTreeSet<PackageName>> {
         let status = self.status(host).await?;
         let images = [status.booted, status.staged].into_iter().flatten();
@@ -119,11 +123,11 @@ impl ImageUpdater {
     pub(crate) async fn dry_run(
         self,
         host: &HostAccess,
-        wanted: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageName>,
     ) -> Result<DryRun> {
         let status = self.status(host).await?;
         let available = status.available.map(|image| image.package);
-        let Some(image) = available.filter(|image| wanted.iter().all(|w| w == image)) else {
+        let Some(image) = available.filter(|image| requested.iter().all(|w| w == image)) else {
             return Ok(Err(
                 "the requested OS image is no longer the latest available image".into(),
             ));
@@ -133,25 +137,27 @@ impl ImageUpdater {
             to: image,
         };
         Ok(Ok(PackageTransaction {
-            wanted: wanted.clone(),
+            wanted: requested.clone(),
             changes: [change].into(),
             removed: BTreeSet::new(),
         }))
     }
 
-    /// Fetches the image, and has the next boot start it. Nothing changes on the running host.
+    /// Downloads the OS image and stages the image for the next boot. The running system does not
+    /// change.
     pub(crate) async fn stage(
         self,
         host: &HostAccess,
         transaction: &PackageTransaction,
     ) -> Result<()> {
-        let out = host.run_command(&[self.program(), "upgrade"]).await?;
+        let out = host.run_command(&[self.binary(), "upgrade"]).await?;
         check_output("stage the OS image", &out)?;
         let staged = self.status(host).await?.staged;
         match staged {
-            Some(staged) if is_wanted_image(transaction, &staged.package) => Ok(()),
+            Some(staged) if is_requested_image(transaction, &staged.package) => Ok(()),
             Some(other) => {
-                // whatever reboots the host would start it
+                // The unexpected image must be removed, because any reboot would activate the
+                // image.
                 let undeploy = ["ostree", "admin", "undeploy", "0"];
                 let out = host.run_command(&undeploy).await?;
                 check_output("remove the unexpected staged OS image", &out)?;
@@ -163,22 +169,22 @@ impl ImageUpdater {
             }
             None => Err(Error::failed(format!(
                 "{} reported success, but no OS image is staged",
-                self.program()
+                self.binary()
             ))),
         }
     }
 
-    /// Has the next boot start the image that ran before this one.
+    /// Configures the next boot to start the previous OS image.
     pub(crate) async fn roll_back(self, host: &HostAccess) -> Result<()> {
-        // the tools change the two about: a second time would undo the first
-        if self.status(host).await?.goes_back {
+        // `rollback` swaps the two deployments, so a second rollback would undo the first.
+        if self.status(host).await?.rollback_queued {
             return Ok(());
         }
-        let out = host.run_command(&[self.program(), "rollback"]).await?;
+        let out = host.run_command(&[self.binary(), "rollback"]).await?;
         check_output("roll back to the previous OS image", &out)
     }
 
-    fn program(self) -> &'static str {
+    fn binary(self) -> &'static str {
         match self {
             Self::RpmOstree => "rpm-ostree",
             Self::Bootc => "bootc",
@@ -186,15 +192,17 @@ impl ImageUpdater {
     }
 }
 
-/// True if the staged image is the one that the transaction is for.
-fn is_wanted_image(transaction: &PackageTransaction, staged: &PackageName) -> bool {
+/// Returns true if the staged image is the target of the transaction. A target with a diff digest
+/// matches any staged image.
+fn is_requested_image(transaction: &PackageTransaction, staged: &PackageName) -> bool {
     transaction
         .packages()
-        .any(|wanted| wanted == staged || wanted.to_string().contains(DIFFERENCE))
+        .any(|requested| requested == staged || requested.to_string().contains(DIFF_MARKER))
 }
 
-/// Package for an image of this version; `more` tells it from others of the same one.
-fn image_package(version: Option<&str>, more: &str) -> Option<PackageName> {
+/// Returns the pseudo-package for an image version. `suffix` distinguishes images that have the
+/// same version.
+fn image_package(version: Option<&str>, suffix: &str) -> Option<PackageName> {
     let version = version.unwrap_or("0");
     let mut version: String = version
         .chars()
@@ -203,144 +211,235 @@ fn image_package(version: Option<&str>, more: &str) -> Option<PackageName> {
     if !version.starts_with(|c: char| c.is_ascii_digit()) {
         version.insert_str(0, "0.");
     }
-    format!("{NAME}={version}{more}").parse().ok()
+    format!("{IMAGE_PACKAGE_NAME}={version}{suffix}")
+        .parse()
+        .ok()
 }
 
-/// True if a package's version may have this character.
+/// Returns true if the character is valid in a package version.
 fn is_version_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || ".+~-".contains(c)
 }
 
-/// `+967b7b8d624e`
+/// Shortens an image checksum to a version suffix such as `+967b7b8d624e`.
 fn short_checksum(checksum: &str) -> String {
     let digits = checksum.strip_prefix("sha256:").unwrap_or(checksum);
-    format!("+{}", digits.chars().take(DIGITS).collect::<String>())
+    format!(
+        "+{}",
+        digits.chars().take(CHECKSUM_DIGITS).collect::<String>()
+    )
 }
 
-/// `rpm-ostree status --json`
+/// The output of `rpm-ostree status --json`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct OstreeStatus {
+    #[serde(deserialize_with = "lenient_list")]
+    deployments: Vec<OstreeDeployment>,
+    #[serde(deserialize_with = "lenient")]
+    cached_update: Option<OstreeUpdate>,
+}
+
+/// An image that rpm-ostree has installed. `timestamp` is the build time in Unix seconds.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct OstreeDeployment {
+    #[serde(deserialize_with = "lenient")]
+    booted: bool,
+    #[serde(deserialize_with = "lenient")]
+    staged: bool,
+    #[serde(deserialize_with = "lenient")]
+    version: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    checksum: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    base_checksum: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    container_image_reference: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    timestamp: Option<i64>,
+}
+
+/// The result of the last update check of rpm-ostree. Each advisory is an array that starts with
+/// the ID and the kind, and that has the details at index 4.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct OstreeUpdate {
+    #[serde(deserialize_with = "lenient")]
+    ref_has_new_commit: bool,
+    #[serde(deserialize_with = "lenient")]
+    version: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    checksum: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    timestamp: Option<i64>,
+    rpm_diff: Value,
+    added_size: Value,
+    #[serde(deserialize_with = "lenient_list")]
+    advisories: Vec<Value>,
+}
+
+/// The details of an rpm-ostree advisory. Each reference is an array of a URL and a title.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AdvisoryDetails {
+    #[serde(deserialize_with = "lenient_list")]
+    cve_references: Vec<Value>,
+}
+
+/// Parses the output of `rpm-ostree status --json`.
 fn parse_rpm_ostree(status: &Value) -> Option<ImageStatus> {
-    let deployments = status["deployments"].as_array()?;
-    let booted = deployments.iter().find(|d| d["booted"] == true)?;
+    let status: OstreeStatus = read_or_default(status);
+    let deployments = &status.deployments;
+    let booted = deployments.iter().find(|d| d.booted)?;
+    let update = status.cached_update.as_ref();
     Some(ImageStatus {
-        booted: flagged_image(deployments, "booted"),
-        staged: flagged_image(deployments, "staged"),
-        available: cached_update(&status["cached-update"], booted),
-        // in the order in which they would be booted
-        goes_back: deployments
+        booted: ostree_image(booted),
+        staged: deployments.iter().find(|d| d.staged).and_then(ostree_image),
+        available: update.and_then(|update| cached_update(update, booted)),
+        // rpm-ostree lists the deployments in boot order.
+        rollback_queued: deployments
             .first()
-            .is_some_and(|next| next["booted"] != true && next["staged"] != true),
+            .is_some_and(|next| !next.booted && !next.staged),
     })
 }
 
-/// Image of the first deployment of which `key` is true.
-fn flagged_image(deployments: &[Value], key: &str) -> Option<SystemImage> {
-    let found = deployments.iter().find(|d| d[key] == true)?;
-    ostree_image(found)
-}
-
-/// A deployment's image. Of one that came from a registry only the version is told of its
-/// successor, too.
-fn ostree_image(deployment: &Value) -> Option<SystemImage> {
-    let text = |key: &str| deployment[key].as_str();
-    let checksum = text("base-checksum").or(text("checksum"))?;
-    let more = match text("container-image-reference") {
+/// Returns the image of an rpm-ostree deployment. An image from a container registry gets no
+/// checksum suffix, because rpm-ostree reports only the version of an available update for such
+/// images.
+fn ostree_image(deployment: &OstreeDeployment) -> Option<SystemImage> {
+    let base_checksum = deployment.base_checksum.as_deref();
+    let checksum = base_checksum.or(deployment.checksum.as_deref())?;
+    let suffix = match deployment.container_image_reference {
         Some(_) => String::new(),
         None => short_checksum(checksum),
     };
     Some(SystemImage {
-        package: image_package(text("version"), &more)?,
-        built: deployment["timestamp"]
-            .as_i64()
+        package: image_package(deployment.version.as_deref(), &suffix)?,
+        built: deployment
+            .timestamp
             .and_then(|seconds| Timestamp::from_second(seconds).ok()),
         security: None,
     })
 }
 
-/// Image that rpm-ostree found when it was last asked to look (its D-Bus interface,
-/// `CachedUpdate`).
-fn cached_update(update: &Value, booted: &Value) -> Option<SystemImage> {
-    let (version, security) = (update["version"].as_str(), security_fix(update));
-    if update["ref-has-new-commit"] == true {
-        let checksum = short_checksum(update["checksum"].as_str()?);
+/// Returns the image that the last update check of rpm-ostree found. The format is `CachedUpdate`
+/// from the D-Bus interface of rpm-ostree.
+fn cached_update(update: &OstreeUpdate, booted: &OstreeDeployment) -> Option<SystemImage> {
+    let (version, security) = (update.version.as_deref(), security_fix(update));
+    if update.ref_has_new_commit {
+        let checksum = short_checksum(update.checksum.as_deref()?);
         return Some(SystemImage {
             package: image_package(version, &checksum)?,
-            built: update["timestamp"]
-                .as_i64()
+            built: update
+                .timestamp
                 .and_then(|seconds| Timestamp::from_second(seconds).ok()),
             security,
         });
     }
-    if !update.is_object() {
-        return None;
-    }
-    // the checksum and the time are the running image's
-    let from_registry = booted["container-image-reference"].is_string();
-    let more = if from_registry && version != booted["version"].as_str() {
+    // Without a new commit, the checksum and the timestamp in the update describe the booted image.
+    let from_registry = booted.container_image_reference.is_some();
+    let suffix = if from_registry && version != booted.version.as_deref() {
         String::new()
     } else {
-        let diff = format!("{}{}", update["rpm-diff"], update["added-size"]);
+        let diff = format!("{}{}", update.rpm_diff, update.added_size);
         let digest = Sha256::digest(diff.as_bytes());
         let digits: String = digest
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .take(6)
             .collect();
-        format!("{DIFFERENCE}{digits}")
+        format!("{DIFF_MARKER}{digits}")
     };
     Some(SystemImage {
-        package: image_package(version, &more)?,
+        package: image_package(version, &suffix)?,
         built: None,
         security,
     })
 }
 
-/// Advisories of kind 1 are about security (libdnf, `DnfAdvisoryKind`).
-fn security_fix(update: &Value) -> Option<SecurityFix> {
-    let advisories = update["advisories"].as_array()?;
-    let security: Vec<_> = advisories.iter().filter(|a| a[1] == 1).collect();
+/// Returns the security fixes in a cached rpm-ostree update. Security advisories have kind 1
+/// (libdnf, `DnfAdvisoryKind`).
+fn security_fix(update: &OstreeUpdate) -> Option<SecurityFix> {
+    let security: Vec<_> = update.advisories.iter().filter(|a| a[1] == 1).collect();
     if security.is_empty() {
         return None;
     }
     let names = security.iter().flat_map(|advisory| {
-        let references = advisory[4]["cve_references"].as_array();
-        let titles = references
-            .into_iter()
-            .flatten()
-            .filter_map(|r| r[1].as_str());
+        let details: AdvisoryDetails = read_or_default(&advisory[4]);
+        let titles = details.cve_references.iter().filter_map(|r| r[1].as_str());
         let cves: BTreeSet<_> = titles
             .flat_map(str::split_whitespace)
             .filter(|word| word.starts_with("CVE-"))
+            .map(str::to_owned)
             .collect();
         if cves.is_empty() {
-            advisory[0].as_str().into_iter().collect()
+            advisory[0]
+                .as_str()
+                .map(str::to_owned)
+                .into_iter()
+                .collect()
         } else {
             cves
         }
     });
-    Some(SecurityFix::named(names.map(str::to_owned)))
+    Some(SecurityFix::named(names))
 }
 
-/// `bootc status --format=json`
+/// The `status` in the output of `bootc status --format=json`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BootcStatus {
+    #[serde(deserialize_with = "lenient")]
+    booted: BootEntry,
+    #[serde(deserialize_with = "lenient")]
+    staged: BootEntry,
+    #[serde(deserialize_with = "lenient")]
+    rollback_queued: bool,
+}
+
+/// An image that bootc has installed, and the last update that bootc found for that image.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BootEntry {
+    #[serde(deserialize_with = "lenient")]
+    image: BootcImage,
+    #[serde(deserialize_with = "lenient")]
+    cached_update: BootcImage,
+}
+
+/// A container image that bootc reports. `timestamp` is the build time in RFC 3339 format.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BootcImage {
+    #[serde(deserialize_with = "lenient")]
+    image_digest: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    version: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    timestamp: Option<String>,
+}
+
+/// Parses the output of `bootc status --format=json`.
 fn parse_bootc(status: &Value) -> Option<ImageStatus> {
-    let status = &status["status"];
-    let booted = &status["booted"];
-    let running = bootc_image(&booted["image"])?;
-    let update = &booted["cachedUpdate"];
-    let is_newer = update["imageDigest"] != booted["image"]["imageDigest"];
-    let available = bootc_image(update).filter(|_| is_newer);
+    let status: BootcStatus = status_of(status);
+    let booted = &status.booted;
+    let running = bootc_image(&booted.image)?;
+    let is_newer = booted.cached_update.image_digest != booted.image.image_digest;
+    let available = bootc_image(&booted.cached_update).filter(|_| is_newer);
     Some(ImageStatus {
         booted: Some(running),
-        staged: bootc_image(&status["staged"]["image"]),
+        staged: bootc_image(&status.staged.image),
         available,
-        goes_back: status["rollbackQueued"] == true,
+        rollback_queued: status.rollback_queued,
     })
 }
 
-fn bootc_image(image: &Value) -> Option<SystemImage> {
-    let digest = short_checksum(image["imageDigest"].as_str()?);
+fn bootc_image(image: &BootcImage) -> Option<SystemImage> {
+    let digest = short_checksum(image.image_digest.as_deref()?);
     Some(SystemImage {
-        package: image_package(image["version"].as_str(), &digest)?,
-        built: image["timestamp"].as_str().and_then(|at| at.parse().ok()),
+        package: image_package(image.version.as_deref(), &digest)?,
+        built: image.timestamp.as_deref().and_then(|at| at.parse().ok()),
         security: None,
     })
 }
@@ -354,8 +453,9 @@ mod tests {
     use super::*;
     use crate::host_access::tests::scripted;
 
-    /// A deployment as rpm-ostree 2026 describes it, shortened to what tells images apart.
-    fn deployment(version: &str, checksum: &str, more: &Value) -> Value {
+    /// Returns a deployment in the JSON format of rpm-ostree 2026, reduced to the fields that
+    /// identify an image.
+    fn deployment(version: &str, checksum: &str, extra_fields: &Value) -> Value {
         let mut all = json!({
             "id": format!("fedora-coreos-{checksum}.0"), "osname": "fedora-coreos", "serial": 0, "booted": false, "staged": false,
             "version": version, "checksum": checksum, "timestamp": 1_764_547_200, "origin": "fedora:fedora/x86_64/coreos/stable",
@@ -363,7 +463,7 @@ mod tests {
         });
         all.as_object_mut()
             .unwrap()
-            .extend(more.as_object().unwrap().clone());
+            .extend(extra_fields.as_object().unwrap().clone());
         all
     }
 
@@ -374,7 +474,7 @@ mod tests {
         json!({ "deployments": deployments, "transaction": null, "cached-update": cached, "update-driver": null })
     }
 
-    /// A host on which both tools say this.
+    /// Returns a fake host on which rpm-ostree and bootc print `status` as their status.
     fn host(root: &std::path::Path, status: &Value) -> HostAccess {
         fs::write(root.join("status.json"), status.to_string()).unwrap();
         let script = r#"echo "$(basename "$0") $*" >> calls
@@ -398,7 +498,7 @@ esac"#;
     }
 
     #[test]
-    fn what_each_tool_says_of_its_images() {
+    fn parses_rpm_ostree_and_bootc_status() {
         let booted = deployment("42.20261101.3.0", OLD, &json!({ "booted": true }));
         let staged = deployment("42.20261201.3.0", NEW, &json!({ "staged": true }));
         let commit = json!({
@@ -426,7 +526,7 @@ esac"#;
         let update = json!({ "version": "stream10.20261201.0", "timestamp": "2026-12-01T12:00:00Z", "imageDigest": format!("sha256:{NEW}") });
         let same =
             json!({ "version": null, "timestamp": null, "imageDigest": format!("sha256:{OLD}") });
-        let said = |name: &str, status: Option<ImageStatus>| {
+        let describe = |name: &str, status: Option<ImageStatus>| {
             let status = status.unwrap();
             let image = |image: Option<SystemImage>| {
                 image.map_or("-".to_owned(), |i| {
@@ -438,20 +538,20 @@ esac"#;
                     )
                 })
             };
-            let back = if status.goes_back {
+            let rollback = if status.rollback_queued {
                 ", rollback queued"
             } else {
                 ""
             };
             format!(
-                "{name}: {}, staged {}, available {}{back}",
+                "{name}: {}, staged {}, available {}{rollback}",
                 image(status.booted),
                 image(status.staged),
                 image(status.available)
             )
         };
         let ostree = |name: &str, deployments: &[&Value], cached: &Value| {
-            said(name, parse_rpm_ostree(&rpm_ostree(deployments, cached)))
+            describe(name, parse_rpm_ostree(&rpm_ostree(deployments, cached)))
         };
         let all = [
             ostree("current", &[&booted], &Value::Null),
@@ -469,16 +569,16 @@ esac"#;
                 &[&deployment("41", NEW, &json!({})), &booted],
                 &Value::Null,
             ),
-            said("bootc", parse_bootc(&bootc(&Value::Null, &same, false))),
-            said(
+            describe("bootc", parse_bootc(&bootc(&Value::Null, &same, false))),
+            describe(
                 "bootc newer",
                 parse_bootc(&bootc(&Value::Null, &update, false)),
             ),
-            said(
+            describe(
                 "bootc staged",
                 parse_bootc(&bootc(&json!({ "image": update }), &update, false)),
             ),
-            said(
+            describe(
                 "bootc rolled back",
                 parse_bootc(&bootc(&Value::Null, &Value::Null, true)),
             ),
@@ -500,12 +600,12 @@ esac"#;
         assert_eq!(
             parse_bootc(&json!({ "status": { "booted": null } })),
             None,
-            "no image host"
+            "the host does not run an image"
         );
     }
 
     #[tokio::test]
-    async fn staged_is_what_was_decided_on_or_nothing() {
+    async fn stages_only_the_planned_image() {
         let root = tempfile::tempdir().unwrap();
         let updater = ImageUpdater::RpmOstree;
         let booted = deployment("42.1", OLD, &json!({ "booted": true }));
@@ -513,8 +613,8 @@ esac"#;
         let host = host(root.path(), &rpm_ostree(&[&booted], &cached));
         let found = updater.available(&host).await.unwrap();
         assert_eq!(found.len(), 1);
-        let wanted: BTreeSet<_> = found.into_iter().map(|upgrade| upgrade.package).collect();
-        let transaction = updater.dry_run(&host, &wanted).await.unwrap().unwrap();
+        let requested: BTreeSet<_> = found.into_iter().map(|upgrade| upgrade.package).collect();
+        let transaction = updater.dry_run(&host, &requested).await.unwrap().unwrap();
         let stage = async |version: &str, checksum: &str| {
             let staged = deployment(version, checksum, &json!({ "staged": true }));
             let next = rpm_ostree(&[&staged, &booted], &Value::Null);
@@ -522,17 +622,23 @@ esac"#;
             updater.stage(&host, &transaction).await
         };
         stage("42.2", NEW).await.unwrap();
-        assert!(updater.installed(&host).await.unwrap().is_superset(&wanted));
+        assert!(
+            updater
+                .installed(&host)
+                .await
+                .unwrap()
+                .is_superset(&requested)
+        );
         assert!(!calls(root.path()).contains("undeploy"));
         let other = "aa11".repeat(16);
         let refused = stage("42.3", &other).await.unwrap_err();
         assert_eq!(refused.kind, engine::ErrorKind::Refused);
         assert!(calls(root.path()).contains("ostree admin undeploy 0"));
-        assert!(updater.dry_run(&host, &wanted).await.unwrap().is_err());
+        assert!(updater.dry_run(&host, &requested).await.unwrap().is_err());
     }
 
     #[tokio::test]
-    async fn a_host_goes_back_once() {
+    async fn image_rollback_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let old = deployment("42.1", OLD, &json!({}));
         let booted = deployment("42.2", NEW, &json!({ "booted": true }));
@@ -546,14 +652,14 @@ esac"#;
     }
 
     #[tokio::test]
-    async fn nothing_new_is_no_error() {
+    async fn no_available_image_is_not_an_error() {
         let root = tempfile::tempdir().unwrap();
         let booted = deployment("42.1", OLD, &json!({ "booted": true }));
         let host = host(root.path(), &rpm_ostree(&[&booted], &Value::Null));
-        let ask = async || ImageUpdater::RpmOstree.available(&host).await;
+        let check = async || ImageUpdater::RpmOstree.available(&host).await;
         fs::write(root.path().join("code"), "77").unwrap();
-        assert!(ask().await.unwrap().is_empty());
+        assert!(check().await.unwrap().is_empty());
         fs::write(root.path().join("code"), "1").unwrap();
-        assert!(ask().await.is_err(), "as where zincati drives the updates");
+        assert!(check().await.is_err(), "exit code 1, e.g. under zincati");
     }
 }

@@ -1,37 +1,40 @@
-//! Reading what package managers print, and errors about it.
+//! Helpers that check the output of package managers and build errors from that output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{CommandOutput, Error, Result};
 use updates::PackageName;
 
-/// Number of last lines of a package manager that an error shows; its whole output does not fit
-/// into an error.
-const TAIL: usize = 6;
+/// The number of trailing output lines to include in an error. The complete output of a package
+/// manager is too long for an error message.
+const TAIL_LINES: usize = 6;
 
-/// Checks that a command has worked.
-pub(crate) fn check_output(what: &str, out: &CommandOutput) -> Result<()> {
+/// Returns an error if the command failed. `action` completes the message "cannot …".
+pub(crate) fn check_output(action: &str, out: &CommandOutput) -> Result<()> {
     if out.success() {
         Ok(())
     } else {
-        Err(command_error(what, out))
+        Err(command_error(action, out))
     }
 }
 
-pub(crate) fn command_error(what: &str, out: &CommandOutput) -> Error {
-    let how = out.code.map_or_else(
+pub(crate) fn command_error(action: &str, out: &CommandOutput) -> Error {
+    let status = out.code.map_or_else(
         || "killed by a signal".to_owned(),
         |code| format!("exit code {code}"),
     );
-    Error::failed(format!("cannot {what} ({how}): {}", out.last_lines(TAIL)))
+    Error::failed(format!(
+        "cannot {action} ({status}): {}",
+        out.last_lines(TAIL_LINES)
+    ))
 }
 
-/// Error for output that is not what we know of a package manager.
-pub(crate) fn unexpected_output(what: &str, line: &str) -> Error {
-    Error::failed(format!("cannot parse {what}: '{line}'"))
+/// Returns the error for a line of package manager output that cannot be parsed.
+pub(crate) fn unexpected_output(subject: &str, line: &str) -> Error {
+    Error::failed(format!("cannot parse {subject}: '{line}'"))
 }
 
-/// Installed packages by name.
+/// Groups the installed builds by package name.
 pub(crate) fn by_name(installed: &BTreeSet<PackageName>) -> BTreeMap<&str, Vec<&PackageName>> {
     let mut names: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for package in installed {
@@ -40,38 +43,38 @@ pub(crate) fn by_name(installed: &BTreeSet<PackageName>) -> BTreeMap<&str, Vec<&
     names
 }
 
-/// Checks that no script of a package has failed. rpm says so in the midst of a transaction, which
-/// goes on, and may be a success in the end.
+/// Returns an error if the output reports a failed package scriptlet. rpm reports the failure
+/// during the transaction, continues, and can still exit with 0.
 pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
     let lines = out
         .stdout
         .lines()
         .chain(out.stderr.lines())
         .filter(|line| is_scriptlet_failure(line));
-    let said: BTreeSet<_> = lines
+    let failures: BTreeSet<_> = lines
         .map(|line| {
             let line = line.split("</").next().unwrap_or_default();
-            let words = [
+            let prefixes = [
                 "<message type=\"info\">",
                 ">>> [RPM] ",
                 "error: ",
                 "warning: ",
             ];
-            words
-                .iter()
-                .fold(line, |rest, word| rest.strip_prefix(word).unwrap_or(rest))
+            prefixes.iter().fold(line, |rest, prefix| {
+                rest.strip_prefix(prefix).unwrap_or(rest)
+            })
         })
         .collect();
-    if said.is_empty() {
+    if failures.is_empty() {
         return Ok(());
     }
     Err(Error::failed(format!(
         "a package script failed: {}",
-        said.into_iter().collect::<Vec<_>>().join("; ")
+        failures.into_iter().collect::<Vec<_>>().join("; ")
     )))
 }
 
-/// True if the line says that a package's script has failed.
+/// Returns true if the line reports a failed package scriptlet.
 fn is_scriptlet_failure(line: &str) -> bool {
     line.contains("scriptlet failed") || line.starts_with("Non-fatal POST")
 }
@@ -81,24 +84,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_that_fail_are_named() {
-        let said = |stdout: &str| {
+    fn reports_failed_scriptlets() {
+        let error_for = |stdout: &str| {
             let out = CommandOutput {
                 code: Some(0),
                 stdout: stdout.into(),
                 stderr: String::new(),
             };
-            check_scriptlets(&out).err().map(|e| e.what)
+            check_scriptlets(&out).err().map(|e| e.message)
         };
-        let what =
+        let expected =
             "a package script failed: %preun(lab-1-1.noarch) scriptlet failed, exit status 3";
         for line in [
             ">>> [RPM] %preun(lab-1-1.noarch) scriptlet failed, exit status 3",
             "<message type=\"info\">error: %preun(lab-1-1.noarch) scriptlet failed, exit status 3</message>",
             "warning: %preun(lab-1-1.noarch) scriptlet failed, exit status 3",
         ] {
-            assert_eq!(said(line).as_deref(), Some(what), "{line}");
+            assert_eq!(error_for(line).as_deref(), Some(expected), "{line}");
         }
-        assert_eq!(said("Complete!\n"), None);
+        assert_eq!(error_for("Complete!\n"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Telling a command that works from one that hangs.
+//! Distinguishes a command that makes progress from a hung command.
 
 use std::collections::HashMap;
 use std::fs;
@@ -8,29 +8,31 @@ use std::time::Instant;
 
 use rustix::process::Pid;
 
-/// Mark in the progress of a command.
+/// A snapshot of the output and CPU counters of a command, used to detect progress.
 #[derive(Debug, Clone, Copy)]
 pub struct ProgressMark {
-    /// Time at which it was taken.
+    /// The time at which the snapshot of the command's progress was taken.
     at: Instant,
-    /// Lines that all commands so far have printed.
+    /// A counter that increases whenever any command of the `HostAccess` prints one or more lines.
     lines: u64,
-    /// Processor time that the running one and all its children have used, in ticks of the clock.
+    /// The CPU time of the running command and all descendants, in clock ticks.
     time: u64,
 }
 
-/// Ticks of proc(5) in a second.
-const TICKS: u128 = 100;
-/// Share of the ticks, one in so many, that is no work: apt, which only waits for a script that
-/// hangs, looks at it several times a second and takes 0.2 % of a processor for that (seen in the
-/// lab).
-const IDLE: u128 = 50;
+/// The number of clock ticks per second in proc(5).
+const TICKS_PER_SECOND: u128 = 100;
+/// The divisor for the idle threshold. CPU usage of up to 1/50 (2%) of a core does not count as
+/// progress. While waiting for a hung script, apt polls several times per second and uses 0.2% of a
+/// core (measured in the lab).
+const IDLE_DIVISOR: u128 = 50;
 
 impl ProgressMark {
-    /// True if work has gone on since `earlier`: something was printed, or more than 2 % of a
-    /// processor's time was used.
-    pub fn is_beyond(&self, earlier: &Self) -> bool {
-        let idle = self.at.saturating_duration_since(earlier.at).as_millis() * TICKS / 1000 / IDLE;
+    /// Returns true if the command made progress since `earlier`: the command printed a line, or
+    /// used more than 2% of a CPU core.
+    pub fn has_advanced_since(&self, earlier: &Self) -> bool {
+        let idle = self.at.saturating_duration_since(earlier.at).as_millis() * TICKS_PER_SECOND
+            / 1000
+            / IDLE_DIVISOR;
         self.lines != earlier.lines || u128::from(self.time.saturating_sub(earlier.time)) > idle
     }
 }
@@ -41,7 +43,7 @@ pub(crate) struct CommandProgress(Arc<ProgressState>);
 #[derive(Debug, Default)]
 struct ProgressState {
     lines: AtomicU64,
-    /// The process that runs now; 0: none.
+    /// The PID of the running command whose progress is tracked, or 0 if no command is running.
     leader: AtomicI32,
 }
 
@@ -66,7 +68,7 @@ impl CommandProgress {
         let time = if leader == 0 {
             0
         } else {
-            time_below(leader, &read_processes())
+            tree_cpu_time(leader, &read_processes())
         };
         ProgressMark {
             at: Instant::now(),
@@ -76,7 +78,8 @@ impl CommandProgress {
     }
 }
 
-/// A process: its own id, its parent's, and the time that it and its children that ended have used.
+/// The PID, the parent PID and the CPU time of a process. The CPU time is in clock ticks and
+/// includes terminated children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ProcessTimes {
     id: i32,
@@ -91,11 +94,11 @@ fn read_processes() -> Vec<ProcessTimes> {
         .collect()
 }
 
-/// proc(5), `/proc/pid/stat`: the name, in parentheses, may hold anything.
+/// Parses `/proc/pid/stat` (proc(5)). The command name in parentheses can contain any character.
 fn parse_process(stat: &str) -> Option<ProcessTimes> {
     let (id, rest) = stat.split_once(" (")?;
     let fields: Vec<&str> = rest.rsplit_once(')')?.1.split_whitespace().collect();
-    // the third field is the first here
+    // `fields` starts at field 3 in the numbering of proc(5).
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let time = field(14)? + field(15)? + field(16)? + field(17)?;
     Some(ProcessTimes {
@@ -105,7 +108,7 @@ fn parse_process(stat: &str) -> Option<ProcessTimes> {
     })
 }
 
-fn time_below(leader: i32, processes: &[ProcessTimes]) -> u64 {
+fn tree_cpu_time(leader: i32, processes: &[ProcessTimes]) -> u64 {
     let mut children: HashMap<i32, Vec<&ProcessTimes>> = HashMap::new();
     for process in processes {
         children.entry(process.parent).or_default().push(process);
@@ -129,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_is_no_work() {
+    fn idle_waiting_is_not_progress() {
         let at = Instant::now();
         let start = ProgressMark {
             at,
@@ -142,18 +145,18 @@ mod tests {
                 lines,
                 time,
             }
-            .is_beyond(&start)
+            .has_advanced_since(&start)
         };
         assert!(
             !after(600, 5, 100) && !after(600, 5, 220),
-            "a little of the processor's time"
+            "low CPU usage is not progress"
         );
-        assert!(!after(600, 5, 0), "another process");
+        assert!(!after(600, 5, 0), "a reset CPU counter is not progress");
         assert!(after(600, 6, 100) && after(600, 5, 2000) && after(0, 5, 101));
     }
 
     #[test]
-    fn the_time_of_a_tree() {
+    fn sums_the_cpu_time_of_a_process_tree() {
         let dpkg = "48 (dpkg (1) x) S 6 6 6 0 -1 4194304 100 0 0 0 7 2 10 1 20 0 1 0 100 0 0 0";
         assert_eq!(
             parse_process(dpkg),
@@ -172,9 +175,9 @@ mod tests {
             p(50, 48, 300),
             p(7, 1, 5),
         ];
-        assert_eq!(time_below(6, &all), 321);
-        assert_eq!(time_below(9, &all), 0, "it is gone");
-        // ids that were read at different moments can make a circle
-        assert_eq!(time_below(6, &[p(6, 7, 1), p(7, 6, 2)]), 4);
+        assert_eq!(tree_cpu_time(6, &all), 321);
+        assert_eq!(tree_cpu_time(9, &all), 0, "the process has exited");
+        // PIDs that were read at different times can form a cycle.
+        assert_eq!(tree_cpu_time(6, &[p(6, 7, 1), p(7, 6, 2)]), 4);
     }
 }

@@ -1,7 +1,7 @@
-//! Live patches of the running kernel: `readykernel` (Virtuozzo).
+//! Applies live patches to the running kernel with Virtuozzo's `readykernel`.
 //!
-//! RHEL's are packages like any other, `kpatch-patch-…`, whose scripts load them:
-//! [`PackageManager`](crate::PackageManager) finds and installs them.
+//! RHEL ships live patches as regular packages named `kpatch-patch-…`, whose scripts load the
+//! patch. [`PackageManager`](crate::PackageManager) lists and installs the RHEL patches.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,26 +12,29 @@ use updates::PatchName;
 use crate::HostAccess;
 use crate::output::{check_output, command_error};
 
-/// Installs Virtuozzo's live patches, X-Y-rZ, each of which holds all before it.
+/// The installer for Virtuozzo live patches. Patches are named X-Y-rZ, and each patch includes all
+/// earlier patches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadyKernel;
 
 impl ReadyKernel {
-    /// Finds it, if the host has it.
+    /// Returns `Some` if the `readykernel` binary is installed on the host.
     pub fn detect(host: &HostAccess) -> Option<Self> {
         ["/usr/bin", "/usr/sbin"]
             .into_iter()
-            .any(|folder| fs::symlink_metadata(host.host_path(folder).join("readykernel")).is_ok())
+            .any(|directory| {
+                fs::symlink_metadata(host.host_path(directory).join("readykernel")).is_ok()
+            })
             .then_some(Self)
     }
 
-    /// The patches for the running kernel that there are and that are not loaded.
+    /// Returns the available patches for the running kernel that are newer than every loaded patch.
     ///
     /// # Errors
-    /// When `readykernel` or its server fails.
+    /// Fails if `readykernel` or the patch server fails.
     pub async fn available(self, host: &HostAccess) -> Result<BTreeSet<PatchName>> {
         let out = host.run_command(&["readykernel", "check-update"]).await?;
-        // 100: there is one, as with yum check-update
+        // Exit code 100 means that an update is available, as with `yum check-update`.
         if !matches!(out.code, Some(0 | 100)) {
             return Err(command_error("check for live patches", &out));
         }
@@ -43,11 +46,12 @@ impl ReadyKernel {
             .collect())
     }
 
-    /// Installs and loads this patch; `readykernel` takes the newest and no other.
+    /// Installs and loads a live patch. `readykernel` can install only the newest patch.
     ///
     /// # Errors
-    /// Kind Refused, with nothing changed, when there is a newer one by now, or it cannot be asked;
-    /// Failed when it is not loaded then.
+    /// Returns `Refused` and changes nothing if `patch` is not the newest available patch, or if
+    /// the check for patches fails. Returns `Failed` if the installation fails or the patch is not
+    /// loaded afterwards.
     pub async fn install(self, host: &HostAccess, patch: PatchName) -> Result<()> {
         let available = self.available(host).await.map_err(|e| {
             Error::refused("cannot verify which live patch would be installed").because(e)
@@ -74,10 +78,10 @@ impl ReadyKernel {
     }
 }
 
-/// `ReadyKernel`'s patches that are loaded: their modules' names are `kpatch_cumulative_X_Y_rZ`.
+/// Returns the loaded ReadyKernel patches. The kernel modules are named `kpatch_cumulative_X_Y_rZ`.
 async fn loaded_patches(host: &HostAccess) -> Result<BTreeSet<PatchName>> {
-    let folder = host.host_path("/sys/kernel/livepatch");
-    let names = fs::read_dir(folder)
+    let directory = host.host_path("/sys/kernel/livepatch");
+    let names = fs::read_dir(directory)
         .into_iter()
         .flatten()
         .flatten()
@@ -93,18 +97,18 @@ async fn loaded_patches(host: &HostAccess) -> Result<BTreeSet<PatchName>> {
         .collect())
 }
 
-/// Every patch that is named in a text, as X-Y-rZ or in the name of its module.
+/// Returns every live patch that occurs in a text, either as X-Y-rZ or as part of a module name.
 fn parse_patches(text: &str) -> BTreeSet<PatchName> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)));
     words.filter_map(parse_patch_name).collect()
 }
 
-/// Live patch in the name of a module or a package.
+/// Extracts the live patch name from the name of a kernel module or package.
 fn parse_patch_name(word: &str) -> Option<PatchName> {
     let word = word.replace('_', "-");
     let parts: Vec<&str> = word.split('-').collect();
-    // of kpatch-cumulative-123-4-r5, or readykernel-patch-123-4-r5.vl7: the three that belong
-    // together
+    // The patch name is three consecutive parts of a word such as `kpatch-cumulative-123-4-r5` or
+    // `readykernel-patch-123-4-r5.vl7`.
     parts
         .windows(3)
         .find_map(|three| three.join("-").split('.').next()?.parse().ok())
@@ -116,7 +120,7 @@ mod tests {
     use crate::host_access::tests::scripted;
 
     #[test]
-    fn patches_in_a_text() {
+    fn finds_patch_names_in_text() {
         let found = |text: &str| {
             parse_patches(text)
                 .iter()
@@ -131,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn exactly_the_patch_that_was_decided() {
+    async fn installs_only_the_planned_patch() {
         let root = tempfile::tempdir().unwrap();
         let scripts = [
             (
@@ -153,7 +157,7 @@ mod tests {
             .await
             .unwrap_err();
         assert_eq!(
-            (other.kind, other.what.as_str()),
+            (other.kind, other.message.as_str()),
             (
                 engine::ErrorKind::Refused,
                 "cannot install live patch 123-4-r4: ReadyKernel installs only the latest patch, \

@@ -1,4 +1,5 @@
-//! The largest part of what is wanted that can be installed without a ban.
+//! Finds the largest subset of the requested packages that can be installed without a banned
+//! package.
 
 use std::collections::BTreeSet;
 
@@ -8,42 +9,45 @@ use updates::{BannedPackages, PackageName};
 
 use crate::PackageTransaction;
 
-/// Result of a dry run: the exact transaction, or why there is none.
+/// The result of a package manager dry run: the exact transaction, or the reason why no transaction
+/// is possible.
 pub(crate) type DryRun = std::result::Result<PackageTransaction, String>;
 
-/// A wanted package that is not part of the transaction.
+/// A requested package that is not part of the resolved transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExcludedPackage {
-    /// Which.
+    /// The requested package build that was excluded from the transaction.
     pub package: PackageName,
-    /// Reason: it is banned, or depends on something that is, or cannot be installed.
+    /// The reason for the exclusion: the package is banned, depends on a banned package, or cannot
+    /// be installed.
     pub reason: String,
 }
 
-/// Transaction for as much as possible of what was wanted.
+/// The transaction for the installable part of the requested packages, and the excluded packages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ResolvedUpdate {
-    /// All of it that can be, with its dependencies.
+    /// The transaction that installs all installable requested packages and their dependencies.
     pub transaction: PackageTransaction,
-    /// The rest.
+    /// The requested packages that the transaction does not install.
     pub excluded: Vec<ExcludedPackage>,
 }
 
-/// Takes as much of `wanted` as there is a transaction for that has no ban in it. The package
-/// manager is only asked; every answer it gives is a whole transaction, so that none of them is
-/// ever cut into pieces.
+/// Resolves the largest subset of `requested` whose transaction contains no banned package. The
+/// result is always a complete transaction from a dry run of the package manager. A transaction is
+/// never split or edited.
 ///
-/// What stands in the way is found by halving, so that n of them among m packages take about
+/// Blocking packages are found by bisection, so n blocking packages among m packages take about
 /// n·log₂(m) dry runs.
-pub(crate) async fn resolve_wanted<F>(
-    wanted: &BTreeSet<PackageName>,
+pub(crate) async fn resolve_requested<F>(
+    requested: &BTreeSet<PackageName>,
     bans: &BannedPackages<'_>,
     mut dry_run: F,
 ) -> Result<ResolvedUpdate>
 where
     F: AsyncFnMut(&BTreeSet<PackageName>) -> Result<DryRun>,
 {
-    let (banned, wanted): (Vec<_>, Vec<_>) = wanted.iter().cloned().partition(|p| bans.includes(p));
+    let (banned, requested): (Vec<_>, Vec<_>) =
+        requested.iter().cloned().partition(|p| bans.includes(p));
     let mut excluded: Vec<_> = banned
         .into_iter()
         .map(|package| ExcludedPackage {
@@ -52,33 +56,33 @@ where
         })
         .collect();
     let mut transaction = PackageTransaction::default();
-    // the last is tried first: what is left of a half comes before the next half
-    let mut untried = vec![wanted];
-    while let Some(mut some) = untried.pop() {
-        if some.is_empty() {
+    // `untried` is a stack, so the bisection of one half completes before the next half is tried.
+    let mut untried = vec![requested];
+    while let Some(mut subset) = untried.pop() {
+        if subset.is_empty() {
             continue;
         }
-        let asked = transaction.wanted.iter().chain(&some).cloned().collect();
-        let tried = dry_run(&asked).await?;
-        match tried.and_then(|t| t.objection(bans).map_or(Ok(t), Err)) {
-            Ok(whole) => transaction = whole,
-            Err(why) => {
-                let rest = some.split_off(some.len() / 2);
-                if some.is_empty() {
+        let candidate = transaction.wanted.iter().chain(&subset).cloned().collect();
+        let result = dry_run(&candidate).await?;
+        match result.and_then(|t| t.rejection_reason(bans).map_or(Ok(t), Err)) {
+            Ok(accepted) => transaction = accepted,
+            Err(reason) => {
+                let rest = subset.split_off(subset.len() / 2);
+                if subset.is_empty() {
                     excluded.extend(rest.into_iter().map(|package| ExcludedPackage {
                         package,
-                        reason: why.clone(),
+                        reason: reason.clone(),
                     }));
                 } else {
-                    untried.extend([rest, some]);
+                    untried.extend([rest, subset]);
                 }
             }
         }
     }
-    // one that is not possible alone may come along with another, as the builds of two
-    // architectures
+    // A package that cannot be installed alone can be pulled in by another package, for example by
+    // the build for a second architecture.
     let installed: BTreeSet<_> = transaction.packages().collect();
-    excluded.retain(|left| !installed.contains(&left.package));
+    excluded.retain(|entry| !installed.contains(&entry.package));
     excluded.sort_by(|a, b| a.package.cmp(&b.package));
     Ok(ResolvedUpdate {
         transaction,
@@ -96,35 +100,36 @@ mod tests {
     use super::*;
     use crate::PackageChange;
 
-    /// Packages p0, p1, …: each has others that it cannot be without.
-    type World = BTreeMap<u8, BTreeSet<u8>>;
+    /// A map from each test package (p0, p1, …) to the direct dependencies of that package.
+    type DependencyGraph = BTreeMap<u8, BTreeSet<u8>>;
 
     fn name(number: u8) -> PackageName {
         format!("p{number}-2-1.noarch").parse().unwrap()
     }
 
-    fn closure(world: &World, of: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
-        let (mut all, mut next) = (BTreeSet::new(), of.into_iter().collect::<Vec<_>>());
+    fn closure(graph: &DependencyGraph, roots: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
+        let (mut all, mut next) = (BTreeSet::new(), roots.into_iter().collect::<Vec<_>>());
         while let Some(p) = next.pop() {
             if all.insert(p) {
-                next.extend(world.get(&p).into_iter().flatten());
+                next.extend(graph.get(&p).into_iter().flatten());
             }
         }
         all
     }
 
-    /// Everything, how often the package manager was asked.
+    /// Resolves a request against a fake package manager. Returns the result and the number of dry
+    /// runs.
     fn run(
-        world: &World,
-        wanted: &BTreeSet<u8>,
+        graph: &DependencyGraph,
+        requested: &BTreeSet<u8>,
         bans: &BTreeSet<u8>,
         missing: &BTreeSet<u8>,
     ) -> (ResolvedUpdate, usize) {
-        let mut asked = 0;
-        let dry_run = async |some: &BTreeSet<PackageName>| {
-            asked += 1;
-            let numbers = (0..=u8::MAX).filter(|n| some.contains(&name(*n)));
-            let all = closure(world, numbers);
+        let mut dry_runs = 0;
+        let dry_run = async |subset: &BTreeSet<PackageName>| {
+            dry_runs += 1;
+            let numbers = (0..=u8::MAX).filter(|n| subset.contains(&name(*n)));
+            let all = closure(graph, numbers);
             if !all.is_disjoint(missing) {
                 return Ok(Err("nothing provides it".into()));
             }
@@ -136,15 +141,15 @@ mod tests {
                 })
                 .collect();
             Ok(Ok(PackageTransaction {
-                wanted: some.clone(),
+                wanted: subset.clone(),
                 changes,
                 removed: BTreeSet::new(),
             }))
         };
         let names = |set: &BTreeSet<u8>| set.iter().map(|n| name(*n)).collect::<BTreeSet<_>>();
         let banned = names(bans);
-        let (wanted, bans) = (names(wanted), banned.iter().collect());
-        let mut future = Box::pin(resolve_wanted(&wanted, &bans, dry_run));
+        let (requested, bans) = (names(requested), banned.iter().collect());
+        let mut future = Box::pin(resolve_requested(&requested, &bans, dry_run));
         let Poll::Ready(resolved) = future
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()))
@@ -152,13 +157,13 @@ mod tests {
             unreachable!()
         };
         drop(future);
-        (resolved.unwrap(), asked)
+        (resolved.unwrap(), dry_runs)
     }
 
     #[test]
-    fn a_ban_takes_its_dependants_with_it() {
-        let world = World::from([(1, [0].into()), (2, [1].into()), (3, [4].into())]);
-        let (resolved, _) = run(&world, &[0, 1, 2, 3].into(), &[0].into(), &[].into());
+    fn a_ban_excludes_dependent_packages() {
+        let graph = DependencyGraph::from([(1, [0].into()), (2, [1].into()), (3, [4].into())]);
+        let (resolved, _) = run(&graph, &[0, 1, 2, 3].into(), &[0].into(), &[].into());
         let excluded: Vec<_> = resolved
             .excluded
             .iter()
@@ -179,22 +184,26 @@ mod tests {
     }
 
     #[test]
-    fn one_culprit_among_many_takes_few_questions() {
+    fn bisection_finds_one_blocking_package_in_few_dry_runs() {
         let all = (0..200).collect();
-        assert_eq!(run(&World::new(), &all, &[].into(), &[].into()).1, 1);
-        let (resolved, asked) = run(&World::new(), &all, &[].into(), &[77].into());
+        assert_eq!(
+            run(&DependencyGraph::new(), &all, &[].into(), &[].into()).1,
+            1
+        );
+        let (resolved, dry_runs) = run(&DependencyGraph::new(), &all, &[].into(), &[77].into());
         assert_eq!(
             (resolved.excluded.len(), resolved.transaction.wanted.len()),
             (1, 199)
         );
-        assert!(asked <= 17, "{asked}");
+        assert!(dry_runs <= 17, "{dry_runs}");
     }
 
     #[tokio::test]
-    async fn what_only_comes_along_with_another_is_not_said_to_be_excluded() {
-        // as with dnf: p0 is the i686 build of p1; p2 cannot be, so that halving parts the two
-        let dry_run = async |some: &BTreeSet<PackageName>| {
-            if some.contains(&name(2)) || !some.contains(&name(1)) {
+    async fn a_package_pulled_in_by_another_is_not_excluded() {
+        // This models dnf, where p0 is the i686 build of p1. p2 is not installable, so the
+        // bisection separates p0 from p1.
+        let dry_run = async |subset: &BTreeSet<PackageName>| {
+            if subset.contains(&name(2)) || !subset.contains(&name(1)) {
                 return Ok(Err("Nothing to do".into()));
             }
             let changes = (0..2).map(|n| PackageChange {
@@ -202,36 +211,36 @@ mod tests {
                 to: name(n),
             });
             Ok(Ok(PackageTransaction {
-                wanted: some.clone(),
+                wanted: subset.clone(),
                 changes: changes.collect(),
                 removed: BTreeSet::new(),
             }))
         };
-        let wanted: BTreeSet<_> = (0..3).map(name).collect();
+        let requested: BTreeSet<_> = (0..3).map(name).collect();
         let banned = BTreeSet::<PackageName>::new();
         let bans: BannedPackages<'_> = banned.iter().collect();
-        let resolved = resolve_wanted(&wanted, &bans, dry_run).await.unwrap();
+        let resolved = resolve_requested(&requested, &bans, dry_run).await.unwrap();
         let excluded: Vec<_> = resolved.excluded.into_iter().map(|e| e.package).collect();
         assert_eq!(excluded, [name(2)]);
     }
 
     proptest! {
         #[test]
-        fn as_much_as_can_be_and_whole(
-            needs in prop::collection::btree_map(0u8..24, prop::collection::btree_set(0u8..24, 0..3), 0..24),
-            wanted in prop::collection::btree_set(0u8..24, 0..24),
+        fn resolves_the_largest_subset_with_all_dependencies(
+            graph in prop::collection::btree_map(0u8..24, prop::collection::btree_set(0u8..24, 0..3), 0..24),
+            requested in prop::collection::btree_set(0u8..24, 0..24),
             bans in prop::collection::btree_set(0u8..24, 0..4),
             missing in prop::collection::btree_set(0u8..24, 0..4),
         ) {
-            let (resolved, _) = run(&needs, &wanted, &bans, &missing);
+            let (resolved, _) = run(&graph, &requested, &bans, &missing);
             let bad: BTreeSet<_> = bans.union(&missing).copied().collect();
-            let right: BTreeSet<_> = wanted.iter().copied().filter(|n| closure(&needs, [*n]).is_disjoint(&bad)).collect();
-            let names: BTreeSet<_> = right.iter().map(|n| name(*n)).collect();
+            let installable: BTreeSet<_> = requested.iter().copied().filter(|n| closure(&graph, [*n]).is_disjoint(&bad)).collect();
+            let names: BTreeSet<_> = installable.iter().map(|n| name(*n)).collect();
             prop_assert_eq!(&resolved.transaction.wanted, &names);
             let changes: BTreeSet<_> = resolved.transaction.packages().cloned().collect();
-            let whole: BTreeSet<_> = closure(&needs, right).into_iter().map(name).collect();
-            prop_assert_eq!(changes, whole);
-            prop_assert_eq!(resolved.excluded.len() + names.len(), wanted.len());
+            let expected: BTreeSet<_> = closure(&graph, installable).into_iter().map(name).collect();
+            prop_assert_eq!(changes, expected);
+            prop_assert_eq!(resolved.excluded.len() + names.len(), requested.len());
         }
     }
 }

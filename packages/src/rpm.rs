@@ -1,4 +1,4 @@
-//! rpm(8): what is installed, and how its packages are named.
+//! Queries and repairs the rpm(8) database, and formats rpm package names.
 
 use std::collections::BTreeSet;
 
@@ -8,26 +8,29 @@ use updates::PackageName;
 use crate::output::{by_name, check_output};
 use crate::{HostAccess, PackageChange, PackageTransaction};
 
-/// Folder of packages that are being installed, in case that is interrupted.
-const KEPT: &str = "/var/cache/smartup/packages";
+/// The directory that keeps the package files of a running installation, for recovery after an
+/// interruption.
+const RECOVERY_DIRECTORY: &str = "/var/cache/smartup/packages";
 
-/// Folders where downloaded packages are.
+/// The directories that can contain downloaded rpm files.
 const CACHES: [&str; 5] = [
-    KEPT,
+    RECOVERY_DIRECTORY,
     "/var/cache/dnf",
     "/var/cache/libdnf5",
     "/var/cache/yum",
     "/var/cache/zypp/packages",
 ];
 
-/// A package's name; `evr` may have an epoch before its version. rpm takes no epoch for 0.
+/// Builds a [`PackageName`] from the rpm name, `[epoch:]version-release` and the architecture.
+/// Omits epoch 0, which rpm treats as equal to no epoch. Returns `None` if the result is not a
+/// valid name.
 pub(crate) fn package_name(name: &str, evr: &str, arch: &str) -> Option<PackageName> {
     let evr = evr.strip_prefix("0:").unwrap_or(evr);
     format!("{name}-{evr}.{arch}").parse().ok()
 }
 
-/// Name that rpm, dnf and zypper take in any place: always with the epoch, which is 0 if there is
-/// none.
+/// Formats an rpm package build with an explicit epoch, which defaults to 0. rpm, dnf and zypper
+/// accept this format in every context.
 pub(crate) fn with_epoch(package: &PackageName) -> String {
     let text = package.to_string();
     let evr = text
@@ -42,11 +45,14 @@ pub(crate) fn with_epoch(package: &PackageName) -> String {
 }
 
 pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
-    packages_below(host, "/").await
+    packages_in_root(host, "/").await
 }
 
-/// All that is installed in the system below `root`.
-pub(crate) async fn packages_below(host: &HostAccess, root: &str) -> Result<BTreeSet<PackageName>> {
+/// Returns all packages that are installed in the system whose root directory is `root`.
+pub(crate) async fn packages_in_root(
+    host: &HostAccess,
+    root: &str,
+) -> Result<BTreeSet<PackageName>> {
     let out = host
         .run_command(&[
             "rpm",
@@ -58,7 +64,7 @@ pub(crate) async fn packages_below(host: &HostAccess, root: &str) -> Result<BTre
         ])
         .await?;
     check_output("list installed packages", &out)?;
-    // keys of signatures are packages there, without an architecture
+    // rpm lists signing keys as packages without an architecture. `parse_line` skips such lines.
     Ok(out.stdout.lines().filter_map(parse_line).collect())
 }
 
@@ -90,13 +96,13 @@ fn allows_several_builds(name: &str) -> bool {
     name.contains("kernel") || name.contains("-kmp-") || name.starts_with("kmod-")
 }
 
-/// True if the package is installed for another architecture only.
+/// Returns true if the build `to` would replace an installed build of a different architecture.
 pub(crate) fn changes_architecture(installed: &BTreeSet<PackageName>, to: &PackageName) -> bool {
     replaced_build(installed, to).is_some_and(|from| arch_of(&from) != arch_of(to))
 }
 
-/// The installed build of the package that `to` takes the place of: of the same architecture, or
-/// the only one.
+/// Returns the installed build that `to` replaces: the only build of the same architecture, or else
+/// the only build of the package. Returns `None` if there is no unique match.
 pub(crate) fn replaced_build(
     installed: &BTreeSet<PackageName>,
     to: &PackageName,
@@ -114,8 +120,8 @@ pub(crate) fn replaced_build(
     }
 }
 
-/// Changes of a transaction that was killed whose packages are there twice: the new build was
-/// installed, and the old one not yet removed.
+/// Returns the changes of an interrupted transaction for which the new build was installed, but the
+/// old build was not removed yet.
 fn duplicate_builds<'a>(
     installed: &BTreeSet<PackageName>,
     interrupted: Option<&'a PackageTransaction>,
@@ -126,8 +132,8 @@ fn duplicate_builds<'a>(
         .collect()
 }
 
-/// New packages of a transaction that was killed before it had removed all that is replaced under
-/// another name. Without those that are beside other builds, as kernels are.
+/// Returns the newly installed packages of a transaction that was interrupted before all obsoleted
+/// packages were removed. Omits packages that have several builds installed, such as kernels.
 fn unfinished_successors<'a>(
     installed: &BTreeSet<PackageName>,
     interrupted: &'a PackageTransaction,
@@ -142,8 +148,8 @@ fn unfinished_successors<'a>(
         .collect()
 }
 
-/// Builds that a transaction that was killed has not reached. Without those that go beside other
-/// builds, as kernels do: `rpm -U` would remove these.
+/// Returns the builds that an interrupted transaction has not installed yet. Omits builds that are
+/// installed next to other builds, such as kernels, because `rpm -U` would remove the other builds.
 fn pending_builds<'a>(
     installed: &BTreeSet<PackageName>,
     interrupted: Option<&'a PackageTransaction>,
@@ -159,25 +165,28 @@ fn pending_builds<'a>(
         .collect()
 }
 
-/// True if the builds from before and after the change are both installed.
+/// Returns true if both the old build and the new build of a package change are installed.
 fn has_both_builds(installed: &BTreeSet<PackageName>, change: &PackageChange) -> bool {
     let from = change.from.as_ref();
     installed.contains(&change.to) && from.is_some_and(|from| installed.contains(from))
 }
 
-/// Keeps the downloaded packages of a transaction for [`recover_transaction`]. For package managers
-/// that delete each as soon as it is unpacked, before its scripts have run.
-pub(crate) async fn keep_files(host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
+/// Saves hard links to the downloaded packages of a transaction for [`recover_transaction`]. Some
+/// package managers delete each file right after unpacking, before the package scripts have run.
+pub(crate) async fn save_recovery_files(
+    host: &HostAccess,
+    transaction: &PackageTransaction,
+) -> Result<()> {
     let files = cached_files(host, transaction.packages()).await?;
-    let folder = ["mkdir", "-p", KEPT];
+    let directory = ["mkdir", "-p", RECOVERY_DIRECTORY];
     check_output(
         "create the package recovery directory",
-        &host.run_command(&folder).await?,
+        &host.run_command(&directory).await?,
     )?;
     if files.is_empty() {
         return Ok(());
     }
-    let link = ["ln", "-f", "-t", KEPT].map(str::to_owned);
+    let link = ["ln", "-f", "-t", RECOVERY_DIRECTORY].map(str::to_owned);
     let argv: Vec<_> = link.into_iter().chain(files).collect();
     check_output(
         "save the downloaded packages for recovery",
@@ -185,41 +194,43 @@ pub(crate) async fn keep_files(host: &HostAccess, transaction: &PackageTransacti
     )
 }
 
-/// Forgets what [`keep_files`] has kept.
-pub(crate) async fn forget_files(host: &HostAccess) -> Result<()> {
-    let out = host.run_command(&["rm", "-rf", KEPT]).await?;
+/// Removes the package files that [`save_recovery_files`] saved.
+pub(crate) async fn remove_recovery_files(host: &HostAccess) -> Result<()> {
+    let out = host.run_command(&["rm", "-rf", RECOVERY_DIRECTORY]).await?;
     check_output("remove the package recovery directory", &out)
 }
 
-/// Mends what a package manager that was killed has left behind. By rpm itself: the repositories
-/// may have other builds by now, which no package manager takes for the one that is installed.
+/// Repairs the rpm database after a package manager was killed. Uses rpm directly, because the
+/// repositories may offer different builds by now, and a package manager cannot reinstall the
+/// installed build from a different build.
 pub(crate) async fn recover_transaction(
     host: &HostAccess,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<()> {
-    let there = installed_packages(host).await?;
-    let twice = duplicate_builds(&there, interrupted)
+    let installed = installed_packages(host).await?;
+    let duplicates = duplicate_builds(&installed, interrupted)
         .into_iter()
         .map(|change| &change.to);
     let successors = interrupted
         .into_iter()
-        .flat_map(|t| unfinished_successors(&there, t));
-    let unfinished: Vec<_> = twice.chain(successors).collect();
+        .flat_map(|t| unfinished_successors(&installed, t));
+    let unfinished: Vec<_> = duplicates.chain(successors).collect();
     let mut files = cached_files(host, unfinished.into_iter()).await?;
-    let again = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
-    let test = [&again[..], &["--test".to_owned()], &files].concat();
-    // a package that was not reached yet needs an old build, which is gone or is to go
-    if unmet_dependencies(host, &there, interrupted)
+    let reinstall = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
+    let test = [&reinstall[..], &["--test".to_owned()], &files].concat();
+    // A package that was not upgraded yet depends on an old build that is already removed or is
+    // about to be removed.
+    if unmet_dependencies(host, &installed, interrupted)
         .await?
         .is_some()
         || (!files.is_empty() && !host.run_command(&test).await?.success())
     {
-        let rest = pending_builds(&there, interrupted);
-        files.extend(cached_files(host, rest.into_iter()).await?);
+        let pending = pending_builds(&installed, interrupted);
+        files.extend(cached_files(host, pending.into_iter()).await?);
     }
     if !files.is_empty() {
-        // the new build once more, with its scripts, and the old one away
-        let out = host.run_command(&[&again[..], &files].concat()).await?;
+        // This reinstalls the new builds, runs their scripts and removes the old builds.
+        let out = host.run_command(&[&reinstall[..], &files].concat()).await?;
         if !out.success() {
             tracing::warn!(
                 "cannot reinstall the packages of the interrupted transaction: {}",
@@ -227,13 +238,13 @@ pub(crate) async fn recover_transaction(
             );
         }
     }
-    let there = installed_packages(host).await?;
-    let left = duplicate_builds(&there, interrupted);
-    for older in left.iter().filter_map(|change| change.from.as_ref()) {
+    let installed = installed_packages(host).await?;
+    let remaining = duplicate_builds(&installed, interrupted);
+    for older in remaining.iter().filter_map(|change| change.from.as_ref()) {
         let name = with_epoch(older);
         let removed = host.run_command(&["rpm", "-e", &name]).await?;
         if !removed.success() {
-            // its script fails: it would each time
+            // The `%preun` script fails and would fail on every retry, so the script is skipped.
             let out = host.run_command(&["rpm", "-e", "--nopreun", &name]).await?;
             check_output("remove a duplicate package", &out)?;
         }
@@ -242,26 +253,27 @@ pub(crate) async fn recover_transaction(
         && let Some(unmet) =
             unmet_dependencies(host, &installed_packages(host).await?, interrupted).await?
     {
-        let what = format!("cannot repair unmet package dependencies: {unmet}");
-        return Err(Error::failed(what)
+        let message = format!("cannot repair unmet package dependencies: {unmet}");
+        return Err(Error::failed(message)
             .hint("run `rpm -Va --nofiles` on the host to list the unmet dependencies"));
     }
-    forget_files(host).await
+    remove_recovery_files(host).await
 }
 
-/// rpm's complaint where packages of a transaction that has begun lack what they depend on. zypper
-/// may run one rpm for each package, and so leave none twice.
+/// Returns the rpm error message if packages of a partially applied transaction have unmet
+/// dependencies. zypper can run a separate rpm process for each package, so an interruption does
+/// not always leave duplicate builds.
 async fn unmet_dependencies(
     host: &HostAccess,
     installed: &BTreeSet<PackageName>,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<Option<String>> {
-    let Some(begun) = interrupted.filter(|t| t.packages().any(|p| installed.contains(p))) else {
+    let Some(started) = interrupted.filter(|t| t.packages().any(|p| installed.contains(p))) else {
         return Ok(None);
     };
-    let older = begun.changes.iter().filter_map(|c| c.from.as_ref());
+    let older = started.changes.iter().filter_map(|c| c.from.as_ref());
     let builds = older
-        .chain(begun.packages())
+        .chain(started.packages())
         .filter(|p| installed.contains(p));
     let verify = ["rpm", "-V", "--nofiles", "--noscripts"].map(str::to_owned);
     let argv: Vec<_> = verify.into_iter().chain(builds.map(with_epoch)).collect();
@@ -272,7 +284,8 @@ async fn unmet_dependencies(
         .then(|| out.last_lines(6)))
 }
 
-/// Files that packages were downloaded to, as far as they are still there.
+/// Returns the paths of the downloaded rpm files of the given packages. Skips packages whose file
+/// no longer exists.
 async fn cached_files(
     host: &HostAccess,
     packages: impl Iterator<Item = &PackageName>,
@@ -281,7 +294,7 @@ async fn cached_files(
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    // folders that are not there are an error of find's, and none of ours
+    // The exit code is ignored, because `find` fails if any of the directories does not exist.
     let find = [&["find"], &CACHES[..], &["-name", "*.rpm"]].concat();
     let out = host.run_command(&find).await?;
     Ok(names
@@ -290,7 +303,7 @@ async fn cached_files(
         .collect())
 }
 
-/// First of the paths, one in a line, whose file has this name.
+/// Returns the first path with the given file name. `paths` contains one path per line.
 fn find_file_path(paths: &str, name: &str) -> Option<String> {
     paths
         .lines()
@@ -298,7 +311,8 @@ fn find_file_path(paths: &str, name: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// `bash-5.2-1.x86_64.rpm`: repositories leave out the epoch.
+/// Returns the rpm file name of a build, for example `bash-5.2-1.x86_64.rpm`. Repositories omit the
+/// epoch from file names.
 fn file_name(package: &PackageName) -> String {
     let text = package.to_string();
     let rest = text.strip_prefix(package.name()).unwrap_or_default();
@@ -312,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_installed() {
+    fn parses_installed_packages() {
         let all: Vec<_> = include_str!("../fixtures/rpm-installed.txt")
             .lines()
             .filter_map(parse_line)
@@ -327,9 +341,9 @@ mod tests {
     }
 
     #[test]
-    fn the_build_whose_place_is_taken() {
+    fn finds_the_replaced_build() {
         let name = |text: &str| text.parse::<PackageName>().unwrap();
-        let there = [
+        let installed = [
             "glibc-1-1.x86_64",
             "glibc-1-1.i686",
             "tz-1-1.noarch",
@@ -338,7 +352,7 @@ mod tests {
         ]
         .map(name)
         .into();
-        let before = |text: &str| replaced_build(&there, &name(text)).map(|p| p.to_string());
+        let before = |text: &str| replaced_build(&installed, &name(text)).map(|p| p.to_string());
         assert_eq!(before("glibc-2-1.i686").as_deref(), Some("glibc-1-1.i686"));
         assert_eq!(
             before("tz-2-1.x86_64").as_deref(),
@@ -351,13 +365,13 @@ mod tests {
             "installed in addition to the other kernels"
         );
         assert_eq!(before("new-1-1.noarch"), None);
-        assert!(changes_architecture(&there, &name("tz-2-1.x86_64")));
-        assert!(!changes_architecture(&there, &name("glibc-2-1.i686")));
-        assert!(!changes_architecture(&there, &name("new-1-1.noarch")));
+        assert!(changes_architecture(&installed, &name("tz-2-1.x86_64")));
+        assert!(!changes_architecture(&installed, &name("glibc-2-1.i686")));
+        assert!(!changes_architecture(&installed, &name("new-1-1.noarch")));
     }
 
     #[test]
-    fn epochs() {
+    fn formats_names_with_and_without_epoch() {
         let name = |text: &str| text.parse::<PackageName>().unwrap();
         assert_eq!(with_epoch(&name("a-b-1-1.noarch")), "a-b-0:1-1.noarch");
         assert_eq!(with_epoch(&name("a-b-3:1-1.noarch")), "a-b-3:1-1.noarch");
@@ -370,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_there_in_both_builds_is_there_twice() {
+    fn finds_duplicate_and_pending_builds() {
         let name = |text: &str| text.parse::<PackageName>().unwrap();
         let change = |from: Option<&str>, to| PackageChange {
             from: from.map(name),
@@ -387,7 +401,7 @@ mod tests {
             changes: changes.into(),
             ..PackageTransaction::default()
         };
-        let there = [
+        let installed = [
             "a-1-1.noarch",
             "a-2-1.noarch",
             "b-1-1.noarch",
@@ -397,14 +411,14 @@ mod tests {
         .map(name)
         .into();
         assert_eq!(
-            duplicate_builds(&there, Some(&transaction)),
+            duplicate_builds(&installed, Some(&transaction)),
             [&change(Some("a-1-1.noarch"), "a-2-1.noarch")]
         );
-        assert!(duplicate_builds(&there, None).is_empty());
+        assert!(duplicate_builds(&installed, None).is_empty());
         assert_eq!(
-            BTreeSet::from_iter(pending_builds(&there, Some(&transaction))),
+            BTreeSet::from_iter(pending_builds(&installed, Some(&transaction))),
             [&name("b-2-1.noarch"), &name("new-1-1.noarch")].into(),
-            "no kernel takes the place of the others"
+            "a new kernel must not replace the installed kernels"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Security fixes that upgrades bring, as far as the distribution marks them.
+//! Tracks the security fixes in upgrades, if the distribution publishes that information.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +7,20 @@ use updates::api::SecurityFix;
 
 use crate::PackageUpgrade;
 
-/// Names of the vulnerabilities or advisories that an upgrade of a package resolves, by the
-/// package's name. Any newer build than the installed one has the fixes of all before it.
+/// A map from a package name to the IDs of the vulnerabilities or advisories that an upgrade of the
+/// package fixes. A newer build includes the fixes of all earlier builds.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SecurityFixes(BTreeMap<String, BTreeSet<String>>);
 
 impl SecurityFixes {
-    /// Adds a fix; one without a name is a fix, too.
+    /// Records a security fix for a package. If `fix` is `None`, the package has a security fix
+    /// without an ID.
     pub(crate) fn add(&mut self, package: &str, fix: Option<&str>) {
         let names = self.0.entry(package.to_owned()).or_default();
         names.extend(fix.map(str::to_owned));
     }
 
-    /// For snapshots.
+    /// Formats the security fixes as one line per package, for test assertions.
     #[cfg(test)]
     pub(crate) fn listed(&self) -> Vec<String> {
         let line = |(package, fixes): (&String, &BTreeSet<String>)| {
@@ -29,7 +30,7 @@ impl SecurityFixes {
         self.0.iter().map(line).collect()
     }
 
-    /// Marks the upgrades that bring one.
+    /// Sets the `security` field of each upgrade that contains a security fix.
     pub(crate) fn mark(&self, upgrades: &mut [PackageUpgrade]) {
         for upgrade in upgrades {
             let fixes = self.0.get(upgrade.package.name());
@@ -38,13 +39,15 @@ impl SecurityFixes {
     }
 }
 
-/// Parses what dnf and yum list of advisories: `NAME Important/Sec. bash-5.2-2.x86_64`, or with dnf
-/// 5 `NAME security Important bash-5.2-2.x86_64 2026-12-01 10:00:00` below a head.
-pub(crate) fn parse_advisories(listed: &str) -> Vec<(&str, PackageName)> {
-    listed.lines().filter_map(parse_advisory_line).collect()
+/// Parses the advisory list of dnf or yum. A line has the format
+/// `NAME Important/Sec. bash-5.2-2.x86_64`. dnf 5 prints a header and then lines in the format
+/// `NAME security Important bash-5.2-2.x86_64 2026-12-01 10:00:00`.
+pub(crate) fn parse_advisories(output: &str) -> Vec<(&str, PackageName)> {
+    output.lines().filter_map(parse_advisory_line).collect()
 }
 
-/// Name of an advisory or a vulnerability, and the build that its line names.
+/// Parses the advisory or vulnerability ID and the package build from a line of the dnf or yum
+/// advisory list.
 fn parse_advisory_line(line: &str) -> Option<(&str, PackageName)> {
     let mut words = line.split_whitespace();
     let name = words.next()?;
@@ -57,10 +60,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advisories_of_each_generation() {
+    fn parses_dnf_4_and_dnf_5_advisories() {
         let dnf4 = "LAB-2026-0001 Important/Sec. lab-good-2-1.noarch\nLAB-2026-0003 Unknown/Sec.   lab-b-1:2-1.x86_64\n";
         let dnf5 = "Name          Type     Severity              Package              Issued\nLAB-2026-0001 security Important lab-good-2-1.noarch 2026-12-01 10:00:00\n";
-        let shown = |text| {
+        let parse_and_format = |text| {
             let all = parse_advisories(text);
             let lines: Vec<_> = all
                 .iter()
@@ -69,9 +72,9 @@ mod tests {
             lines.join("\n")
         };
         assert_eq!(
-            shown(dnf4),
+            parse_and_format(dnf4),
             "LAB-2026-0001 lab-good-2-1.noarch\nLAB-2026-0003 lab-b-1:2-1.x86_64"
         );
-        assert_eq!(shown(dnf5), "LAB-2026-0001 lab-good-2-1.noarch");
+        assert_eq!(parse_and_format(dnf5), "LAB-2026-0001 lab-good-2-1.noarch");
     }
 }

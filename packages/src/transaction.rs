@@ -1,4 +1,4 @@
-//! Transactions of packages.
+//! Types that describe available upgrades and package transactions.
 
 use std::collections::BTreeSet;
 
@@ -8,46 +8,51 @@ use serde::{Deserialize, Serialize};
 use updates::api::SecurityFix;
 use updates::{BannedPackages, PackageName, UpdateImpact};
 
-/// A newer build of a package than the one that is installed.
+/// An available build of a package that is newer than the installed build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PackageUpgrade {
-    /// Build that would be installed.
+    /// The package build that the upgrade would install.
     pub package: PackageName,
-    /// Build that is installed now.
+    /// The installed build that the upgrade would replace, or `None` if no such build was
+    /// identified.
     pub installed: Option<PackageName>,
-    /// Time at which it was built, where the repository says so; it was published then or a little
-    /// later.
+    /// The time at which the new package was built, or `None` if the repository does not report a
+    /// build time. The package was published at that time or shortly afterwards.
     pub published: Option<Timestamp>,
-    /// Size of the download in bytes, where the repository says so; what it depends on is not
-    /// counted.
+    /// The download size of the new package in bytes, without dependencies, or `None` if the
+    /// repository does not report a size.
     pub download: Option<u64>,
-    /// Impact on the node.
+    /// The impact of the upgrade on the node, or `None` if the package has no known impact.
     pub impact: Option<UpdateImpact>,
-    /// Security fixes that it brings, where the distribution marks them; pacman's do not.
+    /// The security fixes in the upgrade, or `None` if the distribution marks no fixes. Always
+    /// `None` with pacman.
     pub security: Option<SecurityFix>,
 }
 
-/// Upgrades of a host, as its repositories know them.
+/// The package upgrades that are available to a host, and the repositories that could not be
+/// refreshed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AvailableUpgrades {
-    /// Upgrades that could be installed.
+    /// The package upgrades that the repositories of the host offer.
     pub upgrades: Vec<PackageUpgrade>,
-    /// Repositories that could not be asked; what was known of them before counts as well.
+    /// The repositories that could not be refreshed. The list of upgrades still uses the cached
+    /// metadata of such repositories.
     pub unreachable: Vec<UnreachableRepository>,
 }
 
-/// A repository that could not be asked.
+/// A package repository whose metadata could not be refreshed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnreachableRepository {
-    /// Id of the repository in the package manager's configuration, or with apt its URL.
+    /// The repository ID from the package manager's configuration. With apt, the URL of the
+    /// repository.
     pub name: String,
-    /// Reason, in the package manager's words.
+    /// The package manager's error message for the failed refresh of the repository.
     pub reason: String,
 }
 
 impl UnreachableRepository {
-    /// Error for a host none of whose repositories can be asked.
+    /// Returns the error for a host on which every repository is unreachable.
     pub(crate) fn all(unreachable: &[Self]) -> Error {
         let each: Vec<_> = unreachable.iter().map(ToString::to_string).collect();
         Error::failed(format!(
@@ -63,39 +68,41 @@ impl std::fmt::Display for UnreachableRepository {
     }
 }
 
-/// One package of a transaction.
+/// The installation or upgrade of a single package in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PackageChange {
-    /// Build before; None: nothing, or what is stays beside it, as kernels do.
+    /// The installed package build that the change replaces. `None` if the package is new, or if
+    /// the existing builds remain installed, as with kernels.
     pub from: Option<PackageName>,
-    /// Build after.
+    /// The package build that the change installs.
     pub to: PackageName,
 }
 
-/// Exactly what a package manager would do, or did.
+/// The exact set of changes that a package manager would make or has made.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PackageTransaction {
-    /// Packages that the transaction is for; the other changes are what these depend on.
+    /// The requested builds. All other changes in the transaction are dependencies of the requested
+    /// builds.
     pub wanted: BTreeSet<PackageName>,
-    /// All that is installed.
+    /// All installations and upgrades in the transaction, including dependencies.
     pub changes: BTreeSet<PackageChange>,
-    /// Packages that go without a successor of their name: what something new replaces, or the
-    /// oldest kernel.
+    /// The builds that are removed without a new build of the same name, such as obsoleted packages
+    /// or the oldest kernel.
     pub removed: BTreeSet<PackageName>,
 }
 
 impl PackageTransaction {
-    /// True if there is nothing to do.
+    /// Returns true if the transaction neither installs nor removes a package.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.removed.is_empty()
     }
 
-    /// Everything that it installs.
+    /// Returns all builds that the transaction installs.
     pub fn packages(&self) -> impl Iterator<Item = &PackageName> {
         self.changes.iter().map(|change| &change.to)
     }
 
-    /// Impact on the node.
+    /// Returns the impacts on the node of all packages that the transaction installs or removes.
     pub fn impact(&self) -> BTreeSet<UpdateImpact> {
         self.packages()
             .chain(&self.removed)
@@ -103,9 +110,9 @@ impl PackageTransaction {
             .collect()
     }
 
-    /// Objection to the transaction, if there is one: it lacks something that it is for, or has
-    /// something that is banned.
-    pub(crate) fn objection(&self, bans: &BannedPackages<'_>) -> Option<String> {
+    /// Returns a reason to reject the transaction if the transaction installs a banned build or
+    /// omits a requested build. Returns `None` otherwise.
+    pub(crate) fn rejection_reason(&self, bans: &BannedPackages<'_>) -> Option<String> {
         let to: BTreeSet<_> = self.packages().collect();
         if let Some(banned) = self.packages().find(|p| bans.includes(p)) {
             return Some(format!("would also install {banned}, which is banned"));
@@ -121,8 +128,9 @@ impl PackageTransaction {
 pub(crate) mod tests {
     use super::*;
 
-    /// For snapshots: a line per change.
-    pub(crate) fn shown(transaction: &PackageTransaction) -> String {
+    /// Formats a package transaction as one line per installation, upgrade or removal, for snapshot
+    /// tests.
+    pub(crate) fn format_transaction(transaction: &PackageTransaction) -> String {
         let change = |c: &PackageChange| match &c.from {
             Some(from) => format!("{from} -> {}", c.to),
             None => format!("+ {}", c.to),
@@ -137,8 +145,8 @@ pub(crate) mod tests {
             .join("\n")
     }
 
-    /// The same for upgrades.
-    pub(crate) fn listed(upgrades: &[PackageUpgrade]) -> String {
+    /// Formats upgrades as one line per upgrade, for snapshot tests.
+    pub(crate) fn format_upgrades(upgrades: &[PackageUpgrade]) -> String {
         let line = |u: &PackageUpgrade| {
             let installed = u
                 .installed
@@ -155,7 +163,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn it_objects_to_bans_and_to_what_is_missing() {
+    fn rejects_banned_and_missing_builds() {
         let name = |text: &str| text.parse::<PackageName>().unwrap();
         let (a, b) = (name("a-2-1.noarch"), name("b-1:2-1.noarch"));
         let mut transaction = PackageTransaction {
@@ -163,17 +171,22 @@ pub(crate) mod tests {
             ..PackageTransaction::default()
         };
         assert_eq!(
-            transaction.objection(&BannedPackages::default()).unwrap(),
+            transaction
+                .rejection_reason(&BannedPackages::default())
+                .unwrap(),
             "a-2-1.noarch would not be installed"
         );
         transaction.changes.extend([
             PackageChange { from: None, to: a },
             PackageChange { from: None, to: b },
         ]);
-        assert_eq!(transaction.objection(&BannedPackages::default()), None);
+        assert_eq!(
+            transaction.rejection_reason(&BannedPackages::default()),
+            None
+        );
         let ban = [name("b-2-1.noarch")];
         assert_eq!(
-            transaction.objection(&ban.iter().collect()).unwrap(),
+            transaction.rejection_reason(&ban.iter().collect()).unwrap(),
             "would also install b-1:2-1.noarch, which is banned"
         );
     }

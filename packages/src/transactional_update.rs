@@ -1,5 +1,6 @@
-//! transactional-update(8): zypper's packages on a host whose root is read-only. They are installed
-//! into a snapshot of it, which the next boot starts; one in which anything fails is thrown away.
+//! Package operations with transactional-update(8), which runs zypper on a host with a read-only
+//! root file system. Packages are installed into a new snapshot, which the next boot activates. If
+//! any step fails, the snapshot is discarded.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +10,11 @@ use updates::PackageName;
 use crate::output::{check_output, check_scriptlets};
 use crate::{HostAccess, PackageTransaction, rpm, zypper};
 
-/// Prefix of a command in the next snapshot. It goes on from the one that the next boot would
-/// start anyway, so that nothing that somebody else has put there is lost. A command that ends with
-/// anything but 0 has failed there, also where zypper only says that a reboot is needed (zypper(8),
-/// EXIT CODES).
-const INSIDE: [&str; 9] = [
+/// The command line prefix that runs a command in a new Btrfs snapshot. `--continue` bases the
+/// snapshot on the snapshot for the next boot, which preserves pending changes by other tools or
+/// users. transactional-update treats any non-zero exit code as a failure, so the wrapper maps
+/// informational zypper codes, such as "reboot needed", to 0 (zypper(8), EXIT CODES).
+const SNAPSHOT_PREFIX: [&str; 9] = [
     "transactional-update",
     "--quiet",
     "--non-interactive",
@@ -25,22 +26,25 @@ const INSIDE: [&str; 9] = [
     "sh",
 ];
 
-/// Fetches packages without installing them; zypper's own `install` refuses to run here.
+/// Downloads packages with `zypper download`, because `zypper install` refuses to run on a
+/// transactional host.
 pub(crate) async fn download_packages(
     host: &HostAccess,
-    wanted: &BTreeSet<PackageName>,
+    requested: &BTreeSet<PackageName>,
 ) -> Result<()> {
-    let out = host.run_command(&zypper::download_command(wanted)).await?;
+    let out = host
+        .run_command(&zypper::download_command(requested))
+        .await?;
     check_output("download packages", &out)
 }
 
-/// Installs into the next snapshot.
+/// Installs a package transaction into a new Btrfs snapshot, which the next boot activates.
 pub(crate) async fn install_transaction(
     host: &HostAccess,
     transaction: &PackageTransaction,
 ) -> Result<()> {
     let install = zypper::install_command(&transaction.wanted);
-    let argv: Vec<_> = INSIDE
+    let argv: Vec<_> = SNAPSHOT_PREFIX
         .map(str::to_owned)
         .into_iter()
         .chain(install)
@@ -50,7 +54,7 @@ pub(crate) async fn install_transaction(
     check_scriptlets(&out)
 }
 
-/// All that is installed in the snapshot that the next boot starts.
+/// Returns all packages that are installed in the snapshot for the next boot.
 pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
     let next = ["btrfs", "subvolume", "get-default", "/"];
     let out = host.run_command(&next).await?;
@@ -61,16 +65,18 @@ pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<Pac
             out.stdout.trim()
         ))
     })?;
-    rpm::packages_below(host, &format!("/.snapshots/{snapshot}/snapshot")).await
+    rpm::packages_in_root(host, &format!("/.snapshots/{snapshot}/snapshot")).await
 }
 
-/// Number of the snapshot in `ID 268 gen 99 top level 266 path @/.snapshots/3/snapshot`.
+/// Parses the snapshot number from a line such as `ID 268 gen 99 top level 266 path
+/// @/.snapshots/3/snapshot`.
 fn snapshot_of(default: &str) -> Option<u32> {
     let (_, rest) = default.trim().rsplit_once(".snapshots/")?;
     rest.strip_suffix("/snapshot")?.parse().ok()
 }
 
-/// Has the next boot start the snapshot that was left for this one.
+/// Runs `transactional-update rollback last`, so that the next boot starts the previous Btrfs
+/// snapshot.
 pub(crate) async fn roll_back(host: &HostAccess) -> Result<()> {
     let argv = [
         "transactional-update",
@@ -91,15 +97,16 @@ mod tests {
     use crate::host_access::tests::scripted;
 
     #[test]
-    fn the_next_boots_snapshot() {
-        let said = "ID 268 gen 99 top level 266 path @/.snapshots/3/snapshot\n";
-        assert_eq!(snapshot_of(said), Some(3));
+    fn parses_the_default_snapshot_number() {
+        let stdout = "ID 268 gen 99 top level 266 path @/.snapshots/3/snapshot\n";
+        assert_eq!(snapshot_of(stdout), Some(3));
         assert_eq!(snapshot_of("ID 5 (FS_TREE)\n"), None);
     }
 
-    /// The tool itself is a script that runs the command as it would, and throws away what fails.
+    /// A script simulates transactional-update. The script runs the command, and creates a snapshot
+    /// only if the command succeeds.
     #[tokio::test]
-    async fn installed_in_the_next_snapshot_or_not_at_all() {
+    async fn keeps_the_snapshot_only_if_zypper_succeeds() {
         let root = tempfile::tempdir().unwrap();
         let tool = r#"while [ "$1" != run ]; do shift; done; shift
 if PATH=.:$PATH "$@" >> calls; then touch snapshot; else exit $?; fi"#;
@@ -120,9 +127,9 @@ if PATH=.:$PATH "$@" >> calls; then touch snapshot; else exit $?; fi"#;
         };
         for (code, installs) in [("0", true), ("102", true), ("4", false), ("8", false)] {
             fs::write(root.path().join("code"), code).unwrap();
-            let done = install_transaction(&host, &transaction).await;
+            let result = install_transaction(&host, &transaction).await;
             let snapshot = fs::remove_file(root.path().join("snapshot")).is_ok();
-            assert_eq!((done.is_ok(), snapshot), (installs, installs), "{code}");
+            assert_eq!((result.is_ok(), snapshot), (installs, installs), "{code}");
         }
         let calls = fs::read_to_string(root.path().join("calls")).unwrap();
         assert!(calls.contains("install --no-recommends"), "{calls}");

@@ -1,4 +1,4 @@
-//! zypper(8), whose output is XML.
+//! Package operations with zypper(8), based on the XML output of zypper.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,51 +8,56 @@ use updates::{PackageName, UpdateImpact};
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;
-use crate::rpm::{forget_files, keep_files, package_name};
+use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
 use crate::security::SecurityFixes;
 use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository};
 
-/// zypper(8), EXIT CODES: what a solver or an unknown name leads to.
-const IMPOSSIBLE: [i32; 2] = [4, 104];
-/// There: it worked; and a reboot or a restart of itself is needed, or it did so without
-/// repositories that cannot be asked.
-const FINE: [i32; 4] = [0, 102, 103, 106];
+/// The zypper exit codes for a solver failure (4) and an unknown package name (104). See zypper(8),
+/// EXIT CODES.
+const UNRESOLVABLE_EXIT_CODES: [i32; 2] = [4, 104];
+/// The zypper exit codes that indicate success: 0, reboot needed (102), zypper restart needed
+/// (103), and unreachable repositories skipped (106). See zypper(8), EXIT CODES.
+const SUCCESS_EXIT_CODES: [i32; 4] = [0, 102, 103, 106];
 
-fn zypper_command(more: &[&str]) -> Vec<String> {
+fn zypper_command(options: &[&str]) -> Vec<String> {
     ["zypper", "--non-interactive", "--xmlout"]
         .iter()
-        .chain(more)
+        .chain(options)
         .map(|&word| word.to_owned())
         .collect()
 }
 
-/// Without asking a repository, so that a dry run stays true. Licences are agreed to: the older
-/// build was installed.
-fn install_of(more: &[&str], packages: impl IntoIterator<Item = String>) -> Vec<String> {
+/// Builds a `zypper install` command line. The command does not refresh repositories, so the result
+/// of a dry run remains valid. Licenses are accepted automatically, because an older build of the
+/// package was already installed.
+fn install_command_with(
+    options: &[&str],
+    packages: impl IntoIterator<Item = String>,
+) -> Vec<String> {
     let mut argv = zypper_command(&[
         "--no-refresh",
         "install",
         "--no-recommends",
         "--auto-agree-with-licenses",
     ]);
-    argv.extend(more.iter().map(|&word| word.to_owned()));
+    argv.extend(options.iter().map(|&word| word.to_owned()));
     argv.extend(packages);
     argv
 }
 
-/// Command that installs exactly these packages.
+/// Builds the zypper command line that installs exactly the given builds.
 pub(crate) fn install_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
-    install_of(&["--download-in-advance"], capability_arguments(packages))
+    install_command_with(&["--download-in-advance"], capability_arguments(packages))
 }
 
-/// Command that only fetches these packages, into zypper's own cache.
+/// Builds the zypper command line that only downloads the given builds into the zypper cache.
 pub(crate) fn download_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
     let mut argv = zypper_command(&["--no-refresh", "download"]);
     argv.extend(capability_arguments(packages));
     argv
 }
 
-/// `bash.x86_64=5.2-1`
+/// Formats builds as zypper capabilities, for example `bash.x86_64=5.2-1`.
 fn capability_arguments(packages: &BTreeSet<PackageName>) -> Vec<String> {
     packages.iter().map(capability).collect()
 }
@@ -72,11 +77,11 @@ fn parse_xml(xml: &str) -> Result<Document<'_>> {
         .map_err(|e| Error::failed("cannot parse the XML output of zypper").because(e))
 }
 
-/// Asks all repositories anew.
+/// Refreshes the metadata of all repositories, and returns the unreachable repositories.
 pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<UnreachableRepository>> {
     let out = host.run_command(&zypper_command(&["refresh"])).await?;
     let unreachable = parse_unreachable(&out.stdout).unwrap_or_default();
-    if is_fine(&out) {
+    if is_success(&out) {
         Ok(unreachable)
     } else if unreachable.is_empty() {
         Err(zypper_error("refresh the package repositories", &out))
@@ -87,7 +92,8 @@ pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<Unreac
     }
 }
 
-/// `[ID|URL] Failed to retrieve new repository metadata.`, and after it what every try ended with.
+/// Parses the unreachable repositories from the XML output of `zypper refresh`. Each error contains
+/// `[ID|URL] Failed to retrieve new repository metadata.`, followed by the result of each attempt.
 fn parse_unreachable(xml: &str) -> Result<Vec<UnreachableRepository>> {
     let document = parse_xml(xml)?;
     Ok(error_texts(&document)
@@ -95,17 +101,17 @@ fn parse_unreachable(xml: &str) -> Result<Vec<UnreachableRepository>> {
         .collect())
 }
 
-/// Repository that one of zypper's error messages complains about.
+/// Parses the repository ID and the reason from a zypper refresh error.
 fn parse_refresh_failure(text: &str) -> Option<UnreachableRepository> {
     let (_, rest) = text.split_once("\n[")?;
     let (name, rest) = rest.split_once('|')?;
-    let why = rest
+    let reason = rest
         .lines()
         .find_map(|line| line.trim().strip_prefix("Error message: "))
         .or_else(|| Some(rest.lines().next()?.split_once("] ")?.1));
     Some(UnreachableRepository {
         name: name.to_owned(),
-        reason: why.unwrap_or("unknown error").to_owned(),
+        reason: reason.unwrap_or("unknown error").to_owned(),
     })
 }
 
@@ -116,11 +122,13 @@ fn error_texts<'a>(document: &'a Document<'_>) -> impl Iterator<Item = &'a str> 
         .filter_map(|node| node.text())
 }
 
-fn is_fine(out: &CommandOutput) -> bool {
-    out.code.is_some_and(|code| FINE.contains(&code))
+fn is_success(out: &CommandOutput) -> bool {
+    out.code
+        .is_some_and(|code| SUCCESS_EXIT_CODES.contains(&code))
 }
 
-/// Upgrades that are available, those included that take the place of packages of another name.
+/// Lists the available upgrades, including packages that obsolete an installed package with a
+/// different name.
 pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrade>> {
     let out = host
         .run_command(&zypper_command(&[
@@ -130,7 +138,7 @@ pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrad
             "package",
         ]))
         .await?;
-    if !is_fine(&out) {
+    if !is_success(&out) {
         return Err(zypper_error("list available updates", &out));
     }
     let mut upgrades = parse_upgrades(&out.stdout)?;
@@ -145,7 +153,7 @@ pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrad
     }));
     list_security_fixes(host).await?.mark(&mut upgrades);
     let names = upgrades.iter().map(|u| u.package.name().to_owned());
-    let argv: Vec<String> = ["sh", "-c", PRIMARY, "sh"]
+    let argv: Vec<String> = ["sh", "-c", METADATA_SCRIPT, "sh"]
         .map(str::to_owned)
         .into_iter()
         .chain(names)
@@ -156,19 +164,19 @@ pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrad
     Ok(upgrades)
 }
 
-/// Security fixes that installed packages lack.
+/// Lists the security fixes that the installed packages lack.
 async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFixes> {
     let out = host
         .run_command(&zypper_command(&["--no-refresh", "list-patches"]))
         .await?;
-    if !is_fine(&out) {
+    if !is_success(&out) {
         return Err(zypper_error("list security patches", &out));
     }
     let patches = parse_security_patches(&out.stdout)?;
     if patches.is_empty() {
         return Ok(SecurityFixes::default());
     }
-    // which packages a patch is about is said only in words
+    // zypper lists the packages of a patch only in plain text output, not in XML.
     let info = [
         "zypper",
         "--non-interactive",
@@ -183,15 +191,15 @@ async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFixes> {
         .chain(patches.keys().cloned())
         .collect();
     let out = host.run_command(&argv).await?;
-    if is_fine(&out) {
+    if is_success(&out) {
         Ok(patched_packages(&out.stdout, &patches))
     } else {
         Err(command_error("read the details of security patches", &out))
     }
 }
 
-/// Names of the vulnerabilities that each security patch fixes, by the patch's name. zypper's XML
-/// has patches of all kinds, whatever kind it is asked for.
+/// Returns a map from each needed security patch to the CVE IDs that the patch fixes. The XML
+/// output of zypper contains patches of all categories, regardless of the requested category.
 fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Vec<String>>> {
     let document = parse_xml(xml)?;
     let patches = document.descendants().filter(|node| {
@@ -209,20 +217,22 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Vec<String>>> {
     Ok(named.collect())
 }
 
-/// Package of `bash < 5.2-1` or `bash.x86_64 < 5.2-1`; None for a source package and all else.
-fn too_old_package(conflict: &str) -> Option<&str> {
+/// Parses the package name from a patch conflict such as `bash < 5.2-1` or `bash.x86_64 < 5.2-1`.
+/// Returns `None` for a source package and for any other text.
+fn outdated_package(conflict: &str) -> Option<&str> {
     const ARCHITECTURES: [&str; 8] = [
         ".noarch", ".x86_64", ".aarch64", ".i586", ".i686", ".armv7hl", ".ppc64le", ".s390x",
     ];
     let (package, _) = conflict.trim().split_once(" < ")?;
-    let without = ARCHITECTURES
+    let without_arch = ARCHITECTURES
         .iter()
         .find_map(|arch| package.strip_suffix(arch));
-    Some(without.unwrap_or(package)).filter(|name| !name.contains([':', ' ']))
+    Some(without_arch.unwrap_or(package)).filter(|name| !name.contains([':', ' ']))
 }
 
-/// `Name : PATCH`, and below it `Conflicts : bash < 5.2-1`, or `Conflicts : [2]` and a line for
-/// each: the packages that are too old.
+/// Parses the output of `zypper info -t patch` into the security fixes of each package. A patch
+/// starts with `Name : PATCH`. The outdated packages follow as `Conflicts : bash < 5.2-1`, or as
+/// `Conflicts : [2]` with one line per package.
 fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> SecurityFixes {
     let mut fixes = SecurityFixes::default();
     let mut current = None;
@@ -234,7 +244,7 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
         let Some((patch, issues)) = current else {
             continue;
         };
-        let Some(package) = too_old_package(value) else {
+        let Some(package) = outdated_package(value) else {
             continue;
         };
         if issues.is_empty() {
@@ -247,8 +257,9 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
     fixes
 }
 
-/// Packages that take the place of an installed one of another name, each with that one: what an
-/// update of everything would remove, and what obsoletes that.
+/// Returns a map from each obsoleting package to the replaced installed package, which has a
+/// different name. Finds the packages that a full update would remove, and then searches for the
+/// obsoleting packages.
 pub(crate) async fn list_successors(
     host: &HostAccess,
 ) -> Result<BTreeMap<PackageName, PackageName>> {
@@ -261,8 +272,8 @@ pub(crate) async fn list_successors(
     ]);
     let out = host.run_command(&everything).await?;
     let mut successors = BTreeMap::new();
-    if !is_fine(&out) {
-        // what stands in its way is found when packages are resolved one by one
+    if !is_success(&out) {
+        // The blocking package is identified later, when the packages are resolved individually.
         tracing::warn!("{}", zypper_error("list obsoleted packages", &out).chain());
         return Ok(successors);
     }
@@ -317,7 +328,8 @@ fn parse_upgrades(xml: &str) -> Result<Vec<PackageUpgrade>> {
     Ok(all)
 }
 
-/// Upgrade in an `<update>`; None if its name is not understood.
+/// Parses a package upgrade from an `<update>` element in the XML output of zypper. Returns `None`
+/// if an attribute is missing or the package name is invalid.
 fn parse_update_element(node: Node<'_, '_>) -> Option<PackageUpgrade> {
     let (name, arch) = (node.attribute("name")?, node.attribute("arch")?);
     let package = package_name(name, node.attribute("edition")?, arch)?;
@@ -333,10 +345,10 @@ fn parse_update_element(node: Node<'_, '_>) -> Option<PackageUpgrade> {
     })
 }
 
-/// zypper itself does not say when a package was built, nor how large it is; what it keeps of its
-/// repositories does. Prints `name arch epoch version release built size` of the packages that are
-/// its arguments, of every build.
-const PRIMARY: &str = concat!(
+/// A shell script that prints `name arch epoch version release built size` for every build of the
+/// packages that are passed as arguments. zypper does not report build times or sizes, so the
+/// script reads the cached repository metadata.
+const METADATA_SCRIPT: &str = concat!(
     r#"
 for file in /var/cache/zypp/raw/*/repodata/*primary.xml*; do
   case $file in
@@ -377,21 +389,27 @@ fn add_descriptions(upgrades: &mut [PackageUpgrade], primary: &str) {
     }
 }
 
-pub(crate) async fn dry_run(host: &HostAccess, wanted: &BTreeSet<PackageName>) -> Result<DryRun> {
+pub(crate) async fn dry_run(
+    host: &HostAccess,
+    requested: &BTreeSet<PackageName>,
+) -> Result<DryRun> {
     let out = host
-        .run_command(&install_of(&["--dry-run"], capability_arguments(wanted)))
+        .run_command(&install_command_with(
+            &["--dry-run"],
+            capability_arguments(requested),
+        ))
         .await?;
     match out.code {
-        _ if is_fine(&out) => parse_summary(&out.stdout, wanted).map(Ok),
-        Some(code) if IMPOSSIBLE.contains(&code) => read_problem(&out).map(Err),
+        _ if is_success(&out) => parse_summary(&out.stdout, requested).map(Ok),
+        Some(code) if UNRESOLVABLE_EXIT_CODES.contains(&code) => read_problem(&out).map(Err),
         _ => Err(zypper_error("resolve the package transaction", &out)),
     }
 }
 
-fn parse_summary(xml: &str, wanted: &BTreeSet<PackageName>) -> Result<PackageTransaction> {
+fn parse_summary(xml: &str, requested: &BTreeSet<PackageName>) -> Result<PackageTransaction> {
     let document = parse_xml(xml)?;
     let mut all = PackageTransaction {
-        wanted: wanted.clone(),
+        wanted: requested.clone(),
         ..PackageTransaction::default()
     };
     for node in document
@@ -423,7 +441,8 @@ fn parse_summary(xml: &str, wanted: &BTreeSet<PackageName>) -> Result<PackageTra
     Ok(all)
 }
 
-/// Build of a `<solvable>`, by the names of the attributes with its version and architecture.
+/// Returns the build that a `<solvable>` element describes. `edition` and `arch` are the names of
+/// the attributes that contain the version and the architecture.
 fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
     package_name(
         node.attribute("name")?,
@@ -432,7 +451,7 @@ fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<Packa
     )
 }
 
-/// Error for a `<solvable>` that is not understood.
+/// Returns the error for a `<solvable>` element in the XML output of zypper that cannot be parsed.
 fn unexpected_solvable(node: Node<'_, '_>) -> Error {
     unexpected_output(
         "a package in the zypper transaction summary",
@@ -440,7 +459,8 @@ fn unexpected_solvable(node: Node<'_, '_>) -> Error {
     )
 }
 
-/// Problem that stands in the way, without the solutions that are offered.
+/// Returns the description of the problem that blocks a zypper transaction, without the proposed
+/// solutions.
 fn read_problem(out: &CommandOutput) -> Result<String> {
     let document = parse_xml(&out.stdout)?;
     let prompts = document.descendants().filter(|n| {
@@ -451,11 +471,11 @@ fn read_problem(out: &CommandOutput) -> Result<String> {
         .map(problem_reasons)
         .collect();
     if all.is_empty() {
-        // the others are about repositories
+        // All other error messages concern repositories.
         let unknown = error_texts(&document).filter(|text| text.starts_with("No provider of "));
         all.extend(unknown.map(|text| text.trim().to_owned()));
     }
-    // the same code stands for other things that libzypp throws
+    // zypper uses the same exit code for other libzypp exceptions.
     if all.is_empty() {
         Err(zypper_error("resolve the package transaction", out))
     } else {
@@ -463,8 +483,9 @@ fn read_problem(out: &CommandOutput) -> Result<String> {
     }
 }
 
-/// `Problem: WHY`, or since libzypp 17.36 `Problem: 1: Detailed information:` and a reason in each
-/// line below it.
+/// Extracts the reasons from a zypper problem description. The format is `Problem: REASON`. Since
+/// libzypp 17.36, the format is `Problem: 1: Detailed information:` followed by one reason per
+/// line.
 fn problem_reasons(description: &str) -> String {
     let mut lines = description.lines().map(str::trim);
     let first = lines.next().unwrap_or_default();
@@ -475,9 +496,10 @@ fn problem_reasons(description: &str) -> String {
     reasons.take(3).collect::<Vec<_>>().join("; ")
 }
 
-/// Error with what zypper calls one, without its XML.
-fn zypper_error(what: &str, out: &CommandOutput) -> Error {
-    let said = parse_xml(&out.stdout).map(|document| {
+/// Builds an error from the error messages in the XML output of zypper. Falls back to the raw
+/// output if there are no such messages.
+fn zypper_error(action: &str, out: &CommandOutput) -> Error {
+    let messages = parse_xml(&out.stdout).map(|document| {
         let lines = error_texts(&document).flat_map(str::lines);
         lines
             .map(str::trim)
@@ -485,26 +507,26 @@ fn zypper_error(what: &str, out: &CommandOutput) -> Error {
             .map(str::to_owned)
             .collect::<Vec<_>>()
     });
-    match said {
+    match messages {
         Ok(lines) if !lines.is_empty() => command_error(
-            what,
+            action,
             &CommandOutput {
                 code: out.code,
                 stdout: lines.join("\n"),
                 stderr: String::new(),
             },
         ),
-        _ => command_error(what, out),
+        _ => command_error(action, out),
     }
 }
 
 pub(crate) async fn download_packages(
     host: &HostAccess,
-    wanted: &BTreeSet<PackageName>,
+    requested: &BTreeSet<PackageName>,
 ) -> Result<()> {
-    let argv = install_of(&["--download-only"], capability_arguments(wanted));
+    let argv = install_command_with(&["--download-only"], capability_arguments(requested));
     let out = host.run_command(&argv).await?;
-    if is_fine(&out) {
+    if is_success(&out) {
         Ok(())
     } else {
         Err(zypper_error("download packages", &out))
@@ -515,13 +537,13 @@ pub(crate) async fn install_transaction(
     host: &HostAccess,
     transaction: &PackageTransaction,
 ) -> Result<()> {
-    keep_files(host, transaction).await?;
+    save_recovery_files(host, transaction).await?;
     let out = host
         .run_command(&install_command(&transaction.wanted))
         .await?;
     check_scriptlets(&out)?;
-    if is_fine(&out) {
-        forget_files(host).await
+    if is_success(&out) {
+        remove_recovery_files(host).await
     } else {
         Err(zypper_error("install packages", &out))
     }
@@ -530,28 +552,28 @@ pub(crate) async fn install_transaction(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction::tests::{listed as upgrades, shown};
+    use crate::transaction::tests::{format_transaction, format_upgrades};
 
     #[test]
-    fn what_is_available() {
+    fn parses_available_upgrades() {
         let mut all = parse_upgrades(include_str!("../fixtures/zypper-updates.xml")).unwrap();
-        // what the script prints of fixtures/zypper-primary.xml
-        let folder = tempfile::tempdir().unwrap();
+        // The test runs the metadata script on `fixtures/zypper-primary.xml`.
+        let directory = tempfile::tempdir().unwrap();
         std::fs::write(
-            folder.path().join("primary.xml"),
+            directory.path().join("primary.xml"),
             include_str!("../fixtures/zypper-primary.xml"),
         )
         .unwrap();
-        let script = PRIMARY.replace(
+        let script = METADATA_SCRIPT.replace(
             "/var/cache/zypp/raw/*/repodata",
-            &folder.path().to_string_lossy(),
+            &directory.path().to_string_lossy(),
         );
         let out = std::process::Command::new("sh")
             .args(["-c", &script, "sh", "lab-base", "lab-good"])
             .output()
             .unwrap();
         add_descriptions(&mut all, &String::from_utf8(out.stdout).unwrap());
-        insta::assert_snapshot!(upgrades(&all), @r"
+        insta::assert_snapshot!(format_upgrades(&all), @r"
         lab-base-1-1.noarch -> lab-base-2-1.noarch 2026-11-21T15:24:48Z 6333 None
         lab-broken-1-1.noarch -> lab-broken-2-1.noarch ? ? None
         lab-good-1-1.noarch -> lab-good-2-1.noarch 2026-11-21T15:24:48Z 6349 None
@@ -561,13 +583,13 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_done() {
+    fn parses_the_transaction_summary() {
         let all = parse_summary(
             include_str!("../fixtures/zypper-install.xml"),
             &BTreeSet::new(),
         )
         .unwrap();
-        insta::assert_snapshot!(shown(&all), @r"
+        insta::assert_snapshot!(format_transaction(&all), @r"
         + lab-extra-2-1.noarch
         lab-base-1-1.noarch -> lab-base-2-1.noarch
         lab-good-1-1.noarch -> lab-good-2-1.noarch
@@ -576,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn why_not() {
+    fn explains_why_a_transaction_is_rejected() {
         let problem = |stdout: &str| {
             read_problem(&CommandOutput {
                 code: Some(4),
@@ -601,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn which_fixes_are_missing() {
+    fn lists_missing_security_fixes() {
         let patches =
             parse_security_patches(include_str!("../fixtures/zypper-patches.xml")).unwrap();
         let info = include_str!("../fixtures/zypper-patch-info.txt");
@@ -613,14 +635,14 @@ mod tests {
             ]
         );
         assert_eq!(
-            too_old_package("    python3.11.x86_64 < 3.11.9-1"),
+            outdated_package("    python3.11.x86_64 < 3.11.9-1"),
             Some("python3.11")
         );
-        assert_eq!(too_old_package("    srcpackage:bash < 5.2-1"), None);
+        assert_eq!(outdated_package("    srcpackage:bash < 5.2-1"), None);
     }
 
     #[test]
-    fn which_repository_cannot_be_asked() {
+    fn parses_the_unreachable_repository() {
         let refresh = include_str!("../fixtures/zypper-refresh.xml");
         let found: Vec<_> = parse_unreachable(refresh)
             .unwrap()
@@ -636,10 +658,10 @@ mod tests {
             stdout: refresh.into(),
             stderr: String::new(),
         };
-        let said = zypper_error("ask", &out).what;
+        let message = zypper_error("ask", &out).message;
         assert!(
-            !said.contains('<') && said.contains("have not been refreshed"),
-            "{said}"
+            !message.contains('<') && message.contains("have not been refreshed"),
+            "{message}"
         );
     }
 

@@ -1,4 +1,4 @@
-//! The packet filter that keeps others than nodes away from what only nodes need.
+//! Templates of the node filter, which restricts cluster-internal ports to nodes and pods.
 
 use std::net::IpAddr;
 
@@ -6,46 +6,49 @@ use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// Ruleset of nftables that refuses everybody but the cluster's nodes at the ports that are for
-/// nodes only.
+/// The nftables ruleset that allows only the cluster's nodes and pods to reach the cluster-internal
+/// ports.
 #[derive(Debug, Serialize)]
 pub struct NodeFilterRules<'a> {
-    /// Name of the table.
+    /// The name of the node filter's nftables table.
     pub table: &'a str,
-    /// Addresses of the nodes, IPv4.
+    /// The IPv4 addresses of the cluster's nodes, which can reach the restricted ports.
     pub nodes4: Vec<IpAddr>,
-    /// Addresses of the nodes, IPv6.
+    /// The IPv6 addresses of the cluster's nodes, which can reach the restricted ports.
     pub nodes6: Vec<IpAddr>,
-    /// Networks of pods and services.
+    /// The pod and service networks, which can reach the restricted ports.
     pub pods: Vec<SourceNetwork>,
-    /// Networks in which a server may be that is about to join: it speaks to etcd before it is a
-    /// node.
+    /// The networks of joining servers, which can reach the etcd ports. A joining server connects
+    /// to etcd before the server is registered as a node.
     pub servers: Vec<SourceNetwork>,
-    /// The ports that other sources cannot reach. Without ports, the chain ends with `return`,
-    /// which distinguishes the chain from a flushed chain.
+    /// The ports that the node filter closes to all sources except nodes, pods and joining servers.
+    /// If the list is empty, the chain ends with `return`, which distinguishes the chain from a
+    /// flushed chain.
     pub restricted: Vec<RestrictedPorts>,
 }
 
-/// A port or a port range of one protocol.
+/// A port or a port range of one protocol to which the node filter restricts access.
 #[derive(Debug, Serialize)]
 pub struct RestrictedPorts {
-    /// `tcp` or `udp`.
+    /// The transport protocol: `tcp` or `udp`.
     pub protocol: &'static str,
-    /// For example `10250` or `2379-2380`.
+    /// The port or the port range, for example `10250` or `2379-2380`.
     pub ports: String,
 }
 
-/// Network that packets may come from, as nftables wants it.
+/// A source network, in nftables syntax, from which the node filter accepts traffic to restricted
+/// ports.
 #[derive(Debug, Serialize)]
 pub struct SourceNetwork {
-    /// `ip` or `ip6`.
+    /// The nftables address family: `ip` or `ip6`.
     pub family: &'static str,
-    /// The network with its prefix, without host bits.
+    /// The allowed source network in CIDR notation, without host bits.
     pub network: String,
 }
 
 impl NodeFilterRules<'_> {
-    /// The ruleset, which takes the place of an older one in one go.
+    /// Renders the nftables ruleset of the node filter. Loading the ruleset atomically replaces the
+    /// previous version.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "firewall/nodes.nft",
@@ -55,21 +58,21 @@ impl NodeFilterRules<'_> {
     }
 }
 
-/// Unit that keeps that filter right.
+/// The template context of the systemd unit that keeps the node filter up to date.
 #[derive(Debug, Serialize)]
 pub struct NodeFilterUnit<'a> {
-    /// Path of the program.
+    /// The path of the smartup binary that the node filter unit runs.
     pub program: &'a str,
-    /// Path of nftables' program.
+    /// The path of the `nft` binary.
     pub nft: &'a str,
-    /// The path of the ruleset that the unit loads at its start.
+    /// The path of the saved nftables ruleset that the node filter unit loads at its start.
     pub saved_rules: &'a str,
-    /// The k3s unit, which starts after the ruleset is loaded.
+    /// The name of the k3s systemd unit, which starts after the node filter's ruleset is loaded.
     pub k3s_unit: &'a str,
 }
 
 impl NodeFilterUnit<'_> {
-    /// The unit file.
+    /// Renders the systemd unit file of the node filter.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "firewall/node-filter.service",

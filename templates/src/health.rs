@@ -4,36 +4,40 @@ use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// The unit that serves the health endpoint.
+/// The template context of the systemd unit that serves the health endpoint for load balancers.
 #[derive(Debug, Serialize)]
 pub struct HealthService<'a> {
-    /// The path of the smartup binary.
+    /// The path of the smartup binary that serves the health endpoint.
     pub program: &'a str,
-    /// The directory of the stop marker, relative to `/run`.
+    /// The directory of the marker file that fails the health endpoint when k3s stops, relative to
+    /// `/run`.
     pub runtime_directory: &'a str,
 }
 
 impl HealthService<'_> {
-    /// Renders the unit file.
+    /// Renders the systemd unit file of the health endpoint.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../health/health.service.tera");
         render_template("health/health.service", text, self)
     }
 }
 
-/// The drop-in with which the k3s unit fails the health endpoint before k3s stops.
+/// The template context of the systemd drop-in with which the k3s unit fails the health endpoint
+/// before k3s stops.
 #[derive(Debug, Serialize)]
 pub struct WithdrawalDropIn<'a> {
     /// The absolute path of the directory that contains `stop_marker`.
     pub directory: &'a str,
-    /// The absolute path of the file that exists from a stop of k3s until its next start.
+    /// The absolute path of the marker file that exists from a stop of k3s until its next start.
+    /// The health endpoint fails while the file exists.
     pub stop_marker: &'a str,
-    /// The time between the creation of the marker and the stop of k3s.
+    /// The delay in seconds between the creation of the stop marker and the stop of k3s, during
+    /// which load balancers withdraw the server.
     pub delay_seconds: u64,
 }
 
 impl WithdrawalDropIn<'_> {
-    /// Renders the drop-in.
+    /// Renders the drop-in with which the k3s unit fails the health endpoint before k3s stops.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../health/k3s.service.conf.tera");
         render_template("health/k3s.service.conf", text, self)

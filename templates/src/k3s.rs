@@ -1,24 +1,24 @@
-//! k3s: its unit, and what NetworkManager must leave alone.
+//! Templates of the k3s unit, and of the drop-in that excludes pod interfaces from NetworkManager.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// The unit of a server or an agent, where no package ships one.
+/// The systemd unit of a k3s server or agent, for hosts on which no package provides the unit.
 #[derive(Debug, Serialize)]
 pub struct K3sUnit<'a> {
-    /// `server` or `agent`.
+    /// The k3s role: `server` or `agent`.
     pub role: &'a str,
-    /// The k3s binary.
+    /// The path of the k3s binary.
     pub binary: &'a str,
-    /// The environment file.
+    /// The path of the environment file of the k3s systemd unit.
     pub env: &'a str,
-    /// True if the containers run in docker.
+    /// True if k3s uses Docker as the container runtime.
     pub docker: bool,
 }
 
 impl K3sUnit<'_> {
-    /// The unit file.
+    /// Renders the systemd unit file of k3s.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "k3s/unit.service",
@@ -28,12 +28,13 @@ impl K3sUnit<'_> {
     }
 }
 
-/// NetworkManager's drop-in. It has no variables.
+/// The drop-in that prevents NetworkManager from managing the pod network interfaces. The template
+/// has no variables.
 #[derive(Debug, Serialize)]
 pub struct NetworkManagerDropIn {}
 
 impl NetworkManagerDropIn {
-    /// The file.
+    /// Renders the drop-in that prevents `NetworkManager` from managing the pod network interfaces.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "k3s/networkmanager.conf",

@@ -1,47 +1,54 @@
-//! keepalived: its configuration, health check and drop-ins.
+//! Templates of the keepalived configuration, the health check script and the related drop-ins.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// keepalived's configuration on a server.
+/// The keepalived configuration of a server.
 #[derive(Debug, Clone, Serialize)]
 pub struct KeepalivedConfig<'a> {
-    /// Keyword of this version for a tracked file: `track_file`, or `vrrp_track_file` up to 2.0.
+    /// The keyword that declares a track file: `track_file`, or `vrrp_track_file` up to keepalived
+    /// 2.0.
     pub track_file: &'a str,
-    /// Keyword for the limit of the real-time share: `vrrp_rlimit_rttime`, or `vrrp_rlimit_rtime`
-    /// up to 2.0.
+    /// The keyword for the real-time CPU time limit: `vrrp_rlimit_rttime`, or `vrrp_rlimit_rtime`
+    /// up to keepalived 2.0.
     pub realtime_limit: &'a str,
-    /// The file that k3s's unit writes.
+    /// The path of the keepalived track file to which the k3s unit writes 0 when k3s is ready, and
+    /// 1 when k3s stops.
     pub state_file: &'a str,
-    /// The file in which the daemon or the backstop reports the health of the API server.
+    /// The path of the keepalived track file that lowers the VRRP priority while the API server is
+    /// not ready.
+    pub unready_file: &'a str,
+    /// The path of the keepalived track file with which the node filter daemon or the health check
+    /// script releases the VIP if the API server is unhealthy.
     pub verdict_file: &'a str,
-    /// The health check.
+    /// The path of the script that checks the health of the API server.
     pub check_script: &'a str,
-    /// The interface of the VIP and of the adverts.
+    /// The network interface that carries the VIP and the VRRP advertisements.
     pub interface: &'a str,
-    /// The virtual router's id.
+    /// The VRRP virtual router ID.
     pub router_id: u8,
-    /// The priority, 1 to 254.
+    /// The VRRP priority, from 1 to 254.
     pub priority: u8,
-    /// VRRP's version, 2 or 3.
+    /// The VRRP version, 2 or 3.
     pub version: u8,
-    /// Seconds between adverts.
+    /// The interval between VRRP advertisements, in seconds.
     pub advert: &'a str,
-    /// Version 2's password.
+    /// The VRRPv2 password. `None` disables authentication.
     pub auth_pass: Option<&'a str>,
-    /// This node's own address, where adverts come from.
+    /// The IP address of this node, which is the source address of VRRP advertisements.
     pub node: &'a str,
-    /// The other servers, where the network has no multicast; empty = multicast.
+    /// The addresses of the other servers, for networks without multicast. If the list is empty,
+    /// keepalived uses multicast.
     pub unicast_peers: &'a [String],
-    /// The VIP with its prefix.
+    /// The VIP with its prefix length, for example `10.0.0.10/24`.
     pub vip: &'a str,
     /// True if the VIP is an IPv6 address.
     pub ipv6: bool,
 }
 
 impl KeepalivedConfig<'_> {
-    /// The file.
+    /// Renders `keepalived.conf`.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/keepalived.conf",
@@ -51,21 +58,27 @@ impl KeepalivedConfig<'_> {
     }
 }
 
-/// The health check of the API.
+/// The script with which keepalived checks the health of the local API server.
 #[derive(Debug, Clone, Serialize)]
 pub struct CheckScript<'a> {
-    /// The API's port.
+    /// The port of the local API server that the health check script probes.
     pub port: u16,
-    /// The directory with the server's certificates, escaped for use between single quotes.
+    /// The directory with the TLS certificates of the k3s server, escaped for use between single
+    /// quotes in the health check script.
     pub tls_dir: &'a str,
-    /// The file that the daemon fills and the script empties.
+    /// The path of the heartbeat file, which the node filter daemon writes and keepalived's health
+    /// check script truncates.
     pub heartbeat_file: &'a str,
-    /// The file that keepalived tracks. The script writes this file if there is no heartbeat.
+    /// The path of the keepalived track file that lowers the VRRP priority. The health check script
+    /// writes 0 to the file if the node filter daemon has no heartbeat and the API server is live.
+    pub unready_file: &'a str,
+    /// The path of the keepalived track file that releases the VIP. The health check script writes
+    /// the file if the node filter daemon has no heartbeat.
     pub verdict_file: &'a str,
 }
 
 impl CheckScript<'_> {
-    /// The script.
+    /// Renders the script with which keepalived checks the health of the local API server.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/check_apiserver.sh",
@@ -75,17 +88,17 @@ impl CheckScript<'_> {
     }
 }
 
-/// Drop-in for keepalived's unit, with what that lacks.
+/// The drop-in that makes systemd restart keepalived and create the state file.
 #[derive(Debug, Clone, Serialize)]
 pub struct KeepalivedDropIn<'a> {
-    /// The folder of the state file, below `/run`.
+    /// The directory of the k3s state file that keepalived tracks, relative to `/run`.
     pub runtime_directory: &'a str,
-    /// The file that k3s's unit writes.
+    /// The path of the track file to which the k3s unit writes the state of k3s.
     pub state_file: &'a str,
 }
 
 impl KeepalivedDropIn<'_> {
-    /// The drop-in.
+    /// Renders the systemd drop-in for the keepalived unit.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/keepalived.service.conf",
@@ -95,17 +108,18 @@ impl KeepalivedDropIn<'_> {
     }
 }
 
-/// Drop-in for k3s's unit, by which it tells keepalived how the API is.
+/// The drop-in with which the k3s unit notifies keepalived when k3s becomes ready or stops.
 #[derive(Debug, Clone, Serialize)]
 pub struct K3sDropIn<'a> {
-    /// The folder of the state file.
-    pub folder: &'a str,
-    /// The file that keepalived watches.
+    /// The directory of the k3s state file that keepalived tracks.
+    pub directory: &'a str,
+    /// The path of the file to which the k3s unit writes the state of k3s, and which keepalived
+    /// tracks.
     pub state_file: &'a str,
 }
 
 impl K3sDropIn<'_> {
-    /// The drop-in.
+    /// Renders the systemd drop-in with which the k3s unit notifies keepalived.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/k3s-server.service.conf",
@@ -120,7 +134,7 @@ impl K3sDropIn<'_> {
 pub struct NetworkdDropIn {}
 
 impl NetworkdDropIn {
-    /// Renders the drop-in.
+    /// Renders the drop-in that keeps systemd-networkd from removing the VIP.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/networkd.conf",
@@ -138,6 +152,7 @@ mod tests {
         track_file: "track_file",
         realtime_limit: "vrrp_rlimit_rttime",
         state_file: "/run/keepalived-smartup/api-down",
+        unready_file: "/run/keepalived-smartup/api-unready",
         verdict_file: "/run/keepalived-smartup/api-unhealthy",
         check_script: "/etc/keepalived/check_apiserver.sh",
         interface: "eth0",
@@ -203,6 +218,7 @@ mod tests {
             port: 9443,
             tls_dir: "/var/lib/rancher/k3s/server/tls",
             heartbeat_file: "/run/keepalived-smartup/heartbeat",
+            unready_file: "/run/keepalived-smartup/api-unready",
             verdict_file: "/run/keepalived-smartup/api-unhealthy",
         };
         insta::assert_snapshot!(script.render().unwrap());
@@ -223,7 +239,7 @@ mod tests {
         insta::assert_snapshot!(
             "k3s_drop_in",
             K3sDropIn {
-                folder: "/run/keepalived-smartup",
+                directory: "/run/keepalived-smartup",
                 state_file
             }
             .render()

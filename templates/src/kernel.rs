@@ -1,18 +1,19 @@
-//! The kernel: modules and settings that hold after a boot.
+//! Templates of the files that persist kernel modules and sysctls across reboots.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// `/etc/modules-load.d`.
+/// A file in `/etc/modules-load.d`, which lists the kernel modules to load at boot.
 #[derive(Debug, Serialize)]
 pub struct KernelModules<'a> {
-    /// Names of the modules.
+    /// The names of the kernel modules to load at boot.
     pub modules: &'a [String],
 }
 
 impl KernelModules<'_> {
-    /// The file.
+    /// Renders the file that lists the kernel modules to load at boot, with a single trailing
+    /// newline.
     pub fn render(&self) -> Result<String, RenderError> {
         Ok(render_template(
             "kernel/modules.conf",
@@ -25,24 +26,35 @@ impl KernelModules<'_> {
     }
 }
 
-/// One setting.
+/// A sysctl key with its value.
 #[derive(Debug, Serialize)]
 pub struct SysctlSetting<'a> {
-    /// For example `net.ipv4.ip_forward`.
+    /// The sysctl key, for example `net.ipv4.ip_forward`.
     pub key: &'a str,
-    /// Value.
+    /// The value to assign to the sysctl.
     pub value: &'a str,
 }
 
-/// `/etc/sysctl.d`.
+/// A file in `/etc/sysctl.d`, which lists the sysctls to set at boot.
+///
+/// # Examples
+/// ```
+/// use templates::kernel::{SysctlFile, SysctlSetting};
+///
+/// let forwarding = SysctlSetting { key: "net.ipv4.ip_forward", value: "1" };
+/// let text = SysctlFile { settings: vec![forwarding] }.render()?;
+/// assert!(text.starts_with("# Managed by smartup."));
+/// assert!(text.ends_with("\nnet.ipv4.ip_forward = 1\n"));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Serialize)]
 pub struct SysctlFile<'a> {
-    /// In their order.
+    /// The sysctls, in the order in which the file lists them.
     pub settings: Vec<SysctlSetting<'a>>,
 }
 
 impl SysctlFile<'_> {
-    /// The file.
+    /// Renders the sysctl file, with a single trailing newline.
     pub fn render(&self) -> Result<String, RenderError> {
         Ok(render_template(
             "kernel/sysctl.conf",

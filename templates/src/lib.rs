@@ -1,8 +1,8 @@
-//! Every file that smartup writes, as a template with a typed context.
+//! Templates with typed contexts for the files that smartup writes.
 //!
-//! One module for each part of the product, one context struct for each template. Only HTML is
-//! escaped: elsewhere every field's type must be one that cannot hold what would break the file
-//! (see the `cluster` crate).
+//! Each component has a module, and each template has a context struct. Only HTML templates are
+//! escaped. In all other templates, the type of each field must exclude values that would break the
+//! syntax of the file (see the `cluster` crate).
 
 use serde::Serialize;
 
@@ -15,7 +15,7 @@ pub mod operator;
 pub mod snapshot;
 pub mod status_page;
 
-/// A template could not be rendered: a mistake in the template or its context, never in the user's
+/// An error in rendering a template. The cause is a bug in the template or its context, never user
 /// input.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot render the template {name}")]
@@ -34,7 +34,8 @@ fn render_template(
     render_context(name, text, tera::Context::from_serialize(context))
 }
 
-/// The part of [`render_template`] that is not generic, so that all context types share one copy.
+/// Renders one template with a serialized context. This part of [`render_template`] is not generic,
+/// so that all context types share one copy.
 fn render_context(
     name: &'static str,
     text: &str,

@@ -1,10 +1,11 @@
-//! The maintenance operator: all that is to be applied to the cluster.
+//! Templates of the operator's Kubernetes manifests and Helm chart.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// Part of the manifest that not every cluster takes, or needs.
+/// The delimiters of a manifest section that only some clusters support or need. The default value
+/// includes the section unconditionally.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct OptionalPart<'a> {
     begin: &'a str,
@@ -12,8 +13,8 @@ pub struct OptionalPart<'a> {
 }
 
 impl<'a> OptionalPart<'a> {
-    /// Part of a Helm chart that is there where the values ask for it: `condition` is the action
-    /// that begins it, such as `{{- if .Values.jobHooks }}`.
+    /// Returns a section of a Helm chart that depends on the chart's values. `condition` is the
+    /// template action that opens the section, such as `{{- if .Values.jobHooks }}`.
     pub const fn of_chart(condition: &'a str) -> Self {
         Self {
             begin: condition,
@@ -22,70 +23,75 @@ impl<'a> OptionalPart<'a> {
     }
 }
 
-/// The operator's manifest: several YAML documents, in the order in which they are to be applied.
+/// The template context of the operator's manifest, which consists of several YAML documents in
+/// apply order.
 #[derive(Debug, Serialize)]
 pub struct ManifestTemplate<'a> {
-    /// The operator's version, which tells builds apart.
+    /// The operator's version, which distinguishes builds.
     pub version: &'a str,
     /// Namespace of the operator.
     pub namespace: &'a str,
     /// The API group of the custom resources.
     pub group: &'a str,
-    /// The definitions of the custom resources, each as YAML without a line break at its end.
+    /// The operator's CRDs, each as YAML without a trailing newline.
     pub crds: &'a [String],
-    /// Names of the definitions.
+    /// The names of the operator's CRDs.
     pub crd_names: &'a [String],
-    /// The deployment job's name.
+    /// The name of the Job that completes when the operator is ready.
     pub job: &'a str,
-    /// The lease that the leading controller holds.
+    /// The name of the Lease for the controller's leader election.
     pub lease: &'a str,
-    /// The port of probes and metrics.
+    /// The port on which the operator serves probes and metrics.
     pub port: u16,
-    /// The image.
+    /// The reference of the operator's container image.
     pub image: &'a str,
-    /// `Never` or `IfNotPresent`.
+    /// The image pull policy: `Never` or `IfNotPresent`.
     pub pull_policy: &'a str,
-    /// True for the template of a Helm chart.
+    /// True if the manifest is rendered as a template of a Helm chart.
     pub is_chart: bool,
-    /// For clusters that have `ValidatingAdmissionPolicy` (Kubernetes 1.30).
+    /// The section of the operator's manifest that requires `ValidatingAdmissionPolicy` (Kubernetes
+    /// 1.30). `None` omits the section.
     pub admission_policy: Option<OptionalPart<'a>>,
-    /// The controller may delete pods, and not only evict them.
+    /// The section of the operator's manifest that permits the controller to delete pods in
+    /// addition to evicting pods. `None` omits the section.
     pub pod_deletion: Option<OptionalPart<'a>>,
-    /// The controller may make Jobs in its namespace.
+    /// The section of the operator's manifest that permits the controller to create Jobs in the
+    /// operator's namespace. `None` omits the section.
     pub job_hooks: Option<OptionalPart<'a>>,
-    /// Namespace of the Plans that the controller carries out; None: it carries out none.
+    /// The namespace of the upgrade Plans that the controller runs. `None` disables upgrade Plans.
     pub plans: Option<&'a str>,
 }
 
-/// Objects that Plans of system-upgrade-controller need beside the operator: several YAML
-/// documents.
+/// The additional objects that the operator needs to run Plans of system-upgrade-controller, as
+/// several YAML documents.
 #[derive(Debug, Serialize)]
 pub struct PlansTemplate<'a> {
-    /// smartup's version.
+    /// The version of smartup that generates the objects for upgrade Plans.
     pub version: &'a str,
-    /// Namespace of Plans.
+    /// The namespace of the upgrade Plans.
     pub namespace: &'a str,
-    /// The definition of the `Plan`, as YAML without a line break at its end.
+    /// The `Plan` CRD, as YAML without a trailing newline.
     pub definition: &'a str,
 }
 
-/// The files of the operator's Helm chart, beside its manifest.
+/// The template context of all files in the operator's Helm chart except for the manifest.
 #[derive(Debug, Serialize)]
 pub struct ChartTemplate<'a> {
-    /// smartup's version.
+    /// The version of smartup, which is also the `version` and the `appVersion` of the Helm chart.
     pub version: &'a str,
     /// Namespace of the operator.
     pub namespace: &'a str,
     /// The API group of the custom resources.
     pub group: &'a str,
-    /// The default of the value `image.repository`.
+    /// The default of the Helm chart value `image.repository`.
     pub repository: &'a str,
-    /// The default of the value `image.tag`. Empty if the image has no tag, or has a digest.
+    /// The default of the Helm chart value `image.tag`. Empty if the image has no tag, or has a
+    /// digest.
     pub tag: &'a str,
 }
 
 impl ChartTemplate<'_> {
-    /// Each file's path in the chart, and what is in it.
+    /// Renders the chart's files. Returns the path in the chart and the content of each file.
     pub fn render(&self) -> Result<[(&'static str, String); 6], RenderError> {
         Ok([
             self.render_file(
@@ -115,7 +121,8 @@ impl ChartTemplate<'_> {
         ])
     }
 
-    /// One file's path in the chart, and its content.
+    /// Renders one file of the operator's Helm chart. Returns the path in the chart and the
+    /// content.
     fn render_file(
         &self,
         path: &'static str,
@@ -126,7 +133,7 @@ impl ChartTemplate<'_> {
 }
 
 impl PlansTemplate<'_> {
-    /// The documents.
+    /// Renders the objects for upgrade Plans as multi-document YAML.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "operator/plans.yaml",
@@ -137,7 +144,7 @@ impl PlansTemplate<'_> {
 }
 
 impl ManifestTemplate<'_> {
-    /// The documents.
+    /// Renders the operator's manifest as multi-document YAML.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "operator/manifest.yaml",
@@ -152,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_plans_need() {
+    fn renders_the_upgrade_plan_objects() {
         let plans = PlansTemplate {
             version: "1.2.3",
             namespace: "upgrades",
@@ -162,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_it() {
+    fn renders_the_manifest_with_optional_sections() {
         let crds = [
             "kind: CustomResourceDefinition\nmetadata:\n  name: as.b.c".to_owned(),
             "kind: CustomResourceDefinition".to_owned(),

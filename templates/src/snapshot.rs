@@ -1,34 +1,35 @@
-//! The units that keep snapshots of etcd away from the servers.
+//! Templates of the systemd units that back up etcd snapshots to locations outside the servers.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// Unit that takes a snapshot if one is due.
+/// The systemd service that takes and uploads an etcd snapshot if a snapshot is due.
 #[derive(Debug, Serialize)]
 pub struct BackupService<'a> {
-    /// Path of the program.
+    /// The path of the smartup binary that the etcd backup service runs.
     pub program: &'a str,
-    /// Path of the schedule, without which nothing is done.
+    /// The path of the file with the etcd snapshot schedule. The backup service does nothing if the
+    /// file does not exist.
     pub schedule: &'a str,
-    /// The unit of the k3s server, after which the backup starts.
+    /// The name of the k3s server's systemd unit, after which the etcd backup service starts.
     pub k3s_unit: &'a str,
 }
 
 impl BackupService<'_> {
-    /// The unit file.
+    /// Renders the systemd service unit for etcd backups.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../snapshot/backup.service.tera");
         render_template("snapshot/backup.service", text, self)
     }
 }
 
-/// Timer of that unit.
+/// The systemd timer that starts [`BackupService`].
 #[derive(Debug, Serialize)]
 pub struct BackupTimer {}
 
 impl BackupTimer {
-    /// The unit file.
+    /// Renders the systemd timer unit for etcd backups.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../snapshot/backup.timer.tera");
         render_template("snapshot/backup.timer", text, self)

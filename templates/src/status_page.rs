@@ -1,106 +1,110 @@
-//! The status page that the controller serves. All texts are escaped: nodes write some of them.
+//! The template of the status page that the controller serves. All text is HTML-escaped, because
+//! some of the text comes from nodes.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// The page's style sheet, `page.css`.
+/// The style sheet of the status page, `page.css`.
 pub const STYLE: &str = include_str!("../status_page/page.css");
-/// The script that keeps the page up to date, `page.js`.
+/// The script that auto-refreshes the status page, `page.js`.
 pub const SCRIPT: &str = include_str!("../status_page/page.js");
 
-/// Content of the page.
+/// The content of the status page.
 #[derive(Debug, Serialize)]
 pub struct StatusPage {
-    /// Formatted time at which the page was generated.
+    /// The formatted time at which the status page was generated.
     pub generated_at: String,
-    /// The overview at its top.
+    /// The cards of the health overview at the top of the status page.
     pub cards: Vec<HealthCard>,
-    /// Tables above the windows: what goes on.
+    /// The tables of current activity, shown above the maintenance windows.
     pub activity: Vec<PageTable>,
-    /// The maintenance windows.
+    /// The timeline of maintenance windows.
     pub timeline: WindowTimeline,
-    /// Tables below the windows: what there is, and what was.
+    /// The inventory and history tables, shown below the maintenance windows.
     pub inventory: Vec<PageTable>,
 }
 
-/// Degree of attention that something needs; shown as a word beside its colour.
+/// The severity of a health card. The page shows the severity as a word and as a color.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// None.
+    /// The health card reports a state that needs no action.
     Ok,
-    /// Not known.
+    /// The state that the health card describes is unknown.
     Unknown,
-    /// Some, within days.
+    /// The health card reports a problem on which an administrator should act within days.
     Warning,
-    /// An administrator must act.
+    /// The health card reports a problem on which an administrator must act.
     Critical,
 }
 
-/// State of one part of the cluster.
+/// A card that summarizes the health of one part of the cluster.
 #[derive(Debug, Serialize)]
 pub struct HealthCard {
-    /// Name of the part.
+    /// The name of the part of the cluster that the card describes.
     pub title: &'static str,
-    /// Attention that it needs.
+    /// The severity of the state that the health card reports.
     pub severity: Severity,
-    /// State of the part in a few words.
+    /// A summary in a few words of the state that the health card reports.
     pub headline: String,
-    /// More about it, and what to do.
+    /// The details of the state that the health card reports, and the recommended action.
     pub detail: String,
 }
 
-/// A section that is one table.
+/// A section of the status page that consists of one table.
 #[derive(Debug, Serialize)]
 pub struct PageTable {
-    /// Anchor of the section.
+    /// The HTML anchor of the table's section on the status page.
     pub id: &'static str,
-    /// Heading of the section.
+    /// The heading of the table's section on the status page.
     pub title: &'static str,
-    /// Headings of the columns.
+    /// The column headings of the table on the status page.
     pub columns: &'static [&'static str],
-    /// Rows with a cell for each column; the first names the row.
+    /// The rows of the table on the status page, with one cell per column. The first cell is the
+    /// row header.
     pub rows: Vec<Vec<String>>,
-    /// Sentence below the rows or in their place; may be empty.
+    /// A sentence that the status page shows below the rows of the table, or instead of the rows.
+    /// May be empty.
     pub note: String,
 }
 
-/// Maintenance windows of the next days.
+/// A timeline of the maintenance windows in the next few days.
 #[derive(Debug, Serialize)]
 pub struct WindowTimeline {
-    /// Name of the time zone of days and times.
+    /// The name of the time zone in which the maintenance window timeline shows days and times.
     pub zone: String,
-    /// Names of the days, today first.
+    /// The names of the days on the maintenance window timeline, today first.
     pub days: Vec<String>,
-    /// Place of the present moment, in percent of the width.
+    /// The position of the current time, as a percentage of the timeline's width.
     pub now: f64,
-    /// A lane for each set of nodes with the same windows.
+    /// The rows of the timeline, one for each set of nodes with the same maintenance windows.
     pub lanes: Vec<WindowLane>,
 }
 
-/// Windows of some nodes.
+/// A timeline row with the maintenance windows of a set of nodes.
 #[derive(Debug, Serialize)]
 pub struct WindowLane {
-    /// Name of those nodes.
+    /// The label of the set of nodes in this row of the maintenance window timeline.
     pub name: String,
-    /// The next openings in words, also for those who do not see the bars.
+    /// A text description of the next maintenance windows, which also serves users who cannot see
+    /// the bars.
     pub summary: String,
-    /// Times in which a window is open.
+    /// The periods during which a maintenance window is open.
     pub bars: Vec<WindowBar>,
 }
 
-/// One opening, in percent of the time line's width.
+/// A bar that represents one occurrence of a maintenance window.
 #[derive(Debug, Serialize)]
 pub struct WindowBar {
-    /// Left end of the bar.
+    /// The left edge of the bar, as a percentage of the timeline's width.
     pub start: f64,
-    /// Width of the bar.
+    /// The width of the bar, as a percentage of the timeline's width.
     pub width: f64,
 }
 
 impl StatusPage {
-    /// The page as HTML.
+    /// Renders the status page as HTML.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "page.html",

@@ -6,11 +6,11 @@ const autoRefresh = document.getElementById("auto-refresh");
 const stale = document.getElementById("stale");
 
 async function refresh() {
-  const answer = await fetch(".", { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
+  const response = await fetch(".", { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
     throw new Error("cannot reach the controller. Check that smartup ui or kubectl port-forward is still running.");
   });
-  const text = await answer.text();
-  if (!answer.ok) throw new Error(text);
+  const text = await response.text();
+  if (!response.ok) throw new Error(text);
   const fresh = new DOMParser().parseFromString(text, "text/html");
   for (const part of fresh.querySelectorAll("[data-live]")) {
     const shown = document.getElementById(part.id);

@@ -1,9 +1,10 @@
-//! Edits of the `UpdateManager` and of nodes' labels: pure, from what was read to one merge patch.
+//! Computes the merge patch for edits of the `UpdateManager` or of node labels. This module does no
+//! I/O.
 //!
-//! The patch holds only the fields that change, and the resource version that they were read with:
-//! a conflict with another writer is refused by the API server, and the edit is made again on what
-//! is there then. Entries that are not understood, and fields of a vendor's operator, stay as they
-//! are.
+//! A patch of the `UpdateManager` contains only the changed fields and the resource version that
+//! was read. The API server rejects the patch if another writer has changed the object, and the
+//! caller then repeats the edit on the current object. Unrecognized entries and the fields of a
+//! vendor's operator are preserved.
 
 use serde_json::{Map, Value, json};
 
@@ -12,42 +13,44 @@ use crate::{
     BootId, CronSchedule, MaintenanceWindow, NodePolicy, TimeZoneName, UpdateItem, WindowDuration,
 };
 
-/// One change.
+/// A change to the spec of the `UpdateManager`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerEdit {
-    /// One window more.
+    /// Adds a maintenance window.
     AddWindow(MaintenanceWindow),
-    /// One window less.
-    RemoveWindow(WhichWindow),
-    /// Never installed.
+    /// Removes a maintenance window.
+    RemoveWindow(WindowSelector),
+    /// Bans a package or live patch, so that no node installs the item.
     Ban(UpdateItem),
-    /// Installed again.
+    /// Removes the ban of a package or live patch.
     Unban(UpdateItem),
-    /// No update starts on any node.
+    /// Suspends the cluster, so that no update starts on any node.
     Suspend,
-    /// Suspends all nodes, and aborts the updates that have not modified their host yet.
+    /// Suspends updates for the cluster, and aborts the updates that have not modified their host
+    /// yet.
     SuspendAndAbort,
-    /// Reverts `Suspend` and `SuspendAndAbort`.
+    /// Resumes updates for the cluster by setting `suspend` and `abortOnSuspend` to false.
     Resume,
-    /// The item may be installed where that has to be approved.
+    /// Approves a package or live patch for installation with `approval: manual`.
     Approve(UpdateItem),
-    /// This boot may be ended where that has to be approved.
+    /// Approves the reboot of the host with this boot ID, for use with `approval: manual`.
     ApproveReboot(BootId),
 }
 
-/// A window by its schedule; the rest may be left out where that is clear enough.
+/// A selector that identifies a maintenance window by its schedule. The duration and time zone are
+/// only required if several windows have the same schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WhichWindow {
-    /// Schedule of the window.
+pub struct WindowSelector {
+    /// Cron schedule of the maintenance window to select.
     pub schedule: CronSchedule,
-    /// Duration of the window.
+    /// Duration of the maintenance window to select. `None` matches any duration.
     pub duration: Option<WindowDuration>,
-    /// Time zone of the window.
+    /// Time zone of the maintenance window to select. `None` matches any time zone.
     pub time_zone: Option<TimeZoneName>,
 }
 
-impl WhichWindow {
-    /// True if a window has all that is given here.
+impl WindowSelector {
+    /// Returns true if `window` matches every field that is set in this selector.
     fn matches_window(&self, window: &MaintenanceWindow) -> bool {
         window.schedule == self.schedule
             && self.duration.is_none_or(|d| d == window.duration)
@@ -58,35 +61,38 @@ impl WhichWindow {
     }
 }
 
-/// Result of several edits.
+/// Merge patch and user messages that result from edits of the `UpdateManager` or of node labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EditResult {
-    /// The merge patch (RFC 7396); None where all is as it should be.
+    /// JSON merge patch (RFC 7396). `None` if the edits change nothing.
     pub patch: Option<Value>,
-    /// Lines for the user, one for each edit: what changes, or why nothing does.
-    pub said: Vec<String>,
+    /// A message for the user per edit. Each message describes the change, or the reason why
+    /// nothing changes.
+    pub messages: Vec<String>,
 }
 
-/// Reason why an edit cannot be made.
+/// Error for an edit of the `UpdateManager` spec that cannot be applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct EditRefusal {
-    /// Text for the user: what is wrong.
-    pub what: String,
-    /// Advice on what to do.
+    /// Message for the user that describes why the edit was refused.
+    pub message: String,
+    /// Suggestion for how to correct the refused edit, if any.
     pub hint: Option<String>,
 }
 
-/// Makes all `edits`, or none of them, on an `UpdateManager` as it was read.
+/// Computes a single merge patch that applies all `edits` to `manager`, the JSON of an
+/// `UpdateManager`.
 ///
 /// # Errors
-/// A window or a ban that is to go and is not there; a window that could be one of several.
+/// Fails if a window or ban to remove does not exist, or if a selector matches several windows. No
+/// edit is applied in that case.
 pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult, EditRefusal> {
     let mut spec = SpecEditor {
         before: manager.get("spec").and_then(Value::as_object),
         changed: Map::new(),
     };
-    let said = edits
+    let messages = edits
         .iter()
         .map(|edit| spec.apply_edit(edit))
         .collect::<Result<Vec<_>, _>>()?;
@@ -94,7 +100,7 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
         before,
         mut changed,
     } = spec;
-    // what one edit did, another may have undone
+    // A later edit may have reverted an earlier edit.
     changed.retain(|key, value| {
         before
             .and_then(|b| b.get(key))
@@ -104,14 +110,15 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
     let version = manager.pointer("/metadata/resourceVersion").cloned();
     let patch = (!changed.is_empty())
         .then(|| json!({ "metadata": { "resourceVersion": version }, "spec": changed }));
-    Ok(EditResult { patch, said })
+    Ok(EditResult { patch, messages })
 }
 
 const WINDOWS: &str = "maintenanceWindows";
 const SUSPEND: &str = "suspend";
 const ABORT_ON_SUSPEND: &str = "abortOnSuspend";
 
-/// Meaning of a field that is not there.
+/// Returns the default value of an unset field of the `UpdateManager` spec: false for `suspend` and
+/// `abortOnSuspend`, and an empty list otherwise.
 fn default_value(key: &str) -> Value {
     if [SUSPEND, ABORT_ON_SUSPEND].contains(&key) {
         false.into()
@@ -150,7 +157,7 @@ impl SpecEditor<'_> {
     fn apply_edit(&mut self, edit: &ManagerEdit) -> Result<String, EditRefusal> {
         match edit {
             ManagerEdit::AddWindow(window) => Ok(self.add_window(window)),
-            ManagerEdit::RemoveWindow(which) => self.remove_window(which),
+            ManagerEdit::RemoveWindow(selector) => self.remove_window(selector),
             ManagerEdit::Ban(item) => Ok(self.add_ban(item)),
             ManagerEdit::Unban(item) => self.remove_ban(item),
             ManagerEdit::Suspend => Ok(self.set_switches(
@@ -196,14 +203,14 @@ impl SpecEditor<'_> {
         done.to_owned()
     }
 
-    fn add_approval(&mut self, key: &str, entry: &str, what: &str) -> String {
+    fn add_approval(&mut self, key: &str, entry: &str, description: &str) -> String {
         let mut list = self.list(key);
         if list.iter().any(|e| e == entry) {
-            return format!("{what} is already approved");
+            return format!("{description} is already approved");
         }
         list.push(entry.into());
         self.set(key, list);
-        format!("{what} approved")
+        format!("{description} approved")
     }
 
     fn add_window(&mut self, window: &MaintenanceWindow) -> String {
@@ -224,13 +231,13 @@ impl SpecEditor<'_> {
         format!("maintenance window {} added", show_window(window))
     }
 
-    fn remove_window(&mut self, which: &WhichWindow) -> Result<String, EditRefusal> {
+    fn remove_window(&mut self, selector: &WindowSelector) -> Result<String, EditRefusal> {
         let mut windows = self.list(WINDOWS);
         let found: Vec<(usize, MaintenanceWindow)> = windows
             .iter()
             .enumerate()
             .filter_map(|(at, entry)| Some((at, read_window(entry)?)))
-            .filter(|(_, w)| which.matches_window(w))
+            .filter(|(_, w)| selector.matches_window(w))
             .collect();
         match found.as_slice() {
             [(at, window)] => {
@@ -242,26 +249,26 @@ impl SpecEditor<'_> {
                 ))
             }
             [] => {
-                let there: Vec<_> = windows.iter().filter_map(read_window).collect();
-                let hint = if there.is_empty() {
+                let existing: Vec<_> = windows.iter().filter_map(read_window).collect();
+                let hint = if existing.is_empty() {
                     None
                 } else {
-                    Some(format!("specify one of {}", show_windows(&there)))
+                    Some(format!("specify one of {}", show_windows(&existing)))
                 };
                 Err(EditRefusal {
-                    what: format!("maintenance window '{}' not found", which.schedule),
+                    message: format!("maintenance window '{}' not found", selector.schedule),
                     hint,
                 })
             }
             several => {
                 let several: Vec<_> = several.iter().map(|(_, w)| w.clone()).collect();
-                let what = format!(
+                let message = format!(
                     "schedule '{}' matches several maintenance windows: {}",
-                    which.schedule,
+                    selector.schedule,
                     show_windows(&several)
                 );
                 Err(EditRefusal {
-                    what,
+                    message,
                     hint: Some("also specify the duration and time zone of the window".into()),
                 })
             }
@@ -293,13 +300,13 @@ impl SpecEditor<'_> {
         let hint = crate::suggest_item(&item.to_string(), &banned)
             .map(|near| format!("did you mean {near}?"));
         Err(EditRefusal {
-            what: format!("{item} is not banned"),
+            message: format!("{item} is not banned"),
             hint,
         })
     }
 }
 
-/// In which list an item is.
+/// Returns the name of the spec field that lists the bans for this kind of item.
 fn list_key(item: &UpdateItem) -> &'static str {
     match item {
         UpdateItem::Package(_) => "bannedPackages",
@@ -331,7 +338,7 @@ fn show_window(window: &MaintenanceWindow) -> String {
     )
 }
 
-/// List of windows, for a message.
+/// Formats maintenance windows as a comma-separated list for a message.
 fn show_windows(windows: &[MaintenanceWindow]) -> String {
     windows
         .iter()
@@ -340,7 +347,8 @@ fn show_windows(windows: &[MaintenanceWindow]) -> String {
         .join(", ")
 }
 
-/// Changes a node's labels; no other label is touched, so nobody else's change is lost.
+/// Computes the merge patch for an edit of a node's labels. The patch contains only the edited
+/// label, so concurrent changes to other labels are preserved.
 pub fn edit_labels(
     node: &str,
     labels: &std::collections::BTreeMap<String, String>,
@@ -366,25 +374,28 @@ pub fn edit_labels(
             "stage unchanged",
         ),
     };
-    let there = match edit {
+    let unchanged = match edit {
         NodeEdit::Suspend => labels.contains_key(key),
         _ => labels.get(key) == value.as_ref(),
     };
-    let patch = (!there).then(|| json!({ "metadata": { "labels": { key: value } } }));
+    let patch = (!unchanged).then(|| json!({ "metadata": { "labels": { key: value } } }));
     EditResult {
         patch,
-        said: vec![format!("{node} {}", if there { already } else { &done })],
+        messages: vec![format!(
+            "{node} {}",
+            if unchanged { already } else { &done }
+        )],
     }
 }
 
-/// One change of a node's labels.
+/// A change to the labels of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeEdit {
-    /// No update starts on it.
+    /// Suspends the node, so that no update starts on the node.
     Suspend,
-    /// Updates start again.
+    /// Resumes updates on a suspended node.
     Resume,
-    /// This policy.
+    /// Sets the node label that requests an update stage: `fast`, `slow`, `stable` or `auto`.
     Policy(NodePolicy),
 }
 

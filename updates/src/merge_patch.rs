@@ -1,14 +1,14 @@
-//! Merge patches (RFC 7396). Pure.
+//! Computes JSON merge patches (RFC 7396).
 
 use serde_json::{Map, Value};
 
-/// The patch that makes `before` `after`: what is not there any more has to be named, with null.
-/// None: they are the same.
+/// Returns the merge patch that turns `before` into `after`. The patch sets removed keys to null.
+/// Returns `None` if there is no difference.
 pub fn diff_patch(before: &Value, after: &Value) -> Option<Value> {
     let (Value::Object(old), Value::Object(new)) = (before, after) else {
         return (before != after).then(|| after.clone());
     };
-    let gone = old
+    let removed = old
         .keys()
         .filter(|key| !new.contains_key(*key))
         .map(|key| (key.clone(), Value::Null));
@@ -18,7 +18,7 @@ pub fn diff_patch(before: &Value, after: &Value) -> Option<Value> {
             diff_patch(old.get(key).unwrap_or(&Value::Null), value)?,
         ))
     });
-    let patch: Map<_, _> = gone.chain(changed).collect();
+    let patch: Map<_, _> = removed.chain(changed).collect();
     (!patch.is_empty()).then_some(Value::Object(patch))
 }
 
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_gone_is_named_and_what_stays_is_not() {
+    fn nulls_removed_keys_and_omits_unchanged_keys() {
         let before = json!({ "a": 1, "b": { "c": [1], "d": 2 }, "e": null, "f": [1, 2] });
         let after = json!({ "a": 1, "b": { "c": [2] }, "f": [1], "g": { "h": 1 } });
         let patch = json!({ "b": { "c": [2], "d": null }, "e": null, "f": [1], "g": { "h": 1 } });

@@ -1,55 +1,60 @@
-//! Every name that others see: in the API, in manifests, on the host.
+//! Externally visible names that smart updates use in the API, in manifests and on hosts.
 
-/// The API group, known from the labels of the reference (7.4.5, 7.4.6).
+/// API group of smart updates, derived from the labels in Virtuozzo's manual (sections 7.4.5 and
+/// 7.4.6).
 pub const GROUP: &str = "maintenance.virtuozzo.io";
-/// The version of the group that our operator serves. The reference prints none: discover it where
-/// a vendor's may run.
+/// API version that smartup's operator serves. Virtuozzo's manual specifies no version, so use API
+/// discovery if the cluster may run a vendor's operator.
 pub const VERSION: &str = "v1";
-/// The namespace of all that belongs to smart updates (7.4.1, step 4).
+/// Namespace of all resources of smart updates (Virtuozzo's manual, section 7.4.1, step 4).
 pub const NAMESPACE: &str = "vz-maintenance-operator";
-/// The one `UpdateManager` (7.4.3).
+/// Name of the singleton `UpdateManager` (Virtuozzo's manual, section 7.4.3).
 pub const INSTANCE: &str = "default";
 
-/// The label of a node that holds its policy: fast, slow, stable or auto (7.4.5).
+/// Node label that sets the requested stage: `fast`, `slow`, `stable` or `auto` (Virtuozzo's
+/// manual, section 7.4.5).
 pub const POLICY_LABEL: &str = "maintenance.virtuozzo.io/auto-updates-policy";
-/// The label that suspends a node, whatever its value; the reference's is empty (7.4.6).
+/// Node label that suspends updates on the node, regardless of the label value. Virtuozzo's manual
+/// uses an empty value (section 7.4.6).
 pub const SUSPEND_LABEL: &str = "maintenance.virtuozzo.io/suspend";
-/// The annotation of the `UpdateManager` whose change makes every node look for updates at once: a
-/// time, RFC 3339.
+/// Annotation of the `UpdateManager` that contains an RFC 3339 timestamp. When the value changes,
+/// every node checks for updates immediately.
 pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at";
 
-/// The annotation of a Node that asks for its update now, first of all and outside of windows: a
-/// time, RFC 3339. It is good for an hour, and for one attempt.
+/// Node annotation that requests an immediate update, ahead of other nodes and regardless of
+/// maintenance windows. The value is an RFC 3339 timestamp. The request is valid for one hour and
+/// for a single attempt.
 pub const RUN_ANNOTATION: &str = "maintenance.virtuozzo.io/run-requested-at";
-/// The annotation of a Node that asks for a command or a reboot of it: a [`crate::NodeRequest`] as
+/// Node annotation that requests a command or a reboot. The value is a [`crate::NodeRequest`] as
 /// JSON.
 pub const REQUEST_ANNOTATION: &str = "maintenance.virtuozzo.io/request";
-/// The annotation of the `UpdateManager` that says who banned what, when and why: JSON, by item.
+/// Annotation of the `UpdateManager` that records the author, time and reason of each ban. The
+/// value is a JSON object keyed by banned item.
 pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";
-/// The taint (`PreferNoSchedule`) of nodes that wait for their turn to be drained.
+/// `PreferNoSchedule` taint for nodes that are queued for a drain.
 pub const PENDING_TAINT: &str = "maintenance.virtuozzo.io/update-pending";
-/// A node that is being updated holds the Lease of this name and a slot's number, in the operator's
-/// namespace.
+/// Name prefix of the update slot Leases in the operator's namespace. The slot number follows the
+/// prefix. Each node that is being updated holds such a Lease.
 pub const LOCK_PREFIX: &str = "smartup-update-";
 
-/// The Job that completes when the operator is ready; the operator's version follows (7.4.1, step
-/// 4).
+/// Name prefix of the Job that completes when the operator is ready. The operator version follows
+/// the prefix (Virtuozzo's manual, section 7.4.1, step 4).
 pub const JOB_PREFIX: &str = "vz-maintenance-deployment-job-v";
-/// A vendor's own operator, applied instead of ours where it is there (7.4.1, step 3).
+/// Path of a vendor's operator manifest. If the file exists, smartup applies the file instead of
+/// the built-in manifest (Virtuozzo's manual, section 7.4.1, step 3).
 pub const OPERATOR_MANIFEST: &str = "/usr/share/smart-updates/maintenance-operator.yaml";
-/// A vendor's own `UpdateManager` (7.4.1, step 5).
+/// Path of a vendor's `UpdateManager` manifest (Virtuozzo's manual, section 7.4.1, step 5).
 pub const UPDATE_MANAGER_MANIFEST: &str = "/usr/share/smart-updates/update-manager.yaml";
 
-/// Field manager of whoever applies manifests and edits specs, in `managedFields`.
+/// Field manager in `managedFields` for applying manifests and editing specs.
 pub const FIELD_MANAGER: &str = "smartup";
 /// Field manager of the controller, which writes status and `NodeUpdate` specs.
 pub const CONTROLLER_MANAGER: &str = "smartup-controller";
-/// Field manager of the agents, which write the status of their `NodeUpdate`.
+/// Field manager of the update agents, which write the status of each `NodeUpdate`.
 pub const AGENT_MANAGER: &str = "smartup-agent";
-/// Reason for which nodes are cordoned while they are updated, as the annotation of smartup's
-/// cordons has it.
-pub const CORDONED_FOR: &str = "update";
-/// `ConfigMap` in which a cluster publishes its rollout status, under the key `status`.
-pub const STANDING: &str = "smartup-rollout-status";
-/// Secret with a kubeconfig for each earlier cluster, by its name.
+/// Value of smartup's cordon annotation on a node that is cordoned for an update.
+pub const UPDATE_CORDON_REASON: &str = "update";
+/// Name of the `ConfigMap` in which a cluster publishes its rollout status, under the key `status`.
+pub const ROLLOUT_CONFIG_MAP: &str = "smartup-rollout-status";
+/// Name of the Secret that contains a kubeconfig for each upstream cluster, keyed by cluster name.
 pub const UPSTREAM_CLUSTERS: &str = "smartup-upstream-clusters";

@@ -1,4 +1,4 @@
-//! Groups of nodes, which are updated one after the other.
+//! Node groups, which define the order of a rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,8 @@ pub struct UpstreamCluster {
 }
 
 impl NodeGroup {
-    /// Times in which an update of its nodes may start, where `common` are those of the spec.
+    /// Returns the maintenance windows of this group. Falls back to `common`, the cluster-wide
+    /// windows, if the group defines no windows.
     pub fn windows<'a>(&'a self, common: &'a [MaintenanceWindow]) -> &'a [MaintenanceWindow] {
         if self.maintenance_windows.is_empty() {
             common
@@ -86,39 +87,41 @@ impl NodeGroup {
     }
 }
 
-/// All groups in their order, and the wave of each: groups of one wave have their turn together.
+/// All node groups in rollout order, with the wave of each group. Groups in the same wave are
+/// updated at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<NodeGroup>", into = "Vec<NodeGroup>")]
 pub struct NodeGroups {
     groups: Vec<NodeGroup>,
-    /// From 0, one for each group.
+    /// Zero-based rollout wave of each node group, by group index. Groups in the same wave are
+    /// updated at the same time.
     waves: Vec<usize>,
 }
 
 impl NodeGroups {
-    /// True if there are none.
+    /// Returns true if no node groups are defined.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
 
-    /// Each group with its wave.
+    /// Returns each group with the group's zero-based wave number, in rollout order.
     pub fn iter(&self) -> impl Iterator<Item = (&NodeGroup, usize)> {
         self.groups.iter().zip(self.waves.iter().copied())
     }
 
-    /// Place of the group to which a node with these labels belongs, from 0; the number of groups
-    /// where it belongs to none.
+    /// Returns the zero-based index of the first group that matches these node labels. Returns the
+    /// number of groups if no group matches.
     pub fn position_of(&self, labels: &BTreeMap<String, String>) -> usize {
         let found = self.groups.iter().position(|group| group.selects(labels));
         found.unwrap_or(self.groups.len())
     }
 
-    /// Group to which a node with these labels belongs.
+    /// Returns the first group that matches these node labels.
     pub fn group_of(&self, labels: &BTreeMap<String, String>) -> Option<&NodeGroup> {
         self.groups.get(self.position_of(labels))
     }
 
-    /// The same groups, all with this approval.
+    /// Sets the approval mode of every group to `approval`.
     #[must_use]
     pub fn with_approval(mut self, approval: Approval) -> Self {
         for group in &mut self.groups {
@@ -127,7 +130,8 @@ impl NodeGroups {
         self
     }
 
-    /// Wave of the nodes that belong to no group: the last one.
+    /// Returns the wave number of the nodes that match no group. This wave follows the waves of all
+    /// groups.
     pub fn last_wave(&self) -> usize {
         self.waves.iter().max().map_or(0, |last| last + 1)
     }
@@ -136,8 +140,11 @@ impl NodeGroups {
 impl TryFrom<Vec<NodeGroup>> for NodeGroups {
     type Error = InvalidInput;
 
+    /// Validates a list of node groups, and assigns a rollout wave to each group.
+    ///
     /// # Errors
-    /// When two groups have one name, or `parallelWith` names none that stands before.
+    /// Fails if two groups have the same name, or if `parallelWith` does not name a preceding
+    /// group.
     fn try_from(groups: Vec<NodeGroup>) -> Result<Self, InvalidInput> {
         let mut names = BTreeSet::new();
         let mut waves: Vec<usize> = Vec::with_capacity(groups.len());
@@ -148,14 +155,14 @@ impl TryFrom<Vec<NodeGroup>> for NodeGroups {
                     let position = groups.iter().position(|known| known.name == *other);
                     let wave = position.and_then(|at| waves.get(at).copied());
                     wave.ok_or_else(|| {
-                        let is = "must be the name of a preceding group";
-                        InvalidInput::new("parallelWith", other.as_str(), is)
+                        let reason = "must be the name of a preceding group";
+                        InvalidInput::new("parallelWith", other.as_str(), reason)
                     })?
                 }
             };
             if !names.insert(&group.name) {
-                let is = "group names must be unique";
-                return Err(InvalidInput::new("group", group.name.as_str(), is));
+                let reason = "group names must be unique";
+                return Err(InvalidInput::new("group", group.name.as_str(), reason));
             }
             waves.push(wave);
         }
@@ -164,8 +171,8 @@ impl TryFrom<Vec<NodeGroup>> for NodeGroups {
 }
 
 impl From<NodeGroups> for Vec<NodeGroup> {
-    fn from(all: NodeGroups) -> Self {
-        all.groups
+    fn from(value: NodeGroups) -> Self {
+        value.groups
     }
 }
 
@@ -180,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn seven_sequences_of_which_two_go_together() {
+    fn parallel_groups_share_a_wave() {
         let sequence = |n: usize| match n {
             4..=6 => json!({ "name": n.to_string(), "parallelWith": (n - 3).to_string() }),
             _ => json!({ "name": n.to_string() }),
@@ -191,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_belongs_to_the_first_group_that_finds_it() {
+    fn node_belongs_to_the_first_matching_group() {
         let groups = parse(json!([
             { "name": "dev", "nodeSelector": { "env": "dev", "os": "linux" } },
             { "name": "all-dev", "nodeSelector": { "env": "dev" } },
@@ -207,14 +214,14 @@ mod tests {
     }
 
     #[test]
-    fn names_are_looked_at() {
-        let wrong = [
+    fn rejects_invalid_group_names() {
+        let invalid = [
             json!([{ "name": "a" }, { "name": "a" }]),
             json!([{ "name": "a", "parallelWith": "b" }, { "name": "b" }]),
             json!([{ "name": "a", "parallelWith": "a" }]),
             json!([{ "name": "" }]),
         ];
-        for groups in wrong {
+        for groups in invalid {
             assert!(parse(groups.clone()).is_err(), "{groups}");
         }
     }

@@ -1,4 +1,5 @@
-//! An administrator's request of one node, to be done with the care of an update.
+//! Requests from an administrator to run a command on a node or to reboot a node. A request runs
+//! with the same safeguards as an update.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -29,33 +30,39 @@ pub struct NodeRequest {
 }
 
 impl NodeRequest {
-    /// Time for which a request is good: one after the other, many nodes take hours.
+    /// Time after which a request to run a command on a node or to reboot a node expires. The
+    /// lifetime is long because processing many nodes one at a time takes hours.
     pub const LIFETIME: SignedDuration = SignedDuration::from_hours(24);
 
-    /// Reads a node's annotation; None: it is none of ours.
+    /// Parses a request for a command or a reboot from the value of the node annotation. Returns
+    /// `None` if the value is not a valid request.
     pub fn from_annotation(text: &str) -> Option<Self> {
         let mut request: Self = serde_json::from_str(text).ok()?;
-        // as it comes back from the API
+        // The Kubernetes API stores whole seconds, so truncate the time to keep the request
+        // comparable with stored copies.
         request.at = Time(Timestamp::from_second(request.at.0.as_second()).ok()?);
         Some(request)
     }
 
-    /// True if it is good now: neither of the future nor [`NodeRequest::is_past`].
-    pub fn is_good(&self, now: Timestamp) -> bool {
-        now >= self.at.0 && !self.is_past(now)
+    /// Returns true if the request is valid at `now`: the creation time is not in the future, and
+    /// the request has not expired.
+    pub fn is_valid_at(&self, now: Timestamp) -> bool {
+        now >= self.at.0 && !self.is_expired(now)
     }
 
-    /// True if its time is over.
-    pub fn is_past(&self, now: Timestamp) -> bool {
+    /// Returns true if the request is older than [`NodeRequest::LIFETIME`].
+    pub fn is_expired(&self, now: Timestamp) -> bool {
         now.duration_since(self.at.0) > Self::LIFETIME
     }
 
-    /// True if pods are taken off the node for it.
+    /// Returns true if the request requires a drain of the node, because `drain` or `reboot` is
+    /// set.
     pub fn drains(&self) -> bool {
         self.drain || self.reboot
     }
 
-    /// Description of it for people.
+    /// Returns a human-readable description of the requested command or reboot, e.g.
+    /// `command NAME and reboot`.
     pub fn describe(&self) -> String {
         match (&self.command, self.reboot) {
             (Some(command), false) => format!("command {command}"),

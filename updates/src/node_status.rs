@@ -1,5 +1,5 @@
-//! Values that the controller writes: to each `NodeUpdate`'s spec, and to the status of the
-//! `UpdateManager`.
+//! Computes the values that the controller writes to the spec of each `NodeUpdate` and to the
+//! status of the `UpdateManager`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -18,28 +18,30 @@ use crate::{
     WindowGate, assign_stages, window_gate,
 };
 
-/// An agent that says nothing for so long is silent: it looks for updates every 24 hours (7.4), and
-/// has an hour for it.
-pub const SILENT_AFTER: SignedDuration = SignedDuration::from_hours(25);
+/// Time without a report after which an update agent counts as not reporting. An update agent
+/// checks for updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one
+/// hour.
+pub const AGENT_REPORT_TIMEOUT: SignedDuration = SignedDuration::from_hours(25);
 
-/// True if an agent's last report is older than [`SILENT_AFTER`].
+/// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
-    now.duration_since(status.reported_at.0) > SILENT_AFTER
+    now.duration_since(status.reported_at.0) > AGENT_REPORT_TIMEOUT
 }
 
-/// A node of the cluster.
+/// Data about a node from which the controller computes the `NodeUpdate` spec and the node status.
 #[derive(Debug, Clone, Copy)]
 pub struct StatusInput<'a> {
-    /// Name.
+    /// Name of the node.
     pub name: &'a str,
-    /// Labels.
+    /// Labels of the node.
     pub labels: &'a BTreeMap<String, String>,
-    /// The node's `NodeUpdate`, as far as there is one.
+    /// `NodeUpdate` of the node. `None` if the object does not exist yet.
     pub update: Option<&'a NodeUpdate>,
 }
 
 impl<'a> StatusInput<'a> {
-    /// Policy that the node's label asks for, or else its group. None: the label is nonsense.
+    /// Returns the stage that the node label requests. If the label is unset, returns the stage of
+    /// the node's group, or `auto` if there is none. Returns `None` if the label value is invalid.
     fn requested_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
         match self.labels.get(POLICY_LABEL) {
             Some(label) => label.parse().ok(),
@@ -47,20 +49,21 @@ impl<'a> StatusInput<'a> {
         }
     }
 
-    /// Policy of the node's group, if it has one.
+    /// Returns the stage that the node's group requests, if any.
     fn group_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
         spec?.groups.group_of(self.labels)?.stage
     }
 
-    /// Request of the node for a stage.
+    /// Returns the node's requested stage and previously assigned stage, as input for
+    /// [`assign_stages`].
     fn stage_request(&self, spec: Option<&UpdateManagerSpec>) -> StageRequest {
         StageRequest {
             policy: self.requested_policy(spec).unwrap_or_default(),
-            kept: self.kept_stage(),
+            previous_stage: self.assigned_stage(),
         }
     }
 
-    fn kept_stage(&self) -> Option<UpdateStage> {
+    fn assigned_stage(&self) -> Option<UpdateStage> {
         self.update
             .map(|u| &u.spec)
             .filter(|spec| spec.requested_stage == NodePolicy::Auto)
@@ -72,27 +75,29 @@ impl<'a> StatusInput<'a> {
     }
 }
 
-/// Spec that each node's `NodeUpdate` should have. `check_requested` is the `UpdateManager`'s
-/// [`crate::names::CHECK_ANNOTATION`]; without a `spec` that can be understood, nothing is looked
-/// for again. `k3s`: what nodes change to next, by name; None: as it was.
+/// Returns the desired `NodeUpdate` spec of each node, keyed by node name.
+///
+/// `check_requested` is the value of [`crate::names::CHECK_ANNOTATION`] on the `UpdateManager`. If
+/// `spec` is `None` (missing or invalid), no new check for updates is triggered. `k3s` maps node
+/// names to the next k3s release. If `k3s` is `None`, each node keeps the current k3s request.
 pub fn desired_specs<'a>(
     spec: Option<&UpdateManagerSpec>,
     check_requested: Option<&str>,
     nodes: &[StatusInput<'a>],
     k3s: Option<&BTreeMap<String, K3sRequest>>,
 ) -> BTreeMap<&'a str, NodeUpdateSpec> {
-    let asked: BTreeMap<_, _> = nodes
+    let stage_requests: BTreeMap<_, _> = nodes
         .iter()
         .map(|node| (node.name, node.stage_request(spec)))
         .collect();
-    let stages = assign_stages(&asked);
+    let stages = assign_stages(&stage_requests);
     let check = spec.map(|spec| check_token(spec, check_requested));
-    let wanted = |node: &StatusInput<'a>| {
+    let desired_spec = |node: &StatusInput<'a>| {
         let k3s = match k3s {
             Some(all) => all.get(node.name).cloned(),
             None => node.update.and_then(|u| u.spec.k3s.clone()),
         };
-        // whoever is to run another k3s lists it at once
+        // A new k3s release changes the token, so that the node lists the release immediately.
         let check = check
             .as_ref()
             .map(|check| match &k3s {
@@ -100,14 +105,14 @@ pub fn desired_specs<'a>(
                 None => check.clone(),
             })
             .or_else(|| node.update.map(|u| u.spec.check.clone()))
-            .unwrap_or_else(|| NEVER_ASKED.into());
+            .unwrap_or_else(|| INITIAL_CHECK_TOKEN.into());
         let (before, stage, policy) = (
             node.update.map(|u| &u.spec),
             *stages.get(node.name)?,
-            asked.get(node.name)?.policy,
+            stage_requests.get(node.name)?.policy,
         );
-        // what is under way is for `plan_updates` to say; nothing is asked of hosts by a spec that
-        // is not understood
+        // `plan_updates` manages the updates in progress. An invalid spec must not change the host
+        // settings.
         let mut host = spec
             .map(|s| &s.host)
             .or(before.map(|b| &b.host))
@@ -142,15 +147,16 @@ pub fn desired_specs<'a>(
             },
         ))
     };
-    nodes.iter().filter_map(wanted).collect()
+    nodes.iter().filter_map(desired_spec).collect()
 }
 
-/// Token that nodes get before there is an `UpdateManager`. No text in the API is ever empty: a
-/// 1.20 server built with a newer Go takes that for null (seen in the lab).
-const NEVER_ASKED: &str = "none";
+/// Value of `spec.check` for a new `NodeUpdate` while no valid `UpdateManager` exists. Strings in
+/// the API are never empty, because a Kubernetes 1.20 API server built with a newer Go treats an
+/// empty string as null (observed in the lab).
+const INITIAL_CHECK_TOKEN: &str = "none";
 
-/// Changes whenever something changes that makes nodes look for updates at once (7.4: either list
-/// of bans).
+/// Returns a token that changes whenever nodes must check for updates immediately. The token
+/// depends on the requested check and on both ban lists (Virtuozzo's manual, section 7.4).
 fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
     let mut digest = Sha256::new();
     let mut add = |text: &str| {
@@ -171,7 +177,8 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
         .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
-/// Every reason for which nothing starts on a node by itself; the first is the one in its status.
+/// Returns every reason why no update starts automatically on a node. The node status shows the
+/// first reason.
 pub fn hold_reasons(spec: Option<&UpdateManagerSpec>, node: &StatusInput<'_>) -> Vec<Reason> {
     let by_label = [
         (
@@ -202,7 +209,7 @@ pub fn hold_reasons(spec: Option<&UpdateManagerSpec>, node: &StatusInput<'_>) ->
         .collect()
 }
 
-/// True if the host is image-based and the spec does not enable updates on such hosts.
+/// Returns true if the host is image-based and the spec does not enable updates on such hosts.
 fn lacks_image_opt_in(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
     !spec.experimental.image_based_updates
         && node.report().is_some_and(|report| report.can_roll_back)
@@ -219,15 +226,15 @@ fn serves_storage(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
     }
 }
 
-/// Status of each node, by name. `wanted` is what [`desired_specs`] gave; without a `spec` that can
-/// be understood, all are suspended.
+/// Returns the status of each node, sorted by node name. `desired` is the result of
+/// [`desired_specs`]. If `spec` is `None` (missing or invalid), all nodes are suspended.
 pub fn node_statuses(
     spec: Option<&UpdateManagerSpec>,
     nodes: &[StatusInput<'_>],
-    wanted: &BTreeMap<&str, NodeUpdateSpec>,
+    desired: &BTreeMap<&str, NodeUpdateSpec>,
     now: Timestamp,
 ) -> Vec<NodeStatus> {
-    let judge = StatusBuilder {
+    let builder = StatusBuilder {
         bans: spec
             .map(UpdateManagerSpec::blocked_packages)
             .unwrap_or_default(),
@@ -249,14 +256,15 @@ pub fn node_statuses(
         .iter()
         .map(|node| {
             let held = hold_reasons(spec, node).into_iter().next();
-            judge.node_status(node, held, wanted.get(node.name).map(|w| w.stage))
+            builder.node_status(node, held, desired.get(node.name).map(|w| w.stage))
         })
         .collect();
     statuses.sort_by(|a, b| a.id.cmp(&b.id));
     statuses
 }
 
-/// Flags for closed windows: one for each group, and at last one for nodes that belong to none.
+/// Returns a flag per group that is true if all maintenance windows of the group are closed. An
+/// additional last flag covers the nodes that match no group.
 fn closed_groups(spec: &UpdateManagerSpec, now: Timestamp) -> Vec<bool> {
     let common = &spec.maintenance_windows[..];
     let of_groups = spec.groups.iter().map(|(group, _)| group.windows(common));
@@ -269,24 +277,26 @@ fn closed_groups(spec: &UpdateManagerSpec, now: Timestamp) -> Vec<bool> {
 struct StatusBuilder<'a> {
     bans: BannedPackages<'a>,
     banned_patches: HashSet<PatchName>,
-    /// Groups for which no window is open, by place; at last that of nodes that belong to none.
+    /// True for each node group whose maintenance windows are all closed, by group index. The last
+    /// entry covers the nodes that match no group.
     closed: Vec<bool>,
     groups: Option<&'a NodeGroups>,
     delays: StageDelays,
     security_delays: StageDelays,
-    /// True if smartup installs updates, and not the hosts themselves.
+    /// True if smartup installs OS updates. False if each host's own updater does.
     installs: bool,
     now: Timestamp,
 }
 
-/// Updates that there are, or the reason why that is not known.
-type FoundItems = Result<ItemCount, Reason>;
+/// Counts of the available updates, or the reason why the counts are unknown.
+type CountResult = Result<ItemCount, Reason>;
 
 #[derive(Default)]
 struct ItemCount {
     all: u32,
     due: u32,
-    /// True if a repository could not be asked: there may be more.
+    /// True if a package repository was unreachable, so more updates may be available than were
+    /// counted.
     partial: bool,
 }
 
@@ -304,8 +314,9 @@ impl StatusBuilder<'_> {
                 Ok(report)
             }
         });
-        // where nothing can install live patches, none is due; but every host has packages
-        let without = report
+        // A host without a live patching tool has no patches due. In contrast, every host has
+        // packages, so a missing package listing means that the state is unknown.
+        let unsupported = report
             .as_ref()
             .ok()
             .filter(|r| r.patches.is_none())
@@ -333,12 +344,12 @@ impl StatusBuilder<'_> {
             .ok()
             .map(|found| found.all)
             .filter(|n| *n > 0);
-        let place = self
+        let group_index = self
             .groups
             .map_or(0, |groups| groups.position_of(node.labels));
-        let closed = self.closed.get(place).copied().unwrap_or_default();
+        let closed = self.closed.get(group_index).copied().unwrap_or_default();
         let mut ready_kernel = Self::items_status(&patches, held.clone(), closed);
-        ready_kernel.reason = ready_kernel.reason.or(without);
+        ready_kernel.reason = ready_kernel.reason.or(unsupported);
         NodeStatus {
             id: node.name.to_owned(),
             kernel: node.report().map(|r| r.kernel.clone()),
@@ -360,7 +371,7 @@ impl StatusBuilder<'_> {
         stage: Option<UpdateStage>,
         banned: impl Fn(&T) -> bool,
         is_k3s: impl Fn(&T) -> bool,
-    ) -> FoundItems {
+    ) -> CountResult {
         if listing.error.is_some() {
             return Err(Reason::CheckFailed);
         }
@@ -368,24 +379,24 @@ impl StatusBuilder<'_> {
             return Err(Reason::NotReported);
         }
         let stage = stage.unwrap_or(UpdateStage::Stable);
-        let left: Vec<_> = listing
+        let allowed: Vec<_> = listing
             .available
             .iter()
             .filter(|item| !banned(&item.name))
             .collect();
-        // a host's own updater knows nothing of k3s
-        let ours = left
+        // The host's own updater does not update k3s, so smartup always does.
+        let managed = allowed
             .iter()
             .filter(|item| self.installs || is_k3s(&item.name));
-        let due = ours.filter(|item| self.is_due(item, stage));
+        let due = managed.filter(|item| self.is_due(item, stage));
         Ok(ItemCount {
-            all: u32::try_from(left.len()).unwrap_or(u32::MAX),
+            all: u32::try_from(allowed.len()).unwrap_or(u32::MAX),
             due: u32::try_from(due.count()).unwrap_or(u32::MAX),
             partial: !listing.unreachable.is_empty(),
         })
     }
 
-    /// True if an update is old enough for a stage.
+    /// Returns true if the delay of `stage` has passed since the update was published.
     fn is_due<T>(&self, item: &AvailableUpdate<T>, stage: UpdateStage) -> bool {
         let delays = if item.security.is_some() {
             &self.security_delays
@@ -395,7 +406,7 @@ impl StatusBuilder<'_> {
         self.now.duration_since(item.since.0) >= delays.delay_of(stage)
     }
 
-    fn items_status(found: &FoundItems, held: Option<Reason>, closed: bool) -> ItemsStatus {
+    fn items_status(found: &CountResult, held: Option<Reason>, closed: bool) -> ItemsStatus {
         let (status, reason) = match (held, found) {
             (Some(reason), _) => (State::Suspended, Some(reason)),
             (None, Err(reason)) => (State::Unknown, Some(reason.clone())),
@@ -418,7 +429,7 @@ impl StatusBuilder<'_> {
     }
 }
 
-/// Summary of the status of all nodes.
+/// Counts the nodes in each update state: suspended, pending, up to date or unknown.
 pub fn summarize_nodes(nodes: &[NodeStatus]) -> NodeSummary {
     let mut summary = NodeSummary::default();
     for node in nodes {
@@ -438,13 +449,13 @@ pub fn summarize_nodes(nodes: &[NodeStatus]) -> NodeSummary {
     summary
 }
 
-/// True if a node's live patches or its packages are in this state.
+/// Returns true if the live patches or the packages of a node are in `state`.
 fn has_state(node: &NodeStatus, state: &State) -> bool {
     node.ready_kernel.status == *state || node.rpm_packages.status == *state
 }
 
-/// The conditions of the `UpdateManager`: `before` are those it has, `spec_error` says why its spec
-/// cannot be understood.
+/// Returns the `SpecValid` and `AgentsReporting` conditions of the `UpdateManager`. `before`
+/// contains the current conditions. `spec_error` is the reason why the spec is invalid, if any.
 pub fn manager_conditions(
     before: &[Condition],
     spec_error: Option<&str>,
@@ -459,16 +470,16 @@ pub fn manager_conditions(
         .collect();
     let valid = match spec_error {
         None => ("ValidSpec", "the spec is valid".to_owned()),
-        Some(why) => (
+        Some(message) => (
             "InvalidSpec",
-            format!("no update starts until the spec is fixed: {why}"),
+            format!("no update starts until the spec is fixed: {message}"),
         ),
     };
     let reporting = if silent.is_empty() {
-        let why = "the update agents on all nodes are reporting";
-        ("AllAgentsReporting", why.to_owned())
+        let message = "the update agents on all nodes are reporting";
+        ("AllAgentsReporting", message.to_owned())
     } else {
-        let names = cluster::shorten_list(&silent, SHOWN, ", ");
+        let names = cluster::shorten_list(&silent, MAX_LISTED_NODES, ", ");
         (
             "AgentsNotReporting",
             format!("no recent report from the update agent on {names}"),
@@ -492,8 +503,8 @@ pub fn manager_conditions(
     ]
 }
 
-/// Number of nodes that a message names.
-const SHOWN: usize = 10;
+/// Maximum number of node names in a condition message.
+const MAX_LISTED_NODES: usize = 10;
 
 #[cfg(test)]
 mod tests;

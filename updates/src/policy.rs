@@ -1,28 +1,30 @@
-//! Stages and policies of nodes.
+//! Update stages, and the stage that a node requests.
 
 use std::fmt;
 use std::str::FromStr;
 
 use cluster::InvalidInput;
 
-use crate::string_type::text_type;
+use crate::values::string_type::text_type;
 
-/// Stage of a node: how soon after its publication an update is installed.
+/// Update stage of a node. The stage determines how long the node waits after an update is
+/// published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum UpdateStage {
-    /// At once.
+    /// The `fast` stage, whose nodes install updates immediately by default.
     Fast,
-    /// After two weeks.
+    /// The `slow` stage, whose nodes install an update two weeks after its publication by default.
     Slow,
-    /// After six weeks.
+    /// The `stable` stage, whose nodes install an update six weeks after its publication by
+    /// default.
     Stable,
 }
 
 impl UpdateStage {
-    /// All of them, the fastest first.
+    /// All update stages, from fastest to slowest.
     pub const ALL: [Self; 3] = [Self::Fast, Self::Slow, Self::Stable];
 
-    /// `fast`, `slow` or `stable`.
+    /// Returns the name of the stage: `fast`, `slow` or `stable`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Fast => "fast",
@@ -53,12 +55,12 @@ text_type!(UpdateStage, {
         newly published update.",
 });
 
-/// Policy that a node's label asks for.
+/// Update stage that the label or the group of a node requests: `fast`, `slow`, `stable` or `auto`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum NodePolicy {
-    /// This stage.
+    /// The node requests a specific update stage: `fast`, `slow` or `stable`.
     Stage(UpdateStage),
-    /// The operator chooses a stage, once.
+    /// The controller assigns a stage once, and the node keeps that stage.
     #[default]
     Auto,
 }

@@ -1,4 +1,4 @@
-//! Slots: numbered leases, of which a node needs one to be updated.
+//! Update slots. A slot is a numbered Lease that a node must hold during an update.
 
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::ResourceExt as _;
@@ -6,19 +6,20 @@ use kube::ResourceExt as _;
 use crate::names;
 use crate::planner::SlotLease;
 
-/// Slot of a node that is being updated: a lease as it was seen.
+/// Observed state of the Lease that a node holds during an update.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UpdateSlot {
-    /// The number in its name.
+    /// Number of the update slot, from the name of the Lease.
     pub number: u32,
-    /// Name of the node that it is held for.
+    /// Name of the node that holds the update slot. Empty if the Lease has no holder.
     pub node: String,
-    /// That node's UID.
+    /// UID of the node that holds the update slot. Empty if the Lease has no owner.
     pub uid: String,
 }
 
 impl UpdateSlot {
-    /// Slot that a lease is; None: it is another kind of lease.
+    /// Returns the update slot that `lease` represents. Returns `None` if the Lease is not an
+    /// update slot.
     pub fn of(lease: &Lease) -> Option<Self> {
         let number = lease
             .name_any()
@@ -38,7 +39,7 @@ impl UpdateSlot {
         Some(Self { number, node, uid })
     }
 
-    /// The slot, as the planner takes it.
+    /// Returns a borrowed view of the slot for the planner.
     pub fn lock(&self) -> SlotLease<'_> {
         SlotLease {
             slot: self.number,

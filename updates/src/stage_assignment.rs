@@ -1,58 +1,62 @@
-//! Assigning stages to nodes. Pure.
+//! Assigns update stages to nodes. This module does no I/O.
 
 use std::collections::BTreeMap;
 
 use crate::{NodePolicy, UpdateStage};
 
-/// Request of a node for a stage.
+/// The requested stage and the previously assigned stage of a node, from which [`assign_stages`]
+/// determines the node's update stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StageRequest {
-    /// Policy that its label asks for.
+    /// Stage that the label or the group of the node requests.
     pub policy: NodePolicy,
-    /// The stage that auto gave it before.
-    pub kept: Option<UpdateStage>,
+    /// Stage that was previously assigned to the node with `auto`, if any.
+    pub previous_stage: Option<UpdateStage>,
 }
 
 impl StageRequest {
-    /// Stage that the node asks for or keeps; None: it has to be given one.
+    /// Returns the requested or previously assigned stage. Returns `None` if the node still needs
+    /// an assignment.
     fn known_stage(self) -> Option<UpdateStage> {
         match self.policy {
             NodePolicy::Stage(stage) => Some(stage),
-            NodePolicy::Auto => self.kept,
+            NodePolicy::Auto => self.previous_stage,
         }
     }
 }
 
-/// The stage of each node, by name.
+/// Returns the stage of each node, keyed by node name.
 ///
-/// Of the nodes with policy auto, 10 % get fast, 40 % slow and 50 % stable (7.4). A node keeps the
-/// stage that it was given; the others get one in the order of their names, each the stage that
-/// lacks most, the faster one of two. So as long as nodes only come, every share is right within
-/// one node, and neighbours by name are spread over the stages; where nodes go, those that come
-/// take their places.
+/// Of the nodes that request `auto`, 10% get `fast`, 40% get `slow` and 50% get `stable`
+/// (Virtuozzo's manual, section 7.4). A node keeps a previously assigned stage. The remaining nodes
+/// are assigned in name order to the stage that is furthest below its target share. The faster
+/// stage wins a tie.
+///
+/// As long as nodes are only added, every share is accurate to within one node, and nodes with
+/// adjacent names are spread across the stages. If nodes are removed, new nodes fill the gaps.
 pub fn assign_stages<'a>(
     nodes: &BTreeMap<&'a str, StageRequest>,
 ) -> BTreeMap<&'a str, UpdateStage> {
     let auto = nodes
         .iter()
-        .filter(|(_, asked)| asked.policy == NodePolicy::Auto);
+        .filter(|(_, request)| request.policy == NodePolicy::Auto);
     let mut shares = StageShares::default();
     auto.clone()
-        .filter_map(|(_, asked)| asked.kept)
+        .filter_map(|(_, request)| request.previous_stage)
         .for_each(|stage| shares.add_node(stage));
     let mut stages: BTreeMap<_, _> = nodes
         .iter()
-        .filter_map(|(name, asked)| Some((*name, asked.known_stage()?)))
+        .filter_map(|(name, request)| Some((*name, request.known_stage()?)))
         .collect();
-    for (name, _) in auto.filter(|(_, asked)| asked.kept.is_none()) {
-        let stage = shares.most_lacking();
+    for (name, _) in auto.filter(|(_, request)| request.previous_stage.is_none()) {
+        let stage = shares.furthest_below_target();
         shares.add_node(stage);
         stages.insert(*name, stage);
     }
     stages
 }
 
-/// Number of nodes in each stage.
+/// Number of nodes in each update stage, counting only the nodes that request `auto`.
 #[derive(Default)]
 struct StageShares([i64; 3]);
 
@@ -66,19 +70,19 @@ impl StageShares {
         } += 1;
     }
 
-    /// The stage that is farthest below its share once there is one node more.
-    fn most_lacking(&self) -> UpdateStage {
+    /// Returns the stage that would be furthest below its target share after adding a node.
+    fn furthest_below_target(&self) -> UpdateStage {
         let nodes = self.0.iter().sum::<i64>() + 1;
         let behind = UpdateStage::ALL
             .into_iter()
             .zip(self.0)
             .rev()
-            .max_by_key(|(stage, has)| target_percent(*stage) * nodes - 100 * has);
+            .max_by_key(|(stage, count)| target_percent(*stage) * nodes - 100 * count);
         behind.map_or(UpdateStage::Stable, |(stage, _)| stage)
     }
 }
 
-/// Share of the nodes that a stage should have, in percent.
+/// Returns the target share of nodes for a stage, in percent.
 const fn target_percent(stage: UpdateStage) -> i64 {
     match stage {
         UpdateStage::Fast => 10,
@@ -97,17 +101,17 @@ mod tests {
         format!("node{n}.example.local")
     }
 
-    /// One round: all of `names` are there, with the stages that they were given before.
+    /// Assigns stages to the nodes in `names`. `before` contains the previously assigned stages.
     fn round(
         names: &[String],
         before: &BTreeMap<String, UpdateStage>,
     ) -> BTreeMap<String, UpdateStage> {
-        let ask = |name: &String| StageRequest {
+        let to_request = |name: &String| StageRequest {
             policy: NodePolicy::Auto,
-            kept: before.get(name).copied(),
+            previous_stage: before.get(name).copied(),
         };
-        let asked = names.iter().map(|n| (n.as_str(), ask(n))).collect();
-        assign_stages(&asked)
+        let requests = names.iter().map(|n| (n.as_str(), to_request(n))).collect();
+        assign_stages(&requests)
             .into_iter()
             .map(|(n, s)| (n.to_owned(), s))
             .collect()
@@ -117,22 +121,21 @@ mod tests {
         UpdateStage::ALL.map(|stage| stages.values().filter(|s| **s == stage).count())
     }
 
-    fn right_within_one(counts: [usize; 3]) -> bool {
+    fn is_balanced(counts: [usize; 3]) -> bool {
         let nodes = i64::try_from(counts.iter().sum::<usize>()).unwrap();
-        counts
-            .iter()
-            .zip([10, 40, 50])
-            .all(|(has, share)| (i64::try_from(*has).unwrap() * 100 - share * nodes).abs() < 100)
+        counts.iter().zip([10, 40, 50]).all(|(actual, share)| {
+            (i64::try_from(*actual).unwrap() * 100 - share * nodes).abs() < 100
+        })
     }
 
     #[test]
-    fn shares_of_every_size() {
+    fn shares_are_balanced_for_every_cluster_size() {
         for n in 0..=1000 {
             let counts = count(&round(
                 &(0..n).map(name).collect::<Vec<_>>(),
                 &BTreeMap::new(),
             ));
-            assert!(right_within_one(counts), "{n}: {counts:?}");
+            assert!(is_balanced(counts), "{n}: {counts:?}");
         }
         let counts = |n| {
             count(&round(
@@ -148,20 +151,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shares_stay_right_as_nodes_join(joins in prop::collection::btree_set(0usize..10_000, 1..200), first in 0usize..200) {
+        fn shares_stay_balanced_as_nodes_join(joins in prop::collection::btree_set(0usize..10_000, 1..200), first in 0usize..200) {
             let names: Vec<_> = joins.iter().map(|n| name(*n)).collect();
             let (old, _) = names.split_at(first.min(names.len()));
             let before = round(old, &BTreeMap::new());
             let after = round(&names, &before);
-            prop_assert!(right_within_one(count(&before)) && right_within_one(count(&after)), "{:?}", count(&after));
+            prop_assert!(is_balanced(count(&before)) && is_balanced(count(&after)), "{:?}", count(&after));
             prop_assert!(before.iter().all(|(name, stage)| after.get(name) == Some(stage)));
         }
 
         #[test]
-        fn nobody_moves_whoever_comes_and_goes(rounds in prop::collection::vec(prop::collection::btree_set(0usize..60, 0..60), 1..12)) {
+        fn stages_are_stable_as_nodes_join_and_leave(rounds in prop::collection::vec(prop::collection::btree_set(0usize..60, 0..60), 1..12)) {
             let mut before = BTreeMap::new();
-            for there in rounds {
-                let names: Vec<_> = there.into_iter().map(name).collect();
+            for present in rounds {
+                let names: Vec<_> = present.into_iter().map(name).collect();
                 let after = round(&names, &before);
                 prop_assert_eq!(after.len(), names.len());
                 prop_assert!(after.iter().all(|(name, stage)| before.get(name).is_none_or(|b| b == stage)));
@@ -171,13 +174,13 @@ mod tests {
         }
 
         #[test]
-        fn whoever_asks_for_a_stage_has_it(asked in prop::collection::btree_map("[a-z]{1,8}", (0usize..4, 0usize..4), 0..60)) {
+        fn nodes_get_their_requested_stage(inputs in prop::collection::btree_map("[a-z]{1,8}", (0usize..4, 0usize..4), 0..60)) {
             let stage = |n: usize| UpdateStage::ALL.get(n).copied();
-            let ask = |(policy, kept): &(usize, usize)| StageRequest { policy: stage(*policy).map_or(NodePolicy::Auto, NodePolicy::Stage), kept: stage(*kept) };
-            let nodes: BTreeMap<_, _> = asked.iter().map(|(name, numbers)| (name.as_str(), ask(numbers))).collect();
+            let to_request = |(policy, previous_stage): &(usize, usize)| StageRequest { policy: stage(*policy).map_or(NodePolicy::Auto, NodePolicy::Stage), previous_stage: stage(*previous_stage) };
+            let nodes: BTreeMap<_, _> = inputs.iter().map(|(name, numbers)| (name.as_str(), to_request(numbers))).collect();
             let stages = assign_stages(&nodes);
-            for (name, asked) in &nodes {
-                let expected = match asked.policy { NodePolicy::Stage(stage) => Some(stage), NodePolicy::Auto => asked.kept };
+            for (name, request) in &nodes {
+                let expected = match request.policy { NodePolicy::Stage(stage) => Some(stage), NodePolicy::Auto => request.previous_stage };
                 prop_assert!(expected.is_none_or(|e| stages[name] == e));
             }
             prop_assert_eq!(stages.len(), nodes.len());

@@ -1,28 +1,29 @@
-//! Times as people read them.
+//! Formats times and durations for display.
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 
-/// In local time, and in UTC.
+/// Formats a timestamp in local time, followed by UTC in parentheses. Returns only the UTC time if
+/// the local offset is zero.
 pub fn local_and_utc(at: Timestamp, local: &TimeZone) -> String {
     let utc = in_utc(at);
-    let here = at.to_zoned(local.clone());
-    if here.offset().is_zero() {
+    let local_time = at.to_zoned(local.clone());
+    if local_time.offset().is_zero() {
         utc
     } else {
-        format!("{} ({utc})", here.strftime("%a %Y-%m-%d %H:%M %Z"))
+        format!("{} ({utc})", local_time.strftime("%a %Y-%m-%d %H:%M %Z"))
     }
 }
 
-/// The same, as short as a table needs it.
-pub fn both_short(at: Timestamp, local: &TimeZone) -> String {
-    let here = at.to_zoned(local.clone());
-    if here.offset().is_zero() {
+/// Formats a timestamp in local time and UTC, in a short form for tables that omits the year.
+pub fn local_and_utc_short(at: Timestamp, local: &TimeZone) -> String {
+    let local_time = at.to_zoned(local.clone());
+    if local_time.offset().is_zero() {
         return at.strftime("%a %m-%d %H:%M UTC").to_string();
     }
-    let same_day = here.date() == at.to_zoned(TimeZone::UTC).date();
+    let same_day = local_time.date() == at.to_zoned(TimeZone::UTC).date();
     format!(
         "{} ({})",
-        here.strftime("%a %m-%d %H:%M %Z"),
+        local_time.strftime("%a %m-%d %H:%M %Z"),
         at.strftime(if same_day {
             "%H:%M UTC"
         } else {
@@ -31,14 +32,15 @@ pub fn both_short(at: Timestamp, local: &TimeZone) -> String {
     )
 }
 
-/// In UTC.
+/// Formats a timestamp in UTC, e.g. `Mon 2026-11-23 00:30 UTC`.
 pub fn in_utc(at: Timestamp) -> String {
     at.strftime("%a %Y-%m-%d %H:%M UTC").to_string()
 }
 
-/// Time since then, in the greatest unit of which there is one at least.
-pub fn time_ago(past: SignedDuration) -> String {
-    let (minutes, hours) = (past.as_mins(), past.as_hours());
+/// Formats an elapsed time, e.g. `5 min ago`. Uses minutes below one hour, hours below 48 hours,
+/// and days otherwise. Returns `now` below one minute.
+pub fn time_ago(elapsed: SignedDuration) -> String {
+    let (minutes, hours) = (elapsed.as_mins(), elapsed.as_hours());
     match (minutes, hours) {
         (..1, _) => "now".into(),
         (_, ..1) => format!("{minutes} min ago"),
@@ -47,7 +49,7 @@ pub fn time_ago(past: SignedDuration) -> String {
     }
 }
 
-/// Duration of something, or its estimate.
+/// Formats a measured or estimated duration, e.g. `119 s`, `2 min` or `2 h 31 min`.
 pub fn duration_text(time: SignedDuration) -> String {
     match (time.as_secs(), time.as_mins()) {
         (..120, _) => format!("{} s", time.as_secs()),
@@ -61,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times() {
+    fn formats_times_and_durations() {
         let at: Timestamp = "2026-11-23T00:30:00Z".parse().unwrap();
         let zone = |name| TimeZone::get(name).unwrap();
         assert_eq!(
@@ -73,14 +75,17 @@ mod tests {
             "Mon 2026-11-23 00:30 UTC"
         );
         assert_eq!(
-            both_short(at, &zone("America/New_York")),
+            local_and_utc_short(at, &zone("America/New_York")),
             "Sun 11-22 19:30 EST (Mon 00:30 UTC)"
         );
         assert_eq!(
-            both_short(at, &zone("Europe/Berlin")),
+            local_and_utc_short(at, &zone("Europe/Berlin")),
             "Mon 11-23 01:30 CET (00:30 UTC)"
         );
-        assert_eq!(both_short(at, &TimeZone::UTC), "Mon 11-23 00:30 UTC");
+        assert_eq!(
+            local_and_utc_short(at, &TimeZone::UTC),
+            "Mon 11-23 00:30 UTC"
+        );
         let ago = |minutes| time_ago(SignedDuration::from_mins(minutes));
         assert_eq!(
             [-5, 0, 1, 59, 60, 47 * 60, 48 * 60].map(ago),

@@ -1,26 +1,28 @@
-//! Options that several commands share, and what they are read with.
+//! Command-line options that several commands share, and their value parsers.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, ValueEnum};
 use cluster::{
     ApiAddress, Endpoint, FirewallMode, HostOptions, InterfaceName, InvalidInput, JoinToken,
-    K3sArg, K3sConfig, K3sMirror, K3sSource, K3sVersion, PreflightCheck, Role, TcpPort, Timeout,
-    Vip,
+    K3sArg, K3sConfig, K3sMirror, K3sSource, PreflightCheck, ReleaseReference, Role, TcpPort,
+    Timeout, Vip,
 };
+use control::hosts::remote::RemoteHosts;
+use control::target::Scope;
 use engine::{Error, Result};
 use k3s::ImageSources;
+use lifecycle::removal::node::RemovalOptions;
 use lifecycle::setup::{SetupRequest, VrrpChoice};
 
-use super::target::{Scope, TargetArgs};
+use super::target::TargetArgs;
 use crate::output::OutputArgs;
-use crate::remote::RemoteHosts;
 
-/// Options that init and join have in common.
+/// The flags that `init` and `join` share for setting up this host.
 #[derive(Debug, Args)]
 pub struct HostArgs {
     /// Network interface for the VIP and the pod network [default: the interface in the subnet of
@@ -37,7 +39,7 @@ pub struct HostArgs {
     #[arg(long, value_name = "PATH", conflicts_with = "k3s_version")]
     pub k3s_binary: Option<PathBuf>,
     /// k3s release to download and install, e.g. v1.36.3+k3s1. smartup verifies the checksum
-    #[arg(long, value_name = "VERSION", value_parser = parse_checked::<K3sVersion>)]
+    #[arg(long, value_name = "VERSION", value_parser = parse_checked::<ReleaseReference>)]
     pub k3s_version: Option<String>,
     /// Base URL of a mirror of the k3s releases, for --k3s-version. smartup downloads
     /// URL/VERSION/k3s
@@ -84,7 +86,7 @@ pub struct HostArgs {
     pub output: OutputArgs,
 }
 
-/// Options for where a command works, and how the result is printed.
+/// The flags that select the target of a command and the format of the output.
 #[derive(Debug, Args)]
 pub struct ReachArgs {
     #[command(flatten)]
@@ -94,12 +96,13 @@ pub struct ReachArgs {
 }
 
 impl ReachArgs {
-    /// The hosts of the file; None = this host.
+    /// Loads the hosts of the cluster config. Returns `None` if the command targets the local host.
     pub fn load_remote(&self) -> Result<Option<RemoteHosts>> {
         self.target.load_remote(true)
     }
 
-    /// Like [`Self::load_remote`], for a command whose other flags restrict the target.
+    /// Loads the hosts of the cluster config like [`Self::load_remote`], but `scope` restricts the
+    /// kinds of target that the command accepts.
     pub fn load_remote_in(&self, scope: Scope) -> Result<Option<RemoteHosts>> {
         self.target.load_remote_in(scope, true)
     }
@@ -121,8 +124,59 @@ pub struct ConfirmArgs {
     pub yes: bool,
 }
 
+/// The flags of the commands that remove a node: `leave`, `remove` and `replace`.
+#[derive(Debug, Args)]
+pub struct RemovalArgs {
+    #[command(flatten)]
+    pub dry_run: DryRunArgs,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+    /// Continue even if the node has pods without a controller, or local volumes. These pods and
+    /// volumes are lost
+    #[arg(long)]
+    pub force: bool,
+    /// Maximum time to wait for the drain, e.g. 90s or 10m
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    pub timeout: Duration,
+    /// Also uninstall the packages that smartup installed on the removed host
+    #[arg(long)]
+    pub packages: bool,
+}
+
+impl RemovalArgs {
+    /// Returns the options for the node removal jobs, from `--force`, `--timeout` and `--packages`.
+    pub fn options(&self) -> RemovalOptions {
+        RemovalOptions {
+            force: self.force,
+            timeout: self.timeout,
+            packages: self.packages,
+        }
+    }
+}
+
+/// A host's role.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum RoleArg {
+    /// Runs the control plane and etcd
+    Server,
+    /// Runs only workloads
+    Agent,
+    /// Runs only etcd. Gives a cluster with two servers a third etcd vote
+    Witness,
+}
+
+impl From<RoleArg> for Role {
+    fn from(role: RoleArg) -> Self {
+        match role {
+            RoleArg::Server | RoleArg::Witness => Role::Server,
+            RoleArg::Agent => Role::Agent,
+        }
+    }
+}
+
 impl HostArgs {
-    /// Request for what the host shall become, as these options and the command's own say it.
+    /// Builds the setup request for this host from the shared options and the command-specific
+    /// arguments.
     pub fn setup_request(
         &self,
         role: Role,
@@ -157,7 +211,7 @@ impl HostArgs {
         })
     }
 
-    /// Source of the k3s binary.
+    /// Returns the source of the k3s binary that `--k3s-binary` or `--k3s-version` selects.
     fn k3s_source(&self) -> Result<K3sSource> {
         match (&self.k3s_binary, &self.k3s_version) {
             (Some(path), _) if !path.is_file() => Err(Error::invalid(format!(
@@ -174,33 +228,37 @@ impl HostArgs {
     }
 }
 
-/// Returns the value of `--vip` or `--endpoint`, which exclude each other.
+/// Returns the API address from the mutually exclusive flags `--vip` and `--endpoint`, or `None` if
+/// neither flag is set.
 pub fn api_address(vip: Option<Vip>, endpoint: Option<&Endpoint>) -> Option<ApiAddress> {
     vip.map(ApiAddress::Vip)
         .or_else(|| endpoint.cloned().map(ApiAddress::Endpoint))
 }
 
-/// A text that is right for a type of `cluster`; clap says the name and the value itself.
+/// Validates a flag's value as a `T` and returns the value as a string. The error contains only the
+/// reason, because clap prints the flag and its value.
 pub fn parse_checked<T: FromStr<Err = InvalidInput> + Into<String>>(
     text: &str,
 ) -> Result<String, String> {
-    text.parse::<T>().map(Into::into).map_err(|e| e.why)
+    text.parse::<T>().map(Into::into).map_err(|e| e.reason)
 }
 
 /// Parses `--k3s-arg`. The error is only the reason, because clap prints the flag and its value.
 fn parse_k3s_arg(text: &str) -> Result<K3sArg, String> {
-    text.parse::<K3sArg>().map_err(|e| e.why)
+    text.parse::<K3sArg>().map_err(|e| e.reason)
 }
 
-/// Checks by their names, which a shell completes.
+/// Returns a parser for preflight check names that supports shell completion.
 pub fn check_parser() -> impl TypedValueParser<Value = PreflightCheck> {
     PossibleValuesParser::new(PreflightCheck::ALL.map(PreflightCheck::name))
         .try_map(|name| name.parse::<PreflightCheck>())
 }
 
-/// A positive duration: `90s`, `10m`, `1h30m`.
+/// Parses a positive duration such as `90s`, `10m` or `1h30m`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    text.parse::<Timeout>().map(Timeout::get).map_err(|e| e.why)
+    text.parse::<Timeout>()
+        .map(Timeout::get)
+        .map_err(|e| e.reason)
 }
 
 #[cfg(test)]
@@ -253,14 +311,14 @@ mod tests {
     }
 
     #[test]
-    fn arguments_that_cannot_be() {
+    fn rejects_invalid_argument_values() {
         assert_eq!(
             parse_k3s_arg("--disable=traefik").unwrap().as_str(),
             "--disable=traefik"
         );
         assert!(
             parse_k3s_arg("--token=x").is_err()
-                && parse_checked::<K3sVersion>("latest").is_err()
+                && parse_checked::<ReleaseReference>("latest").is_err()
                 && parse_checked::<K3sMirror>("ftp://x").is_err()
         );
         assert_eq!(parse_duration("1h30m").unwrap(), Duration::from_secs(5400));

@@ -1,21 +1,18 @@
-//! `smartup certificates`: new certificates for k3s, before and after the old ones have ended.
+//! `smartup certificates`: renews the k3s certificates, before or after their expiry.
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use control::hosts::prompt_target;
+use control::hosts::rollout::HostResult;
+use control::secrets::certificate_renewal::{Renewal, preview_renewal, renew_all};
+use control::secrets::local_renewal::{preview_local_renewal, renew_locally};
 use engine::Result;
-use lifecycle::job::DryRun;
-use lifecycle::job::secrets::{RenewCertificates, SurveyCertificates};
-use lifecycle::restart::RestartK3s;
 use serde::Serialize;
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
-use crate::certificate_renewal::{
-    Renewal, describe_survey, preview_renewal, renew_all, restart_for,
-};
-use crate::prompt_target;
-use crate::rollout::HostResult;
-use crate::{exit, local, output};
+use crate::local::JobRunner;
+use crate::{exit, output};
 
 /// Manage the k3s certificates
 #[derive(Debug, Args)]
@@ -53,7 +50,7 @@ struct RenewCommand {
     reach: ReachArgs,
 }
 
-/// Result for each host.
+/// The result of a certificate renewal on each host.
 #[derive(Debug, Serialize)]
 struct RenewalReport {
     hosts: Vec<HostResult<Renewal>>,
@@ -90,14 +87,13 @@ impl RenewCommand {
         if self.dry_run.enabled {
             return self.reach.output.print_dry_run(self.preview().await);
         }
-        let hosts = match self.reach.load_remote()? {
-            Some(remote) => {
-                renew_all(&remote, |what| {
-                    self.agree(&prompt_target::config(&remote.file), what)
-                })
-                .await
-            }
-            None => self.renew_here(verbose).await.map(|host| vec![host]),
+        let remote = self.reach.load_remote()?;
+        let target = prompt_target::hosts(remote.as_ref());
+        let confirm = |message: &str| self.confirm_restart(&target, message);
+        let runner = JobRunner::new(&self.reach.output, verbose);
+        let hosts = match &remote {
+            Some(remote) => renew_all(remote, confirm).await,
+            None => renew_locally(&runner, confirm).await.map(|host| vec![host]),
         };
         let succeeded = hosts.iter().all(|hosts| HostResult::all_succeeded(hosts));
         let report = hosts.map(|hosts| RenewalReport { hosts });
@@ -105,46 +101,20 @@ impl RenewCommand {
         Ok(exit::report_code(succeeded))
     }
 
-    async fn renew_here(&self, verbose: u8) -> Result<HostResult<Renewal>> {
-        let mut survey = local::query(SurveyCertificates).await?;
-        let restart = restart_for(&survey);
-        if let Some(restart) = restart {
-            let mut what = format!(
-                "{}\nThis restarts k3s on this host.\n",
-                describe_survey(&survey)
-            );
-            if restart == RestartK3s::Outage {
-                what.push_str(
-                    "Run the same command on the other servers now. The API is unavailable until a \
-                     majority of the servers have restarted.\n",
-                );
-            }
-            self.agree(&prompt_target::hosts(None), &what)?;
-            survey = local::run(RenewCertificates(restart), &self.reach.output, verbose).await?;
-        }
-        let node = survey.node.to_string();
-        Ok(HostResult::new(
-            &node,
-            Renewal::outcome(Ok(survey), restart.is_some()),
-        ))
-    }
-
-    /// Says what is about to be done, and asks unless that was agreed to.
-    fn agree(&self, target: &str, what: &str) -> Result<()> {
+    /// Prints `message`, which describes the planned k3s restarts for a certificate renewal.
+    /// Prompts for confirmation unless `--yes` is set.
+    fn confirm_restart(&self, target: &str, message: &str) -> Result<()> {
         if self.confirm.yes {
-            anstream::eprint!("{what}");
+            anstream::eprint!("{message}");
             return Ok(());
         }
-        output::require_consent(target, what)
+        output::require_confirmation(target, message)
     }
 
     async fn preview(&self) -> Result<Vec<String>> {
         if let Some(remote) = self.reach.target.load_remote(false)? {
             return preview_renewal(&remote).await;
         }
-        match restart_for(&local::query(SurveyCertificates).await?) {
-            Some(restart) => local::query(DryRun(restart)).await,
-            None => Ok(Vec::new()),
-        }
+        preview_local_renewal().await
     }
 }

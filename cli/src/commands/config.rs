@@ -1,24 +1,24 @@
-//! `smartup config`: example, check and schema of cluster.yaml.
+//! `smartup config`: prints an example cluster config or the JSON Schema, and validates configs.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args, Subcommand};
 use cluster::{ApiAddress, ClusterSpec, Endpoint, Role, SshHost, TcpPort, Vip, file};
+use control::config::input::{display_name, invalid_file, load_cluster};
+use control::config::named_files::check_named_files;
+use control::config::updates_config::updates_rules;
 use engine::{Context as _, Result};
 
 use super::args::api_address;
 use super::target::ConfigFileArgs;
-use crate::input::{display_name, invalid_file, load_cluster};
-use crate::named_files::check_named_files;
 use crate::output;
-use crate::updates_config::updates_rules;
 
 /// Generate and validate cluster configs (cluster.yaml)
 #[derive(Debug, Args)]
 pub struct ConfigCommand {
     #[command(subcommand)]
-    what: ConfigAction,
+    action: ConfigAction,
 }
 
 #[derive(Debug, Subcommand)]
@@ -79,7 +79,7 @@ Examples:
 
 impl ConfigCommand {
     pub fn run(self) -> Result<ExitCode> {
-        match self.what {
+        match self.action {
             ConfigAction::Example {
                 hosts,
                 vip,
@@ -100,7 +100,7 @@ impl ConfigCommand {
                 format: output::FormatArgs { output },
             } => {
                 let file = config.path();
-                let cluster = load_cluster(&file)?;
+                let cluster = load_cluster(&file, &output::Terminal)?;
                 check_named_files(&cluster, file.parent().unwrap_or(Path::new("")))?;
                 let name = display_name(&file);
                 let data = summary_data(&name, &cluster);
@@ -111,7 +111,8 @@ impl ConfigCommand {
     }
 }
 
-/// Returns the summary of a valid cluster config, as `-o` prints it.
+/// Returns the summary of a valid cluster config as structured data, for
+/// `smartup config validate -o`.
 fn summary_data(name: &str, cluster: &ClusterSpec) -> serde_json::Value {
     let names = |role| {
         let hosts = cluster.hosts.iter().filter(|host| host.role == role);
@@ -130,7 +131,8 @@ fn summary_data(name: &str, cluster: &ClusterSpec) -> serde_json::Value {
     })
 }
 
-/// Returns the example config. Duplicate hosts, or a host with the VIP as its address, are errors.
+/// Returns the text of an example cluster config for `api` and `hosts`, or the generic template if
+/// `api` is `None`. Fails if a host is listed twice or has the VIP as its address.
 fn example(api: Option<&ApiAddress>, hosts: &[SshHost]) -> Result<String> {
     let Some(api) = api else {
         return Ok(file::EXAMPLE.to_owned());
@@ -154,7 +156,7 @@ fn cluster_summary(name: &str, cluster: &ClusterSpec) -> String {
     )
 }
 
-/// Number of the hosts of a role, and the first of their names.
+/// Returns the number of hosts that have `role`, followed by the names of the first eight hosts.
 fn describe_hosts(cluster: &ClusterSpec, role: Role) -> String {
     let names: Vec<_> = cluster
         .hosts
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_file_in_short() {
+    fn summarizes_a_valid_config() {
         insta::assert_snapshot!(cluster_summary("cluster.yaml", &parse(file::EXAMPLE).unwrap()), @r"
         cluster.yaml is valid
           VIP      10.0.0.10, port 9443
@@ -214,7 +216,7 @@ mod tests {
     fn an_invalid_file_exits_with_2() {
         let error = invalid_file("my.yaml", &parse("vip: x\nhost: []\n").unwrap_err());
         assert_eq!(error.kind.exit_code(), 2);
-        insta::assert_snapshot!(error.what, @"
+        insta::assert_snapshot!(error.message, @"
         found 3 errors in my.yaml:
         my.yaml:1:1: missing required key 'hosts' in the config
            1 | vip: x

@@ -4,17 +4,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use engine::{Error, Result};
+use control::cordon::{cordon, refuse_while_updating, uncordon};
+use control::updates::client::REQUEST_TIMEOUT;
+use engine::Result;
 use k3s::{DrainOptions, DrainRules};
-use kube::Client;
 
+use super::api_target::ApiTargetArgs;
 use super::args::{DryRunArgs, parse_duration};
-use super::updates::client::{ApiReach, QUESTION};
 use crate::output::{OutputFormat, print_dry_run};
 use crate::signals::stop_on_signal;
 
-/// Value of the annotation of a node that is being drained.
-const CORDONED_FOR: &str = "smartup drain";
+/// The cordon reason that `smartup drain` records in an annotation on the node during the drain.
+const CORDON_REASON: &str = "smartup drain";
 
 /// Cordon a node and evict its pods
 ///
@@ -38,7 +39,7 @@ pub struct DrainCommand {
     #[command(flatten)]
     dry_run: DryRunArgs,
     #[command(flatten)]
-    reach: ApiReach,
+    api: ApiTargetArgs,
     /// Also evict pods without a controller. Kubernetes does not recreate such pods
     #[arg(long)]
     force: bool,
@@ -60,7 +61,7 @@ pub struct UncordonCommand {
     #[command(flatten)]
     dry_run: DryRunArgs,
     #[command(flatten)]
-    reach: ApiReach,
+    api: ApiTargetArgs,
 }
 
 /// Mark a node as unschedulable
@@ -79,22 +80,18 @@ pub struct CordonCommand {
     #[command(flatten)]
     dry_run: DryRunArgs,
     #[command(flatten)]
-    reach: ApiReach,
+    api: ApiTargetArgs,
 }
 
 impl CordonCommand {
     pub async fn run(self) -> Result<ExitCode> {
         let node = self.node.as_str();
-        let client = self.reach.open_client(QUESTION).await?;
-        refuse_while_updating(&client, node).await?;
-        let was_cordoned = k3s::is_cordoned(&client, node).await?;
+        let client = self.api.open_client(REQUEST_TIMEOUT).await?;
+        let was_cordoned = cordon(&client, node, self.dry_run.enabled).await?;
         if self.dry_run.enabled {
             let change = (!was_cordoned).then(|| format!("cordon node {node}"));
             return print_dry_run(change.into_iter().collect(), OutputFormat::Table);
         }
-        k3s::cordon_node(&client, node, None, "smartup cordon").await?;
-        // Only `smartup uncordon` may remove this cordon, like a cordon from kubectl.
-        k3s::release_cordon(&client, node).await?;
         let already = if was_cordoned { "already " } else { "" };
         anstream::println!("node {node} {already}cordoned");
         Ok(ExitCode::SUCCESS)
@@ -103,7 +100,7 @@ impl CordonCommand {
 
 impl DrainCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        let client = self.reach.open_client(QUESTION).await?;
+        let client = self.api.open_client(REQUEST_TIMEOUT).await?;
         refuse_while_updating(&client, &self.node).await?;
         let options = DrainOptions {
             timeout: self.timeout,
@@ -111,15 +108,15 @@ impl DrainCommand {
                 force: self.force,
                 ..DrainRules::default()
             },
-            why: CORDONED_FOR.into(),
+            reason: CORDON_REASON.into(),
             stop: stop_on_signal()?,
         };
         if self.dry_run.enabled {
             let changes = k3s::preview_drain(&client, &self.node, &options.rules).await?;
             return print_dry_run(changes, OutputFormat::Table);
         }
-        let done = k3s::drain_node(&client, &self.node, &options, |what: &str| {
-            anstream::eprintln!("{what}");
+        let done = k3s::drain_node(&client, &self.node, &options, |message: &str| {
+            anstream::eprintln!("{message}");
         })
         .await?;
         k3s::release_cordon(&client, &self.node).await?;
@@ -136,34 +133,14 @@ impl DrainCommand {
 
 impl UncordonCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        let client = self.reach.open_client(QUESTION).await?;
-        refuse_while_updating(&client, &self.node).await?;
+        let client = self.api.open_client(REQUEST_TIMEOUT).await?;
+        let was_cordoned = uncordon(&client, &self.node, self.dry_run.enabled).await?;
         if self.dry_run.enabled {
-            let is_cordoned = k3s::is_cordoned(&client, &self.node).await?;
-            let change = is_cordoned.then(|| format!("uncordon node {}", self.node));
+            let change = was_cordoned.then(|| format!("uncordon node {}", self.node));
             return print_dry_run(change.into_iter().collect(), OutputFormat::Table);
         }
-        let was = k3s::lift_cordon(&client, &self.node).await?;
-        let already = if was { "" } else { "already " };
+        let already = if was_cordoned { "" } else { "already " };
         anstream::println!("node {} {already}uncordoned", self.node);
         Ok(ExitCode::SUCCESS)
     }
-}
-
-/// An update has a cordon of its own, and takes it off itself.
-async fn refuse_while_updating(client: &Client, node: &str) -> Result<()> {
-    let updating = operator::updating_nodes(client).await.map_err(|e| {
-        Error::failed(format!(
-            "cannot determine whether {node} is being updated: {}",
-            k3s::describe_api_error(&e)
-        ))
-        .hint("run `smartup status --local` on a server to check the Kubernetes API")
-    })?;
-    if updating.iter().all(|name| name != node) {
-        return Ok(());
-    }
-    Err(Error::refused(format!(
-        "node {node} is being updated, so only the operator can cordon or uncordon the node"
-    ))
-    .hint("run `smartup updates status --watch`, and try again after the update has finished"))
 }

@@ -1,20 +1,22 @@
-//! `smartup drill`: rehearses failovers on a live cluster.
+//! `smartup drill`: tests failover on a live cluster.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
-use engine::{Error, Result};
+use control::drill::faults::select_faults;
+use control::drill::{conductor, report};
+use control::hosts::prompt_target;
+use control::hosts::remote::RemoteHosts;
+use engine::Result;
 use fleet::drill::DrillFault;
 
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
+use super::connect::ConnectArgs;
 use super::target::ConfigFileArgs;
-use crate::drill::{conductor, report};
 use crate::exit::report_code;
 use crate::output::{self, ProgressDisplay};
-use crate::prompt_target;
-use crate::remote::{ConnectArgs, RemoteHosts};
 use crate::signals::stop_on_signal;
 
 /// Test failover on a live cluster and measure the API downtime
@@ -59,29 +61,6 @@ pub struct DrillCommand {
     format: output::FormatArgs,
 }
 
-/// Faults that leave the host itself alone.
-const USUAL: [DrillFault; 3] = [
-    DrillFault::StopKeepalived,
-    DrillFault::KillK3s,
-    DrillFault::FreezeK3s,
-];
-
-/// Returns the `requested` faults, or the default faults if the list is empty.
-fn select_faults(requested: &[DrillFault], has_vip: bool) -> Result<Vec<DrillFault>> {
-    let applies = |fault: &DrillFault| has_vip || *fault != DrillFault::StopKeepalived;
-    if requested.is_empty() {
-        return Ok(USUAL.into_iter().filter(applies).collect());
-    }
-    if requested.iter().all(applies) {
-        return Ok(requested.to_vec());
-    }
-    Err(Error::invalid(
-        "cannot inject the fault `stop-keepalived`: a cluster with an endpoint does not run \
-         keepalived",
-    )
-    .hint("remove `stop-keepalived` from --faults"))
-}
-
 fn fault_parser() -> impl clap::builder::TypedValueParser<Value = DrillFault> {
     let values = DrillFault::ALL.map(|f| PossibleValue::new(f.name()).help(describe_fault(f)));
     PossibleValuesParser::new(values).try_map(|name| name.parse::<DrillFault>())
@@ -103,32 +82,34 @@ impl DrillCommand {
         if !self.confirm.yes && !dry_run {
             output::require_terminal()?;
         }
-        let remote = RemoteHosts::load(&self.config.path(), &self.connect, !dry_run)?;
+        let remote = self.connect.load_hosts(&self.config.path(), !dry_run)?;
         let has_vip = remote.cluster.api.vip().is_some();
         let faults = select_faults(&self.faults, has_vip)?;
         remote.survey(&remote.cluster.hosts).await?;
         let progress = ProgressDisplay::start(None, verbose > 0, false);
-        let agree = |holder: &str| {
+        let confirm = |server: &str| {
             if !self.confirm.yes && !dry_run {
-                let question = confirm_question(&remote, &faults, holder);
-                output::require_consent(&prompt_target::config(&remote.file), &question)?;
+                let question = confirm_question(&remote, &faults, server);
+                output::require_confirmation(&prompt_target::config(&remote.file), &question)?;
             }
             Ok(!dry_run)
         };
-        let (done, end) = conductor::run_drill(
+        let (reports, result) = conductor::run_drill(
             &remote,
             &faults,
             self.timeout,
-            agree,
+            confirm,
             progress.reporter(),
             stop_on_signal()?,
         )
         .await;
         progress.finish().await;
-        if !done.is_empty() {
-            output::print_data(&done, self.format.output, |all| report::in_words(all))?;
+        if !reports.is_empty() {
+            output::print_data(&reports, self.format.output, |all| {
+                report::format_reports(all)
+            })?;
         }
-        end?;
+        result?;
         if dry_run {
             let target = if has_vip {
                 "the server that holds the VIP"
@@ -138,7 +119,9 @@ impl DrillCommand {
             let inject = |fault| format!("inject the fault {fault} on {target}");
             return output::print_dry_run(faults.iter().map(inject).collect(), self.format.output);
         }
-        Ok(report_code(done.iter().all(report::FaultReport::is_good)))
+        Ok(report_code(
+            reports.iter().all(report::FaultReport::has_recovered),
+        ))
     }
 }
 
@@ -157,23 +140,4 @@ fn confirm_question(remote: &RemoteHosts, faults: &[DrillFault], server: &str) -
         api.host(),
         faults.join("\n  ")
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use DrillFault::{FreezeK3s, KillK3s, Reboot, StopKeepalived};
-    use engine::ErrorKind;
-
-    use super::*;
-
-    #[test]
-    fn keepalived_is_stopped_only_in_a_cluster_with_a_vip() {
-        assert_eq!(select_faults(&[], true).unwrap(), USUAL);
-        assert_eq!(select_faults(&[], false).unwrap(), [KillK3s, FreezeK3s]);
-        assert_eq!(select_faults(&[Reboot], false).unwrap(), [Reboot]);
-        let requested = [Reboot, StopKeepalived];
-        assert_eq!(select_faults(&requested, true).unwrap(), requested);
-        let error = select_faults(&requested, false).unwrap_err();
-        assert_eq!(error.kind, ErrorKind::Invalid);
-    }
 }

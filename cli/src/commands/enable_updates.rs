@@ -1,29 +1,29 @@
-//! `smartup enable-updates`: brings the maintenance operator into the cluster.
+//! `smartup enable-updates`: installs the operator in the cluster.
 
-use crate::input::read_file;
-use crate::prompt_target;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use cluster::SshHost;
-use engine::{Error, EventReporter, Result};
-use lifecycle::job::DryRun;
-use lifecycle::job::operator::{EnableUpdates, InstallImage, PreviewUpdates};
+use control::adopt::upstream_cluster::upstream_hosts;
+use control::apply::operator_setup::{install_operator, install_question};
+use control::config::input::read_file;
+use control::config::updates_config::manager_manifest;
+use control::hosts::local::LocalRunner as _;
+use control::hosts::prompt_target;
+use control::hosts::remote::RemoteHosts;
+use control::target::Scope;
+use control::updates::enable::{planned_changes, preview, summary};
+use engine::{Error, Result};
+use lifecycle::job::operator::EnableUpdates;
+use lifecycle::operator_install::{EnableRequest, EnableResult, PlansRequest};
 use serde_json::Value;
+use updates::{MaintenanceWindow, PlanNamespace, upgrade_plan};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
-use super::target::{Scope, TARGET_OPTIONS};
-use crate::local;
-use crate::operator_setup::{install_operator, install_question};
+use super::target::TARGET_OPTIONS;
 use crate::output::{self, ProgressDisplay};
-use crate::remote::RemoteHosts;
-use crate::rollout::SurveyedHost;
-use crate::updates_config::manager_manifest;
-use crate::upstream_cluster::upstream_hosts;
-use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
-use updates::{MaintenanceWindow, PlanNamespace, upgrade_plan};
 
 /// Install the operator, which keeps the nodes patched
 ///
@@ -110,21 +110,24 @@ pub struct EnableUpdatesCommand {
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    reach: ReachArgs,
+    common: ReachArgs,
 }
 
 impl EnableUpdatesCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let remote = match &self.server {
-            Some(server) => Some(upstream_hosts(server, &self.reach.target.connect()).await?),
+            Some(server) => {
+                let connect = self.common.target.connect();
+                Some(upstream_hosts(server, &|file, keep| connect.load_hosts(file, keep)).await?)
+            }
             None => self
-                .reach
+                .common
                 .target
                 .load_remote_in(Scope::Operator, !self.dry_run.enabled)?,
         };
         let config = remote.as_ref().and_then(|r| r.cluster.updates.as_ref());
         let request = self.request(config)?;
-        let output = &self.reach.output;
+        let output = &self.common.output;
         if self.dry_run.enabled {
             return output.print_dry_run(planned_changes(remote.as_ref(), &request).await);
         }
@@ -136,7 +139,8 @@ impl EnableUpdatesCommand {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Combines the flags with `config`, the `updates` key of the cluster config.
+    /// Builds the request to install the operator from the flags and from `config`, the `updates`
+    /// key of the cluster config.
     fn request(&self, config: Option<&Value>) -> Result<EnableRequest> {
         let windows = self.windows()?;
         if config.is_some() && (windows.is_some() || self.update_manager.is_some()) {
@@ -159,7 +163,8 @@ impl EnableUpdatesCommand {
         })
     }
 
-    /// Returns the maintenance windows of the flags. `--any-time` is an empty list.
+    /// Returns the maintenance windows from `--window`, an empty list for `--any-time`, or `None`
+    /// if neither flag is set.
     fn windows(&self) -> Result<Option<Vec<MaintenanceWindow>>> {
         let mut windows = Vec::new();
         for [schedule, duration] in self.window.as_chunks::<2>().0 {
@@ -185,7 +190,7 @@ impl EnableUpdatesCommand {
                 Some(server) => format!("the cluster of {server}"),
                 None => prompt_target::cluster(remote),
             };
-            output::require_consent(&target, &install_question(&preview))?;
+            output::require_confirmation(&target, &install_question(&preview))?;
         }
         let job = EnableUpdates {
             request,
@@ -193,75 +198,14 @@ impl EnableUpdatesCommand {
             resumed: false,
             awaits_cni: false,
         };
-        let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
+        let progress = ProgressDisplay::start(self.common.output.events, verbose > 0, false);
         let done = match remote {
             Some(remote) => install_operator(remote, &hosts, &job, &progress.reporter()).await,
-            None => local::run_with(job, progress.reporter()).await,
+            None => progress.run(job).await,
         };
         progress.finish().await;
         done
     }
-}
-
-/// Checks the identity of the hosts, and predicts the changes to the cluster.
-async fn preview<'a>(
-    remote: Option<&'a RemoteHosts>,
-    request: &EnableRequest,
-) -> Result<(Vec<SurveyedHost<'a>>, EnablePreview)> {
-    let job = PreviewUpdates(request.clone());
-    let Some(remote) = remote else {
-        return Ok((Vec::new(), local::query(job).await?));
-    };
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let quiet = EventReporter::default();
-    let preview = remote.run_on_a_server(|_| job.clone(), &quiet).await?;
-    Ok((hosts, preview))
-}
-
-/// Returns the changes that `--dry-run` prints.
-async fn planned_changes(
-    remote: Option<&RemoteHosts>,
-    request: &EnableRequest,
-) -> Result<Vec<String>> {
-    let (hosts, preview) = preview(remote, request).await?;
-    let mut changes = Vec::new();
-    if let Some(remote) = remote.filter(|_| request.manifest.is_none()) {
-        let images = hosts.iter().map(async |host| {
-            let job = DryRun(InstallImage::new(host.spec.runtime));
-            remote.preview([host.spec], &job).await
-        });
-        changes = futures::future::try_join_all(images).await?.concat();
-    }
-    changes.extend(preview.changes.into_iter().map(|change| change.description));
-    Ok(changes)
-}
-
-/// Describes the result. The applied objects are listed only if `verbose` is set.
-fn summary(done: &EnableResult, verbose: bool) -> String {
-    let nodes = match done.nodes.len() {
-        1 => "1 node reports an update status".to_owned(),
-        n => format!("All {n} nodes report an update status"),
-    };
-    let mut lines: Vec<String> = done
-        .changed
-        .iter()
-        .filter(|_| verbose)
-        .map(|c| format!("applied: {c}"))
-        .collect();
-    lines.extend(done.deleted.iter().map(|g| format!("deleted: {g}")));
-    lines.push(match done.changed.len() {
-        0 => format!(
-            "Smart updates are already enabled: {} unchanged.\n{nodes}.",
-            cluster::pluralize(done.unchanged, "object")
-        ),
-        n => format!(
-            "Smart updates are enabled: {} applied, {} unchanged.\nJob {} is complete. {nodes}.",
-            cluster::pluralize(n, "object"),
-            done.unchanged,
-            done.job
-        ),
-    });
-    lines.join("\n")
 }
 
 #[cfg(test)]
@@ -306,35 +250,5 @@ mod tests {
         assert_eq!(manifest, Some(manager_manifest(&spec)));
         let conflict = request(&["--any-time"]).unwrap_err();
         assert_eq!(conflict.kind, ErrorKind::Invalid);
-    }
-
-    #[test]
-    fn summary_lists_applied_objects_only_if_verbose() {
-        let nodes = |n: usize| (1..=n).map(|n| format!("h{n}")).collect();
-        let of = |n| EnableResult {
-            job: "job-v2".into(),
-            nodes: nodes(n),
-            ..EnableResult::default()
-        };
-        let some = EnableResult {
-            changed: vec!["DaemonSet smartup-agent".into()],
-            deleted: vec!["Job job-v1".into()],
-            unchanged: 2,
-            ..of(4)
-        };
-        let none = EnableResult {
-            unchanged: 3,
-            ..of(1)
-        };
-        assert!(!summary(&some, false).contains("DaemonSet"));
-        insta::assert_snapshot!([some, none].map(|done| summary(&done, true)).join("\n\n"), @"
-        applied: DaemonSet smartup-agent
-        deleted: Job job-v1
-        Smart updates are enabled: 1 object applied, 2 unchanged.
-        Job job-v2 is complete. All 4 nodes report an update status.
-
-        Smart updates are already enabled: 3 objects unchanged.
-        1 node reports an update status.
-        ");
     }
 }

@@ -41,17 +41,18 @@ impl ImageCommand {
     pub fn run(self) -> Result<ExitCode> {
         let ImageAction::Save { file } = self.command;
         let image = operator_image()?;
-        let what = format!("cannot write the image to {}", file.display());
+        let message = format!("cannot write the image to {}", file.display());
         let digest = if file == Path::new("-") {
             image
                 .write_archive(std::io::stdout().lock())
-                .context(&what)?
+                .context(&message)?
         } else {
-            let mut to = std::io::BufWriter::new(std::fs::File::create(&file).context(&what)?);
+            let mut writer =
+                std::io::BufWriter::new(std::fs::File::create(&file).context(&message)?);
             image
-                .write_archive(&mut to)
-                .and_then(|digest| to.flush().map(|()| digest))
-                .context(&what)?
+                .write_archive(&mut writer)
+                .and_then(|digest| writer.flush().map(|()| digest))
+                .context(&message)?
         };
         anstream::eprintln!("{} ({digest})", image.reference());
         Ok(ExitCode::SUCCESS)

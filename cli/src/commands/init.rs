@@ -1,16 +1,16 @@
-//! `smartup init`: makes this host the first server of a new cluster.
+//! `smartup init`: sets up this host as the first server of a new cluster.
 
-use crate::input::read_secret;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
 use cluster::{AuthPass, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
+use control::config::input::read_secret;
 use engine::{Error, Result};
+use lifecycle::setup::VrrpChoice;
 
 use super::args::{HostArgs, api_address};
 use super::local_run;
-use lifecycle::setup::VrrpChoice;
 
 /// Set up this host as the first server of a new cluster
 ///
@@ -89,11 +89,11 @@ impl InitCommand {
             auth,
             unicast: self.unicast_peer,
         };
-        let mut wanted =
+        let mut request =
             self.host
                 .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
-        wanted.options.dns_name = self.dns_name;
-        wanted.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
-        Box::pin(local_run::run_setup(wanted, &self.host, verbose)).await
+        request.options.dns_name = self.dns_name;
+        request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
+        Box::pin(local_run::run_setup(request, &self.host, verbose)).await
     }
 }

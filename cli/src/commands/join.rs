@@ -1,16 +1,16 @@
-//! `smartup join`: makes this host a member of a cluster.
+//! `smartup join`: joins this host to an existing cluster.
 
-use crate::input::read_secret;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{ArgGroup, Args, ValueEnum};
-use cluster::{ApiAddress, AuthPass, Endpoint, JoinTicket, JoinToken, Role, TcpPort, Vip};
+use clap::{ArgGroup, Args};
+use cluster::{ApiAddress, AuthPass, Endpoint, JoinCredentials, JoinToken, Role, TcpPort, Vip};
+use control::config::input::read_secret;
 use engine::{Error, Result};
-
-use super::args::{HostArgs, api_address};
-use super::local_run;
 use lifecycle::setup::{SetupRequest, VrrpChoice, has_joined};
+
+use super::args::{HostArgs, RoleArg, api_address};
+use super::local_run;
 
 /// Join this host to a cluster as a server, agent node or witness
 ///
@@ -85,26 +85,6 @@ pub struct JoinCommand {
     host: HostArgs,
 }
 
-/// A host's role.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum RoleArg {
-    /// Runs the control plane and etcd
-    Server,
-    /// Runs only workloads
-    Agent,
-    /// Runs only etcd. Gives a cluster with two servers a third etcd vote
-    Witness,
-}
-
-impl From<RoleArg> for Role {
-    fn from(role: RoleArg) -> Self {
-        match role {
-            RoleArg::Server | RoleArg::Witness => Role::Server,
-            RoleArg::Agent => Role::Agent,
-        }
-    }
-}
-
 impl JoinCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let join_token = self.join_token()?;
@@ -126,7 +106,7 @@ impl JoinCommand {
                 unicast: self.unicast_peer.clone(),
             },
         };
-        let mut wanted = self.host.setup_request(
+        let mut request = self.host.setup_request(
             role,
             false,
             join_token.api,
@@ -134,20 +114,22 @@ impl JoinCommand {
             Some(join_token.token),
             vrrp,
         )?;
-        wanted.options.witness = witness;
-        wanted.options.dns_name = join_token.dns_name;
-        wanted.options.cni = join_token.cni;
-        let wanted = SetupRequest {
+        request.options.witness = witness;
+        request.options.dns_name = join_token.dns_name;
+        request.options.cni = join_token.cni;
+        let request = SetupRequest {
             etcd: join_token.etcd,
             cluster_k3s: join_token.k3s,
             agent_token: join_token.agent_token,
-            ..wanted
+            ..request
         };
-        Box::pin(local_run::run_setup(wanted, &self.host, verbose)).await
+        Box::pin(local_run::run_setup(request, &self.host, verbose)).await
     }
 
-    /// Checks that the secret is sent to nobody but the cluster, whose CA the long form of a token
-    /// names. A host that has joined knows that CA.
+    /// Returns a `Refused` error if the k3s token lacks the hash of the cluster CA, because the
+    /// token could then be sent to an unverified server. The check passes with
+    /// `--unsafe-skip-ca-verification`, and on a host that has already joined and therefore has the
+    /// CA.
     fn check_pinned(&self, token: &JoinToken, api: &ApiAddress) -> Result<()> {
         if token.ca_hash().is_some()
             || self.unsafe_skip_ca_verification
@@ -155,12 +137,12 @@ impl JoinCommand {
         {
             return Ok(());
         }
-        let what = format!(
+        let message = format!(
             "cannot verify the identity of the server at {}: the token does not contain the hash \
              of the cluster CA",
             api.host()
         );
-        Err(Error::refused(what).hint(
+        Err(Error::refused(message).hint(
             "use a join token from `smartup token create`, or the full token from \
              /var/lib/rancher/k3s/server/token on a server. To skip the verification, pass \
              --unsafe-skip-ca-verification, but only on a trusted network: any host that takes \
@@ -176,10 +158,11 @@ impl JoinCommand {
         }
     }
 
-    /// The ticket, from its file or put together from the pieces.
-    fn join_token(&self) -> Result<JoinTicket> {
+    /// Reads the join token from `--join-token-file`, or builds the join token from `--token-file`
+    /// and the API address flags.
+    fn join_token(&self) -> Result<JoinCredentials> {
         if let Some(file) = &self.join_token_file {
-            return Ok(JoinTicket::parse(&read_secret(file, "join token")?)?);
+            return Ok(JoinCredentials::parse(&read_secret(file, "join token")?)?);
         }
         let api = api_address(self.vip, self.endpoint.as_ref());
         let (Some(api), Some(token_file)) = (api, &self.token_file) else {
@@ -190,7 +173,7 @@ impl JoinCommand {
         };
         let token = JoinToken::parse(&read_secret(token_file, "token")?)?;
         self.check_pinned(&token, &api)?;
-        Ok(JoinTicket {
+        Ok(JoinCredentials {
             role: self.role.into(),
             api,
             dns_name: None,

@@ -1,22 +1,19 @@
-//! `smartup kubeconfig`: the administrator's access to the cluster.
+//! `smartup kubeconfig`: prints the admin kubeconfig, or merges the credentials into the user's
+//! kubeconfig.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::{ApiHost, HostSpec, Role};
-use engine::{Error, ErrorReason, Result, read_optional};
-use fleet::protocol::KubeconfigAnswer;
-use lifecycle::job::cluster::GetKubeconfig;
+use control::kubeconfig::{
+    EntryName, MergeChange, StoreResult, cluster_admin_access, local_admin_access, preview_store,
+    store_kubeconfig,
+};
+use engine::{Error, Result};
 
 use super::target::TargetArgs;
-use crate::kubeconfig::{
-    AdminAccess, EntryName, MergeChange, StoreResult, preview_store, store_kubeconfig,
-};
 use crate::output::{OutputFormat, print_dry_run};
-use crate::remote::RemoteHosts;
-use lifecycle::Membership;
 
 /// Print the admin kubeconfig, or merge it into your kubeconfig
 ///
@@ -61,12 +58,12 @@ pub struct KubeconfigCommand {
 
 impl KubeconfigCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        let ours = match self.target.load_remote(false)? {
-            Some(remote) => admin_of_the_cluster(&remote, self.name).await?,
-            None => admin_of_this_host(self.name)?,
+        let admin = match self.target.load_remote(false)? {
+            Some(remote) => cluster_admin_access(&remote, self.name).await?,
+            None => local_admin_access(self.name)?,
         };
         if !self.merge {
-            print!("{}", ours.expose());
+            print!("{}", admin.expose()?);
             return Ok(ExitCode::SUCCESS);
         }
         let path = target_path(
@@ -74,7 +71,7 @@ impl KubeconfigCommand {
             std::env::var_os("KUBECONFIG"),
             std::env::var_os("HOME"),
         )?;
-        if is_k3ss_own(&path) {
+        if is_k3s_kubeconfig(&path) {
             return Err(Error::refused(format!(
                 "cannot merge into {}: k3s overwrites this file at every start",
                 path.display()
@@ -82,12 +79,12 @@ impl KubeconfigCommand {
             .hint("select a different file, for example with `--kubeconfig ~/.kube/config`"));
         }
         if self.dry_run {
-            let verb = match preview_store(&path, &ours, self.use_context)? {
+            let verb = match preview_store(&path, &admin, self.use_context)? {
                 MergeChange::None => None,
                 MergeChange::Added => Some("add"),
                 MergeChange::Updated => Some("update"),
             };
-            let (name, file) = (&ours.name, path.display());
+            let (name, file) = (&admin.name, path.display());
             let current = if self.use_context {
                 ", as the current context"
             } else {
@@ -96,84 +93,14 @@ impl KubeconfigCommand {
             let change = verb.map(|verb| format!("{verb} context {name} in {file}{current}"));
             return print_dry_run(change.into_iter().collect(), OutputFormat::Table);
         }
-        let stored = store_kubeconfig(&path, &ours, self.use_context)?;
-        anstream::println!("{}", in_words(&stored, &path, &ours.name));
+        let stored = store_kubeconfig(&path, &admin, self.use_context)?;
+        anstream::println!("{}", describe_merge(&stored, &path, &admin.name));
         Ok(ExitCode::SUCCESS)
     }
 }
 
-fn admin_of_this_host(name: Option<EntryName>) -> Result<AdminAccess> {
-    let hint = "run this command as root on a server that smartup manages, or pass `-f FILE`";
-    if !rustix::process::geteuid().is_root() {
-        return Err(Error::refused("reading the admin kubeconfig requires root").hint(hint));
-    }
-    let membership = Membership::load()?.ok_or_else(|| {
-        Error::refused("this host is not part of a cluster that smartup manages").hint(hint)
-    })?;
-    if membership.role != Role::Server {
-        return Err(Error::refused(
-            "this host is an agent node, and only servers have the admin kubeconfig",
-        )
-        .hint(hint));
-    }
-    let file = read_optional(Path::new(k3s::paths::KUBECONFIG))?.ok_or_else(|| {
-        Error::failed(format!("{} does not exist", k3s::paths::KUBECONFIG))
-            .hint("run `smartup status --local` to check whether k3s has started")
-    })?;
-    let url = membership.kubeconfig_url();
-    AdminAccess::parse(
-        &String::from_utf8_lossy(&file.content),
-        url,
-        name.unwrap_or_else(|| EntryName::of_host(&membership.api.host())),
-    )
-}
-
-/// Returns the kubeconfig for the user, with the DNS name of the VIP if the cluster has one.
-async fn admin_of_the_cluster(
-    remote: &RemoteHosts,
-    name: Option<EntryName>,
-) -> Result<AdminAccess> {
-    let (answer, _) = fetch_kubeconfig(remote).await?;
-    let name = name
-        .or_else(|| remote.cluster.name.as_ref().map(EntryName::from))
-        .unwrap_or_else(|| EntryName::of_host(&answer.api.host()));
-    let url = match answer.dns_name {
-        Some(dns_name) => ApiHost::Name(dns_name).url(answer.port),
-        None => answer.api.url(answer.port),
-    };
-    AdminAccess::parse(&answer.text.0, url, name)
-}
-
-/// Returns the kubeconfig for smartup's own API clients, and the server that provided it. The URL
-/// never contains the DNS name of a VIP, because that name may not resolve.
-///
-/// # Errors
-/// Fails if no server provides a valid kubeconfig.
-pub async fn admin_of_a_server(remote: &RemoteHosts) -> Result<(AdminAccess, &HostSpec)> {
-    let (answer, server) = fetch_kubeconfig(remote).await?;
-    let name = EntryName::of_host(&answer.api.host());
-    let access = AdminAccess::parse(&answer.text.0, answer.api.url(answer.port), name)?;
-    Ok((access, server))
-}
-
-/// Queries the servers in the order of cluster.yaml, and returns the first response.
-async fn fetch_kubeconfig(remote: &RemoteHosts) -> Result<(KubeconfigAnswer, &HostSpec)> {
-    let mut failures = Vec::new();
-    for server in remote.cluster.servers() {
-        match remote.call(server, &GetKubeconfig).await {
-            Ok(answer) => return Ok((answer, server)),
-            Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
-            Err(e) => failures.push(format!("{}: {}", server.host, e.chain())),
-        }
-    }
-    Err(Error::failed(format!(
-        "cannot get the kubeconfig from any server:\n  {}",
-        failures.join("\n  ")
-    ))
-    .hint("run `smartup status -f FILE` to check the servers"))
-}
-
-/// The file to merge into. kubectl reads all files of `$KUBECONFIG`, and the first one wins.
+/// Returns the kubeconfig file to merge into: `path`, the first entry of `$KUBECONFIG`, or
+/// `~/.kube/config`. kubectl reads all files in `$KUBECONFIG`, and the first file takes precedence.
 fn target_path(
     path: Option<PathBuf>,
     kubeconfig: Option<OsString>,
@@ -193,13 +120,13 @@ fn target_path(
         })
 }
 
-fn is_k3ss_own(path: &Path) -> bool {
+fn is_k3s_kubeconfig(path: &Path) -> bool {
     std::fs::canonicalize(path).is_ok_and(|path| {
         std::fs::canonicalize(k3s::paths::KUBECONFIG).is_ok_and(|own| own == path)
     })
 }
 
-fn in_words(stored: &StoreResult, path: &Path, name: &EntryName) -> String {
+fn describe_merge(stored: &StoreResult, path: &Path, name: &EntryName) -> String {
     let path = path.display();
     let mut lines = vec![match stored.change {
         MergeChange::None => {
@@ -238,19 +165,19 @@ mod tests {
     }
 
     #[test]
-    fn says_what_was_done_and_what_is_current() {
+    fn describes_the_merge_and_the_current_context() {
         let (path, name) = (
             Path::new("/home/u/.kube/config"),
             "smartup-10.0.0.10".parse().unwrap(),
         );
-        let said = [
+        let messages = [
             stored(MergeChange::Added, Some("smartup-10.0.0.10"), false),
             stored(MergeChange::Added, Some("prod"), true),
             stored(MergeChange::Updated, None, true),
             stored(MergeChange::None, Some("prod"), false),
         ]
-        .map(|s| in_words(&s, path, &name));
-        insta::assert_snapshot!(said.join("\n\n"), @"
+        .map(|s| describe_merge(&s, path, &name));
+        insta::assert_snapshot!(messages.join("\n\n"), @"
         Added context smartup-10.0.0.10 to /home/u/.kube/config.
         The current context is smartup-10.0.0.10.
 
@@ -268,8 +195,8 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_the_named_one_the_first_listed_one_or_the_one_at_home() {
-        let of = |path: Option<&str>, list: Option<&str>, home: Option<&str>| {
+    fn target_path_prefers_the_flag_then_the_variable_then_home() {
+        let resolve = |path: Option<&str>, list: Option<&str>, home: Option<&str>| {
             target_path(
                 path.map(Into::into),
                 list.map(Into::into),
@@ -278,21 +205,21 @@ mod tests {
             .map_err(|e| e.to_string())
         };
         assert_eq!(
-            of(Some("k"), Some("/a:/b"), Some("/root")).unwrap(),
+            resolve(Some("k"), Some("/a:/b"), Some("/root")).unwrap(),
             Path::new("k")
         );
         assert_eq!(
-            of(None, Some(":/a:/b"), Some("/root")).unwrap(),
+            resolve(None, Some(":/a:/b"), Some("/root")).unwrap(),
             Path::new("/a")
         );
         assert_eq!(
-            of(None, Some(""), Some("/root")).unwrap(),
+            resolve(None, Some(""), Some("/root")).unwrap(),
             Path::new("/root/.kube/config")
         );
         assert_eq!(
-            of(None, None, Some("/root")).unwrap(),
+            resolve(None, None, Some("/root")).unwrap(),
             Path::new("/root/.kube/config")
         );
-        assert!(of(None, None, Some("")).is_err() && of(None, None, None).is_err());
+        assert!(resolve(None, None, Some("")).is_err() && resolve(None, None, None).is_err());
     }
 }

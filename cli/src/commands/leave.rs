@@ -1,19 +1,18 @@
-//! `smartup leave`: takes this server out of its cluster.
+//! `smartup leave`: removes this server from its cluster.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::Args;
+use control::hosts::local::{self, LocalRunner as _};
+use control::hosts::prompt_target;
 use engine::Result;
 use lifecycle::job::DryRun;
 use lifecycle::job::removal::LeaveCluster;
-use lifecycle::node_removal::RemovalOptions;
 
-use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
-use super::reset::in_words;
-use crate::local;
+use super::args::RemovalArgs;
+use crate::local::JobRunner;
+use crate::output::reset::describe_reset;
 use crate::output::{self, OutputArgs};
-use crate::prompt_target;
 
 /// Remove this server from its cluster
 ///
@@ -32,58 +31,32 @@ Examples:
   smartup leave --yes --timeout 30m")]
 pub struct LeaveCommand {
     #[command(flatten)]
-    how: RemovalArgs,
+    removal: RemovalArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-/// Options that leaving and removing have in common.
-#[derive(Debug, Args)]
-pub struct RemovalArgs {
-    #[command(flatten)]
-    pub dry_run: DryRunArgs,
-    #[command(flatten)]
-    pub confirm: ConfirmArgs,
-    /// Continue even if the node has pods without a controller, or local volumes. These pods and
-    /// volumes are lost
-    #[arg(long)]
-    pub force: bool,
-    /// Maximum time to wait for the drain, e.g. 90s or 10m
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
-    pub timeout: Duration,
-    /// Also uninstall the packages that smartup installed on the removed host
-    #[arg(long)]
-    pub packages: bool,
-}
-
-impl RemovalArgs {
-    /// Returns the options for the removal jobs.
-    pub fn removal_options(&self) -> RemovalOptions {
-        RemovalOptions {
-            force: self.force,
-            timeout: self.timeout,
-            packages: self.packages,
-        }
-    }
-}
-
 impl LeaveCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        if self.how.dry_run.enabled {
-            let job = DryRun(LeaveCluster(self.how.removal_options()));
+        if self.removal.dry_run.enabled {
+            let job = DryRun(LeaveCluster(self.removal.options()));
             return self.output.print_dry_run(local::query(job).await);
         }
-        if !self.how.confirm.yes {
-            output::require_consent(
+        if !self.removal.confirm.yes {
+            output::require_confirmation(
                 &prompt_target::hosts(None),
                 "This drains this node, removes the node from the cluster, and reverts smartup's \
                  changes on this host.\n",
             )?;
         }
-        let job = LeaveCluster(self.how.removal_options());
-        let departure = local::run(job, &self.output, verbose).await;
+        let job = LeaveCluster(self.removal.options());
+        let departure = JobRunner::new(&self.output, verbose).run(job).await;
         self.output.print(departure, |all| {
-            format!("{}\n{}", all.changes.join("\n"), in_words(&all.reverted))
+            format!(
+                "{}\n{}",
+                all.changes.join("\n"),
+                describe_reset(&all.reverted)
+            )
         })?;
         Ok(ExitCode::SUCCESS)
     }

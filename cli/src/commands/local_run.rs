@@ -1,25 +1,27 @@
-//! Common part of init and join: the run on this host, and its report.
+//! Sets up the local host and prints the report, for `smartup init` and `smartup join`.
 
 use std::process::ExitCode;
 
 use cluster::{ApiAddress, Role};
-use engine::{Error, Host, Result, RunMode, RunSummary, StepRun};
+use control::apply::local_setup::{LocalSetupOptions, set_up_locally};
+use engine::{Error, Result, RunSummary};
+use lifecycle::setup::SetupRequest;
 use serde::Serialize;
 use serde_json::json;
+use tracing::Instrument as _;
 
 use super::args::HostArgs;
 use crate::exit;
 use crate::output::ProgressDisplay;
 use crate::signals::stop_on_signal;
-use lifecycle::disruption::Disruption;
-use lifecycle::setup::{self, HostSetup, SetupRequest};
 
-/// The result, as `-o` prints it.
+/// The result of `smartup init` or `smartup join`, as `-o` prints it.
 #[derive(Debug, Serialize)]
 struct SetupReport<'a> {
     role: Role,
     node: String,
-    /// Appears as the key `vip` or `endpoint`.
+    /// The API address of the cluster in the setup report. The address is serialized under the key
+    /// `vip` or `endpoint`.
     #[serde(flatten)]
     api: &'a ApiAddress,
     url: &'a str,
@@ -28,16 +30,29 @@ struct SetupReport<'a> {
     unchanged: usize,
 }
 
-/// Brings this host to what is wanted, or says what that would change.
+/// Sets up this host as a cluster node for `smartup init` or `smartup join`, and prints the report.
+/// In a dry run, only prints the planned changes.
 ///
 /// # Errors
-/// When an input cannot be, a check fails, or a step does.
-pub async fn run_setup(wanted: SetupRequest, args: &HostArgs, verbose: u8) -> Result<ExitCode> {
+/// Fails if an input is invalid, or if a preflight check or a step fails.
+pub async fn run_setup(request: SetupRequest, args: &HostArgs, verbose: u8) -> Result<ExitCode> {
     let progress = ProgressDisplay::start(args.output.events, verbose > 0, args.dry_run);
-    let done = set_up(wanted, args, &progress).await;
+    let options = LocalSetupOptions {
+        dry_run: args.dry_run,
+        ignore: &args.ignore,
+        timeout: args.timeout,
+    };
+    let done = match stop_on_signal() {
+        Ok(stop) => {
+            set_up_locally(request, &options, progress.reporter(), stop)
+                .instrument(lifecycle::job::job_span("setup"))
+                .await
+        }
+        Err(error) => Err(error),
+    };
     progress.finish().await;
     if args.output.events.is_some() {
-        say_how_it_ended(done.as_ref().map(|(_, _, summary)| *summary), args.dry_run);
+        print_host_done_event(done.as_ref().map(|(_, _, summary)| *summary), args.dry_run);
     }
     let (setup, node, summary) = done?;
     let url = setup.k3s.join_url();
@@ -50,52 +65,16 @@ pub async fn run_setup(wanted: SetupRequest, args: &HostArgs, verbose: u8) -> Re
         changed: summary.changed,
         unchanged: summary.unchanged,
     };
-    args.output
-        .print_report(&report, |report| in_words(report, setup.membership.first))?;
+    args.output.print_report(&report, |report| {
+        describe_setup(report, setup.membership.first)
+    })?;
     Ok(exit::success_code(args.exit_code, summary.changed > 0))
 }
 
-async fn set_up(
-    mut wanted: SetupRequest,
-    args: &HostArgs,
-    progress: &ProgressDisplay,
-) -> Result<(HostSetup, String, RunSummary)> {
-    let host = Host::open(progress.reporter(), stop_on_signal()?, args.timeout).await?;
-    let _lock = lifecycle::lock_host(&host, args.dry_run)?;
-    if wanted.first && !setup::has_joined(wanted.options.role) {
-        wanted.etcd = Some(k3s::measure_etcd_timing(&[]).await?);
-    }
-    let mut setup = HostSetup::resolve(&host, wanted).await?;
-    let checks = setup.preflight(&host).await?;
-    setup::enforce_preflight(&host, &checks, &args.ignore)?;
-    setup.leave_out_flags(&host, args.dry_run).await?;
-    let parts = setup.plan_parts(&host).await?;
-    let mode = if args.dry_run {
-        RunMode::DryRun
-    } else {
-        RunMode::Apply
-    };
-    let mut run = StepRun::new(&host, mode, parts.total());
-    let disruption = if args.dry_run {
-        Disruption::without_lease(&setup.membership)
-    } else {
-        Disruption::begin_setup(&host, &setup.membership, &parts).await?
-    };
-    let done = async {
-        for part in parts.all() {
-            run.run_part(part).await?;
-        }
-        Ok(())
-    }
-    .await;
-    disruption.end(&host, done).await?;
-    let summary = run.summary();
-    Ok((setup, k3s::node_name(&host.facts)?.to_string(), summary))
-}
-
-/// The last of the events, as `smartup apply` has one for each host.
-pub fn say_how_it_ended(done: Result<RunSummary, &Error>, dry_run: bool) {
-    let event = match done {
+/// Prints the final `host_done` event for this host. `smartup apply` prints the same event for each
+/// host.
+pub fn print_host_done_event(result: Result<RunSummary, &Error>, dry_run: bool) {
+    let event = match result {
         Ok(summary) if summary.changed == 0 => {
             json!({ "event": "host_done", "outcome": "unchanged" })
         }
@@ -108,7 +87,7 @@ pub fn say_how_it_ended(done: Result<RunSummary, &Error>, dry_run: bool) {
     anstream::println!("{event}");
 }
 
-fn in_words(report: &SetupReport<'_>, first: bool) -> String {
+fn describe_setup(report: &SetupReport<'_>, first: bool) -> String {
     let SetupReport {
         role,
         node,
@@ -126,7 +105,7 @@ fn in_words(report: &SetupReport<'_>, first: bool) -> String {
             ),
         };
     }
-    let did = if *changed == 0 {
+    let counts = if *changed == 0 {
         format!("no changes, {unchanged} steps checked")
     } else {
         format!(
@@ -139,7 +118,7 @@ fn in_words(report: &SetupReport<'_>, first: bool) -> String {
     } else {
         "an agent node"
     };
-    let mut text = format!("{node} is {kind} of the cluster at {url} ({did}).");
+    let mut text = format!("{node} is {kind} of the cluster at {url} ({counts}).");
     if first {
         text.push_str(
             "\n\nTo add a node, create a join token on this server. Keep the token secret:\n  \

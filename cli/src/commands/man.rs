@@ -13,13 +13,13 @@ use super::Cli;
 pub struct ManCommand {
     /// Existing directory to write the man pages to
     #[arg(value_name = "DIRECTORY")]
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl ManCommand {
     pub fn run(self) -> Result<ExitCode> {
-        clap_mangen::generate_to(Cli::command(), &self.folder)
-            .context(format!("cannot write to {}", self.folder.display()))?;
+        clap_mangen::generate_to(Cli::command(), &self.directory)
+            .context(format!("cannot write to {}", self.directory.display()))?;
         Ok(ExitCode::SUCCESS)
     }
 }

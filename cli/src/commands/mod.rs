@@ -1,12 +1,13 @@
-//! The command line: one file for each command, with its arguments and what it does.
+//! The command-line interface. Each submodule defines the arguments and the behavior of a command.
 
 mod adopt;
+mod api_target;
 mod apply;
-mod apply_watch;
 mod args;
 mod certificates;
 mod completion;
 mod config;
+mod connect;
 mod disable;
 #[cfg(test)]
 mod docs_tests;
@@ -47,6 +48,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use engine::Result;
+use engine::platform::require_linux;
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 
@@ -93,6 +95,16 @@ impl Cli {
     /// Returns true for `smartup node`, which only runs a job from another host.
     pub fn serves_job(&self) -> bool {
         matches!(self.command, Command::Node(_))
+    }
+
+    /// Returns the number of worker threads for the async runtime: 1 for the host daemons
+    /// `smartup health` and `smartup node-filter`, and 2 otherwise. The daemons check the API
+    /// server every second, and a second worker would wake up for each check.
+    pub fn worker_threads(&self) -> usize {
+        match self.command {
+            Command::NodeFilter(_) | Command::Health(_) => 1,
+            _ => 2,
+        }
     }
 }
 
@@ -153,8 +165,29 @@ Examples:
     Man(man::ManCommand),
 }
 
-/// Runs the command.
+impl Command {
+    /// Returns the name of a command that always acts on the local host, and therefore requires
+    /// Linux. Returns `None` for all other commands.
+    fn host_command(&self) -> Option<&'static str> {
+        match self {
+            Self::Init(_) => Some("smartup init"),
+            Self::Join(_) => Some("smartup join"),
+            Self::Leave(_) => Some("smartup leave"),
+            Self::Node(_) => Some("smartup node"),
+            Self::NodeFilter(_) => Some("smartup node-filter"),
+            Self::Health(_) => Some("smartup health"),
+            Self::Operator(c) if c.runs_operator() => Some("the operator"),
+            _ => None,
+        }
+    }
+}
+
+/// Runs the subcommand that the parsed command line selects, and returns the exit code of the
+/// process.
 pub async fn run_command(cli: Cli) -> Result<ExitCode> {
+    if let Some(name) = cli.command.host_command() {
+        require_linux(name)?;
+    }
     // The trait object keeps the compiler from merging all commands into one huge function.
     let command: LocalBoxFuture<'_, Result<ExitCode>> = match cli.command {
         Command::Apply(c) => c.run(cli.verbose).boxed_local(),
@@ -205,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn the_command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 

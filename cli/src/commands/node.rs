@@ -1,4 +1,4 @@
-//! `smartup node`: does a job that another host's smartup sends.
+//! `smartup node`: runs a job that smartup on another host sends over SSH.
 
 use std::process::ExitCode;
 

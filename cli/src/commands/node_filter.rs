@@ -1,4 +1,4 @@
-//! `smartup node-filter`: what the unit of that name runs.
+//! `smartup node-filter`: the daemon behind `smartup-node-filter.service`.
 
 use std::process::ExitCode;
 

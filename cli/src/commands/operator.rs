@@ -1,4 +1,5 @@
-//! `smartup operator`: its manifest, and what runs in its pods.
+//! `smartup operator`: generates the manifest and the Helm chart of the operator, and provides the
+//! entry points of the operator's pods.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -63,7 +64,7 @@ Examples:
     Chart {
         /// Directory to create for the chart
         #[arg(value_name = "DIRECTORY")]
-        folder: PathBuf,
+        directory: PathBuf,
         /// Container image to pull from a registry. If omitted, the operator uses the local image
         /// that smartup installs on each host
         #[arg(long, value_name = "IMAGE")]
@@ -125,26 +126,40 @@ impl From<PodArgs> for PodContext {
     }
 }
 
-/// The image that the user names, else the one that smartup makes of itself.
-fn image_or_own(named: Option<ImageReference>) -> Result<ImageReference> {
-    named.map_or_else(|| operator_image().map(|own| own.reference().clone()), Ok)
+/// Returns the reference of the operator's container image: the value of `--image`, or by default
+/// the image that smartup builds from its own binary.
+fn image_or_default(requested: Option<ImageReference>) -> Result<ImageReference> {
+    requested.map_or_else(
+        || operator_image().map(|image| image.reference().clone()),
+        Ok,
+    )
 }
 
-/// Writes the operator's chart into a folder that is not there yet.
-fn write_chart(folder: &Path, image: &ImageReference) -> Result<()> {
+/// Creates `directory` and writes the operator's Helm chart into the new directory. Fails if the
+/// directory already exists.
+fn write_chart(directory: &Path, image: &ImageReference) -> Result<()> {
     let files = operator::render_chart(image)?;
-    let what = format!("cannot write the chart to {}", folder.display());
-    std::fs::create_dir(folder).context(&what)?;
-    for directory in ["crds", "templates"] {
-        std::fs::create_dir(folder.join(directory)).context(&what)?;
+    let message = format!("cannot write the chart to {}", directory.display());
+    std::fs::create_dir(directory).context(&message)?;
+    for name in ["crds", "templates"] {
+        std::fs::create_dir(directory.join(name)).context(&message)?;
     }
     for (path, text) in files {
-        std::fs::write(folder.join(path), text).context(&what)?;
+        std::fs::write(directory.join(path), text).context(&message)?;
     }
     Ok(())
 }
 
 impl OperatorCommand {
+    /// Returns true for the entry points of the operator, and false for the commands that only
+    /// generate files.
+    pub fn runs_operator(&self) -> bool {
+        !matches!(
+            self.command,
+            OperatorAction::Manifest { .. } | OperatorAction::Chart { .. }
+        )
+    }
+
     pub async fn run(self) -> Result<ExitCode> {
         match self.command {
             OperatorAction::Manifest {
@@ -154,7 +169,7 @@ impl OperatorCommand {
                 job_hooks,
                 plans,
             } => {
-                let image = image_or_own(image)?;
+                let image = image_or_default(image)?;
                 let options = ManifestOptions {
                     admission_policy,
                     pod_deletion,
@@ -166,8 +181,8 @@ impl OperatorCommand {
                 }
                 anstream::print!("{}", operator::render_manifest(&image, &options)?);
             }
-            OperatorAction::Chart { folder, image } => {
-                write_chart(&folder, &image_or_own(image)?)?;
+            OperatorAction::Chart { directory, image } => {
+                write_chart(&directory, &image_or_default(image)?)?;
             }
             OperatorAction::Controller { pod, plans } => {
                 operator::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?).await?;

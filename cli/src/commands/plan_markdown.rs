@@ -1,56 +1,57 @@
-//! A plan as Markdown, for a comment on a pull request. Pure.
+//! Renders the output of `smartup plan` as Markdown for a pull request comment. This module
+//! performs no I/O.
 //!
-//! What comes from hosts stands in fences that nothing in them can close; the names of hosts are
-//! the file's, which has none with markup in it.
+//! Text from the hosts is placed in code fences that the text cannot close. Host names need no
+//! escaping, because the cluster config does not allow markup in host names.
 
 use std::path::Path;
 
+use control::apply::report::{
+    describe_causes, describe_unlisted_nodes, outcome_label, summarize_outcomes,
+};
+use control::console::HostProgress;
 use engine::StateChange;
-use fleet::orchestrator::{HostEnd, RunResults};
+use fleet::orchestrator::{HostOutcome, RunResults};
 
-use super::apply::{causes_in_words, count_ends, end_in_words, unlisted_nodes_in_words};
-use crate::output::MultiHostProgress;
-
-/// Length that a plan keeps below, in bytes. GitHub takes comments of 65,536 characters, and
-/// somebody may add a heading.
+/// The maximum length of the output of `smartup plan -o markdown`, in bytes. GitHub limits comments
+/// to 65,536 characters, and the user may add a heading.
 const MAX_LENGTH: usize = 65_000;
-/// Room for the table of hosts, and for causes in their fence. That fence may be as long as they
-/// are, at both ends.
+/// The maximum length of the host table, and of the list of failure causes, in the Markdown plan,
+/// in bytes. The opening and closing code fences around the causes can each be as long as the
+/// causes.
 const MAX_PART: usize = 12_000;
-/// Room for the nodes that are not in the file.
+/// The maximum length, in bytes, of the part of the Markdown plan that lists the nodes that are
+/// missing from the cluster config.
 const MAX_UNLISTED: usize = 4_000;
 
-const DIFFS_ARE_CUT: &str =
+const TRUNCATION_NOTE: &str =
     "Long diffs are truncated. Run `smartup plan` to see the complete diffs.";
 
-/// A host that would be changed.
+/// A host that `smartup apply` would change, with the planned changes.
 struct ChangedHost<'a> {
     name: &'a str,
     role: &'static str,
     changes: Vec<&'a StateChange>,
 }
 
-/// The plan for a file: counts, a table of the hosts, what keeps some from being changed, and each
-/// host's changes to be opened.
-pub fn plan_as_markdown(
-    results: &RunResults<'_>,
-    hosts: &MultiHostProgress,
-    file: &Path,
-) -> String {
+/// Renders the plan as Markdown: a summary line, a table of the hosts, the causes of failures, a
+/// collapsible list of changes for each host, and the nodes that `file` does not list.
+pub fn plan_as_markdown(results: &RunResults<'_>, hosts: &dyn HostProgress, file: &Path) -> String {
     let mut parts = vec![
-        count_ends(results),
-        cut_lines(&host_table(results), MAX_PART),
+        summarize_outcomes(results),
+        truncate_lines(&host_table(results), MAX_PART),
     ];
-    let causes = causes_in_words(results).join("\n");
+    let causes = describe_causes(results).join("\n");
     if !causes.is_empty() {
-        parts.push(fenced("", &cut_lines(&causes, MAX_PART)));
+        parts.push(fenced("", &truncate_lines(&causes, MAX_PART)));
     }
-    let unlisted = unlisted_nodes_in_words(results, file).join("\n");
-    let unlisted = (!unlisted.is_empty()).then(|| fenced("", &cut_lines(&unlisted, MAX_UNLISTED)));
-    let taken: usize = parts.iter().chain(&unlisted).map(|p| p.len() + 2).sum();
+    let unlisted = describe_unlisted_nodes(results, file).join("\n");
+    let unlisted =
+        (!unlisted.is_empty()).then(|| fenced("", &truncate_lines(&unlisted, MAX_UNLISTED)));
+    let used: usize = parts.iter().chain(&unlisted).map(|p| p.len() + 2).sum();
     parts.extend(fit_changes(
         &changed_hosts(results, hosts),
-        MAX_LENGTH.saturating_sub(taken),
+        MAX_LENGTH.saturating_sub(used),
     ));
     parts.extend(unlisted);
     parts.join("\n\n")
@@ -58,12 +59,12 @@ pub fn plan_as_markdown(
 
 fn host_table(results: &RunResults<'_>) -> String {
     let mut rows = vec!["| Host | Role | Result |\n|---|---|---|".to_owned()];
-    for (_, listed, end) in results.hosts.iter().copied() {
+    for (_, listed, outcome) in results.hosts.iter().copied() {
         rows.push(format!(
             "| `{}` | {} | {} |",
             listed.name,
-            listed.role.in_file(listed.witness),
-            end_in_words(end)
+            listed.role.config_name(listed.witness),
+            outcome_label(outcome)
         ));
     }
     rows.join("\n")
@@ -71,32 +72,33 @@ fn host_table(results: &RunResults<'_>) -> String {
 
 fn changed_hosts<'a>(
     results: &'a RunResults<'_>,
-    hosts: &'a MultiHostProgress,
+    hosts: &'a dyn HostProgress,
 ) -> Vec<ChangedHost<'a>> {
     let changed = results
         .hosts
         .iter()
         .copied()
-        .filter_map(|(host, listed, end)| {
+        .filter_map(|(host, listed, outcome)| {
             let steps = hosts.changes().get(&host)?;
-            matches!(end, Some(HostEnd::WouldChange)).then(|| ChangedHost {
+            matches!(outcome, Some(HostOutcome::WouldChange)).then(|| ChangedHost {
                 name: &listed.name,
-                role: listed.role.in_file(listed.witness),
+                role: listed.role.config_name(listed.witness),
                 changes: steps.iter().flat_map(|(_, changes)| changes).collect(),
             })
         });
     changed.collect()
 }
 
-/// The changes of all hosts in `room` bytes. The longest diffs are cut first, and then hosts are
-/// left out; both is said.
-fn fit_changes(hosts: &[ChangedHost<'_>], room: usize) -> Vec<String> {
-    let room = room.saturating_sub(2 * DIFFS_ARE_CUT.len());
-    let mut longest_diff = room;
+/// Renders the planned changes of all hosts as Markdown blocks of at most `max_bytes` bytes in
+/// total. Truncates the longest diffs first, and then omits hosts. The output contains a note about
+/// each kind of omission.
+fn fit_changes(hosts: &[ChangedHost<'_>], max_bytes: usize) -> Vec<String> {
+    let max_bytes = max_bytes.saturating_sub(2 * TRUNCATION_NOTE.len());
+    let mut longest_diff = max_bytes;
     let mut parts: Vec<String>;
     loop {
         parts = hosts.iter().map(|h| h.details(longest_diff)).collect();
-        if longest_diff == 0 || parts.iter().map(|p| p.len() + 2).sum::<usize>() <= room {
+        if longest_diff == 0 || parts.iter().map(|p| p.len() + 2).sum::<usize>() <= max_bytes {
             break;
         }
         longest_diff /= 2;
@@ -104,30 +106,30 @@ fn fit_changes(hosts: &[ChangedHost<'_>], room: usize) -> Vec<String> {
     let mut length = 0;
     let fitting = parts.iter().take_while(|part| {
         length += part.len() + 2;
-        length <= room
+        length <= max_bytes
     });
     let shown = fitting.count();
-    if longest_diff < room {
-        parts.insert(0, DIFFS_ARE_CUT.into());
+    if longest_diff < max_bytes {
+        parts.insert(0, TRUNCATION_NOTE.into());
         parts.truncate(shown + 1);
     }
     if shown < hosts.len() {
-        let left_out = hosts.len() - shown;
+        let omitted = hosts.len() - shown;
         parts.push(format!(
             "Changes on {} are not shown.",
-            cluster::pluralize(left_out, "more host")
+            cluster::pluralize(omitted, "more host")
         ));
     }
     parts
 }
 
 impl ChangedHost<'_> {
-    /// Planned changes, to be opened with a click; no diff is longer than `longest_diff`
-    /// bytes.
+    /// Renders the planned changes of the host as a collapsible `<details>` element. Each diff is
+    /// truncated to `longest_diff` bytes.
     fn details(&self, longest_diff: usize) -> String {
         let lines = self.changes.iter().flat_map(|change| {
             let diff = change.diff.as_deref().map(str::trim_end);
-            let diff = diff.map(|diff| cut_lines(diff, longest_diff));
+            let diff = diff.map(|diff| truncate_lines(diff, longest_diff));
             std::iter::once(change.description.clone()).chain(diff)
         });
         let count = cluster::pluralize(self.changes.len(), "change");
@@ -140,29 +142,30 @@ impl ChangedHost<'_> {
     }
 }
 
-/// A text in a fence that is longer than any run of backticks in it.
+/// Wraps `text` in a Markdown code fence that is longer than any run of backticks in the text.
 fn fenced(language: &str, text: &str) -> String {
     let longest = text.split(|c| c != '`').map(str::len).max().unwrap_or(0);
     let fence = "`".repeat(longest.max(2) + 1);
     format!("{fence}{language}\n{text}\n{fence}")
 }
 
-/// The first lines of a text that fit into `room` bytes, and how many are left out.
-fn cut_lines(text: &str, room: usize) -> String {
-    if text.len() <= room {
+/// Returns the leading lines of `text` that fit in `max_bytes` bytes, followed by the number of
+/// omitted lines if the text is truncated.
+fn truncate_lines(text: &str, max_bytes: usize) -> String {
+    if text.len() <= max_bytes {
         return text.to_owned();
     }
     let mut end = 0;
     for line in text.split_inclusive('\n') {
-        if end + line.len() > room {
+        if end + line.len() > max_bytes {
             break;
         }
         end += line.len();
     }
-    let (kept, cut) = text.split_at(end);
+    let (kept, omitted) = text.split_at(end);
     format!(
         "{kept}… {} not shown",
-        cluster::pluralize(cut.lines().count(), "more line")
+        cluster::pluralize(omitted.lines().count(), "more line")
     )
 }
 
@@ -178,8 +181,10 @@ mod tests {
     use fleet::orchestrator::Orchestrator;
 
     use super::*;
+    use crate::output::MultiHostProgress;
 
-    /// A plan of hosts that would have these changes; of those without, `h0` fails.
+    /// Renders a plan with one host for each list of changes. A host with an empty list is
+    /// unchanged, except for `h0`, which fails.
     fn plan(changes: Vec<Vec<StateChange>>) -> String {
         let names: Vec<String> = (0..changes.len()).map(|n| format!("h{n}")).collect();
         let listed = names.iter().map(|name| ListedHost {
@@ -194,13 +199,13 @@ mod tests {
             if changes.is_empty() {
                 let error = Error::failed("cannot connect to h0").hint("```is it up?");
                 let unknown = false;
-                let failed = HostEnd::Failed { error, unknown };
-                orchestrator.amend_end(
+                let failed = HostOutcome::Failed { error, unknown };
+                orchestrator.set_outcome(
                     host,
                     if host == 0 {
                         failed
                     } else {
-                        HostEnd::Unchanged
+                        HostOutcome::Unchanged
                     },
                 );
                 continue;
@@ -211,15 +216,15 @@ mod tests {
         plan_as_markdown(&orchestrator.results(), &hosts, Path::new("cluster.yaml"))
     }
 
-    fn change(what: &str, diff: &str) -> StateChange {
+    fn change(description: &str, diff: &str) -> StateChange {
         StateChange {
-            description: what.into(),
+            description: description.into(),
             diff: Some(diff.into()).filter(|d: &String| !d.is_empty()),
         }
     }
 
     #[test]
-    fn a_plan_is_a_sentence_a_table_and_what_can_be_opened() {
+    fn renders_a_summary_a_table_and_collapsible_changes() {
         let hostile = change(
             "write /etc/motd",
             "+++ /etc/motd\n+````\n+</details> @everyone\n",
@@ -229,18 +234,18 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_diffs_are_cut_first() {
+    fn the_longest_diffs_are_truncated_first() {
         let long = "+a line of a file\n".repeat(9_000);
         let hosts = vec![vec![change("long", &long), change("short", "+short\n")]; 3];
         let text = plan(hosts);
         assert!(text.len() < MAX_LENGTH && text.len() > MAX_LENGTH / 3);
-        assert!(text.contains(DIFFS_ARE_CUT));
+        assert!(text.contains(TRUNCATION_NOTE));
         assert_eq!(text.matches("\n+short\n").count(), 3);
         assert_eq!(text.matches(" more lines not shown").count(), 3);
     }
 
     #[test]
-    fn thousands_of_hosts_have_room() {
+    fn thousands_of_hosts_fit_in_the_length_limit() {
         let text = plan(vec![vec![change("label disk=ssd", "+a\n+b\n")]; 5_000]);
         assert!(text.len() < MAX_LENGTH, "{}", text.len());
         assert!(text.starts_with("5000 hosts: 5000 would change\n"));
@@ -251,7 +256,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn nothing_closes_its_fence(text in "[`~\n a|<>]{0,40}") {
+        fn text_cannot_close_its_code_fence(text in "[`~\n a|<>]{0,40}") {
             let fenced = fenced("diff", &text);
             let lines: Vec<&str> = fenced.lines().collect();
             let fence = lines[0].trim_end_matches("diff");
@@ -261,11 +266,11 @@ mod tests {
         }
 
         #[test]
-        fn whatever_hosts_say_it_is_short_enough(
-            what in "[`a]{0,9}", times in 1_usize..9_000, hosts in 1_usize..4,
+        fn any_host_output_fits_in_the_length_limit(
+            fragment in "[`a]{0,9}", times in 1_usize..9_000, hosts in 1_usize..4,
         ) {
-            let said = change(&what.repeat(times), &what.repeat(times));
-            prop_assert!(plan(vec![vec![said]; hosts]).len() < MAX_LENGTH);
+            let long_change = change(&fragment.repeat(times), &fragment.repeat(times));
+            prop_assert!(plan(vec![vec![long_change]; hosts]).len() < MAX_LENGTH);
         }
     }
 }

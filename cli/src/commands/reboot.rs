@@ -1,4 +1,5 @@
-//! `smartup reboot`: reboots nodes as an update does.
+//! `smartup reboot`: drains and reboots nodes through the operator, with the same safety checks as
+//! an update.
 
 use std::process::ExitCode;
 
@@ -6,9 +7,9 @@ use clap::Args;
 use engine::Result;
 use updates::NodeRequest;
 
+use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs};
-use super::updates::client::ApiReach;
-use super::updates::node_requests::carry_out;
+use super::updates::node_requests::run_node_request;
 use crate::output;
 
 /// Drain and reboot nodes safely (requires the operator)
@@ -35,7 +36,7 @@ pub struct RebootCommand {
     #[command(flatten)]
     dry_run: DryRunArgs,
     #[command(flatten)]
-    reach: ApiReach,
+    api: ApiTargetArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -45,13 +46,13 @@ pub struct RebootCommand {
 impl RebootCommand {
     pub async fn run(self) -> Result<ExitCode> {
         if !self.confirm.yes && !self.dry_run.enabled {
-            output::require_consent(
-                &self.reach.describe_target()?,
+            output::require_confirmation(
+                &self.api.describe_target()?,
                 &format!("This drains and reboots {}.\n", self.nodes.join(", ")),
             )?;
         }
-        let reach = self.reach.with_dry_run(self.dry_run.enabled);
-        carry_out(&reach, &self.nodes, self.format.output, |at| NodeRequest {
+        let api = self.api.with_dry_run(self.dry_run.enabled);
+        run_node_request(&api, &self.nodes, self.format.output, |at| NodeRequest {
             at,
             command: None,
             drain: true,

@@ -1,31 +1,28 @@
-//! `smartup reset`: undoes what smartup did, here or on all hosts of a file.
+//! `smartup reset`: reverts smartup's changes on this host or on all hosts of a cluster config.
 
-use std::cell::RefCell;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use cluster::Role;
-use engine::{Error, EventReporter, Host, Result, UndoOutcome, UndoneChange};
-use fleet::apply::HostNews;
-use fleet::orchestrator::HostEnd;
-use fleet::rolling::{RollingHost as _, Strategy};
+use control::hosts::local::{self, LocalRunner as _};
+use control::hosts::prompt_target;
+use control::hosts::remote::RemoteHosts;
+use control::hosts::rollout::HostResult;
+use control::removal::cluster_reset::{preview_cluster_reset, reset_hosts, survey_for_reset};
+use control::target::Scope;
+use engine::{EventReporter, Host, Result, UndoneChange};
 use lifecycle::Membership;
 use lifecycle::job::DryRun;
-use lifecycle::job::cluster::ListNodes;
 use lifecycle::job::removal::ResetHost;
-use lifecycle::reset::{ResetMode, check_departure, describe_change};
-use serde::Serialize;
+use lifecycle::removal::reset::{ResetMode, check_departure, describe_change};
 use tokio_util::sync::CancellationToken;
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
-use super::target::Scope;
 use crate::exit::report_code;
-use crate::local;
-use crate::output::{self, MultiHostProgress};
-use crate::prompt_target;
-use crate::remote::RemoteHosts;
-use crate::rollout::{HostResult, SurveyedHost};
+use crate::local::JobRunner;
+use crate::output;
+use crate::output::reset::{describe_host_reset, describe_reset};
 
 /// Uninstall k3s and revert smartup's changes to the hosts
 ///
@@ -71,12 +68,6 @@ pub struct ResetCommand {
     reach: ReachArgs,
 }
 
-/// The result of a reset on one host of several.
-#[derive(Debug, Serialize)]
-struct ResetReport {
-    reverted: Vec<UndoneChange>,
-}
-
 impl ResetCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         if self.dry_run.enabled {
@@ -84,17 +75,15 @@ impl ResetCommand {
         }
         match self.reach.load_remote_in(self.scope())? {
             Some(remote) => self.reset_all(&remote, verbose).await,
-            None => self.reset_here(verbose).await,
+            None => self.reset_locally(verbose).await,
         }
     }
 
     async fn reset_all(&self, remote: &RemoteHosts, verbose: u8) -> Result<ExitCode> {
-        let hosts = remote.survey(&remote.cluster.hosts).await?;
-        refuse_mixed_servers(&hosts)?;
-        refuse_unlisted_servers(remote, &hosts).await?;
-        let names: Vec<String> = hosts.iter().map(|host| host.name().to_owned()).collect();
+        let hosts = survey_for_reset(remote).await?;
+        let names: Vec<&str> = hosts.iter().map(|host| host.spec.host.as_str()).collect();
         if !self.confirm.yes {
-            output::require_consent(
+            output::require_confirmation(
                 &prompt_target::config(&remote.file),
                 &format!(
                     "This reverts smartup's changes on {}: {}\nIf smartup created the cluster, the \
@@ -104,35 +93,18 @@ impl ResetCommand {
                 ),
             )?;
         }
-        let events = self.reach.output.events;
-        let progress = RefCell::new(MultiHostProgress::new(names, events, verbose > 0));
-        let job = self.job(ResetMode::Force);
-        let reset = async |host: &SurveyedHost<'_>| {
-            let show =
-                |news: &HostNews<'_>| progress.borrow_mut().handle_news_of(host.name(), news);
-            let undone = match host.reached() {
-                Ok(_) => remote.run_watched(host.spec, &job, show).await,
-                Err(error) => Err(error),
-            };
-            let end = undone
-                .as_ref()
-                .map_or_else(HostEnd::from_error, |_| HostEnd::Changed);
-            show(&HostNews::Ended(&end));
-            undone.map(|reverted| ResetReport { reverted })
-        };
-        let outcomes = remote.rollout(Strategy::Teardown).run(&hosts, reset).await;
-        progress.borrow_mut().finish();
-        let results = HostResult::from_outcomes(outcomes);
+        let progress = self.reach.output.progress(verbose);
+        let results = reset_hosts(remote, &hosts, self.packages, progress).await;
         let succeeded = HostResult::all_succeeded(&results);
         self.reach.output.print(Ok(results), |all| {
-            HostResult::describe_all(all, ResetReport::in_words)
+            HostResult::describe_all(all, describe_host_reset)
         })?;
         Ok(report_code(succeeded))
     }
 
-    async fn reset_here(self, verbose: u8) -> Result<ExitCode> {
+    async fn reset_locally(self, verbose: u8) -> Result<ExitCode> {
         let done = self.confirm_and_reset(verbose).await;
-        self.reach.output.print(done, |all| in_words(all))?;
+        self.reach.output.print(done, |all| describe_reset(all))?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -149,7 +121,9 @@ impl ResetCommand {
                 confirm_reset(&host, self.removed)?;
             }
         }
-        local::run(self.job(self.local_mode()), &self.reach.output, verbose).await
+        JobRunner::new(&self.reach.output, verbose)
+            .run(self.local_job())
+            .await
     }
 
     fn scope(&self) -> Scope {
@@ -162,106 +136,23 @@ impl ResetCommand {
         }
     }
 
-    fn job(&self, mode: ResetMode) -> ResetHost {
+    fn local_job(&self) -> ResetHost {
         let packages = self.packages;
-        ResetHost { packages, mode }
-    }
-
-    fn local_mode(&self) -> ResetMode {
-        if self.force {
+        let mode = if self.force {
             ResetMode::Force
         } else if self.removed {
             ResetMode::Removed
         } else {
             ResetMode::KeepQuorum
-        }
+        };
+        ResetHost { packages, mode }
     }
 
     async fn preview(&self) -> Result<Vec<String>> {
         let Some(remote) = self.reach.target.load_remote_in(self.scope(), false)? else {
-            return local::query(DryRun(self.job(self.local_mode()))).await;
+            return local::query(DryRun(self.local_job())).await;
         };
-        let hosts = remote.survey(&remote.cluster.hosts).await?;
-        refuse_mixed_servers(&hosts)?;
-        refuse_unlisted_servers(&remote, &hosts).await?;
-        let order = remote.rollout(Strategy::Teardown).batches(&hosts).concat();
-        let job = DryRun(self.job(ResetMode::Force));
-        remote
-            .preview(order.iter().map(|host| host.spec), &job)
-            .await
-    }
-}
-
-/// Refuses to reset a cluster that has both adopted servers and servers that smartup added. The
-/// added servers would lose their data but stay in etcd, so the adopted servers could lose quorum.
-fn refuse_mixed_servers(hosts: &[SurveyedHost<'_>]) -> Result<()> {
-    let (mut has_adopted, mut added) = (false, Vec::new());
-    for host in hosts.iter().filter(|host| host.role() == Role::Server) {
-        match &host.info {
-            // A server that `smartup remove` has erased has no CA.
-            Ok(info) if info.adopted => has_adopted |= info.ca.is_some(),
-            Ok(info) if info.member.is_some() => added.push(host.name()),
-            _ => {}
-        }
-    }
-    if !has_adopted || added.is_empty() {
-        return Ok(());
-    }
-    Err(Error::refused(format!(
-        "cannot reset an adopted cluster that has servers which smartup added ({}): etcd could \
-         lose quorum",
-        added.join(", ")
-    ))
-    .hint("first run `smartup remove -f FILE HOST` for each server that smartup added"))
-}
-
-/// Refuses to reset servers while the cluster has a running server that cluster.yaml does not list.
-/// The remaining servers could lose their quorum.
-async fn refuse_unlisted_servers(remote: &RemoteHosts, hosts: &[SurveyedHost<'_>]) -> Result<()> {
-    let servers = hosts.iter().filter(|host| host.role() == Role::Server);
-    if servers.clone().any(|server| server.info.is_err()) {
-        // An unreachable server could be any node.
-        return Ok(());
-    }
-    let lists = remote
-        .call_all(servers.map(|server| server.spec), &ListNodes)
-        .await;
-    let nodes = lists.into_iter().find_map(|(_, nodes)| nodes.ok());
-    let is_listed = |name: &String, address: &String| {
-        hosts.iter().flat_map(|host| &host.info).any(|info| {
-            info.node.as_ref().is_some_and(|node| node == name)
-                || info.addresses.iter().any(|own| own.to_string() == *address)
-        })
-    };
-    let mut nodes = nodes.into_iter().flatten();
-    match nodes
-        .find(|n| n.role == Role::Server && n.is_running() && !is_listed(&n.name, &n.address))
-    {
-        Some(node) => Err(Error::refused(format!(
-            "{} is a running server of this cluster, but cluster.yaml does not list it",
-            node.name
-        ))
-        .hint(
-            "to delete the whole cluster, list every running server in cluster.yaml so that none \
-             is left running. To remove only one host, run `smartup remove -f FILE HOST`",
-        )),
-        None => Ok(()),
-    }
-}
-
-impl ResetReport {
-    fn in_words(&self) -> String {
-        let count = filter_changes(&self.reverted, UndoOutcome::Reverted).count();
-        let mut text = format!("{} reverted", cluster::pluralize(count, "change"));
-        for kept in self
-            .reverted
-            .iter()
-            .filter(|u| u.outcome == UndoOutcome::Kept)
-        {
-            text.push_str("\n  kept: ");
-            text.push_str(&kept.description);
-        }
-        text
+        preview_cluster_reset(&remote, self.packages).await
     }
 }
 
@@ -288,31 +179,5 @@ fn confirm_reset(host: &Host, removed: bool) -> Result<()> {
              To remove the server from a running cluster, run `smartup leave` instead.\n",
         );
     }
-    output::require_consent(&prompt_target::hosts(None), &text)
-}
-
-/// Describes what was undone, for people.
-pub fn in_words(all: &[UndoneChange]) -> String {
-    let mut text: Vec<String> = filter_changes(all, UndoOutcome::Reverted)
-        .map(|u| u.description.clone())
-        .collect();
-    let kept: Vec<_> = filter_changes(all, UndoOutcome::Kept)
-        .map(|u| format!("  {}", u.description))
-        .collect();
-    if !kept.is_empty() {
-        text.push("kept:".into());
-        text.extend(kept);
-    }
-    let reverted = filter_changes(all, UndoOutcome::Reverted).count();
-    let reverted = cluster::pluralize(reverted, "change");
-    text.push(match filter_changes(all, UndoOutcome::Kept).count() {
-        0 => format!("Reset complete: {reverted} reverted"),
-        kept => format!("Reset complete: {reverted} reverted, {kept} kept"),
-    });
-    text.join("\n")
-}
-
-/// The changes that were undone, or those that were kept.
-fn filter_changes(all: &[UndoneChange], how: UndoOutcome) -> impl Iterator<Item = &UndoneChange> {
-    all.iter().filter(move |u| u.outcome == how)
+    output::require_confirmation(&prompt_target::hosts(None), &text)
 }

@@ -1,21 +1,17 @@
-//! `smartup run`: a command on many hosts.
+//! `smartup run`: runs a command on several hosts, in parallel or as a rolling operation.
 
 use std::process::ExitCode;
 
 use clap::Args;
+use control::hosts::shell_command::{HostOutput, describe_host, preview, run_on_all, summary};
 use engine::Result;
-use fleet::remote_command::run_command_line;
-use fleet::ssh::CommandExit;
-use futures::{StreamExt as _, TryStreamExt as _};
-use serde::Serialize;
 use updates::{HostCommand, NodeRequest};
 
+use super::api_target::ApiTargetArgs;
 use super::args::DryRunArgs;
-use super::updates::client::ApiReach;
-use super::updates::node_requests::carry_out;
+use super::updates::node_requests::run_node_request;
 use crate::exit;
 use crate::output::{self, OutputFormat};
-use crate::remote::RemoteHosts;
 
 /// Run a command on all hosts, in parallel or as a rolling operation
 ///
@@ -42,7 +38,7 @@ pub struct RunCommand {
     #[command(flatten)]
     dry_run: DryRunArgs,
     #[command(flatten)]
-    reach: ApiReach,
+    api: ApiTargetArgs,
     /// Run only on these hosts (comma-separated). With --rolling, use the Kubernetes node names
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     only: Vec<String>,
@@ -63,18 +59,6 @@ pub struct RunCommand {
     command: Vec<String>,
 }
 
-/// Result of a command on a host.
-#[derive(Debug, Serialize)]
-struct HostOutput {
-    host: String,
-    /// Exit code; None: it was killed, or its end was not heard of.
-    exit_code: Option<u32>,
-    /// All that it printed.
-    output: String,
-    /// Reason why it was not run, or how it ended without an exit code.
-    error: Option<String>,
-}
-
 impl RunCommand {
     pub async fn run(self) -> Result<ExitCode> {
         if let Some(command) = self.rolling {
@@ -84,99 +68,31 @@ impl RunCommand {
                 drain: self.drain,
                 reboot: false,
             };
-            let reach = self.reach.with_dry_run(self.dry_run.enabled);
-            return carry_out(&reach, &self.only, self.format.output, request).await;
+            let api = self.api.with_dry_run(self.dry_run.enabled);
+            return run_node_request(&api, &self.only, self.format.output, request).await;
         }
-        let remote = self.reach.load_hosts()?;
+        let remote = self.api.load_hosts()?;
         if self.dry_run.enabled {
             let changes = preview(&remote, &self.only, &self.command.join(" ")).await?;
             return output::print_dry_run(changes, self.format.output);
         }
-        // what one host does for long hides nothing of the others
-        let tells = matches!(self.format.output, OutputFormat::Table);
-        let told = |host: &HostOutput| {
-            if tells {
-                anstream::println!("{}", host_in_words(host));
+        // Print each result immediately, so that a slow host does not delay the output of other
+        // hosts.
+        let is_table = matches!(self.format.output, OutputFormat::Table);
+        let print_result = |host: &HostOutput| {
+            if is_table {
+                anstream::println!("{}", describe_host(host));
             }
         };
-        let hosts = run_on_all(&remote, &self.only, &self.command.join(" "), told).await?;
+        let hosts = run_on_all(&remote, &self.only, &self.command.join(" "), print_result).await?;
         output::print_data(&hosts, self.format.output, |all| summary(all))?;
-        let well = hosts.iter().all(|host| host.exit_code == Some(0));
-        Ok(exit::report_code(well))
-    }
-}
-
-/// Checks that the selected hosts accept a login, and returns one line per host.
-async fn preview(remote: &RemoteHosts, only: &[String], line: &str) -> Result<Vec<String>> {
-    let hosts = remote.selected_hosts(only)?.into_iter();
-    let checks = hosts.map(async |host| {
-        let reachable = remote.check_reachable(host).await;
-        reachable.map(|()| format!("{}: run `{line}`", host.host))
-    });
-    let checks = futures::stream::iter(checks).buffered(remote.parallel);
-    checks.try_collect().await
-}
-
-/// `told` gets each host's result as soon as there is one.
-async fn run_on_all(
-    remote: &RemoteHosts,
-    only: &[String],
-    line: &str,
-    told: impl Fn(&HostOutput),
-) -> Result<Vec<HostOutput>> {
-    let asked = remote.selected_hosts(only)?.into_iter();
-    let run = asked.map(async |host| {
-        let target = remote.ssh_target(host);
-        let done = run_command_line(&remote.common, &target, line).await;
-        let (exit_code, output, error) = match done {
-            Ok((CommandExit::Code(code), output)) => (Some(code), output, None),
-            Ok((CommandExit::Signal(signal), output)) => {
-                (None, output, Some(format!("killed by SIG{signal}")))
-            }
-            Ok((CommandExit::Lost, output)) => {
-                let lost = "the connection was lost before the command finished";
-                (None, output, Some(lost.into()))
-            }
-            Err(e) => (None, String::new(), Some(e.chain_with_hint())),
-        };
-        let result = HostOutput {
-            host: host.host.to_string(),
-            exit_code,
-            output,
-            error,
-        };
-        told(&result);
-        result
-    });
-    Ok(futures::future::join_all(run).await)
-}
-
-/// The host with how it ended, and its output below.
-fn host_in_words(host: &HostOutput) -> String {
-    let ended = match (host.exit_code, &host.error) {
-        (Some(0), _) => String::new(),
-        (Some(code), _) => format!(" (exit code {code})"),
-        (None, why) => format!(" ({})", why.as_deref().unwrap_or("exit status unknown")),
-    };
-    let first = format!("{}{ended}", host.host);
-    let output = host.output.lines().map(|line| format!("  {line}"));
-    let lines: Vec<String> = std::iter::once(first).chain(output).collect();
-    lines.join("\n")
-}
-
-fn summary(hosts: &[HostOutput]) -> String {
-    let well = hosts.iter().filter(|h| h.exit_code == Some(0)).count();
-    let all = cluster::pluralize(hosts.len(), "host");
-    match hosts.len() - well {
-        0 => format!("{all}: {well} succeeded"),
-        failed => format!("{all}: {well} succeeded, {failed} failed"),
+        let succeeded = hosts.iter().all(|host| host.exit_code == Some(0));
+        Ok(exit::report_code(succeeded))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
     fn drain_requires_a_rolling_operation() {
         let parses = |line: &str| {
@@ -185,29 +101,5 @@ mod tests {
         };
         assert!(parses("smartup run --drain --rolling clean-images"));
         assert!(!parses("smartup run --drain -- uptime"));
-    }
-
-    #[test]
-    fn each_host_has_its_output_and_its_end() {
-        let host = |name: &str, exit_code, output: &str, error: Option<&str>| HostOutput {
-            host: name.into(),
-            exit_code,
-            output: output.into(),
-            error: error.map(str::to_owned),
-        };
-        let hosts = [
-            host("h1", Some(0), "up 3 days\nload 1", None),
-            host("h2", Some(7), "", None),
-            host("h3", None, "", Some("connection timed out")),
-        ];
-        let said: Vec<String> = hosts.iter().map(host_in_words).collect();
-        insta::assert_snapshot!(format!("{}\n{}", said.join("\n"), summary(&hosts)), @"
-        h1
-          up 3 days
-          load 1
-        h2 (exit code 7)
-        h3 (connection timed out)
-        3 hosts: 1 succeeded, 2 failed
-        ");
     }
 }

@@ -1,46 +1,34 @@
-//! `smartup snapshot`: saves, lists and restores snapshots of etcd.
+//! `smartup snapshot`: saves, lists and restores etcd snapshots.
 
-use crate::exit;
-use crate::input::read_secret;
-use crate::prompt_target;
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand};
-use cluster::file::HostSpec;
-use cluster::{AgeRecipient, JoinTicket, JoinToken, Role};
-use engine::{Context as _, Error, Result};
+use cluster::{AgeRecipient, JoinCredentials, JoinToken};
+use control::config::input::read_secret;
+use control::hosts::local::{self, LocalRunner as _};
+use control::hosts::prompt_target;
+use control::restore::snapshot_restore::SnapshotRestore;
+use control::restore::snapshots::{
+    SnapshotList, SnapshotRow, list_snapshots, read_recipients, run_backup, save_snapshots,
+};
+use control::target::Scope;
+use engine::Result;
+use engine::platform::require_linux;
 use fleet::protocol::WireSecret;
-use jiff::Timestamp;
-use k3s::{EtcdSnapshot, SnapshotName};
-use lifecycle::job::snapshot::{
-    BackUp, ExamineRestore, ListSnapshots, RejoinCluster, RestoreSnapshot, SaveSnapshot,
-    StopForRestore,
-};
-use lifecycle::job::{DryRun, Job};
-use lifecycle::snapshot::store::StoredName;
-use lifecycle::snapshot::{
-    self, BackupReport, FoundSnapshot, ListedSnapshot, RestoreResult, TokenKeeping,
-};
-use lifecycle::{age, format_table};
+use k3s::SnapshotName;
+use lifecycle::format_table;
+use lifecycle::job::DryRun;
+use lifecycle::job::snapshot::{BackUp, RejoinCluster, SaveSnapshot, StopForRestore};
+use lifecycle::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use serde::Serialize;
 
-use super::apply::set_up_hosts;
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
-use super::target::Scope;
-use crate::local;
-use crate::output::{self, OutputArgs};
-use crate::remote::RemoteHosts;
-use crate::restore::{ClusterRestore, wire_token};
-use crate::restore_plan::{
-    RestoreCandidate, RestorePlan, RestoreTarget, check_origin, describe_loss, reported_state,
-};
+use crate::exit;
+use crate::local::JobRunner;
+use crate::output::{self, OutputArgs, Terminal};
 use crate::signals::stop_on_signal;
-use crate::stored_snapshots::{FetchedSnapshot, list_stores};
 
 /// Save and restore etcd snapshots
 ///
@@ -239,69 +227,39 @@ impl SnapshotCommand {
     }
 }
 
-/// A snapshot and the host that has it.
-#[derive(Debug, Serialize)]
-struct SnapshotRow {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    host: Option<String>,
-    #[serde(flatten)]
-    listed: ListedSnapshot,
+/// Returns the table cells of an etcd snapshot: name, size, creation time, how the server token is
+/// stored, and the host if the row has one.
+fn table_cells(row: &SnapshotRow) -> Vec<String> {
+    let ListedSnapshot { snapshot, token } = &row.listed;
+    let token = match token {
+        TokenStorage::Plain => "stored",
+        TokenStorage::Encrypted => "encrypted",
+        TokenStorage::None => "-",
+    };
+    let created = snapshot
+        .created
+        .strftime("%Y-%m-%d %H:%M:%S UTC")
+        .to_string();
+    let mut cells = vec![
+        snapshot.name.clone(),
+        format!("{} KiB", snapshot.size.div_ceil(1024)),
+        created,
+        token.into(),
+    ];
+    cells.extend(row.host.clone());
+    cells
 }
 
-impl SnapshotRow {
-    /// Cells of the snapshot's row in the table.
-    fn table_cells(&self) -> Vec<String> {
-        let ListedSnapshot { snapshot, token } = &self.listed;
-        let token = match token {
-            TokenKeeping::Plain => "stored",
-            TokenKeeping::Encrypted => "encrypted",
-            TokenKeeping::None => "-",
-        };
-        let created = snapshot
-            .created
-            .strftime("%Y-%m-%d %H:%M:%S UTC")
-            .to_string();
-        let mut cells = vec![
-            snapshot.name.clone(),
-            format!("{} KiB", snapshot.size.div_ceil(1024)),
-            created,
-            token.into(),
-        ];
-        cells.extend(self.host.clone());
-        cells
-    }
-}
-
-fn print_snapshots(rows: Vec<SnapshotRow>, output: &OutputArgs) -> Result<()> {
-    output.print(Ok(rows), |rows| {
+fn print_snapshots(list: SnapshotList, output: &OutputArgs) -> Result<ExitCode> {
+    output.print(Ok(list.rows), |rows| {
         if rows.is_empty() {
             return "No snapshots found.".into();
         }
         let mut head = vec!["name", "size", "created", "token"];
         head.extend(rows.iter().any(|r| r.host.is_some()).then_some("host"));
-        format_table(&head, rows.iter().map(SnapshotRow::table_cells).collect())
-    })
-}
-
-/// Returns the rows of all hosts, and true if every host succeeded. Errors are printed.
-fn collect_rows<T>(
-    results: Vec<(&HostSpec, Result<T>)>,
-    mut snapshots: impl FnMut(T) -> Vec<ListedSnapshot>,
-) -> (Vec<SnapshotRow>, bool) {
-    let (mut rows, mut complete) = (Vec::new(), true);
-    for (HostSpec { host, .. }, result) in results {
-        match result {
-            Ok(value) => rows.extend(snapshots(value).into_iter().map(|listed| SnapshotRow {
-                host: Some(host.to_string()),
-                listed,
-            })),
-            Err(e) => {
-                anstream::eprintln!("{host}: {}", e.chain());
-                complete = false;
-            }
-        }
-    }
-    (rows, complete)
+        format_table(&head, rows.iter().map(table_cells).collect())
+    })?;
+    Ok(exit::report_code(list.complete))
 }
 
 impl SaveCommand {
@@ -309,55 +267,22 @@ impl SaveCommand {
         if self.upload {
             return self.run_upload().await;
         }
-        let mut recipients: Vec<AgeRecipient> = Vec::new();
-        if let Some(path) = &self.recipients_file {
-            let text = read_secret(path, "recipients")?;
-            for line in text.lines().map(str::trim) {
-                if !line.is_empty() && !line.starts_with('#') {
-                    recipients.push(line.parse()?);
-                }
-            }
-            if recipients.is_empty() {
-                return Err(Error::invalid(format!(
-                    "{} contains no age recipients",
-                    path.display()
-                ))
-                .hint(
-                    "add one public key (age1...) per line. To print the public key of a \
-                         private key, run `age-keygen -y KEY_FILE`",
-                ));
-            }
-        }
+        let from_file = self.recipients_file.as_deref().map(read_recipients);
+        let mut recipients = from_file.transpose()?.unwrap_or_default();
         recipients.extend(self.recipient);
-        let mut job = SaveSnapshot {
+        let job = SaveSnapshot {
             name: self.name,
             recipients,
         };
         let (dry_run, output) = (self.dry_run.enabled, &self.reach.output);
-        let (rows, whole) = match self.reach.target.load_remote(!dry_run)? {
-            None if dry_run => return output.print_dry_run(local::query(DryRun(job)).await),
-            None => {
-                let listed = local::query(job).await?;
-                (vec![SnapshotRow { host: None, listed }], true)
-            }
-            Some(remote) => {
+        match self.reach.target.load_remote(!dry_run)? {
+            None if dry_run => output.print_dry_run(local::query(DryRun(job)).await),
+            Some(remote) if dry_run => {
                 remote.survey(remote.cluster.servers()).await?;
-                if dry_run {
-                    let changes = remote.preview(remote.cluster.servers(), &DryRun(job)).await;
-                    return output.print_dry_run(changes);
-                }
-                if job.recipients.is_empty() {
-                    job.recipients
-                        .clone_from(&remote.cluster.snapshot_recipients);
-                }
-                collect_rows(
-                    remote.call_all(remote.cluster.servers(), &job).await,
-                    |one| vec![one],
-                )
+                output.print_dry_run(remote.preview(remote.cluster.servers(), &DryRun(job)).await)
             }
-        };
-        print_snapshots(rows, &self.reach.output)?;
-        Ok(exit::report_code(whole))
+            remote => print_snapshots(save_snapshots(remote.as_ref(), job).await?, output),
+        }
     }
 
     async fn run_upload(&self) -> Result<ExitCode> {
@@ -370,7 +295,7 @@ impl SaveCommand {
         }
         let done = run_backup(remote.as_ref(), job).await;
         let report = done.as_ref().ok().and_then(Option::as_ref);
-        let whole = report.is_none_or(|report| report.failures.is_empty());
+        let complete = report.is_none_or(|report| report.failures.is_empty());
         self.reach.output.print(done, |report| match report {
             None => "No snapshot was uploaded, because no scheduled backup is due on this \
             server."
@@ -382,139 +307,28 @@ impl SaveCommand {
             }) => {
                 let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
                 let mut lines = vec![format!("uploaded {name} to {}", targets.join(", "))];
-                lines.extend(failures.iter().map(|why| format!("failed: {why}")));
+                lines.extend(failures.iter().map(|failure| format!("failed: {failure}")));
                 lines.join("\n")
             }
         })?;
-        Ok(exit::report_code(whole))
+        Ok(exit::report_code(complete))
     }
-}
-
-/// Runs a backup job on this host, or on the first server on which the job does not fail.
-async fn run_backup<J: Job>(remote: Option<&RemoteHosts>, job: J) -> Result<J::Output> {
-    let Some(remote) = remote else {
-        return local::query(job).await;
-    };
-    remote.survey(remote.cluster.servers()).await?;
-    let mut failure: Option<Error> = None;
-    for server in remote.cluster.servers() {
-        if let Some(earlier) = &failure {
-            anstream::eprintln!("{}", earlier.chain());
-        }
-        match remote.call(server, &job).await {
-            Err(e) if e.kind == engine::ErrorKind::Failed => {
-                failure = Some(e.on_host(&server.host));
-            }
-            answer => return answer,
-        }
-    }
-    Err(failure.unwrap_or_else(|| Error::invalid("the cluster config lists no servers")))
-}
-
-/// Lists the snapshots of `cluster` in the backup locations, or all snapshots if `cluster` is `None`.
-async fn list_stored(
-    remote: &RemoteHosts,
-    cluster: Option<&str>,
-) -> Result<(Vec<SnapshotRow>, bool)> {
-    let (mut rows, mut whole) = (Vec::new(), true);
-    for (url, listed) in list_stores(remote).await? {
-        match listed {
-            Ok(listed) => rows.extend(
-                listed
-                    .into_iter()
-                    .filter(|stored| cluster.is_none_or(|id| stored.name.cluster == id))
-                    .map(|stored| SnapshotRow {
-                        host: Some(url.clone()),
-                        listed: ListedSnapshot {
-                            snapshot: EtcdSnapshot {
-                                name: stored.name.to_string(),
-                                path: stored.name.to_string().into(),
-                                size: stored.size,
-                                created: stored.name.taken,
-                            },
-                            token: TokenKeeping::Encrypted,
-                        },
-                    }),
-            ),
-            Err(e) => {
-                anstream::eprintln!("{}", e.chain());
-                whole = false;
-            }
-        }
-    }
-    Ok((rows, whole))
 }
 
 impl ListSnapshotsCommand {
     async fn run(self) -> Result<ExitCode> {
-        let (rows, whole) = match self.reach.load_remote_in(Scope::config_if(self.all))? {
-            None => (
-                local::query(ListSnapshots)
-                    .await?
-                    .snapshots
-                    .into_iter()
-                    .map(|listed| SnapshotRow { host: None, listed })
-                    .collect(),
-                true,
-            ),
-            Some(remote) => {
-                let results = remote
-                    .call_all(remote.cluster.servers(), &ListSnapshots)
-                    .await;
-                let mut cluster = None;
-                let (mut rows, whole) = collect_rows(results, |server| {
-                    cluster = cluster.take().or(server.cluster);
-                    server.snapshots
-                });
-                let cluster = cluster.as_deref().filter(|_| !self.all);
-                let (stored, all_stores) = list_stored(&remote, cluster).await?;
-                rows.extend(stored);
-                (rows, whole && all_stores)
-            }
-        };
-        print_snapshots(rows, &self.reach.output)?;
-        Ok(exit::report_code(whole))
+        let remote = self.reach.load_remote_in(Scope::config_if(self.all))?;
+        let list = list_snapshots(remote.as_ref(), self.all).await?;
+        print_snapshots(list, &self.reach.output)
     }
 }
 
-/// Report of what was done for a restore, or would be.
+/// The report of `smartup snapshot restore`: the changes that the restore has made, or would make
+/// in a dry run.
 #[derive(Debug, Serialize)]
 struct RestoreReport {
     dry_run: bool,
     changes: Vec<String>,
-}
-
-/// Asks, with what is lost; where there is nobody to ask, a healthy cluster is left alone.
-fn confirm_restore(target: &str, yes: bool, course: &RestorePlan, cost: &str) -> Result<()> {
-    if yes || course.goes_on {
-        return Ok(());
-    }
-    let healthy = course.healthy;
-    if !std::io::stdin().is_terminal() {
-        return Err(match healthy {
-            Some(quorum) => Error::refused(format!(
-                "refusing to restore a healthy cluster ({quorum}): a restore discards {cost}"
-            ))
-            .hint("pass `--yes` to restore the snapshot anyway"),
-            None => Error::invalid(format!(
-                "confirmation required, but stdin is not a terminal: a restore discards {cost}"
-            ))
-            .hint("pass `--yes` to skip the confirmation prompt"),
-        });
-    }
-    if output::ask_yes_no(
-        target,
-        &format!(
-            "{}This restore discards {cost}.\n",
-            healthy
-                .map(|quorum| format!("The cluster is healthy ({quorum}).\n"))
-                .unwrap_or_default()
-        ),
-    )? {
-        Ok(())
-    } else {
-        Err(Error::failed("canceled: nothing was restored"))
-    }
 }
 
 impl RestoreCommand {
@@ -526,22 +340,22 @@ impl RestoreCommand {
             .transpose()?;
         let token = token.map(|t| JoinToken::parse(&t)).transpose()?;
         let scope = Scope::config_if(!self.without.is_empty());
-        let done = match self.reach.target.load_remote_in(scope, !self.dry_run)? {
-            Some(remote) => {
-                if let Ok(name) = self.snapshot.parse::<StoredName>() {
-                    self.restore_stored(remote, &name, token.as_ref(), verbose)
-                        .await
-                } else {
-                    let source = SnapshotSource {
-                        path: &self.snapshot,
-                        token,
-                        created: None,
-                        on_new_hosts: false,
-                    };
-                    self.restore_all(&remote, source).await
-                }
-            }
-            None => self.restore_here(token, verbose).await,
+        let output = &self.reach.output;
+        let restore = SnapshotRestore {
+            snapshot: self.snapshot,
+            identity: self.identity,
+            without: self.without,
+            allow_other_cluster: self.allow_other_cluster,
+            confirmed: self.confirm.yes,
+            dry_run: self.dry_run,
+            timeout: self.timeout,
+            progress: output.progress(verbose),
+        };
+        let done = if let Some(remote) = self.reach.target.load_remote_in(scope, !self.dry_run)? {
+            Box::pin(restore.restore_cluster(remote, token, stop_on_signal)).await
+        } else {
+            let runner = JobRunner::new(output, verbose);
+            Box::pin(restore.restore_locally(token, &runner, &Terminal)).await
         };
         let done = done.map(|changes| RestoreReport {
             dry_run: self.dry_run,
@@ -558,315 +372,38 @@ impl RestoreCommand {
             })?;
         Ok(ExitCode::SUCCESS)
     }
-
-    /// The token, opened with the identity where it is encrypted.
-    fn open_token(&self, found: Option<&FoundSnapshot>) -> Result<Option<JoinToken>> {
-        let (Some(path), Some(found)) = (&self.identity, found) else {
-            return Ok(None);
-        };
-        let Some(sealed) = &found.encrypted_token else {
-            return Err(Error::invalid(format!(
-                "no encrypted copy of the server token found for the snapshot {}",
-                found.snapshot.path.display()
-            ))
-            .hint(
-                "omit --identity, or copy the encrypted server token (NAME.token.age) to the \
-                directory of the snapshot",
-            ));
-        };
-        let identities = age::AgeIdentity::parse_all(&read_secret(path, "identities")?)?;
-        let sealed = BASE64_STANDARD
-            .decode(sealed)
-            .context("cannot decode the encrypted token")?;
-        Ok(Some(JoinToken::parse(&String::from_utf8_lossy(
-            &age::decrypt(&sealed, &identities)?,
-        ))?))
-    }
-
-    async fn restore_here(&self, token: Option<JoinToken>, verbose: u8) -> Result<Vec<String>> {
-        snapshot::server_membership()?;
-        k3s::EtcdSnapshot::find(&self.snapshot)?;
-        let examine = |token: Option<&JoinToken>| {
-            local::query(ExamineRestore {
-                snapshot: self.snapshot.clone(),
-                token: token.map(wire_token),
-            })
-        };
-        let mut seen = examine(token.as_ref()).await?;
-        let opened = self.open_token(seen.found.as_ref())?;
-        let token = token.or(opened);
-        if token.is_some() {
-            seen = examine(token.as_ref()).await?;
-        }
-        let name = seen.node.to_string();
-        let (role, others) = (seen.role.unwrap_or(Role::Server), seen.healthy.clone());
-        let all = [RestoreCandidate {
-            host: name.clone(),
-            role,
-            witness: false,
-            seen: Ok(seen),
-        }];
-        let course = RestorePlan::of(&all, &self.snapshot, &[])?;
-        let found = self.checked_snapshot(&all, &course, false)?;
-        let after = format!(
-            "After the restore, run `smartup snapshot rejoin` on the other servers, one at a time, \
-             and then on each agent node.{}",
-            if token.is_some() {
-                "\nIf the server token has changed, run `smartup token create` on this server, and \
-                 pass the join token with `--join-token-file FILE`."
-            } else {
-                ""
-            }
-        );
-        if self.dry_run {
-            let mut lines = vec![if others.is_empty() {
-                "Before the restore, run `smartup snapshot stop` on all other running servers."
-                    .to_owned()
-            } else {
-                format!(
-                    "Before the restore, run `smartup snapshot stop` on the other servers ({}).",
-                    others.join(", ")
-                )
-            }];
-            lines.extend(course.in_words(&all, found));
-            lines.push(after);
-            return Ok(lines);
-        }
-        let loss = describe_loss(found.snapshot.created, Timestamp::now());
-        confirm_restore(
-            &prompt_target::hosts(None),
-            self.confirm.yes,
-            &course,
-            &loss.to_string(),
-        )?;
-        let job = RestoreSnapshot {
-            servers: Vec::new(),
-            snapshot: self.snapshot.clone(),
-            token: token.as_ref().map(wire_token),
-            finish: true,
-            timeout: self.timeout,
-        };
-        let RestoreResult {
-            changes: mut done,
-            old_data_dirs,
-            ..
-        } = local::run(job, &self.reach.output, verbose).await?;
-        done.extend(
-            old_data_dirs
-                .iter()
-                .map(|o| format!("{name}: the previous etcd data is in {}", o.display())),
-        );
-        done.push(after);
-        Ok(done)
-    }
-
-    /// Returns the snapshot that `plan` restores, after checking its origin.
-    fn checked_snapshot<'a>(
-        &self,
-        hosts: &'a [RestoreCandidate],
-        plan: &RestorePlan,
-        on_new_hosts: bool,
-    ) -> Result<&'a FoundSnapshot> {
-        let server = reported_state(hosts, plan.first);
-        let (server, found) = (server.and_then(|server| Some((server, server.found.as_ref()?))))
-            .ok_or_else(|| Error::failed("no server has the snapshot"))?;
-        if !self.allow_other_cluster && !on_new_hosts {
-            check_origin(server, found)?;
-        }
-        let others = plan.rejoin.iter().filter_map(|n| reported_state(hosts, *n));
-        for state in others.chain([server]) {
-            found.check_settings(state)?;
-        }
-        Ok(found)
-    }
-
-    /// The whole cluster, from a store: also onto hosts that are new and empty.
-    async fn restore_stored(
-        &self,
-        remote: RemoteHosts,
-        name: &StoredName,
-        expected_token: Option<&JoinToken>,
-        verbose: u8,
-    ) -> Result<Vec<String>> {
-        let identity = self.identity.as_ref().ok_or_else(|| {
-            Error::invalid("a private key is required to decrypt a snapshot from a backup target")
-                .hint(
-                    "pass `--identity FILE` with the age private key for one of the public keys in \
-                 `snapshots.recipients`",
-                )
-        })?;
-        let identities = age::AgeIdentity::parse_all(&read_secret(identity, "identities")?)?;
-        let hosts = ClusterRestore::examine(&remote, &self.snapshot, self.allow_other_cluster)
-            .await?
-            .candidates;
-        let target = RestoreTarget::choose(&hosts)?;
-        let server = remote.cluster.hosts[target.server].clone();
-        let day = name.taken.strftime("%Y-%m-%d %H:%M:%S UTC");
-        let plan = if target.is_new {
-            format!(
-                "{}: create a new cluster from the snapshot of {day}, then join the other hosts in \
-                 the cluster config",
-                server.host
-            )
-        } else {
-            format!(
-                "{}: copy the snapshot of {day} to this server, then restore the cluster",
-                server.host
-            )
-        };
-        if self.dry_run {
-            return Ok(vec![plan]);
-        }
-        if target.is_new && !self.confirm.yes {
-            output::require_consent(
-                &prompt_target::config(&remote.file),
-                &format!("Planned changes:\n  {plan}\n"),
-            )?;
-        }
-        // whoever stops it leaves no decrypted snapshot behind
-        let stop = stop_on_signal()?;
-        let restore = async {
-            let fetched = FetchedSnapshot::fetch(&remote, name, &identities).await?;
-            if expected_token.is_some_and(|token| token.password() != fetched.token().password()) {
-                return Err(Error::refused(format!(
-                    "the token in --token-file does not match the server token of snapshot {name}"
-                ))
-                .hint(
-                    "check the snapshot name, and use the server token that the cluster had \
-                    when the snapshot was saved",
-                ));
-            }
-            if target.is_new {
-                self.restore_on_new(remote, &server, &fetched, name, verbose)
-                    .await
-            } else {
-                self.restore_fetched(&remote, &server, &fetched, name, false)
-                    .await
-            }
-        };
-        tokio::select! {
-            done = restore => done,
-            () = stop.cancelled() => Err(Error::failed("the restore was interrupted")
-                .hint("run the same command again to resume. If you are restoring onto new hosts, \
-                    also pass --allow-other-cluster")),
-        }
-    }
-
-    /// Restores the cluster that there is from a snapshot that was fetched.
-    async fn restore_fetched(
-        &self,
-        remote: &RemoteHosts,
-        server: &HostSpec,
-        fetched: &FetchedSnapshot,
-        name: &StoredName,
-        on_new_hosts: bool,
-    ) -> Result<Vec<String>> {
-        let path = fetched.send_to(remote, server).await?;
-        let source = SnapshotSource {
-            path: &path,
-            token: Some(fetched.token().clone()),
-            created: Some(name.taken),
-            on_new_hosts,
-        };
-        let done = self.restore_all(remote, source).await;
-        let removed = fetched.remove_from(remote, server).await;
-        done.and_then(|done| removed.map(|()| done))
-    }
-
-    /// Makes a cluster of new hosts with the data of a snapshot that was fetched.
-    async fn restore_on_new(
-        &self,
-        remote: RemoteHosts,
-        server: &HostSpec,
-        fetched: &FetchedSnapshot,
-        name: &StoredName,
-        verbose: u8,
-    ) -> Result<Vec<String>> {
-        let mut remote = remote.with_files()?;
-        let all = std::mem::replace(&mut remote.cluster.hosts, vec![server.clone()]);
-        remote.token = Some(WireSecret(fetched.token().password().to_owned()));
-        set_up_hosts(&remote, &[], &self.reach.output, verbose).await?;
-        remote.cluster.hosts = all;
-        let mut done = self
-            .restore_fetched(&remote, server, fetched, name, true)
-            .await?;
-        set_up_hosts(&remote, &[], &self.reach.output, verbose).await?;
-        done.push("the other hosts joined the restored cluster".into());
-        Ok(done)
-    }
-
-    /// Restores all hosts of cluster.yaml.
-    async fn restore_all(
-        &self,
-        remote: &RemoteHosts,
-        source: SnapshotSource<'_>,
-    ) -> Result<Vec<String>> {
-        let replaces_ca = self.allow_other_cluster || source.on_new_hosts;
-        let mut restore = ClusterRestore::examine(remote, source.path, replaces_ca).await?;
-        let mut states = restore.candidates.iter().flat_map(|host| &host.seen);
-        let token = match source.token {
-            Some(token) => Some(token),
-            None => self.open_token(states.find_map(|state| state.found.as_ref()))?,
-        };
-        if let Some(token) = &token {
-            restore.try_token(token).await;
-        }
-        let plan = RestorePlan::of(&restore.candidates, source.path, &self.without)?;
-        let found = self.checked_snapshot(&restore.candidates, &plan, source.on_new_hosts)?;
-        if self.dry_run {
-            return Ok(plan.in_words(&restore.candidates, found));
-        }
-        let loss = describe_loss(
-            source.created.unwrap_or(found.snapshot.created),
-            Timestamp::now(),
-        );
-        confirm_restore(
-            &prompt_target::config(&remote.file),
-            self.confirm.yes || source.on_new_hosts,
-            &plan,
-            &loss.to_string(),
-        )?;
-        restore.run(&plan, token.as_ref(), self.timeout).await
-    }
-}
-
-/// A snapshot on a server.
-struct SnapshotSource<'a> {
-    /// The name or path on the server.
-    path: &'a str,
-    token: Option<JoinToken>,
-    /// The time of the snapshot, if the file on the server is an uploaded copy.
-    created: Option<Timestamp>,
-    /// True if this command created the cluster that is restored.
-    on_new_hosts: bool,
 }
 
 impl StopCommand {
     async fn run(self, verbose: u8) -> Result<ExitCode> {
+        require_linux("smartup snapshot stop")?;
         if self.dry_run.enabled {
             let changes = local::query(DryRun(StopForRestore)).await;
             return self.output.print_dry_run(changes);
         }
         if !self.confirm.yes {
-            output::require_consent(
+            output::require_confirmation(
                 &prompt_target::hosts(None),
                 "This stops k3s on this server. k3s remains stopped, even after a reboot, until \
                  you run `smartup snapshot rejoin`.\n",
             )?;
         }
-        let done = local::run(StopForRestore, &self.output, verbose).await;
+        let done = JobRunner::new(&self.output, verbose)
+            .run(StopForRestore)
+            .await;
         print_done(done, &self.output)
     }
 }
 
 impl RejoinCommand {
     async fn run(self, verbose: u8) -> Result<ExitCode> {
+        require_linux("smartup snapshot rejoin")?;
         let join_token = self
             .join_token_file
             .as_ref()
             .map(|f| read_secret(f, "join token"))
             .transpose()?;
-        let join_token = join_token.map(|t| JoinTicket::parse(&t)).transpose()?;
+        let join_token = join_token.map(|t| JoinCredentials::parse(&t)).transpose()?;
         let job = RejoinCluster {
             join_token: join_token.map(|t| t.expose()).transpose()?.map(WireSecret),
             finish: true,
@@ -875,7 +412,7 @@ impl RejoinCommand {
         if self.dry_run.enabled {
             return self.output.print_dry_run(local::query(DryRun(job)).await);
         }
-        let done = local::run(job, &self.output, verbose).await;
+        let done = JobRunner::new(&self.output, verbose).run(job).await;
         print_done(done, &self.output)
     }
 }

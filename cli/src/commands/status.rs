@@ -1,12 +1,14 @@
-//! `smartup status`: the cluster and this host's part in it.
+//! `smartup status`: shows the status of the cluster and its hosts.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use cluster::json::{lenient, read_or_default};
 use engine::Result;
 use lifecycle::job::host::GetStatus;
 use lifecycle::status::{self, HostStatus};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::target::TargetArgs;
@@ -51,12 +53,12 @@ impl StatusCommand {
                     let report = status::gather_status(stop.clone()).await?;
                     self.clear_screen();
                     output::print_data(&report, self.format.output, status::render_status)?;
-                    exit::report_code(report.api_answers())
+                    exit::report_code(report.is_api_reachable())
                 }
                 Some(remote) => {
-                    let told = remote.call_all(&remote.cluster.hosts, &GetStatus).await;
+                    let responses = remote.call_all(&remote.cluster.hosts, &GetStatus).await;
                     self.clear_screen();
-                    self.print_all(told)?
+                    self.print_all(responses)?
                 }
             };
             if !self.watch {
@@ -71,51 +73,85 @@ impl StatusCommand {
 
     fn clear_screen(&self) {
         if self.watch && self.format.output == OutputFormat::Table {
-            // to the top left, and clear the screen
+            // Move the cursor to the top left corner, and clear the screen.
             print!("\x1b[H\x1b[2J");
         }
     }
 
     fn print_all(
         &self,
-        answers: Vec<(&cluster::HostSpec, Result<HostStatus>)>,
+        responses: Vec<(&cluster::HostSpec, Result<HostStatus>)>,
     ) -> Result<ExitCode> {
-        let all: Vec<(&str, Result<HostStatus, String>)> = answers
+        let all: Vec<(&str, Result<HostStatus, String>)> = responses
             .into_iter()
             .map(|(host, status)| (host.host.as_str(), status.map_err(|e| e.chain())))
             .collect();
         let data: Vec<Value> = all
             .iter()
-            .map(|(host, told)| match told {
-                Ok(told) => json!({ "host": host, "report": told.report }),
-                Err(why) => json!({ "host": host, "error": why }),
+            .map(|(host, status)| match status {
+                Ok(status) => json!({ "host": host, "report": status.report }),
+                Err(error) => json!({ "host": host, "error": error }),
             })
             .collect();
-        output::print_data(&data, self.format.output, |_| all_in_words(&all))?;
-        Ok(exit::report_code(all.iter().all(|(_, told)| {
-            told.as_ref()
-                .is_ok_and(|told| told.report["api"]["reachable"] == true)
+        output::print_data(&data, self.format.output, |_| describe_all(&all))?;
+        Ok(exit::report_code(all.iter().all(|(_, status)| {
+            status.as_ref().is_ok_and(|status| {
+                read_or_default::<ReportSummary>(&status.report)
+                    .api
+                    .reachable
+            })
         })))
     }
 }
 
-/// Formats the cluster, followed by each host. The view of the cluster comes from an API server if
-/// possible, because a witness or an agent node can be outside the subnet of the VIP.
-fn all_in_words(all: &[(&str, Result<HostStatus, String>)]) -> String {
-    let told: Vec<&HostStatus> = all
+/// The fields of a host's status report that determine the exit code of `smartup status`, and which
+/// host's view of the cluster is printed.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReportSummary {
+    #[serde(deserialize_with = "lenient")]
+    api: ApiSummary,
+    #[serde(deserialize_with = "lenient")]
+    host: HostSummary,
+}
+
+/// The `api` section of a host's status report, reduced to whether the Kubernetes API is reachable.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiSummary {
+    #[serde(deserialize_with = "lenient")]
+    reachable: bool,
+}
+
+/// The `host` section of a host's status report, reduced to the role (server or agent) and whether
+/// the host is a witness.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct HostSummary {
+    #[serde(deserialize_with = "lenient")]
+    role: String,
+    #[serde(deserialize_with = "lenient")]
+    witness: bool,
+}
+
+/// Formats the output of `smartup status`: the status of the cluster, followed by the status of
+/// each host. The cluster status comes from a server that is not a witness if possible, because a
+/// witness or an agent node can be outside the subnet of the VIP.
+fn describe_all(all: &[(&str, Result<HostStatus, String>)]) -> String {
+    let statuses: Vec<&HostStatus> = all
         .iter()
-        .filter_map(|(_, told)| told.as_ref().ok())
+        .filter_map(|(_, status)| status.as_ref().ok())
         .collect();
-    let best = told.iter().min_by_key(|status| {
-        let host = &status.report["host"];
-        (host["role"] != "server", host["witness"] == true)
+    let best = statuses.iter().min_by_key(|status| {
+        let ReportSummary { host, .. } = read_or_default(&status.report);
+        (host.role != "server", host.witness)
     });
     let mut text: Vec<String> = best.iter().map(|t| t.cluster.clone()).collect();
-    for (host, told) in all {
+    for (host, status) in all {
         text.push(String::new());
-        text.push(match told {
-            Ok(told) => told.host.clone(),
-            Err(why) => format!("HOST   {host}: {why}"),
+        text.push(match status {
+            Ok(status) => status.host.clone(),
+            Err(error) => format!("HOST   {host}: {error}"),
         });
     }
     text.join("\n").trim_start().to_owned()

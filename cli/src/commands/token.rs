@@ -1,26 +1,22 @@
-//! `smartup token`: the secrets of a running cluster.
+//! `smartup token`: creates join tokens, and rotates the server token and the agent token.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use cluster::JoinTicket;
+use cluster::JoinCredentials;
+use control::config::input::read_secret;
+use control::hosts::prompt_target;
+use control::hosts::rollout::HostResult;
+use control::secrets::local_rotation::{RotationReport, preview_local_rotation, rotate_locally};
+use control::secrets::token_rotation::{preview_rotation, rotate_tokens};
+use control::target::Scope;
 use engine::Result;
-use fleet::protocol::WireSecret;
-use fleet::rolling::Outcome;
-use lifecycle::job::DryRun;
-use lifecycle::job::secrets::{AdoptTokens, BeginRotation, FinishRotation, SurveyTokens};
-use lifecycle::restart::RestartK3s;
-use serde::Serialize;
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
-use super::target::Scope;
 use super::token_create::CreateTokenCommand;
-use crate::input::read_secret;
-use crate::prompt_target;
-use crate::rollout::HostResult;
-use crate::token_rotation::{Rotated, preview_rotation, rotate_tokens};
-use crate::{exit, local, output};
+use crate::local::JobRunner;
+use crate::{exit, output};
 
 /// Create join tokens, and rotate the server and agent tokens
 #[derive(Debug, Args)]
@@ -68,33 +64,22 @@ struct RotateCommand {
     reach: ReachArgs,
 }
 
-/// The result for each host.
-#[derive(Debug, Serialize)]
-struct RotationReport {
-    hosts: Vec<HostResult<Rotated>>,
-    /// The servers on which the user must still run the command.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pending_servers: Vec<String>,
-}
-
-impl RotationReport {
-    fn describe(&self) -> String {
-        let hosts = HostResult::describe_all(&self.hosts, |_| "uses the new tokens".into());
-        match self
-            .hosts
-            .first()
-            .filter(|_| !self.pending_servers.is_empty())
-        {
-            Some(this) => format!(
-                "{hosts}\nThe other servers ({}) cannot restart until they have the new tokens. \
+fn describe_rotation(report: &RotationReport) -> String {
+    let hosts = HostResult::describe_all(&report.hosts, |_| "uses the new tokens".into());
+    match report
+        .hosts
+        .first()
+        .filter(|_| !report.pending_servers.is_empty())
+    {
+        Some(this) => format!(
+            "{hosts}\nThe other servers ({}) cannot restart until they have the new tokens. \
                  Run this command on each of them:\n  \
                  ssh {} smartup token create --role server | \
                  smartup token rotate --local --yes --join-token-file -",
-                self.pending_servers.join(", "),
-                this.host
-            ),
-            None => hosts,
-        }
+            report.pending_servers.join(", "),
+            this.host
+        ),
+        None => hosts,
     }
 }
 
@@ -110,7 +95,7 @@ impl TokenCommand {
 impl RotateCommand {
     async fn run(self, verbose: u8) -> Result<ExitCode> {
         let join_token = match &self.join_token_file {
-            Some(file) => Some(JoinTicket::parse(&read_secret(file, "join token")?)?),
+            Some(file) => Some(JoinCredentials::parse(&read_secret(file, "join token")?)?),
             None => None,
         };
         let scope = Scope::local_if(join_token.is_some());
@@ -119,12 +104,12 @@ impl RotateCommand {
         if dry_run {
             let changes = match &remote {
                 Some(remote) => preview_rotation(remote).await,
-                None => preview_here(join_token).await,
+                None => preview_local_rotation(join_token).await,
             };
             return self.reach.output.print_dry_run(changes);
         }
         if !self.confirm.yes {
-            output::require_consent(
+            output::require_confirmation(
                 &prompt_target::hosts(remote.as_ref()),
                 if remote.is_some() {
                     "This rotates the server token and the agent token, and restarts k3s on all \
@@ -139,67 +124,10 @@ impl RotateCommand {
                 hosts,
                 pending_servers: Vec::new(),
             }),
-            None => self.rotate_here(join_token, verbose).await,
+            None => rotate_locally(join_token, &JobRunner::new(&self.reach.output, verbose)).await,
         };
         let succeeded = report.iter().all(|r| HostResult::all_succeeded(&r.hosts));
-        self.reach.output.print(report, RotationReport::describe)?;
+        self.reach.output.print(report, describe_rotation)?;
         Ok(exit::report_code(succeeded))
     }
-
-    async fn rotate_here(
-        &self,
-        join_token: Option<JoinTicket>,
-        verbose: u8,
-    ) -> Result<RotationReport> {
-        let output = &self.reach.output;
-        let survey = local::query(SurveyTokens).await?;
-        let (recipients, mut pending_servers) = (Vec::new(), Vec::new());
-        if let Some(join_token) = &join_token {
-            let join_token = WireSecret(join_token.expose()?);
-            local::run(
-                AdoptTokens {
-                    join_token,
-                    recipients,
-                },
-                output,
-                verbose,
-            )
-            .await?;
-        } else {
-            let token = None;
-            local::run(BeginRotation { token, recipients }, output, verbose).await?;
-            pending_servers.extend(
-                survey
-                    .servers
-                    .into_iter()
-                    .filter(|name| survey.node != *name),
-            );
-        }
-        local::run(RestartK3s::IfChanged, output, verbose).await?;
-        if join_token.is_none() {
-            local::query(FinishRotation).await?;
-        }
-        let outcome = Outcome::Done(Rotated { role: survey.role });
-        Ok(RotationReport {
-            hosts: vec![HostResult::new(survey.node.as_str(), outcome)],
-            pending_servers,
-        })
-    }
-}
-
-/// Returns the changes that a rotation on this host would make.
-async fn preview_here(join_token: Option<JoinTicket>) -> Result<Vec<String>> {
-    let recipients = Vec::new();
-    let mut changes = if let Some(join_token) = join_token {
-        let job = AdoptTokens {
-            join_token: WireSecret(join_token.expose()?),
-            recipients,
-        };
-        local::query(DryRun(job)).await?
-    } else {
-        let token = None;
-        local::query(DryRun(BeginRotation { token, recipients })).await?
-    };
-    changes.extend(local::query(DryRun(RestartK3s::IfChanged)).await?);
-    Ok(changes)
 }

@@ -4,14 +4,12 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::{JoinTicket, Role};
+use cluster::{JoinCredentials, Role};
+use control::secrets::join_tokens::{create_join_token, preview_join_token};
+use engine::platform::require_linux;
 use engine::{Error, Result};
-use lifecycle::Membership;
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::ticket::{HINT, admit, issue_ticket};
 
-use super::args::DryRunArgs;
-use super::join::RoleArg;
+use super::args::{DryRunArgs, RoleArg};
 use crate::output::{OutputFormat, print_dry_run};
 
 /// Create a join token for a new node
@@ -48,6 +46,7 @@ pub struct CreateTokenCommand {
 
 impl CreateTokenCommand {
     pub async fn run(self) -> Result<ExitCode> {
+        require_linux("smartup token create")?;
         let role = Role::from(self.role);
         if role == Role::Agent && !self.node_ip.is_empty() {
             return Err(
@@ -55,43 +54,19 @@ impl CreateTokenCommand {
                     .hint("omit --node-ip, because agent nodes do not connect to etcd"),
             );
         }
-        let membership = Membership::load()?
-            .filter(|m| m.role == Role::Server)
-            .ok_or_else(|| {
-                Error::refused("this host is not a server of a cluster that smartup manages")
-                    .hint(HINT)
-            })?;
         if self.dry_run.enabled {
-            let mut changes = preview(&membership, role).await?;
-            let addresses = self.node_ip.iter();
-            changes
-                .extend(addresses.map(|address| format!("allow {address} to reach etcd for 24h")));
+            let changes = preview_join_token(role, &self.node_ip).await?;
             return print_dry_run(changes, OutputFormat::Table);
         }
-        let join_token = issue_ticket(&membership, role).await?;
-        if !self.node_ip.is_empty() {
-            admit(&self.node_ip).await?;
-        }
+        let join_token = create_join_token(role, &self.node_ip).await?;
         println!("{}", join_token.expose()?);
         anstream::eprintln!("{}", describe_join_token(&join_token));
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// Runs the checks, and returns the changes that creating a join token would make.
-async fn preview(membership: &Membership, role: Role) -> Result<Vec<String>> {
-    if role == Role::Server {
-        // A join token for a server contains only existing credentials.
-        return issue_ticket(membership, role).await.map(|_| Vec::new());
-    }
-    crate::local::query(ListNodes).await?;
-    Ok(vec![
-        "create a bootstrap token for agent nodes, valid for 24h".into(),
-    ])
-}
-
 /// Describes the access that the join token grants, and how to revoke the token.
-fn describe_join_token(join_token: &JoinTicket) -> String {
+fn describe_join_token(join_token: &JoinCredentials) -> String {
     match (join_token.role, join_token.token.bootstrap_id()) {
         (Role::Agent, Some(id)) => {
             format!("This join token expires in 24h. To revoke it, run `k3s token delete {id}`.")

@@ -1,27 +1,27 @@
-//! `smartup upgrade`: another version of k3s, here or on all hosts of a file.
+//! `smartup upgrade`: upgrades k3s on this host or on all hosts of a cluster config.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::{K3sMirror, K3sSource};
-use engine::{Error, Result, RunSummary};
-use k3s::ComparableVersion;
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
+use cluster::K3sMirror;
+use control::apply::setup::confirm_changes;
+use control::hosts::prompt_target;
+use control::hosts::remote::RemoteHosts;
+use control::upgrade::cluster_upgrade::ClusterUpgrade;
+use control::upgrade::local_upgrade::{LocalUpgrade, no_version_error};
+use control::upgrade::upgrade_releases::OfferedReleases;
+use engine::{Result, RunSummary};
+use lifecycle::job::upgrade::UpgradeResult;
 use serde_json::json;
 
-use super::apply;
 use super::args::{ConfirmArgs, parse_checked, parse_duration};
-use super::local_run::say_how_it_ended;
+use super::local_run::print_host_done_event;
 use super::target::TargetArgs;
-use crate::cluster_upgrade::{ClusterUpgrade, describe_path, first_phase, running_nodes};
+use crate::exit;
+use crate::output::setup_report::{plan_exit_code, print_report};
 use crate::output::{self, OutputArgs, OutputFormat, ProgressDisplay};
-use crate::prompt_target;
-use crate::remote::RemoteHosts;
-use crate::upgrade_releases::OfferedReleases;
-use crate::{exit, local};
 
 /// Upgrade k3s on all hosts or on this host
 ///
@@ -110,39 +110,25 @@ impl UpgradeCommand {
         };
         match remote {
             Some(remote) => self.upgrade_cluster(remote, releases, verbose).await,
-            None => self.upgrade_here(releases, verbose).await,
+            None => self.upgrade_locally(releases, verbose).await,
         }
     }
 
-    async fn upgrade_here(&self, mut releases: OfferedReleases, verbose: u8) -> Result<ExitCode> {
-        let path = releases
-            .plan(running_nodes(local::query(ListNodes).await.ok().as_deref()).as_deref())
-            .await?;
-        let [leg] = &path[..] else {
-            return Err(Error::refused(format!(
-                "cannot upgrade this host directly to k3s {}: the cluster must be upgraded in \
-                 steps: {}",
-                releases.target,
-                describe_path(&path)
-            ))
-            .hint(
-                "run `smartup upgrade -f cluster.yaml`, or upgrade all servers to each of these \
-                 versions in order",
-            ));
-        };
-        let version = &leg.version;
-        let source = releases.source(version)?.ok_or_else(no_version_error)?;
+    async fn upgrade_locally(&self, releases: OfferedReleases, verbose: u8) -> Result<ExitCode> {
+        let upgrade = LocalUpgrade::plan(releases).await?;
+        let version = &upgrade.version;
         if !self.confirm.yes && !self.dry_run {
-            output::require_consent(
+            output::require_confirmation(
                 &prompt_target::hosts(None),
                 &format!("This installs k3s {version} on this host and restarts k3s.\n"),
             )?;
         }
         let progress = ProgressDisplay::start(self.output.events, verbose > 0, self.dry_run);
-        let done = self.this_host(version, source, &progress).await;
+        let (drain, timeout) = (!self.no_drain, self.timeout.unwrap_or(DEFAULT_TIMEOUT));
+        let done = upgrade.run(&progress, self.dry_run, drain, timeout).await;
         progress.finish().await;
         if self.output.events.is_some() {
-            say_how_it_ended(done.as_ref().map(|result| result.summary), self.dry_run);
+            print_host_done_event(done.as_ref().map(|result| result.summary), self.dry_run);
         }
         let UpgradeResult { node, summary, .. } = done?;
         let RunSummary { changed, unchanged } = summary;
@@ -165,28 +151,6 @@ impl UpgradeCommand {
         Ok(exit::success_code(self.exit_code, changed > 0))
     }
 
-    async fn this_host(
-        &self,
-        version: &ComparableVersion,
-        source: K3sSource,
-        progress: &ProgressDisplay,
-    ) -> Result<UpgradeResult> {
-        let job = |phase| UpgradeK3s {
-            phase,
-            role: None,
-            source: source.clone(),
-            version: version.to_string(),
-            drain: !self.no_drain,
-            images: Vec::new(),
-            timeout: self.timeout.unwrap_or(TIMEOUT),
-        };
-        let found = local::run_with(job(first_phase(self.dry_run)), progress.reporter()).await?;
-        if self.dry_run || found.summary.changed == 0 {
-            return Ok(found);
-        }
-        local::run_with(job(UpgradePhase::Apply), progress.reporter()).await
-    }
-
     async fn upgrade_cluster(
         &self,
         mut remote: RemoteHosts,
@@ -200,16 +164,20 @@ impl UpgradeCommand {
             timeout: self.timeout,
             // Nodes are drained one at a time, unless the user knows that the cluster has room.
             parallel_drains: self.target.connect().parallel.map_or(1, usize::from),
-            events: self.output.events,
-            verbose: verbose > 0,
+            progress: self.output.progress(verbose),
         };
         let confirm = |remote: &RemoteHosts, changes: &[String]| {
-            self.confirm.yes || apply::confirm_changes(remote, changes, "smartup upgrade --dry-run")
+            self.confirm.yes || confirm_changes(remote, changes, "smartup upgrade --dry-run")
         };
         let report = upgrade.run(&mut remote, releases, confirm).await?;
         let (results, file) = (report.results(), &remote.file);
-        let code =
-            apply::print_report(&self.output, &results, &report.progress, self.dry_run, file)?;
+        let code = print_report(
+            &self.output,
+            &results,
+            &*report.progress,
+            self.dry_run,
+            file,
+        )?;
         let is_text = self.output.events.is_none()
             && matches!(self.output.output, None | Some(OutputFormat::Table));
         if self.dry_run && is_text {
@@ -222,13 +190,10 @@ impl UpgradeCommand {
                 file.display()
             );
         }
-        Ok(apply::plan_exit_code(code, self.exit_code, &results))
+        Ok(plan_exit_code(code, self.exit_code, &results))
     }
 }
 
-fn no_version_error() -> Error {
-    Error::invalid("no k3s version specified").hint("pass `--to VERSION` or `--k3s-binary PATH`")
-}
-
-/// Time limit, the same as apply's.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// The default of `--timeout` for an upgrade of the local host. `smartup apply` has the same
+/// default.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);

@@ -9,7 +9,7 @@ use clap::{Command, FromArgMatches as _};
 use super::Cli;
 use super::help::command_with_grouped_help;
 
-/// The target flags that take a value.
+/// The command-line flags that select the target cluster and take a value.
 const TARGET_FLAGS: [&str; 4] = ["-f", "--file", "--kubeconfig", "--context"];
 
 /// Parses the command line. The first word is the name of the binary.
@@ -43,8 +43,9 @@ pub fn parse_command_line(words: &[OsString]) -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&matches)
 }
 
-/// Moves target flags that precede the subcommand to the position after the subcommand, and returns
-/// the subcommand too. A global flag would also appear on the commands that have no target.
+/// Moves target flags such as `-f` from before the subcommand to after the subcommand. Returns the
+/// reordered words and the subcommand. The target flags are not global flags, because a global flag
+/// would also appear on the commands that have no target.
 fn move_target_flags<'a>(root: &'a Command, words: &[OsString]) -> (Vec<OsString>, &'a Command) {
     let mut rest = words.iter().cloned();
     let mut reordered: Vec<_> = rest.next().into_iter().collect();
@@ -70,7 +71,8 @@ fn move_target_flags<'a>(root: &'a Command, words: &[OsString]) -> (Vec<OsString
     (reordered, command)
 }
 
-/// Returns a tip for an unknown top-level command that other tools have.
+/// Returns a tip that names the equivalent smartup command if the user typed a top-level command
+/// that smartup lacks, such as `install` or `backup`.
 fn command_tip(error: &clap::Error) -> Option<&'static str> {
     let ContextValue::String(word) = error.get(ContextKind::InvalidSubcommand)? else {
         return None;
@@ -85,7 +87,8 @@ fn command_tip(error: &clap::Error) -> Option<&'static str> {
     })
 }
 
-/// The argument that clap did not expect, if it is named like a YAML file.
+/// Returns the unexpected positional argument of a usage error if the argument ends in `.yaml` or
+/// `.yml`.
 fn stray_yaml_file(error: &clap::Error) -> Option<&str> {
     let ContextValue::String(word) = error.get(ContextKind::InvalidArg)? else {
         return None;
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn other_words_and_commands_get_none() {
+    fn other_usage_errors_get_no_file_tip() {
         for line in [
             "smartup apply node1",
             "smartup apply --cluster.yaml",

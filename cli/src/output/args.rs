@@ -1,6 +1,7 @@
-//! The options that say how a command prints, and its last event.
+//! The flags that select the output format of a command, and the final event of `--events`.
 
 use clap::{Args, ValueEnum};
+use control::console::ProgressOptions;
 use engine::{Context as _, Result};
 use serde::Serialize;
 
@@ -15,7 +16,8 @@ pub struct FormatArgs {
     pub output: OutputFormat,
 }
 
-/// Options for how results and progress are printed; `F` has the formats that the command knows.
+/// The flags that select the format of the result and the progress. `F` lists the result formats
+/// that the command supports.
 #[derive(Debug, Args)]
 pub struct OutputArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     /// Output format [default: table]
@@ -33,7 +35,7 @@ pub struct OutputArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputForma
     pub events: Option<EventFormat>,
 }
 
-/// The last of a command's events.
+/// The final event that a command prints with `--events`.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum LastEvent<'a, T> {
@@ -47,17 +49,27 @@ enum LastEvent<'a, T> {
 }
 
 impl OutputArgs {
-    /// Prints what came of a command: for people, as data, or as the last event.
+    /// Returns the options for displaying the progress of a run on multiple hosts. `verbose` is the
+    /// number of `-v` flags.
+    pub fn progress(&self, verbose: u8) -> ProgressOptions {
+        ProgressOptions {
+            events: self.events.is_some(),
+            verbose: verbose > 0,
+        }
+    }
+
+    /// Prints the result of a command as human-readable text, as JSON or YAML, or as the final
+    /// event.
     ///
     /// # Errors
-    /// Why the command failed; or when its result cannot be written.
+    /// Returns the error of the command, or fails if the result cannot be serialized.
     pub fn print<T: Serialize>(
         &self,
-        done: Result<T>,
-        in_words: impl FnOnce(&T) -> String,
+        outcome: Result<T>,
+        to_text: impl FnOnce(&T) -> String,
     ) -> Result<()> {
         if self.events.is_some() {
-            let event = match &done {
+            let event = match &outcome {
                 Ok(result) => LastEvent::Done { result },
                 Err(e) => LastEvent::Failed {
                     error: e.chain(),
@@ -68,24 +80,29 @@ impl OutputArgs {
                 "{}",
                 serde_json::to_string(&event).context("cannot serialize the output as JSON")?
             );
-            return done.map(|_| ());
+            return outcome.map(|_| ());
         }
-        super::print_data(&done?, self.output.unwrap_or(OutputFormat::Table), in_words)
+        super::print_data(
+            &outcome?,
+            self.output.unwrap_or(OutputFormat::Table),
+            to_text,
+        )
     }
 
-    /// Prints the report of a run on this host, unless events were asked for, which have told it.
+    /// Prints the report of a run on this host. Prints nothing with `--events`, because the events
+    /// already contain the same information.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the report cannot be serialized.
     pub fn print_report<T: Serialize>(
         &self,
         report: &T,
-        in_words: impl FnOnce(&T) -> String,
+        to_text: impl FnOnce(&T) -> String,
     ) -> Result<()> {
         if self.events.is_some() {
             return Ok(());
         }
-        super::print_data(report, self.output.unwrap_or(OutputFormat::Table), in_words)
+        super::print_data(report, self.output.unwrap_or(OutputFormat::Table), to_text)
     }
 }
 
@@ -120,7 +137,8 @@ impl From<OutputArgs> for OutputArgs<PlanFormat> {
 }
 
 impl OutputArgs<PlanFormat> {
-    /// Same options for what knows no Markdown.
+    /// Converts the output flags of `smartup plan` to the general output flags, which have no
+    /// Markdown format. `-o markdown` becomes the default format.
     pub fn without_markdown(&self) -> OutputArgs {
         OutputArgs {
             output: self.output.and_then(|format| match format {

@@ -7,10 +7,11 @@ use serde::Serialize;
 
 use super::{OutputArgs, OutputFormat, print_data};
 
-/// The changes that a command would make.
+/// The report of `--dry-run`, which lists the changes that a command would make.
 #[derive(Debug, Serialize)]
 struct DryRunReport {
-    /// Always true. The field distinguishes this report from the result of a real run.
+    /// A marker that is always true. The field distinguishes a dry-run report from the result of a
+    /// real run.
     dry_run: bool,
     changes: Vec<String>,
 }
@@ -44,7 +45,7 @@ pub fn print_dry_run(changes: Vec<String>, format: OutputFormat) -> Result<ExitC
 }
 
 impl OutputArgs {
-    /// Like [`print_dry_run`], for a command that also supports `--events`.
+    /// Prints the changes that a command would make. Unlike [`print_dry_run`], supports `--events`.
     ///
     /// # Errors
     /// Returns the error in `changes`, or fails if the report cannot be serialized.

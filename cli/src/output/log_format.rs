@@ -1,4 +1,4 @@
-//! Format of the log for those who did not ask for diagnostics.
+//! The log format that is used unless the user enables diagnostics.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Format in which logged warnings and errors read like those that commands print.
+/// A log format that prints warnings and errors with the same prefixes as command output.
 pub struct PlainLogFormat;
 
 impl<S, N> FormatEvent<S, N> for PlainLogFormat
@@ -22,8 +22,8 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let is_error = *event.metadata().level() == Level::ERROR;
-        let word = if is_error { "error" } else { "warning" };
-        write!(writer, "{word}: ")?;
+        let prefix = if is_error { "error" } else { "warning" };
+        write!(writer, "{prefix}: ")?;
         ctx.field_format().format_fields(writer.by_ref(), event)?;
         writeln!(writer)
     }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_logged_warning_reads_like_any_other() {
+    fn a_logged_warning_has_the_standard_prefix() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt()
             .with_writer(log.reopen().unwrap())

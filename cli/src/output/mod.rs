@@ -2,17 +2,22 @@
 
 mod args;
 mod dry_run;
+pub mod findings;
 mod log_format;
 mod multi_host_progress;
 mod progress;
+pub mod reset;
+pub mod setup_report;
+mod terminal;
 
 #[cfg(test)]
 pub use args::OUTPUT_OPTIONS;
 pub use args::{EventFormat, FormatArgs, OutputArgs, OutputFormat, PlanFormat};
 pub use dry_run::print_dry_run;
 pub use log_format::PlainLogFormat;
-pub use multi_host_progress::{MultiHostProgress, end_word, relay_events, shorten_names};
+pub use multi_host_progress::MultiHostProgress;
 pub use progress::ProgressDisplay;
+pub use terminal::Terminal;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::OnceLock;
@@ -22,10 +27,10 @@ use engine::{Context as _, Error, Result};
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
-/// Prints data on stdout; `table` makes the form for people.
+/// Prints data to stdout in the given format. `table` renders the human-readable form.
 ///
 /// # Errors
-/// When it cannot be written as JSON or YAML.
+/// Fails if the data cannot be serialized as JSON or YAML.
 pub fn print_data<T: Serialize>(
     data: &T,
     format: OutputFormat,
@@ -42,35 +47,37 @@ pub fn print_data<T: Serialize>(
     Ok(())
 }
 
-/// True if stderr is a terminal on which lines can be rewritten.
+/// Returns whether stderr is a terminal that supports redrawing lines.
 pub fn is_live() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
-/// All live lines: there is one terminal.
+/// Returns the process-wide set of progress bars. The set is global, because all bars share the
+/// terminal.
 fn live_lines() -> &'static MultiProgress {
     static LINES: OnceLock<MultiProgress> = OnceLock::new();
     LINES.get_or_init(|| MultiProgress::with_draw_target(ProgressDrawTarget::stderr()))
 }
 
-/// Number of callers of [`suspend_live_lines`] at present.
+/// The number of calls to [`suspend_live_lines`] that are in progress.
 static SUSPENDED: AtomicUsize = AtomicUsize::new(0);
 
-/// Does something on the terminal that the live lines must not get in the way of.
+/// Hides the progress bars while `work` uses the terminal.
 pub fn suspend_live_lines<T>(work: impl FnOnce() -> T) -> T {
     SUSPENDED.fetch_add(1, Ordering::SeqCst);
-    let done = live_lines().suspend(work);
+    let result = live_lines().suspend(work);
     SUSPENDED.fetch_sub(1, Ordering::SeqCst);
-    done
+    result
 }
 
-/// Standard error for diagnostics: above the live lines, which would overwrite them otherwise.
+/// A writer that prints log messages to stderr above the progress bars, which would otherwise
+/// overwrite the messages.
 pub struct LogWriter;
 
 impl std::io::Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        // a question keeps the lines away until it is answered, and connections must go on
-        // meanwhile
+        // A prompt suspends the progress bars until the user responds. Write directly in that case,
+        // so that logging does not block the connections.
         if SUSPENDED.load(Ordering::SeqCst) > 0 || !is_live() {
             return std::io::stderr().write(line);
         }
@@ -82,27 +89,28 @@ impl std::io::Write for LogWriter {
     }
 }
 
-/// Asks on the terminal, and takes nothing but a yes for a yes.
+/// Prompts for confirmation on the terminal. Returns `true` only for the input `y`, `Y` or `yes`.
 ///
 /// # Errors
-/// When it cannot be asked or answered.
-pub fn ask_yes_no(target: &str, question: &str) -> Result<bool> {
+/// Fails if the prompt cannot be written or stdin cannot be read.
+pub fn prompt_yes_no(target: &str, question: &str) -> Result<bool> {
     eprintln!("Target: {target}");
     eprint!("{question}Continue? [y/N] ");
     std::io::stderr()
         .flush()
         .context("cannot write the confirmation prompt")?;
-    let mut answer = String::new();
+    let mut input = String::new();
     std::io::stdin()
-        .read_line(&mut answer)
+        .read_line(&mut input)
         .context("cannot read the confirmation from stdin")?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(matches!(input.trim(), "y" | "Y" | "yes"))
 }
 
-/// Fails where nobody can be asked: said at once, and not after all hosts were looked at.
+/// Checks that a confirmation prompt is possible, so that a command can fail before checking all
+/// hosts.
 ///
 /// # Errors
-/// When standard input is no terminal.
+/// Fails if stdin is not a terminal.
 pub fn require_terminal() -> Result<()> {
     if std::io::stdin().is_terminal() {
         return Ok(());
@@ -113,13 +121,13 @@ pub fn require_terminal() -> Result<()> {
     )
 }
 
-/// Goes on only if the user, asked on the terminal, says yes.
+/// Prompts for confirmation on the terminal, and succeeds only if the user confirms.
 ///
 /// # Errors
-/// When the answer is no, or there is no terminal to ask on.
-pub fn require_consent(target: &str, question: &str) -> Result<()> {
+/// Fails if the user declines, or if stdin is not a terminal.
+pub fn require_confirmation(target: &str, question: &str) -> Result<()> {
     require_terminal()?;
-    if ask_yes_no(target, question)? {
+    if prompt_yes_no(target, question)? {
         Ok(())
     } else {
         Err(Error::failed("canceled: nothing was changed"))

@@ -1,22 +1,21 @@
-//! Progress on many hosts: a line for each on a terminal, plain lines elsewhere, JSON lines for
-//! programs.
+//! Shows the progress of multiple hosts: a progress bar per host on a terminal, plain lines without
+//! a terminal, and JSON lines with `--events`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::time::Duration;
 
-use engine::{EventReporter, RunEvent, StateChange, StepOutcome};
-use fleet::apply::HostNews;
-use fleet::orchestrator::{HostEnd, HostId, Orchestrator};
+use control::console::{Changes, HostProgress, outcome_name, shorten_names};
+use engine::{RunEvent, StepOutcome};
+use fleet::apply::HostActivity;
+use fleet::orchestrator::{HostId, HostOutcome};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::EventFormat;
 
-/// Changes that a host needs: steps and their differences.
-pub type Changes = Vec<(String, Vec<StateChange>)>;
-
-/// Watches hosts.
+/// A progress display for a run on multiple hosts. The display also collects the warnings and the
+/// pending changes of the hosts.
 pub struct MultiHostProgress {
     names: Vec<String>,
     width: usize,
@@ -24,19 +23,22 @@ pub struct MultiHostProgress {
     verbose: bool,
     live: Option<LiveLines>,
     changes: BTreeMap<HostId, Changes>,
-    /// Each warning once, with the hosts that have it.
+    /// The distinct warnings that have not been printed yet, each with its hint and the hosts that
+    /// reported the warning.
     warnings: Vec<(String, Option<String>, Vec<HostId>)>,
-    /// Kind of the file that each host was said to be sent.
+    /// The kind of file whose upload was last reported for each host.
     sending: BTreeMap<HostId, &'static str>,
-    /// Each failure so far, with the first host that had it.
+    /// The distinct error messages so far, each with the first host that reported the error.
     failures: BTreeMap<String, HostId>,
-    /// The phase of each host that has reported any progress.
+    /// The current phase (checking, checked or applying) of each host that has reported any
+    /// progress.
     phases: BTreeMap<HostId, HostPhase>,
-    /// The step that each host started last.
+    /// The name of the step that each host started most recently.
     steps: BTreeMap<HostId, String>,
 }
 
-/// The phase of a host. Without `--verbose`, the output has one line per host and phase.
+/// The phase of a host in the progress output: checking, checked or applying. Without `--verbose`,
+/// the output has one line per host and phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HostPhase {
     Checking,
@@ -48,11 +50,11 @@ struct LiveLines {
     all: &'static MultiProgress,
     bars: Vec<ProgressBar>,
     summary: ProgressBar,
-    over: usize,
+    finished: usize,
 }
 
 impl MultiHostProgress {
-    /// For hosts with these names.
+    /// Creates a progress display for the named hosts. A `HostId` is an index into `names`.
     pub fn new(names: Vec<String>, events: Option<EventFormat>, verbose: bool) -> Self {
         let width = names.iter().map(|n| n.chars().count()).max().unwrap_or(0);
         let live = (events.is_none() && super::is_live()).then(|| LiveLines::new(&names, width));
@@ -71,56 +73,135 @@ impl MultiHostProgress {
         }
     }
 
-    /// Changes that each host needs.
-    pub fn changes(&self) -> &BTreeMap<HostId, Changes> {
+    fn plain_line(&mut self, host: HostId, activity: &HostActivity<'_>) -> Option<String> {
+        match activity {
+            _ if !self.verbose => self.permanent_line(host, activity),
+            HostActivity::Sending { file_kind, .. } => {
+                let previous = self.sending.insert(host, file_kind);
+                (previous != Some(file_kind)).then(|| format!("uploading   {file_kind}"))
+            }
+            HostActivity::Event(RunEvent::Waiting { step, message }) => {
+                Some(format!("waiting     {step}: {message}"))
+            }
+            other => self.permanent_line(host, other),
+        }
+    }
+
+    /// Returns the output line for `activity` that stays on the screen, unlike a progress bar, or
+    /// `None` if the activity needs no such line. Also records the phase of the host.
+    fn permanent_line(&mut self, host: HostId, activity: &HostActivity<'_>) -> Option<String> {
+        let bold = anstyle::Style::new().bold();
+        match activity {
+            HostActivity::Checked { pending } => {
+                self.phases.insert(host, HostPhase::Checked);
+                Some(match pending {
+                    0 => "checked     up to date".to_owned(),
+                    n => format!("checked     {} to apply", cluster::pluralize(*n, "step")),
+                })
+            }
+            HostActivity::Event(RunEvent::StepStarted { step, .. }) => {
+                self.steps.insert(host, step.clone());
+                let phase = self.phases.entry(host).or_insert(HostPhase::Checking);
+                (*phase == HostPhase::Checked).then(|| {
+                    *phase = HostPhase::Applying;
+                    "applying".to_owned()
+                })
+            }
+            // A step without a start event is a phase of its own, such as setting labels.
+            HostActivity::Event(RunEvent::StepDone { step, .. })
+                if !self.verbose && self.steps.get(&host) == Some(step) =>
+            {
+                None
+            }
+            // The final report covers a host that failed before its first step, such as an
+            // unreachable host.
+            HostActivity::Ended(HostOutcome::Failed { .. }) if !self.phases.contains_key(&host) => {
+                None
+            }
+            HostActivity::Ended(HostOutcome::Failed { error, .. }) => {
+                let first = *self.failures.entry(error.chain()).or_insert(host);
+                if first == host {
+                    return activity_line(activity, self.verbose);
+                }
+                let name = &self.names[first];
+                Some(format!("{bold}failed{bold:#}      same error as {name}"))
+            }
+            _ => activity_line(activity, self.verbose),
+        }
+    }
+
+    fn add_warning(&mut self, host: HostId, message: &str, hint: Option<&String>) {
+        match self
+            .warnings
+            .iter_mut()
+            .find(|(w, h, _)| w == message && h.as_ref() == hint)
+        {
+            Some((_, _, hosts)) if hosts.contains(&host) => {}
+            Some((_, _, hosts)) => hosts.push(host),
+            None => self
+                .warnings
+                .push((message.to_owned(), hint.cloned(), vec![host])),
+        }
+    }
+
+    fn print_json(&self, host: HostId, activity: &HostActivity<'_>) {
+        let name = &self.names[host];
+        let value = match activity {
+            HostActivity::Event(event) => match serde_json::to_value(event) {
+                Ok(serde_json::Value::Object(mut object)) => {
+                    object.insert("host".into(), json!(name));
+                    serde_json::Value::Object(object)
+                }
+                _ => return,
+            },
+            HostActivity::Checked { .. } => return,
+            HostActivity::Sending { file_kind, percent } => {
+                json!({ "event": "upload_progress", "host": name, "file": file_kind, "percent": percent })
+            }
+            HostActivity::Ended(outcome) => {
+                let mut object =
+                    json!({ "event": "host_done", "host": name, "outcome": outcome_name(outcome) });
+                if let HostOutcome::Failed { error, .. } = outcome {
+                    object["error"] = json!(error.chain());
+                    object["hint"] = json!(error.hint);
+                }
+                if let HostOutcome::NotStarted(reason) = outcome {
+                    object["error"] = json!(reason);
+                }
+                if let HostOutcome::Removed(steps) = outcome {
+                    object["removal_steps"] = json!(steps);
+                }
+                object
+            }
+        };
+        let mut out = std::io::stdout().lock();
+        // Ignore write errors, because a closed pipe must not interrupt the run.
+        let _ = writeln!(out, "{value}").and_then(|()| out.flush());
+    }
+}
+
+impl HostProgress for MultiHostProgress {
+    fn changes(&self) -> &BTreeMap<HostId, Changes> {
         &self.changes
     }
 
-    /// Adds a host that comes to the others when their live view has ended.
-    pub fn add_host(&mut self, name: &str) {
+    fn add_host(&mut self, name: &str) {
         self.names.push(name.to_owned());
         self.width = self.width.max(name.chars().count());
     }
 
-    /// Adds a step that was done, or would be, after the conversations to a host's result.
-    pub fn add_step(
-        &mut self,
-        orchestrator: &mut Orchestrator,
-        host: HostId,
-        step: &str,
-        outcome: StepOutcome,
-        changes: Vec<StateChange>,
-        took: Duration,
-    ) {
-        let event = RunEvent::StepDone {
-            step: step.into(),
-            outcome,
-            changes,
-            duration_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
-        };
-        self.handle_news(host, &HostNews::Event(&event));
-        let end = if outcome == StepOutcome::Changed {
-            HostEnd::Changed
-        } else {
-            HostEnd::WouldChange
-        };
-        orchestrator.amend_end(host, end);
-    }
-
-    /// Shows the progress of the host `name`.
-    pub fn handle_news_of(&mut self, name: &str, news: &HostNews<'_>) {
+    fn handle_activity_by_name(&mut self, name: &str, activity: &HostActivity<'_>) {
         if let Some(host) = self.names.iter().position(|known| known == name) {
-            self.handle_news(host, news);
+            self.handle_activity(host, activity);
         }
     }
 
-    /// Takes the news of a host.
-    pub fn handle_news(&mut self, host: HostId, news: &HostNews<'_>) {
-        match news {
-            HostNews::Event(RunEvent::Warning { message, hint }) => {
+    fn handle_activity(&mut self, host: HostId, activity: &HostActivity<'_>) {
+        match activity {
+            HostActivity::Event(RunEvent::Warning { message, hint }) => {
                 self.add_warning(host, message, hint.as_ref());
             }
-            HostNews::Event(RunEvent::StepDone {
+            HostActivity::Event(RunEvent::StepDone {
                 step,
                 outcome: StepOutcome::WouldChange,
                 changes,
@@ -134,13 +215,14 @@ impl MultiHostProgress {
             _ => {}
         }
         if self.events {
-            self.as_json(host, news);
+            self.print_json(host, activity);
         } else if let Some(live) = &mut self.live {
             let all = live.all;
-            live.handle_news(host, news);
+            live.handle_activity(host, activity);
             // The live line shows the progress. Only results and failures get a permanent line.
-            let line = self.lasting_line(host, news);
-            if let Some(line) = line.filter(|_| self.verbose || matches!(news, HostNews::Ended(_)))
+            let line = self.permanent_line(host, activity);
+            if let Some(line) =
+                line.filter(|_| self.verbose || matches!(activity, HostActivity::Ended(_)))
             {
                 let _ = all.println(format!(
                     "{:<width$}  {line}",
@@ -148,88 +230,19 @@ impl MultiHostProgress {
                     width = self.width
                 ));
             }
-        } else if let Some(line) = self.plain_line(host, news) {
+        } else if let Some(line) = self.plain_line(host, activity) {
             anstream::eprintln!("{:<width$}  {line}", self.names[host], width = self.width);
         }
     }
 
-    fn plain_line(&mut self, host: HostId, news: &HostNews<'_>) -> Option<String> {
-        match news {
-            _ if !self.verbose => self.lasting_line(host, news),
-            HostNews::Sending { what, .. } => {
-                let told = self.sending.insert(host, what);
-                (told != Some(what)).then(|| format!("uploading   {what}"))
-            }
-            HostNews::Event(RunEvent::Waiting { step, message }) => {
-                Some(format!("waiting     {step}: {message}"))
-            }
-            other => self.lasting_line(host, other),
-        }
-    }
-
-    /// Returns the permanent line for `news`, if any, and records the phase of the host.
-    fn lasting_line(&mut self, host: HostId, news: &HostNews<'_>) -> Option<String> {
-        let bold = anstyle::Style::new().bold();
-        match news {
-            HostNews::Checked { pending } => {
-                self.phases.insert(host, HostPhase::Checked);
-                Some(match pending {
-                    0 => "checked     up to date".to_owned(),
-                    n => format!("checked     {} to apply", cluster::pluralize(*n, "step")),
-                })
-            }
-            HostNews::Event(RunEvent::StepStarted { step, .. }) => {
-                self.steps.insert(host, step.clone());
-                let phase = self.phases.entry(host).or_insert(HostPhase::Checking);
-                (*phase == HostPhase::Checked).then(|| {
-                    *phase = HostPhase::Applying;
-                    "applying".to_owned()
-                })
-            }
-            // A step without a start event is a phase of its own, such as setting labels.
-            HostNews::Event(RunEvent::StepDone { step, .. })
-                if !self.verbose && self.steps.get(&host) == Some(step) =>
-            {
-                None
-            }
-            // The final report covers a host that failed before its first step, such as an
-            // unreachable host.
-            HostNews::Ended(HostEnd::Failed { .. }) if !self.phases.contains_key(&host) => None,
-            HostNews::Ended(HostEnd::Failed { error, .. }) => {
-                let first = *self.failures.entry(error.chain()).or_insert(host);
-                if first == host {
-                    return news_line(news, self.verbose);
-                }
-                let name = &self.names[first];
-                Some(format!("{bold}failed{bold:#}      same error as {name}"))
-            }
-            _ => news_line(news, self.verbose),
-        }
-    }
-
-    fn add_warning(&mut self, host: HostId, what: &str, hint: Option<&String>) {
-        match self
-            .warnings
-            .iter_mut()
-            .find(|(w, h, _)| w == what && h.as_ref() == hint)
-        {
-            Some((_, _, hosts)) if hosts.contains(&host) => {}
-            Some((_, _, hosts)) => hosts.push(host),
-            None => self
-                .warnings
-                .push((what.to_owned(), hint.cloned(), vec![host])),
-        }
-    }
-
-    /// Prints the warnings so far, each once.
-    pub fn print_warnings(&mut self) {
+    fn print_warnings(&mut self) {
         if self.events {
             return;
         }
-        for (what, hint, mut hosts) in std::mem::take(&mut self.warnings) {
+        for (message, hint, mut hosts) in std::mem::take(&mut self.warnings) {
             hosts.sort_unstable();
             let names: Vec<&str> = hosts.iter().map(|h| self.names[*h].as_str()).collect();
-            let mut text = format!("warning: {}: {what}", shorten_names(&names));
+            let mut text = format!("warning: {}: {message}", shorten_names(&names));
             if let Some(hint) = hint {
                 text.push_str("\n  hint: ");
                 text.push_str(&hint);
@@ -238,94 +251,21 @@ impl MultiHostProgress {
         }
     }
 
-    /// Ends the live view.
-    pub fn finish(&mut self) {
+    fn finish(&mut self) {
         if let Some(live) = self.live.take() {
             let _ = live.all.clear();
         }
         self.print_warnings();
     }
-
-    fn as_json(&self, host: HostId, news: &HostNews<'_>) {
-        let name = &self.names[host];
-        let value = match news {
-            HostNews::Event(event) => match serde_json::to_value(event) {
-                Ok(serde_json::Value::Object(mut object)) => {
-                    object.insert("host".into(), json!(name));
-                    serde_json::Value::Object(object)
-                }
-                _ => return,
-            },
-            HostNews::Checked { .. } => return,
-            HostNews::Sending { what, percent } => {
-                json!({ "event": "upload_progress", "host": name, "file": what, "percent": percent })
-            }
-            HostNews::Ended(end) => {
-                let mut object =
-                    json!({ "event": "host_done", "host": name, "outcome": end_word(end) });
-                if let HostEnd::Failed { error, .. } = end {
-                    object["error"] = json!(error.chain());
-                    object["hint"] = json!(error.hint);
-                }
-                if let HostEnd::NotStarted(why) = end {
-                    object["error"] = json!(why);
-                }
-                if let HostEnd::Removed(done) = end {
-                    object["removal_steps"] = json!(done);
-                }
-                object
-            }
-        };
-        let mut out = std::io::stdout().lock();
-        // a reader that has gone away is no reason to stop half-way
-        let _ = writeln!(out, "{value}").and_then(|()| out.flush());
-    }
 }
 
-/// Does some work, and has `show` tell what it reports meanwhile, as news of a host.
-pub async fn relay_events<T>(
-    work: impl AsyncFnOnce(&EventReporter) -> T,
-    mut show: impl FnMut(&HostNews<'_>),
-) -> T {
-    let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
-    let reporter = EventReporter::new(move |event| drop(sender.send(event)));
-    let mut work = std::pin::pin!(work(&reporter));
-    let done = loop {
-        tokio::select! {
-            done = &mut work => break done,
-            Some(event) = events.recv() => show(&HostNews::Event(&event)),
-        }
-    };
-    while let Ok(event) = events.try_recv() {
-        show(&HostNews::Event(&event));
-    }
-    done
-}
-
-/// Word for how a host ended, as `-o` and `--events` have it.
-pub fn end_word(end: &HostEnd) -> &'static str {
-    match end {
-        HostEnd::Unchanged => "unchanged",
-        HostEnd::WouldChange => "would_change",
-        HostEnd::Changed => "changed",
-        HostEnd::Removed(_) => "removed",
-        HostEnd::Failed { unknown: false, .. } => "failed",
-        HostEnd::Failed { unknown: true, .. } => "unknown",
-        HostEnd::NotStarted(_) => "not_started",
-    }
-}
-
-/// Names of hosts, with many of them cut short.
-pub fn shorten_names(names: &[&str]) -> String {
-    cluster::shorten_list(names, 6, ", ")
-}
-
-/// Line about news that is worth staying.
-fn news_line(news: &HostNews<'_>, verbose: bool) -> Option<String> {
+/// Formats a host activity as an output line that stays on the screen, unlike a progress bar.
+/// Returns `None` if the activity needs no such line.
+fn activity_line(activity: &HostActivity<'_>, verbose: bool) -> Option<String> {
     let dim = anstyle::Style::new().dimmed();
     let bold = anstyle::Style::new().bold();
-    match news {
-        HostNews::Event(RunEvent::StepDone {
+    match activity {
+        HostActivity::Event(RunEvent::StepDone {
             step,
             outcome,
             duration_ms,
@@ -341,13 +281,15 @@ fn news_line(news: &HostNews<'_>, verbose: bool) -> Option<String> {
                 "{style}{word:<10}{style:#}  {step} {dim}({duration_ms} ms){dim:#}"
             ))
         }
-        HostNews::Ended(HostEnd::Changed) => Some(format!("{bold}done{bold:#}")),
-        HostNews::Ended(HostEnd::Removed(_)) => Some(format!("{bold}removed{bold:#}")),
-        HostNews::Ended(HostEnd::Failed { error, .. }) => Some(format!(
+        HostActivity::Ended(HostOutcome::Changed) => Some(format!("{bold}done{bold:#}")),
+        HostActivity::Ended(HostOutcome::Removed(_)) => Some(format!("{bold}removed{bold:#}")),
+        HostActivity::Ended(HostOutcome::Failed { error, .. }) => Some(format!(
             "{bold}failed{bold:#}      {}",
             error.chain().lines().next().unwrap_or_default()
         )),
-        HostNews::Ended(HostEnd::NotStarted(why)) => Some(format!("not started: {why}")),
+        HostActivity::Ended(HostOutcome::NotStarted(reason)) => {
+            Some(format!("not started: {reason}"))
+        }
         _ => None,
     }
 }
@@ -378,29 +320,29 @@ impl LiveLines {
             all,
             bars,
             summary,
-            over: 0,
+            finished: 0,
         };
         live.update_count();
         live
     }
 
-    fn handle_news(&mut self, host: HostId, news: &HostNews<'_>) {
+    fn handle_activity(&mut self, host: HostId, activity: &HostActivity<'_>) {
         let bar = &self.bars[host];
-        match news {
-            HostNews::Event(RunEvent::StepStarted { step, index, total }) => {
+        match activity {
+            HostActivity::Event(RunEvent::StepStarted { step, index, total }) => {
                 bar.reset_elapsed();
                 bar.set_message(format!("[{index}/{total}] {step}"));
             }
-            HostNews::Event(RunEvent::Waiting { step, message }) => {
+            HostActivity::Event(RunEvent::Waiting { step, message }) => {
                 bar.set_message(format!("{step}: {message}"));
             }
-            HostNews::Event(_) | HostNews::Checked { .. } => {}
-            HostNews::Sending { what, percent } => {
-                bar.set_message(format!("uploading {what}: {percent}%"));
+            HostActivity::Event(_) | HostActivity::Checked { .. } => {}
+            HostActivity::Sending { file_kind, percent } => {
+                bar.set_message(format!("uploading {file_kind}: {percent}%"));
             }
-            HostNews::Ended(_) => {
+            HostActivity::Ended(_) => {
                 bar.finish_and_clear();
-                self.over += 1;
+                self.finished += 1;
             }
         }
         self.update_count();
@@ -409,7 +351,7 @@ impl LiveLines {
     fn update_count(&mut self) {
         let all = cluster::pluralize(self.bars.len(), "host");
         self.summary
-            .set_message(format!("{} of {all} finished", self.over));
+            .set_message(format!("{} of {all} finished", self.finished));
     }
 }
 
@@ -435,38 +377,39 @@ mod tests {
             changes: Vec::new(),
             duration_ms: 3,
         };
-        let failed = HostEnd::Failed {
+        let failed = HostOutcome::Failed {
             error: Error::failed("it broke\nin two lines"),
             unknown: false,
         };
-        let news = [
-            HostNews::Sending {
-                what: "smartup",
+        let activities = [
+            HostActivity::Sending {
+                file_kind: "smartup",
                 percent: 3,
             },
-            HostNews::Sending {
-                what: "smartup",
+            HostActivity::Sending {
+                file_kind: "smartup",
                 percent: 4,
             },
-            HostNews::Sending {
-                what: "smartup",
+            HostActivity::Sending {
+                file_kind: "smartup",
                 percent: 51,
             },
-            HostNews::Event(&started()),
-            HostNews::Event(&done(StepOutcome::WouldChange)),
-            HostNews::Checked { pending: 1 },
-            HostNews::Event(&started()),
-            HostNews::Event(&done(StepOutcome::Unchanged)),
-            HostNews::Event(&started()),
-            HostNews::Event(&done(StepOutcome::Changed)),
-            HostNews::Event(&RunEvent::Waiting {
+            HostActivity::Event(&started()),
+            HostActivity::Event(&done(StepOutcome::WouldChange)),
+            HostActivity::Checked { pending: 1 },
+            HostActivity::Event(&started()),
+            HostActivity::Event(&done(StepOutcome::Unchanged)),
+            HostActivity::Event(&started()),
+            HostActivity::Event(&done(StepOutcome::Changed)),
+            HostActivity::Event(&RunEvent::Waiting {
                 step: "API ready".into(),
                 message: "not yet: etcd".into(),
             }),
-            HostNews::Ended(&failed),
-            HostNews::Ended(&HostEnd::NotStarted("h1 failed".into())),
+            HostActivity::Ended(&failed),
+            HostActivity::Ended(&HostOutcome::NotStarted("h1 failed".into())),
         ];
-        news.iter()
+        activities
+            .iter()
             .filter_map(|n| hosts.plain_line(1, n))
             .map(|l| anstream::adapter::strip_str(&l).to_string())
             .collect()
@@ -499,18 +442,18 @@ mod tests {
     #[test]
     fn an_unreachable_host_appears_only_in_the_final_report() {
         let mut hosts = MultiHostProgress::new(vec!["h1".into()], None, false);
-        let end = HostEnd::from_error(&Error::failed("cannot connect to h1"));
-        assert_eq!(hosts.plain_line(0, &HostNews::Ended(&end)), None);
+        let outcome = HostOutcome::from_error(&Error::failed("cannot connect to h1"));
+        assert_eq!(hosts.plain_line(0, &HostActivity::Ended(&outcome)), None);
     }
 
     #[test]
-    fn a_warning_of_many_hosts_is_one() {
+    fn merges_identical_warnings_of_multiple_hosts() {
         let mut hosts =
             MultiHostProgress::new((0..3).map(|n| format!("h{n}")).collect(), None, false);
         for host in [0, 1, 1, 2] {
-            hosts.handle_news(
+            hosts.handle_activity(
                 host,
-                &HostNews::Event(&RunEvent::Warning {
+                &HostActivity::Event(&RunEvent::Warning {
                     message: "no clock".into(),
                     hint: None,
                 }),
@@ -524,19 +467,21 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_told_by_the_first_host_that_has_it() {
+    fn prints_a_repeated_error_only_for_the_first_host() {
         let mut hosts = MultiHostProgress::new(vec!["h1".into(), "h2".into()], None, false);
-        let failed = HostEnd::Failed {
+        let failed = HostOutcome::Failed {
             error: Error::failed("it broke"),
             unknown: false,
         };
-        for (host, wanted) in [
+        for (host, expected) in [
             (1, "failed      it broke"),
             (0, "failed      same error as h2"),
         ] {
-            hosts.plain_line(host, &HostNews::Event(&started()));
-            let line = hosts.plain_line(host, &HostNews::Ended(&failed)).unwrap();
-            assert_eq!(anstream::adapter::strip_str(&line).to_string(), wanted);
+            hosts.plain_line(host, &HostActivity::Event(&started()));
+            let line = hosts
+                .plain_line(host, &HostActivity::Ended(&failed))
+                .unwrap();
+            assert_eq!(anstream::adapter::strip_str(&line).to_string(), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Progress of a run on this host.
+//! Shows the progress of a run on this host.
 
 use std::io::Write as _;
 use std::time::Instant;
@@ -10,24 +10,26 @@ use tokio::task::JoinHandle;
 
 use super::EventFormat;
 
-/// Shows events as they come: one owner of the terminal.
+/// A progress display that shows the events of a run as they arrive. A single background task
+/// writes to the terminal.
 pub struct ProgressDisplay {
     reporter: Option<EventReporter>,
     task: JoinHandle<()>,
 }
 
-/// Options for how events are shown.
+/// The options for displaying run events.
 #[derive(Debug, Clone, Copy)]
 pub struct ViewOptions {
     events: Option<EventFormat>,
-    /// Show unchanged steps too.
+    /// If true, the progress display also shows the changes of each step, with diffs.
     verbose: bool,
-    /// Show what would change, with diffs.
+    /// True in a dry run, in which the progress display shows the planned changes of each step,
+    /// with diffs.
     dry_run: bool,
 }
 
 impl ProgressDisplay {
-    /// Begins to show events.
+    /// Creates a progress display, and starts the background task that prints its events.
     pub fn start(events: Option<EventFormat>, verbose: bool, dry_run: bool) -> Self {
         let (sender, receiver) = unbounded_channel();
         let view = ViewOptions {
@@ -36,7 +38,7 @@ impl ProgressDisplay {
             dry_run,
         };
         let reporter = EventReporter::new(move |event| {
-            // a reader that has gone away is no reason to stop
+            // Ignore send errors, because a stopped display must not interrupt the run.
             let _ = sender.send(event);
         });
         Self {
@@ -45,15 +47,16 @@ impl ProgressDisplay {
         }
     }
 
-    /// Receiver of the events.
+    /// Returns a reporter that sends run events to this progress display.
     pub fn reporter(&self) -> EventReporter {
         self.reporter.clone().unwrap_or_default()
     }
 
-    /// Shows what is left, and ends. Every other copy of the reporter must be gone by then.
+    /// Displays the remaining events and waits for the display task to exit. Drop all other clones
+    /// of the reporter first.
     pub async fn finish(mut self) {
         self.reporter = None;
-        // the task can only fail by a panic, which has been printed
+        // The task fails only by panicking, and the panic has already been printed.
         let _ = self.task.await;
     }
 }
@@ -75,7 +78,7 @@ async fn show_events(mut events: UnboundedReceiver<RunEvent>, view: ViewOptions)
 
 struct ProgressScreen {
     view: ViewOptions,
-    /// Columns of the terminal; None when stderr is none.
+    /// True if the status line is redrawn in place, which requires a terminal on stderr.
     live: bool,
     line: Option<(String, Instant)>,
 }
@@ -92,7 +95,7 @@ impl ProgressScreen {
 
     fn show_event(&mut self, event: &RunEvent) {
         if self.view.events == Some(EventFormat::Json) {
-            // a reader that has gone away is no reason to stop half-way
+            // Ignore write errors, because a closed pipe must not interrupt the run.
             if let Ok(line) = serde_json::to_string(event) {
                 let mut out = std::io::stdout().lock();
                 let _ = writeln!(out, "{line}").and_then(|()| out.flush());
@@ -116,22 +119,22 @@ impl ProgressScreen {
         }
     }
 
-    /// Shows what goes on now: rewritten in place on a terminal; elsewhere a wait gets a line of
-    /// its own.
-    fn show_activity(&mut self, what: String, waiting: bool) {
+    /// Shows the current activity in the status line of a terminal. Without a terminal, prints a
+    /// line only if `waiting` is true.
+    fn show_activity(&mut self, activity: String, waiting: bool) {
         if self.live {
-            self.line = Some((what, Instant::now()));
+            self.line = Some((activity, Instant::now()));
             self.redraw();
         } else if waiting {
-            anstream::eprintln!("  {what}");
+            anstream::eprintln!("  {activity}");
         }
     }
 
     fn redraw(&mut self) {
-        if let (true, Some((what, since))) = (self.live, &self.line) {
+        if let (true, Some((activity, since))) = (self.live, &self.line) {
             let width =
                 tcgetwinsize(std::io::stderr()).map_or(80, |s| usize::from(s.ws_col).max(20));
-            let text = format!("{what} ({} s)", since.elapsed().as_secs());
+            let text = format!("{activity} ({} s)", since.elapsed().as_secs());
             let text: String = text
                 .chars()
                 .filter(|c| !c.is_control())
@@ -194,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_lines_say_it_without_colour() {
+    fn event_lines_are_readable_without_color() {
         let view = ViewOptions {
             events: None,
             verbose: false,

@@ -1,9 +1,13 @@
 //! Reads the keys that define the API address: `vip`, `endpoint`, `dnsName` and `port`.
 
+use serde_json::{Value, json};
+
+use super::keys::{KeyGroup, config_keys, optional};
 use super::table::{Located, ValueReader, YamlTable};
 use crate::{ApiAddress, DnsName, Endpoint, HEALTH_PORT, TcpPort, Vip};
 
-/// The keys that are invalid with an endpoint, each with its hint.
+/// The cluster.yaml keys that require `vip` and are invalid with `endpoint`, each with the hint for
+/// its error.
 const VIP_ONLY_KEYS: [(&str, &str); 2] = [
     (
         "dnsName",
@@ -15,26 +19,45 @@ const VIP_ONLY_KEYS: [(&str, &str); 2] = [
     ),
 ];
 
-/// The values of the keys. A missing or invalid value is `None`.
+config_keys! {
+    /// The keys as written in the config, before `vip` and `endpoint` become one address.
+    struct AddressKeys {
+        /// Virtual IP (VIP) of the Kubernetes API, with an optional prefix length. Use an unused
+        /// address in the subnet of the servers. Exactly one of `vip` and `endpoint` is required.
+        vip: Option<Vip> = optional("vip"),
+        /// Load balancer or DNS name in front of the servers, in the form `HOST[:PORT]` or
+        /// `[IPv6]:PORT`. The port defaults to `port`. With an endpoint, smartup installs no keepalived,
+        /// and the servers can be in different subnets. Exactly one of `vip` and `endpoint` is required.
+        endpoint: Option<Endpoint> = optional("endpoint"),
+        /// DNS name of the VIP. smartup adds the name to the API certificate, and `smartup kubeconfig`
+        /// uses the name. Requires `vip`.
+        dns_name: Option<DnsName> = optional("dnsName"),
+        /// Port on which the servers serve the Kubernetes API. Defaults to 9443. With `endpoint`, port
+        /// 9440 is reserved for health checks.
+        port: Option<Located<TcpPort>> = optional("port"),
+    }
+}
+
+/// The API settings from cluster.yaml: the address (`vip` or `endpoint`), `dnsName` and `port`. A
+/// missing or invalid value is `None`.
+#[derive(Default)]
 pub(super) struct ApiKeys {
     pub address: Option<ApiAddress>,
     pub dns_name: Option<DnsName>,
     pub port: Option<TcpPort>,
 }
 
-impl ApiKeys {
-    /// Takes the keys from the top-level mapping, which must still contain the key `vrrp`.
-    pub fn read(reader: &mut ValueReader<'_>, table: &mut YamlTable) -> Self {
+impl KeyGroup for ApiKeys {
+    /// Takes the API address keys from the top-level mapping of cluster.yaml. The mapping must
+    /// still contain the key `vrrp` if the config sets that key.
+    fn read_keys(reader: &mut ValueReader<'_>, table: &mut YamlTable) -> Self {
         check_combination(reader, table);
-        let vip: Option<Located<Vip>> = table.take_value(reader, "vip");
-        let endpoint: Option<Located<Endpoint>> = table.take_value(reader, "endpoint");
-        let dns_name: Option<Located<DnsName>> = table.take_value(reader, "dnsName");
-        let port: Option<Located<TcpPort>> = table.take_value(reader, "port");
-        if let Some(port) = &port
+        let keys = AddressKeys::read_keys(reader, table);
+        if let Some(port) = &keys.port
             && port.value.get() == HEALTH_PORT
-            && endpoint.is_some()
+            && keys.endpoint.is_some()
         {
-            reader.wrong_with_hint(
+            reader.report_with_hint(
                 port.at,
                 format!(
                     "port {HEALTH_PORT} is reserved for the health checks of the load balancer"
@@ -42,26 +65,36 @@ impl ApiKeys {
                 format!("choose another port, for example {}", TcpPort::API),
             );
         }
-        let vip = vip.map(|vip| ApiAddress::Vip(vip.value));
+        let vip = keys.vip.map(ApiAddress::Vip);
         Self {
-            address: vip.or(endpoint.map(|endpoint| ApiAddress::Endpoint(endpoint.value))),
-            dns_name: dns_name.map(|name| name.value),
-            port: port.map(|port| port.value),
+            address: vip.or(keys.endpoint.map(ApiAddress::Endpoint)),
+            dns_name: keys.dns_name,
+            port: keys.port.map(|port| port.value),
+        }
+    }
+
+    fn describe_keys(mapping: &mut Value) {
+        AddressKeys::describe_keys(mapping);
+        mapping["anyOf"] = json!([{ "required": ["vip"] }, { "required": ["endpoint"] }]);
+        mapping["not"] = json!({ "required": ["vip", "endpoint"] });
+        for (key, _) in VIP_ONLY_KEYS {
+            mapping["dependentRequired"][key] = json!(["vip"]);
         }
     }
 }
 
-/// Checks which keys are present, regardless of their values.
+/// Reports a problem unless the config has exactly one of the keys `vip` and `endpoint`, and
+/// reports each VIP-only key that is combined with `endpoint`. The values are not checked.
 fn check_combination(reader: &mut ValueReader<'_>, table: &YamlTable) {
     match (table.key_span("vip"), table.key_span("endpoint")) {
         (Some(_), None) => {}
-        (None, None) => reader.wrong_with_hint(
+        (None, None) => reader.report_with_hint(
             table.at,
             "missing required key 'vip' or 'endpoint' in the config",
             "set `vip` to an unused IP address in the subnet of the servers, or set `endpoint` to \
              the address of a load balancer",
         ),
-        (Some(_), Some(at)) => reader.wrong_with_hint(
+        (Some(_), Some(at)) => reader.report_with_hint(
             at,
             "'endpoint' cannot be combined with 'vip'",
             "remove one of the keys. To give the VIP a DNS name, use `dnsName`",
@@ -70,7 +103,7 @@ fn check_combination(reader: &mut ValueReader<'_>, table: &YamlTable) {
             for (key, hint) in VIP_ONLY_KEYS {
                 if let Some(at) = table.key_span(key) {
                     let message = format!("'{key}' cannot be combined with 'endpoint'");
-                    reader.wrong_with_hint(at, message, hint);
+                    reader.report_with_hint(at, message, hint);
                 }
             }
         }

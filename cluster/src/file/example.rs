@@ -2,10 +2,11 @@
 
 use crate::{ApiAddress, ClusterName, Role, SshHost};
 
-/// A commented config with every key.
+/// The text of an example cluster.yaml that explains every key in comments.
 pub const EXAMPLE: &str = include_str!("example.yaml");
 
-/// The parts of [`EXAMPLE`] that [`example_for`] replaces.
+/// The `name` line of [`EXAMPLE`]. [`example_for`] replaces this line and the lines in the
+/// following constants.
 const NAME_LINE: &str = "\nname: cluster-10-0-0-10\n";
 const VIP_LINE: &str = "\nvip: 10.0.0.10\n";
 const ENDPOINT_LINE: &str = "\n# endpoint: lb.example.org:6443\n";
@@ -16,7 +17,7 @@ const HOST_LINES: &str = "  - {host: node1, role: server}
     role: agent
 ";
 
-/// The smallest number of servers that tolerates a failure.
+/// The smallest number of servers with which a cluster tolerates the failure of one server.
 const HA_SERVERS: usize = 3;
 
 /// Returns [`EXAMPLE`] with the given API address and hosts. The first three hosts are servers.

@@ -2,52 +2,91 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::table::{ValueReader, YamlTable};
+use serde_json::{Value, json};
+
+use super::keys::{config_keys, mapping_schema, read_mapping, required, with_default};
+use super::table::{ValueReader, list_items};
 use super::tree::YamlNode;
+use super::value::{ConfigValue, scalar_values, text_schema};
 use crate::{FileSpec, InvalidInput, ManifestSpec, addon_name};
 
 /// The directory that holds smartup's journal and state on a host.
 const STATE_DIRECTORY: &str = "/var/lib/smartup";
 
-pub(super) fn read_files(reader: &mut ValueReader<'_>, table: &mut YamlTable) -> Vec<FileSpec> {
-    let nodes = table.take_nodes(reader, "files");
-    let mut files: Vec<FileSpec> = Vec::new();
-    for node in nodes.into_iter().flat_map(|nodes| nodes.value) {
-        let at = node.at;
-        let Some(file) = read_file(reader, node) else {
-            continue;
-        };
-        if files.iter().any(|earlier| earlier.path == file.path) {
-            let message = format!("duplicate path '{}' in files", file.path.display());
-            reader.report_problem(at, message);
-        }
-        files.push(file);
+config_keys! {
+    /// A file that smartup copies to hosts.
+    struct FileKeys {
+        /// Path to a local text file, relative to the config.
+        source: Option<PathBuf> = required("source", "set `source` to the path of a local file"),
+        /// Absolute path of the file on the host.
+        path: Option<HostPath> = required("path", "set `path` to an absolute path on the host"),
+        /// Owner of the file, in the form USER:GROUP. Defaults to root:root.
+        owner: Owner = with_default("owner", Owner("root:root".to_owned())),
+        /// Permissions of the file, in octal notation. Defaults to 0644.
+        mode: Mode = with_default("mode", Mode(0o644)),
+        /// If true, diffs hide the content of the file. Defaults to false.
+        secret: bool = with_default("secret", false),
     }
-    files
 }
 
-fn read_file(reader: &mut ValueReader<'_>, node: YamlNode) -> Option<FileSpec> {
-    let example = "`{source: audit.yaml, path: /etc/rancher/k3s/audit.yaml}`";
-    let mut table = YamlTable::new(reader, node, "the file entry", example)?;
-    let source = table.required_path(reader, "source", "set `source` to the path of a local file");
-    table.must_have(reader, "path", "set `path` to an absolute path on the host");
-    let path = table.take_parsed(reader, "path", parse_host_path);
-    let owner = table.take_parsed(reader, "owner", parse_owner);
-    let mode = table.take_parsed(reader, "mode", parse_mode);
-    let secret = table.take_flag(reader, "secret");
-    table.report_unknown_keys(reader);
-    Some(FileSpec {
-        source: source?.value,
-        path: path?.value,
-        owner: owner.map_or_else(|| "root:root".to_owned(), |owner| owner.value),
-        mode: mode.map_or(0o644, |mode| mode.value),
-        secret: secret.is_some_and(|secret| secret.value),
-    })
+struct HostPath(PathBuf);
+struct Owner(String);
+struct Mode(u32);
+
+scalar_values! {
+    HostPath => |text| parse_host_path(text).map(HostPath), text_schema();
+    Owner => |text| parse_owner(text).map(Owner), text_schema();
+    Mode => |text| parse_mode(text).map(Mode),
+        json!({ "anyOf": [{ "type": "string" }, { "type": "integer" }] });
+}
+
+impl ConfigValue for FileSpec {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, _: &'static str) -> Option<Self> {
+        let example = "`{source: audit.yaml, path: /etc/rancher/k3s/audit.yaml}`";
+        let keys: FileKeys = read_mapping(reader, node, "the file entry", example)?;
+        Some(Self {
+            source: keys.source?,
+            path: keys.path?.0,
+            owner: keys.owner.0,
+            mode: keys.mode.0,
+            secret: keys.secret,
+        })
+    }
+
+    fn schema() -> Value {
+        mapping_schema::<FileKeys>()
+    }
+}
+
+/// The list under `files` in cluster.yaml. Two entries with the same destination path are an error.
+#[derive(Default)]
+pub(super) struct Files(pub Vec<FileSpec>);
+
+impl ConfigValue for Files {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let mut files: Vec<FileSpec> = Vec::new();
+        for node in list_items(reader, node, key)? {
+            let at = node.at;
+            let Some(file) = FileSpec::read(reader, node, key) else {
+                continue;
+            };
+            if files.iter().any(|earlier| earlier.path == file.path) {
+                let message = format!("duplicate path '{}' in files", file.path.display());
+                reader.report_problem(at, message);
+            }
+            files.push(file);
+        }
+        Some(Self(files))
+    }
+
+    fn schema() -> Value {
+        Vec::<FileSpec>::schema()
+    }
 }
 
 fn parse_host_path(text: &str) -> Result<PathBuf, InvalidInput> {
     let path: PathBuf = Path::new(text).components().collect();
-    let why = if !text.starts_with('/') || path.components().any(|c| c == Component::ParentDir) {
+    let reason = if !text.starts_with('/') || path.components().any(|c| c == Component::ParentDir) {
         "must be an absolute path without '..'".to_owned()
     } else if text.ends_with('/') || path.file_name().is_none() {
         "must include the name of the file".to_owned()
@@ -58,7 +97,7 @@ fn parse_host_path(text: &str) -> Result<PathBuf, InvalidInput> {
     } else {
         return Ok(path);
     };
-    Err(InvalidInput::new("path", text, why))
+    Err(InvalidInput::new("path", text, reason))
 }
 
 fn parse_owner(text: &str) -> Result<String, InvalidInput> {
@@ -83,40 +122,46 @@ fn parse_mode(text: &str) -> Result<u32, InvalidInput> {
         .ok()
         .filter(|mode| *mode <= 0o777 && text.len() >= 3 && !text.starts_with('+'))
         .ok_or_else(|| {
-            let why = "must be octal permissions between 0000 and 0777, for example 0600";
-            InvalidInput::new("mode", text, why)
+            let reason = "must be octal permissions between 0000 and 0777, for example 0600";
+            InvalidInput::new("mode", text, reason)
         })
 }
 
-pub(super) fn read_manifests(
-    reader: &mut ValueReader<'_>,
-    table: &mut YamlTable,
-) -> Vec<ManifestSpec> {
-    let nodes = table.take_nodes(reader, "manifests");
-    let mut manifests: Vec<ManifestSpec> = Vec::new();
-    for node in nodes.into_iter().flat_map(|nodes| nodes.value) {
-        let Some(source) = reader.scalar_text(&node, "manifests").map(PathBuf::from) else {
-            continue;
-        };
-        let addon = match addon_name(&source) {
-            Ok(addon) => addon,
-            Err(error) => {
-                reader.report_problem(node.at, error.to_string());
+/// The list under `manifests` in cluster.yaml. Two manifests with the same Addon name are an error.
+#[derive(Default)]
+pub(super) struct Manifests(pub Vec<ManifestSpec>);
+
+impl ConfigValue for Manifests {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let mut manifests: Vec<ManifestSpec> = Vec::new();
+        for node in list_items(reader, node, key)? {
+            let Some(source) = reader.scalar_text(&node, key).map(PathBuf::from) else {
                 continue;
+            };
+            let addon = match addon_name(&source) {
+                Ok(addon) => addon,
+                Err(error) => {
+                    reader.report_problem(node.at, error.to_string());
+                    continue;
+                }
+            };
+            // Files with the same Addon name would delete each other's objects.
+            if let Some(earlier) = manifests.iter().find(|earlier| earlier.addon == addon) {
+                let message = format!(
+                    "the manifests '{}' and '{}' have the same Addon name {addon}",
+                    earlier.source.display(),
+                    source.display()
+                );
+                reader.report_with_hint(node.at, message, "rename one of the files");
             }
-        };
-        // Files with the same Addon name would delete each other's objects.
-        if let Some(earlier) = manifests.iter().find(|earlier| earlier.addon == addon) {
-            let message = format!(
-                "the manifests '{}' and '{}' have the same Addon name {addon}",
-                earlier.source.display(),
-                source.display()
-            );
-            reader.wrong_with_hint(node.at, message, "rename one of the files");
+            manifests.push(ManifestSpec { source, addon });
         }
-        manifests.push(ManifestSpec { source, addon });
+        Some(Self(manifests))
     }
-    manifests
+
+    fn schema() -> Value {
+        Vec::<PathBuf>::schema()
+    }
 }
 
 #[cfg(test)]

@@ -1,44 +1,63 @@
 //! Reads the key `firewall`, whose value is a mode or a mapping.
 
-use super::table::{Located, ValueReader, YamlTable, parse_flag};
-use super::tree::YamlNode;
+use serde_json::{Value, json};
+
+use super::keys::{config_keys, mapping_schema, optional, read_mapping, required, with_default};
+use super::table::{ValueReader, parse_flag};
+use super::tree::{YamlNode, YamlValue};
+use super::value::{ConfigValue, choice_schema, remove_keyword, variable_schema};
 use crate::{AllowedFrom, AllowedPort, FirewallMode, FirewallSettings, PortSpec};
 
 const EXAMPLE: &str = "`firewall: {mode: auto, allow: [{port: 9100/tcp}]}`";
 const ENTRY_EXAMPLE: &str = "`{port: 9100/tcp, from: anywhere}`";
+const MODES: [&str; 3] = ["auto", "firewalld", "none"];
 
-/// The value of `firewall` at the top level or in one host entry.
-#[derive(Default)]
-pub(super) struct FirewallKeys {
-    mode: Option<FirewallMode>,
-    allow: Vec<AllowedPort>,
+config_keys! {
+    /// The value of `firewall` at the top level or in one host entry.
+    pub(super) struct FirewallKeys {
+        /// `auto` adds rules to firewalld or ufw if one of them is active, and installs no firewall.
+        /// `firewalld` installs and starts firewalld. `none` leaves the host firewall unchanged. In
+        /// every mode, only nodes and pods can reach etcd and the kubelet. Defaults to `auto`.
+        mode: Option<FirewallMode> = optional("mode"),
+        /// Additional ports to open. Entries of a host are added to the top-level list.
+        allow: Vec<AllowedPort> = optional("allow"),
+    }
+}
+
+config_keys! {
+    /// A port to open.
+    struct AllowedPortKeys {
+        /// Port or port range with its protocol, for example 9100/tcp or 30000-30010/udp.
+        port: Option<PortSpec> =
+            required("port", "set `port` to a value such as 9100/tcp or 30000-30010/udp"),
+        /// Clients that can connect. `nodes` restricts the port to the nodes and pods of the cluster,
+        /// even without a host firewall. Defaults to `nodes`.
+        from: AllowedFrom = with_default("from", AllowedFrom::Nodes),
+    }
+}
+
+impl ConfigValue for FirewallKeys {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        if matches!(node.value, YamlValue::Table(_)) {
+            return read_mapping(reader, node, key, EXAMPLE);
+        }
+        Some(Self {
+            mode: FirewallMode::read(reader, node, key),
+            ..Self::default()
+        })
+    }
+
+    fn schema() -> Value {
+        let mut schema = mapping_schema::<Self>();
+        remove_keyword(&mut schema, "type");
+        schema["anyOf"] = json!([{ "enum": MODES }, variable_schema(), { "type": "object" }]);
+        schema
+    }
 }
 
 impl FirewallKeys {
-    /// Takes the key `firewall` from `outer`.
-    pub fn read(reader: &mut ValueReader<'_>, outer: &mut YamlTable) -> Self {
-        if !outer.has_table("firewall") {
-            return Self {
-                mode: read_mode(reader, outer, "firewall"),
-                allow: Vec::new(),
-            };
-        }
-        let Some(mut table) = outer.take_table(reader, "firewall", EXAMPLE) else {
-            return Self::default();
-        };
-        let mode = read_mode(reader, &mut table, "mode");
-        let allow = table
-            .take_nodes(reader, "allow")
-            .into_iter()
-            .flat_map(|nodes| nodes.value)
-            .filter_map(|node| read_entry(reader, node))
-            .collect();
-        table.report_unknown_keys(reader);
-        Self { mode, allow }
-    }
-
-    /// Returns the settings of a host. The mode of the host replaces the top-level mode, and the
-    /// ports of the host are added to the top-level ports.
+    /// Merges these top-level firewall settings with the settings of `host`. The mode of the host
+    /// replaces the top-level mode, and the ports of the host are added to the top-level ports.
     pub fn merge(&self, host: &Self) -> FirewallSettings {
         FirewallSettings {
             mode: host.mode.or(self.mode).unwrap_or_default(),
@@ -47,38 +66,40 @@ impl FirewallKeys {
     }
 }
 
-fn read_mode(
-    reader: &mut ValueReader<'_>,
-    table: &mut YamlTable,
-    key: &'static str,
-) -> Option<FirewallMode> {
-    let text: Located<String> = table.take_value(reader, key)?;
-    match text.value.parse::<FirewallMode>() {
-        Ok(mode) => return Some(mode),
-        Err(error) if parse_flag(&text.value).is_ok() => reader.wrong_with_hint(
-            text.at,
-            error.to_string(),
-            "use `auto` to add rules to the active firewall, or `none` to leave the firewall \
-             unchanged",
-        ),
-        Err(error) => reader.report_problem(text.at, error.to_string()),
+impl ConfigValue for FirewallMode {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let text = reader.scalar_text(&node, key)?;
+        match text.parse::<Self>() {
+            Ok(mode) => return Some(mode),
+            Err(error) if parse_flag(&text).is_ok() => reader.report_with_hint(
+                node.at,
+                error.to_string(),
+                "use `auto` to add rules to the active firewall, or `none` to leave the firewall \
+                 unchanged",
+            ),
+            Err(error) => reader.report_problem(node.at, error.to_string()),
+        }
+        None
     }
-    None
+
+    fn schema() -> Value {
+        choice_schema(&MODES)
+    }
 }
 
-fn read_entry(reader: &mut ValueReader<'_>, node: YamlNode) -> Option<AllowedPort> {
-    let mut table = YamlTable::new(reader, node, "the entry of firewall.allow", ENTRY_EXAMPLE)?;
-    let port: Option<Located<PortSpec>> = table.take_required(
-        reader,
-        "port",
-        "set `port` to a value such as 9100/tcp or 30000-30010/udp",
-    );
-    let from: Option<Located<AllowedFrom>> = table.take_value(reader, "from");
-    table.report_unknown_keys(reader);
-    Some(AllowedPort {
-        port: port?.value,
-        from: from.map(|from| from.value).unwrap_or_default(),
-    })
+impl ConfigValue for AllowedPort {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, _: &'static str) -> Option<Self> {
+        let keys: AllowedPortKeys =
+            read_mapping(reader, node, "the entry of firewall.allow", ENTRY_EXAMPLE)?;
+        Some(Self {
+            port: keys.port?,
+            from: keys.from,
+        })
+    }
+
+    fn schema() -> Value {
+        mapping_schema::<AllowedPortKeys>()
+    }
 }
 
 #[cfg(test)]

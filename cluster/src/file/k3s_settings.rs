@@ -1,33 +1,207 @@
-//! Reads `k3s.config`, `k3sArgs`, `env` and `roles`, and merges their levels for each host.
+//! Reads `k3s`, `k3sArgs`, `env` and `roles`, and merges their levels for each host.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use super::files::read_files;
-use super::table::{ValueReader, YamlTable};
+use serde_json::{Value, json};
+
+use super::files::Files;
+use super::keys::{config_keys, mapping_schema, optional, read_mapping, required};
+use super::table::{Located, ValueReader, YamlTable, parse_path};
 use super::tree::{YamlKey, YamlNode, YamlValue};
+use super::value::{ConfigValue, any_scalar_schema, scalar_values};
 use crate::k3s_keys::{NETWORK, canonical, is_list, key_of_variable};
 use crate::{
-    EnvValue, FileSpec, InvalidInput, K3sArg, K3sConfig, K3sValue, Role, SecretText, check_setting,
-    check_variable,
+    EnvValue, FileSpec, InvalidInput, K3sArg, K3sConfig, K3sMirror, K3sSource, K3sValue,
+    ReleaseReference, Role, SecretText, check_setting, check_variable,
 };
 
-pub(super) const CONFIG_EXAMPLE: &str = "`config: {disable: [traefik]}`";
+const CONFIG_EXAMPLE: &str = "`config: {disable: [traefik]}`";
 
-/// The hosts to which a level of the config applies.
+config_keys! {
+    /// The keys of `k3s` at the top level or in a host entry.
+    struct K3sKeys {
+        /// Path to a local k3s binary, relative to the config.
+        path: Option<Located<PathBuf>> = optional("path"),
+        /// k3s release that the hosts download, for example v1.36.3+k3s1. To pin the binary, append its
+        /// checksum: v1.36.3+k3s1@sha256:CHECKSUM.
+        version: Option<ReleaseReference> = optional("version"),
+        /// Base URL of a mirror of the k3s releases. Hosts download URL/VERSION/k3s.
+        mirror: Option<Located<K3sMirror>> = optional("mirror"),
+        /// Keys of the k3s config file, for example {flannel-backend: none}. A key of a role or a host
+        /// replaces the inherited value, and a key that ends in + appends to the inherited list. Agent
+        /// nodes receive only the keys that `k3s agent` accepts.
+        config: Option<ConfigTable> = optional("config"),
+    }
+}
+
+config_keys! {
+    /// The levels under `roles`.
+    pub(super) struct Roles {
+        /// Settings for servers, including witnesses.
+        server: Level = optional("server"),
+        /// Settings for agent nodes.
+        agent: Level = optional("agent"),
+    }
+}
+
+config_keys! {
+    /// The keys of one role.
+    struct RoleKeys {
+        /// k3s settings for the hosts of this role.
+        k3s: RoleK3sKeys = optional("k3s"),
+        /// Environment variables for k3s on the hosts of this role, in the format of the top-level key.
+        env: Option<EnvTable> = optional("env"),
+        /// Files that smartup copies to the hosts of this role.
+        files: Files = optional("files"),
+    }
+}
+
+config_keys! {
+    /// The keys of `k3s` in a role.
+    struct RoleK3sKeys {
+        /// Keys of the k3s config file, in the format of the top-level key.
+        config: Option<ConfigTable> = optional("config"),
+    }
+}
+
+config_keys! {
+    struct EnvFileKeys {
+        /// Path to a file that contains the value, relative to the config.
+        file: Option<EnvFile> =
+            required("file", "set `file` to the path of a file that contains the value"),
+    }
+}
+
+struct EnvFile(PathBuf);
+
+scalar_values! {
+    EnvFile => |text| parse_path(text).map(EnvFile), json!({ "type": "string" });
+}
+
+/// The parsed key `k3s` at the top level of cluster.yaml or in a host entry: the source of the k3s
+/// binary, and the k3s settings.
+#[derive(Default)]
+pub(super) struct K3sSection {
+    pub source: Option<K3sSource>,
+    pub config: Option<ConfigTable>,
+}
+
+impl ConfigValue for K3sSection {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let example = "`k3s: {version: v1.36.3+k3s1}` or `k3s: {path: ./k3s}`";
+        let at = node.at;
+        let empty = matches!(&node.value, YamlValue::Table(entries) if entries.is_empty());
+        let keys: K3sKeys = read_mapping(reader, node, key, example)?;
+        let source = match (keys.path, keys.version, keys.mirror) {
+            (Some(path), None, None) => Some(K3sSource::File(path.value)),
+            (None, Some(version), mirror) => Some(K3sSource::Release {
+                version,
+                mirror: mirror.map(|m| m.value.into()),
+            }),
+            (Some(path), _, _) => {
+                reader.report_with_hint(
+                    path.at,
+                    "k3s.path cannot be combined with k3s.version or k3s.mirror",
+                    "use `path` to upload a local binary, or `version` to download a release",
+                );
+                None
+            }
+            (None, None, Some(mirror)) => {
+                reader.report_with_hint(
+                    mirror.at,
+                    "k3s.mirror requires k3s.version",
+                    "add the release to download, for example `version: v1.36.3+k3s1`",
+                );
+                None
+            }
+            (None, None, None) => {
+                if empty {
+                    reader.report_with_hint(
+                        at,
+                        "k3s requires 'version', 'path' or 'config'",
+                        format!(
+                            "set a value such as {example}. To use the k3s binary that is \
+                             installed on the host, remove the key"
+                        ),
+                    );
+                }
+                None
+            }
+        };
+        Some(Self {
+            source,
+            config: keys.config,
+        })
+    }
+
+    fn schema() -> Value {
+        let mut schema = mapping_schema::<K3sKeys>();
+        schema["anyOf"] = json!([
+            { "required": ["path"] },
+            { "required": ["version"] },
+            { "required": ["config"] }
+        ]);
+        schema["not"] = json!({ "required": ["path", "version"] });
+        schema["dependentRequired"] = json!({ "mirror": ["version"] });
+        schema
+    }
+}
+
+/// The unparsed mapping `k3s.config` in cluster.yaml. [`Level::new`] parses the entries, because
+/// their validity depends on the [`Scope`].
+pub(super) struct ConfigTable(YamlTable);
+
+impl ConfigValue for ConfigTable {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        YamlTable::new(reader, node, key, CONFIG_EXAMPLE).map(Self)
+    }
+
+    fn schema() -> Value {
+        let value = json!({
+            "description": "The value of a k3s setting.",
+            "anyOf": [any_scalar_schema(), { "type": "array", "items": any_scalar_schema() }]
+        });
+        json!({ "type": "object", "additionalProperties": value })
+    }
+}
+
+/// The unparsed mapping `env` in cluster.yaml. [`Level::new`] parses the entries, because their
+/// validity depends on the [`Scope`].
+pub(super) struct EnvTable(YamlTable);
+
+impl ConfigValue for EnvTable {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let example = "`env: {HTTPS_PROXY: \"http://proxy.example.org:3128\"}`";
+        YamlTable::new(reader, node, key, example).map(Self)
+    }
+
+    fn schema() -> Value {
+        let file = mapping_schema::<EnvFileKeys>();
+        let value = json!({
+            "description": "The value of an environment variable.",
+            "anyOf": [any_scalar_schema(), file]
+        });
+        json!({ "type": "object", "additionalProperties": value })
+    }
+}
+
+/// Whether a section of cluster.yaml can apply to several hosts (the top level or a role) or
+/// applies to one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// The top level, or a role.
+    /// The top level of cluster.yaml or a role, whose settings can apply to several hosts.
     Shared,
-    /// A host entry.
+    /// An entry of `hosts` in cluster.yaml, whose settings apply to one host.
     Host,
 }
 
 impl Scope {
-    /// Refuses a setting that identifies a node, unless the level is a host entry.
+    /// Refuses the k3s settings `node-name` and `node-ip`, unless they are set in a host entry.
     fn check_key(self, key: &str) -> Result<(), InvalidInput> {
         if self == Self::Shared && matches!(key, "node-name" | "node-ip") {
-            let why = "the value differs for each node; move the setting to an entry of `hosts`";
-            return Err(InvalidInput::new("k3s setting", key, why));
+            let reason = "the value differs for each node; move the setting to an entry of `hosts`";
+            return Err(InvalidInput::new("k3s setting", key, reason));
         }
         Ok(())
     }
@@ -36,12 +210,14 @@ impl Scope {
 /// An entry of `k3s.config`.
 struct ConfigEntry {
     key: String,
-    /// True for `key+`.
+    /// True if the key of the `k3s.config` entry ends in `+`, so that the items are appended to the
+    /// inherited list.
     appends: bool,
     items: Vec<String>,
 }
 
-/// The settings of one level: all hosts, a role, or a host.
+/// The k3s settings, environment variables and files of one level of cluster.yaml: all hosts, a
+/// role, or a host.
 #[derive(Default)]
 pub(super) struct Level {
     config: Vec<ConfigEntry>,
@@ -51,77 +227,78 @@ pub(super) struct Level {
 }
 
 impl Level {
-    /// Reads the top level or a host entry. `config` is the value of its key `k3s.config`.
-    pub fn read(
+    /// Creates a level from the values of `k3s.config`, `k3sArgs`, `env` and `files`. Reports and
+    /// skips the settings that are invalid in `scope`.
+    pub fn new(
         reader: &mut ValueReader<'_>,
-        table: &mut YamlTable,
-        config: Option<YamlTable>,
         scope: Scope,
+        config: Option<ConfigTable>,
+        args: Vec<Located<K3sArg>>,
+        env: Option<EnvTable>,
+        files: Files,
     ) -> Self {
-        let args = table.take_list(reader, "k3sArgs", |text| {
-            let arg: K3sArg = text.parse()?;
-            scope.check_key(arg.setting().0)?;
-            Ok::<_, InvalidInput>(arg)
-        });
+        let mut valid_args = Vec::new();
+        for arg in args {
+            let checked = scope.check_key(arg.value.setting().0);
+            match checked {
+                Ok(()) => valid_args.push(arg.value),
+                Err(error) => reader.report_problem(arg.at, error.to_string()),
+            }
+        }
         Self {
-            args: args.unwrap_or_default(),
-            ..Self::read_without_args(reader, table, config, scope)
+            config: read_config(reader, config.map(|table| table.0), scope),
+            args: valid_args,
+            env: read_env(reader, env.map(|table| table.0), scope),
+            files: files.0,
         }
-    }
-
-    fn read_without_args(
-        reader: &mut ValueReader<'_>,
-        table: &mut YamlTable,
-        config: Option<YamlTable>,
-        scope: Scope,
-    ) -> Self {
-        Self {
-            config: read_config(reader, config, scope),
-            args: Vec::new(),
-            env: read_env(reader, table, scope),
-            files: read_files(reader, table),
-        }
-    }
-
-    fn read_role(reader: &mut ValueReader<'_>, roles: &mut YamlTable, role: Role) -> Self {
-        let example = format!("`{role}: {{k3s: {{config: {{kubelet-arg: [max-pods=200]}}}}}}`");
-        let Some(mut table) = roles.take_table(reader, role.as_str(), &example) else {
-            return Self::default();
-        };
-        let mut config = None;
-        let example = format!("`k3s: {{{}}}`", CONFIG_EXAMPLE.trim_matches('`'));
-        if let Some(mut k3s) = table.take_table(reader, "k3s", &example) {
-            config = k3s.take_table(reader, "config", CONFIG_EXAMPLE);
-            k3s.report_unknown_keys(reader);
-        }
-        let level = Self::read_without_args(reader, &mut table, config, Scope::Shared);
-        table.report_unknown_keys(reader);
-        level
     }
 }
 
-/// The levels under `roles`.
-#[derive(Default)]
-pub(super) struct Roles {
-    server: Level,
-    agent: Level,
+/// Reads a level from the value of `roles.server` or `roles.agent` in cluster.yaml.
+impl ConfigValue for Level {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let example = format!("`{key}: {{k3s: {{config: {{kubelet-arg: [max-pods=200]}}}}}}`");
+        let keys: RoleKeys = read_mapping(reader, node, key, &example)?;
+        Some(Self::new(
+            reader,
+            Scope::Shared,
+            keys.k3s.config,
+            Vec::new(),
+            keys.env,
+            keys.files,
+        ))
+    }
+
+    fn schema() -> Value {
+        mapping_schema::<RoleKeys>()
+    }
+}
+
+impl ConfigValue for RoleK3sKeys {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let example = format!("`k3s: {{{}}}`", CONFIG_EXAMPLE.trim_matches('`'));
+        read_mapping(reader, node, key, &example)
+    }
+
+    fn schema() -> Value {
+        mapping_schema::<Self>()
+    }
+}
+
+impl ConfigValue for Roles {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let example = "`roles: {server: {k3s: {config: {disable: [traefik]}}}}`";
+        read_mapping(reader, node, key, example)
+    }
+
+    fn schema() -> Value {
+        mapping_schema::<Self>()
+    }
 }
 
 impl Roles {
-    pub fn read(reader: &mut ValueReader<'_>, file: &mut YamlTable) -> Self {
-        let example = "`roles: {server: {k3s: {config: {disable: [traefik]}}}}`";
-        let Some(mut table) = file.take_table(reader, "roles", example) else {
-            return Self::default();
-        };
-        let roles = Self {
-            server: Level::read_role(reader, &mut table, Role::Server),
-            agent: Level::read_role(reader, &mut table, Role::Agent),
-        };
-        table.report_unknown_keys(reader);
-        roles
-    }
-
-    /// Merges the levels of a host in the order all hosts, role, host.
+    /// Returns the settings of a host, merged in this order: the top level, the role, the host
+    /// entry. A later level takes precedence.
     pub fn merge(&self, all: &Level, role: Role, host: &Level) -> MergedSettings {
         let mut merged = MergedSettings::default();
         merged.add(all);
@@ -142,7 +319,8 @@ impl Roles {
     }
 }
 
-/// The settings of a host after its levels are merged.
+/// The k3s settings, environment variables and files of a host after the top level, the role and
+/// the host entry are merged.
 #[derive(Default)]
 pub(super) struct MergedSettings {
     pub config: K3sConfig,
@@ -229,7 +407,7 @@ fn read_entry(
 
 fn check_entry(entry: &ConfigEntry, scope: Scope) -> Result<(), InvalidInput> {
     let key = entry.key.as_str();
-    let refuse = |why: &str| Err(InvalidInput::new("k3s setting", key, why));
+    let refuse = |reason: &str| Err(InvalidInput::new("k3s setting", key, reason));
     if !key.starts_with(|c: char| c.is_ascii_alphanumeric())
         || !key.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
     {
@@ -247,11 +425,9 @@ fn check_entry(entry: &ConfigEntry, scope: Scope) -> Result<(), InvalidInput> {
 
 fn read_env(
     reader: &mut ValueReader<'_>,
-    outer: &mut YamlTable,
+    table: Option<YamlTable>,
     scope: Scope,
 ) -> BTreeMap<String, EnvValue> {
-    let example = "`env: {HTTPS_PROXY: \"http://proxy.example.org:3128\"}`";
-    let table = outer.take_table(reader, "env", example);
     let mut env = BTreeMap::new();
     for (key, node) in table.into_iter().flat_map(YamlTable::into_entries) {
         let Some(value) = read_env_value(reader, &key, node) else {
@@ -281,11 +457,9 @@ fn read_env_value(reader: &mut ValueReader<'_>, key: &YamlKey, node: YamlNode) -
         }
         YamlValue::Table(_) => {
             let example = "`{file: secrets/NAME}`";
-            let mut table = YamlTable::new(reader, node, "the environment variable", example)?;
-            let hint = "set `file` to the path of a file that contains the value";
-            let file = table.required_path(reader, "file", hint);
-            table.report_unknown_keys(reader);
-            Some(EnvValue::File(file?.value))
+            let keys: EnvFileKeys =
+                read_mapping(reader, node, "the environment variable", example)?;
+            Some(EnvValue::File(keys.file?.0))
         }
         YamlValue::Text(_) | YamlValue::List(_) => {
             let text = reader.scalar_text(&node, &key.name)?;
@@ -297,7 +471,7 @@ fn read_env_value(reader: &mut ValueReader<'_>, key: &YamlKey, node: YamlNode) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ClusterSpec, HostSpec, K3sSource};
+    use crate::{ClusterSpec, HostSpec};
 
     const LEVELS: &str = "
 vip: 10.0.0.10

@@ -6,9 +6,13 @@ use crate::{ApiAddress, InvalidInput, K3sConfig, K3sValue};
 
 const KEY: &str = "node-ip";
 
-/// Parses one address, or one address of each IP family. `what` names the key in an error.
-pub(super) fn parse_addresses(what: &'static str, text: &str) -> Result<Vec<IpAddr>, InvalidInput> {
-    let invalid = |why: &str| InvalidInput::new(what, text, why);
+/// Parses one IP address, or a comma-separated pair of an IPv4 and an IPv6 address. `key_name`
+/// names the config key in an error.
+pub(super) fn parse_addresses(
+    key_name: &'static str,
+    text: &str,
+) -> Result<Vec<IpAddr>, InvalidInput> {
+    let invalid = |reason: &str| InvalidInput::new(key_name, text, reason);
     let mut addresses: Vec<IpAddr> = Vec::new();
     for item in text.split(',') {
         let address: IpAddr = item
@@ -52,8 +56,8 @@ pub(super) fn resolve(
         both => both == addresses.as_slice(),
     };
     if !agrees {
-        let why = format!("differs from the k3s setting node-ip ({setting}); set only one");
-        return Err(InvalidInput::new("nodeIp", text.join(","), why));
+        let reason = format!("differs from the k3s setting node-ip ({setting}); set only one");
+        return Err(InvalidInput::new("nodeIp", text.join(","), reason));
     }
     if setting.is_empty() && listed.len() > 1 {
         config.set(KEY, K3sValue::One(text.join(",")));

@@ -1,10 +1,10 @@
-//! Problems in a file, with the lines that they are in.
+//! Errors in a config file, with their positions and source lines.
 
 use std::fmt;
 
 use crate::k3s_keys::is_secret;
 
-/// Position in the text: line and column from 1, the length in characters.
+/// A position in a text. The line and the column start at 1. The length is in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TextSpan {
     pub line: usize,
@@ -13,7 +13,7 @@ pub(super) struct TextSpan {
 }
 
 impl TextSpan {
-    /// The text as a whole.
+    /// The position for an error that concerns the entire file.
     pub const WHOLE: Self = Self {
         line: 1,
         column: 1,
@@ -21,27 +21,28 @@ impl TextSpan {
     };
 }
 
-/// One thing that is wrong in a file.
+/// An error at one position in a config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileProblem {
-    /// From 1.
+    /// The line number of the error in the config file, starting at 1.
     pub line: usize,
-    /// In characters, from 1.
+    /// The column number of the error in the config file, in characters and starting at 1.
     pub column: usize,
-    /// Message for the user.
+    /// The message that describes the config error to the user.
     pub message: String,
-    /// Advice on what to do.
+    /// Advice on how to fix the config error, or `None` if there is no advice.
     pub hint: Option<String>,
     snippet: Option<SourceLine>,
 }
 
-/// All that is wrong in a file, in the order of its lines.
+/// All errors in a config file, in line order.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct FileProblems(pub Vec<FileProblem>);
 
 impl FileProblem {
     pub(super) fn new(source: &str, at: TextSpan, message: impl Into<String>) -> Self {
-        // what was read is quoted, and must not move the cursor of a terminal
+        // The message can quote the input, so control characters are escaped to protect the
+        // terminal.
         let message = message
             .into()
             .chars()
@@ -67,7 +68,7 @@ impl FileProblem {
         self
     }
 
-    /// Text of the problem, with its place in `file`, its line and its hint.
+    /// Formats the error with the file name, the position, the source line and the hint.
     fn render_in_file(&self, file: &str) -> String {
         let snippet = self
             .snippet
@@ -77,7 +78,7 @@ impl FileProblem {
         let hint = self
             .hint
             .as_ref()
-            .map(|h| format!("\n{:MARGIN$}   hint: {h}", ""))
+            .map(|h| format!("\n{:LINE_NUMBER_WIDTH$}   hint: {h}", ""))
             .unwrap_or_default();
         format!(
             "{file}:{}:{}: {}{snippet}{hint}",
@@ -87,7 +88,7 @@ impl FileProblem {
 }
 
 impl FileProblems {
-    /// All of them as text for people, the file's name before each.
+    /// Formats all errors for the user. Each error starts with the file name `file`.
     pub fn to_text(&self, file: &str) -> String {
         self.0
             .iter()
@@ -103,12 +104,12 @@ impl fmt::Display for FileProblems {
     }
 }
 
-/// Width in which line numbers are printed.
-const MARGIN: usize = 4;
-/// Longest part of a line that is shown, in characters.
-const WIDTH: usize = 100;
+/// The width of the line number column in the source snippet of a config error, in characters.
+const LINE_NUMBER_WIDTH: usize = 4;
+/// The maximum number of characters of a source line that an error shows.
+const MAX_SNIPPET_WIDTH: usize = 100;
 
-/// A line, and what of it is meant.
+/// A line of the config file that an error shows, with the range of characters to underline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SourceLine {
     line: String,
@@ -122,13 +123,13 @@ impl SourceLine {
         if line.is_empty() || at.length == 0 {
             return None;
         }
-        let line: Vec<char> = without_secret(line)
+        let line: Vec<char> = redact_line(line)
             .chars()
             .map(|c| if c.is_control() { ' ' } else { c })
             .collect();
         let column = at.column.saturating_sub(1).min(line.len());
-        let from = (column + 20).saturating_sub(WIDTH);
-        let shown = line.get(from..line.len().min(from + WIDTH))?;
+        let from = (column + 20).saturating_sub(MAX_SNIPPET_WIDTH);
+        let shown = line.get(from..line.len().min(from + MAX_SNIPPET_WIDTH))?;
         let start = column - from;
         Some(Self {
             line: shown.iter().collect(),
@@ -144,7 +145,7 @@ impl SourceLine {
             length,
         } = self;
         format!(
-            "\n{number:>MARGIN$} | {line}\n{:MARGIN$} | {:start$}{}",
+            "\n{number:>LINE_NUMBER_WIDTH$} | {line}\n{:LINE_NUMBER_WIDTH$} | {:start$}{}",
             "",
             "",
             "^".repeat(*length)
@@ -152,8 +153,8 @@ impl SourceLine {
     }
 }
 
-/// Words that name a secret, where `:` or `=` follows.
-const SECRETS: [&str; 7] = [
+/// Key suffixes that indicate a secret value if followed by `:` or `=`.
+const SECRET_KEY_SUFFIXES: [&str; 7] = [
     "auth",
     "token",
     "password",
@@ -163,7 +164,7 @@ const SECRETS: [&str; 7] = [
     "secret",
 ];
 
-/// Endings of k3s settings and environment variables whose values can contain credentials.
+/// Suffixes of k3s settings and environment variables whose values can contain credentials.
 const SENSITIVE_SETTINGS: [&str; 6] = [
     "secret-key",
     "access-key",
@@ -173,15 +174,15 @@ const SENSITIVE_SETTINGS: [&str; 6] = [
     "_proxy",
 ];
 
-/// True if a key of this name would hold a secret.
-pub(super) fn names_a_secret(key: &str) -> bool {
+/// Returns true if the name of the key indicates a secret value.
+pub(super) fn is_secret_key_name(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
-    SECRETS.iter().any(|s| key.ends_with(s))
+    SECRET_KEY_SUFFIXES.iter().any(|s| key.ends_with(s))
 }
 
-/// The line up to where a secret may begin: someone may have put one in, and it must not be
-/// printed.
-fn without_secret(line: &str) -> String {
+/// Truncates the line where a secret value may start. A user may have written a secret into the
+/// config, and errors must not print secrets.
+fn redact_line(line: &str) -> String {
     let lower = line.to_ascii_lowercase();
     // `t` is the short spelling of the k3s setting `token`.
     let short = ["-t", " t", "{t"].map(|key| value_offset(&lower, key));
@@ -190,7 +191,7 @@ fn without_secret(line: &str) -> String {
         let (flag, _) = lower.get(at..)?.split_once(' ')?;
         is_secret(flag.trim_start_matches('-')).then_some(at + flag.len())
     });
-    match SECRETS
+    match SECRET_KEY_SUFFIXES
         .iter()
         .chain(&SENSITIVE_SETTINGS)
         .filter_map(|key| value_offset(&lower, key))
@@ -204,15 +205,15 @@ fn without_secret(line: &str) -> String {
     }
 }
 
-/// Offset just behind the first ':' or '=' that follows `key` in the line.
+/// Returns the byte offset after the first `:` or `=` that follows `key` in the line.
 fn value_offset(line: &str, key: &str) -> Option<usize> {
     line.match_indices(key).find_map(|(at, _)| {
         let end = at + key.len();
         let rest = line.get(end..)?;
-        let sign = rest.find(|c: char| !c.is_whitespace() && !"'\"".contains(c))?;
-        rest.get(sign..)?
+        let separator = rest.find(|c: char| !c.is_whitespace() && !"'\"".contains(c))?;
+        rest.get(separator..)?
             .starts_with([':', '='])
-            .then_some(end + sign + 1)
+            .then_some(end + separator + 1)
     })
 }
 
@@ -235,12 +236,12 @@ mod tests {
             ("token:", "token:"),
             ("authPass: abc # and token: x", "authPass: …"),
         ] {
-            assert_eq!(without_secret(line), shown);
+            assert_eq!(redact_line(line), shown);
         }
     }
 
     #[test]
-    fn long_lines_are_cut() {
+    fn long_source_lines_are_truncated() {
         let source = format!("{}bad{}", "x".repeat(300), "y".repeat(300));
         let text = SourceLine::new(
             &source,
@@ -261,7 +262,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_place_in_any_text(source in "(?s).{0,80}", line in 0usize..6, column in 0usize..200, length in 0usize..200) {
+        fn renders_a_problem_at_any_position(source in "(?s).{0,80}", line in 0usize..6, column in 0usize..200, length in 0usize..200) {
             let problem = FileProblem::new(&source, TextSpan { line, column, length }, "wrong");
             let text = FileProblems(vec![problem]).to_text("f");
             let prefix = format!("f:{line}:{column}: wrong");

@@ -1,4 +1,4 @@
-//! k3s's registries.yaml, checked before it is sent to hosts.
+//! Validates the k3s file registries.yaml before smartup uploads the file to hosts.
 
 use secrecy::{ExposeSecret as _, SecretString};
 
@@ -7,17 +7,17 @@ use super::table::{ValueReader, YamlTable};
 use super::tree::{self, YamlKey, YamlNode, YamlValue};
 use crate::nearest_word;
 
-/// k3s's registries.yaml: where images come from instead of their own registries, and how to log in
-/// there.
+/// The content of the k3s file registries.yaml, which configures registry mirrors and credentials.
 ///
-/// Debug prints nothing of it, since it may hold passwords.
+/// `Debug` redacts the content, because the file can contain passwords.
 #[derive(Debug, Clone)]
 pub struct RegistriesConfig(SecretString);
 
-const SMALLEST: &str = "`mirrors: {docker.io: {endpoint: [\"https://registry.example.org\"]}}`";
+const MINIMAL_EXAMPLE: &str =
+    "`mirrors: {docker.io: {endpoint: [\"https://registry.example.org\"]}}`";
 
 impl RegistriesConfig {
-    /// Takes the file's text, which is passed on as it is.
+    /// Validates the content of registries.yaml. The content is stored unchanged.
     ///
     /// # Errors
     /// Fails for invalid YAML, and for an unknown key at the top level, in a mirror or in the config
@@ -30,10 +30,10 @@ impl RegistriesConfig {
         };
         match tree::load_yaml(text) {
             Ok(Some(root)) => check_sections(&mut reader, root),
-            Ok(None) => reader.wrong_with_hint(
+            Ok(None) => reader.report_with_hint(
                 TextSpan::WHOLE,
                 "the file is empty",
-                format!("set a value such as {SMALLEST}"),
+                format!("set a value such as {MINIMAL_EXAMPLE}"),
             ),
             Err(problem) => reader.problems.push(*problem),
         }
@@ -44,20 +44,22 @@ impl RegistriesConfig {
         }
     }
 
-    /// The text itself. Goes into a file of mode 0600, nowhere else.
+    /// Returns the content of registries.yaml, including passwords. Write the content only to a
+    /// file with mode 0600.
     pub fn expose(&self) -> &str {
         self.0.expose_secret()
     }
 }
 
-/// Checks the keys against the types of the library with which k3s reads the file (wharfie).
+/// Reports the keys of registries.yaml that are unknown to wharfie, the library with which k3s
+/// reads the file.
 fn check_sections(reader: &mut ValueReader<'_>, root: YamlNode) {
-    let what = "the registry config";
-    for (section, node) in entries(reader, root, what, SMALLEST) {
+    let description = "the registry config";
+    for (section, node) in entries(reader, root, description, MINIMAL_EXAMPLE) {
         match section.name.as_str() {
             "mirrors" => {
-                for (_, mirror) in entries(reader, node, "mirrors", SMALLEST) {
-                    for (key, _) in entries(reader, mirror, "the mirror", SMALLEST) {
+                for (_, mirror) in entries(reader, node, "mirrors", MINIMAL_EXAMPLE) {
+                    for (key, _) in entries(reader, mirror, "the mirror", MINIMAL_EXAMPLE) {
                         check_key(reader, &key, "the mirror", &["endpoint", "rewrite"]);
                     }
                 }
@@ -75,7 +77,12 @@ fn check_sections(reader: &mut ValueReader<'_>, root: YamlNode) {
                 let example = "`auths: {registry.example.org: {username: puller}}`";
                 entries(reader, node, "auths", example);
             }
-            _ => check_key(reader, &section, what, &["mirrors", "configs", "auths"]),
+            _ => check_key(
+                reader,
+                &section,
+                description,
+                &["mirrors", "configs", "auths"],
+            ),
         }
     }
 }
@@ -84,13 +91,14 @@ fn check_sections(reader: &mut ValueReader<'_>, root: YamlNode) {
 fn entries(
     reader: &mut ValueReader<'_>,
     node: YamlNode,
-    what: &'static str,
+    description: &'static str,
     example: &str,
 ) -> Vec<(YamlKey, YamlNode)> {
     if matches!(node.value, YamlValue::Nothing) {
         return Vec::new();
     }
-    YamlTable::new(reader, node, what, example).map_or_else(Vec::new, YamlTable::into_entries)
+    YamlTable::new(reader, node, description, example)
+        .map_or_else(Vec::new, YamlTable::into_entries)
 }
 
 fn check_key(reader: &mut ValueReader<'_>, key: &YamlKey, parent: &str, known: &[&str]) {
@@ -98,11 +106,11 @@ fn check_key(reader: &mut ValueReader<'_>, key: &YamlKey, parent: &str, known: &
         return;
     }
     let hint = match nearest_word(&key.name, known.iter().copied()) {
-        Some(near) => format!("did you mean '{near}'?"),
+        Some(suggestion) => format!("did you mean '{suggestion}'?"),
         None => format!("valid keys: {}", known.join(", ")),
     };
     let message = format!("unknown key '{}' in {parent}", key.name);
-    reader.wrong_with_hint(key.at, message, hint);
+    reader.report_with_hint(key.at, message, hint);
 }
 
 #[cfg(test)]
@@ -123,17 +131,17 @@ mod tests {
     }
 
     #[test]
-    fn what_k3s_would_leave_out_is_said() {
+    fn reports_keys_that_k3s_would_ignore_without_printing_secrets() {
         let text = "mirrors:\n  docker.io: {endpoint: [\"https://r.example.org\"]}\nconfigs:\n  r.example.org: {auth: {password: s3cret}}\n";
         let registries = RegistriesConfig::parse(text).unwrap();
         assert_eq!(registries.expose(), text);
         assert!(!format!("{registries:?}").contains("s3cret"));
-        let wrong = |text: &str| RegistriesConfig::parse(text).unwrap_err().to_text("r.yaml");
+        let error_text = |text: &str| RegistriesConfig::parse(text).unwrap_err().to_text("r.yaml");
         assert!(
-            wrong("mirrors: {}\nlogins: {r: {auth: s3cret}}")
+            error_text("mirrors: {}\nlogins: {r: {auth: s3cret}}")
                 .starts_with("r.yaml:2:1: unknown key 'logins'")
         );
-        assert!(wrong("mirror: {}").contains("did you mean 'mirrors'?"));
+        assert!(error_text("mirror: {}").contains("did you mean 'mirrors'?"));
         for text in [
             "",
             "- a",
@@ -142,7 +150,7 @@ mod tests {
             "configs: {r: {password: s3cret}}",
             "configs:\n\tr: {password: s3cret}",
         ] {
-            assert!(!wrong(text).contains("s3cret"), "{}", wrong(text));
+            assert!(!error_text(text).contains("s3cret"), "{}", error_text(text));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Another host in the place of one, in the text of a file.
+//! Replaces a host in the text of cluster.yaml.
 
 use super::ClusterSpec;
 use super::problem::{FileProblem, FileProblems, TextSpan};
@@ -7,49 +7,49 @@ use super::tree::{YamlNode, YamlValue, load_yaml};
 use crate::SshHost;
 
 impl ClusterSpec {
-    /// Text of the file with `new` in the place of the host `old`. Only the value of its `host`
-    /// changes: all else stays to the byte. None where the file has no such host.
+    /// Returns the config text with the host `old` replaced by `new`, or `None` if the config has
+    /// no such host. Only the value of the `host` key changes. All other bytes are preserved.
     ///
     /// # Errors
-    /// When the file is not valid, before or after; or when the value does not stand there itself,
-    /// but comes from a variable or an alias.
+    /// Fails if the config is invalid before or after the change. Also fails if the value contains
+    /// a variable or an escape sequence, or is shared with another key through a YAML alias.
     pub fn replace_host(
         source: &str,
         env: impl Fn(&str) -> Option<String>,
         old: &str,
         new: &SshHost,
     ) -> Result<Option<String>, FileProblems> {
-        let mut wanted = Self::parse(source, &env)?;
-        let Some(spec) = wanted.hosts.iter_mut().find(|h| h.host.as_str() == old) else {
+        let mut expected = Self::parse(source, &env)?;
+        let Some(spec) = expected.hosts.iter_mut().find(|h| h.host.as_str() == old) else {
             return Ok(None);
         };
         spec.host = new.clone();
-        let Some((at, written)) = find_host_value(source, &env, old) else {
+        let Some((at, literal)) = find_host_value(source, &env, old) else {
             return Ok(None);
         };
-        let elsewhere = |message: &str| {
+        let manual_edit_error = |message: &str| {
             let problem = FileProblem::new(source, at, message);
             FileProblems(vec![problem.hint(format!(
                 "set `host` to {new} manually, then run the same command again"
             ))])
         };
-        let place = byte_offset(source, at)
-            .and_then(|start| find_written(source, start, &written))
-            .filter(|_| !written.contains("${"));
-        let Some(start) = place else {
-            return Err(elsewhere(
+        let offset = byte_offset(source, at)
+            .and_then(|start| find_literal(source, start, &literal))
+            .filter(|_| !literal.contains("${"));
+        let Some(start) = offset else {
+            return Err(manual_edit_error(
                 "smartup cannot write the new host to the cluster config: this value contains a \
                  variable or an escape sequence",
             ));
         };
         let (before, rest) = source.split_at(start);
-        let after = rest.strip_prefix(&written).unwrap_or(rest);
+        let after = rest.strip_prefix(&literal).unwrap_or(rest);
         let text = format!("{before}{new}{after}");
         let found = Self::parse(&text, &env)?;
         if (&found.hosts, &found.api, &found.dns_name)
-            != (&wanted.hosts, &wanted.api, &wanted.dns_name)
+            != (&expected.hosts, &expected.api, &expected.dns_name)
         {
-            return Err(elsewhere(
+            return Err(manual_edit_error(
                 "smartup cannot write the new host to the cluster config: another key reuses this \
                  value through a YAML alias",
             ));
@@ -58,7 +58,7 @@ impl ClusterSpec {
     }
 }
 
-/// Place of the value of `host` that names `old`, and its text without quotes.
+/// Returns the position and the unquoted text of the `host` value that resolves to `old`.
 fn find_host_value(
     source: &str,
     env: &dyn Fn(&str) -> Option<String>,
@@ -75,9 +75,9 @@ fn find_host_value(
     };
     hosts.into_iter().find_map(|host| {
         let value = take_entry(host, "host")?;
-        let named: SshHost = reader.scalar_text(&value, "host")?.parse().ok()?;
+        let resolved: SshHost = reader.scalar_text(&value, "host")?.parse().ok()?;
         match value.value {
-            YamlValue::Text(text) if named.as_str() == old => Some((value.at, text)),
+            YamlValue::Text(text) if resolved.as_str() == old => Some((value.at, text)),
             _ => None,
         }
     })
@@ -98,12 +98,13 @@ fn byte_offset(source: &str, at: TextSpan) -> Option<usize> {
     Some(before + column)
 }
 
-/// Place of the text itself, which may stand in quotes.
-fn find_written(source: &str, start: usize, written: &str) -> Option<usize> {
+/// Returns the byte offset of `literal`, which must be at `start` or after an opening quote at
+/// `start`.
+fn find_literal(source: &str, start: usize, literal: &str) -> Option<usize> {
     let from = source.get(start..)?;
     let quotes = from.strip_prefix(['"', '\'']).map_or(0, |_| 1);
     from.get(quotes..)?
-        .starts_with(written)
+        .starts_with(literal)
         .then_some(start + quotes)
 }
 
@@ -127,10 +128,13 @@ mod tests {
             "vip: 10.0.0.10\nhosts:\n  - &s {host: node2, role: server}\n  - {<<: *s, host: node1}",
         ] {
             let text = replace(source, "node2").unwrap().unwrap();
-            let place = source
+            let candidates = source
                 .match_indices("node2")
                 .map(|(at, _)| format!("{}new{}", &source[..at], &source[at + "node2".len()..]));
-            assert!(place.into_iter().any(|edited| edited == text), "{text}");
+            assert!(
+                candidates.into_iter().any(|edited| edited == text),
+                "{text}"
+            );
             let hosts = ClusterSpec::parse(&text, |_| None).unwrap().hosts;
             assert!(hosts.iter().any(|h| h.host.as_str() == "new"), "{text}");
         }
@@ -141,9 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_elsewhere_is_refused() {
+    fn refuses_to_replace_a_variable_escape_or_alias() {
         let hosts = "hosts:\n  - {host: node1, role: server}\n  - ";
-        for (top, host, said) in [
+        for (top, host, message) in [
             (
                 "",
                 "{host: \"${OLD}\", role: agent}",
@@ -167,12 +171,15 @@ mod tests {
         ] {
             let source = format!("vip: 10.0.0.10\n{top}{hosts}{host}\n");
             let e = replace(&source, "node2").unwrap_err();
-            assert!(e.contains(said) && e.contains("set `host` to new"), "{e}");
+            assert!(
+                e.contains(message) && e.contains("set `host` to new"),
+                "{e}"
+            );
         }
-        let twice =
+        let duplicate =
             "vip: 10.0.0.10\nhosts: [{host: node2, role: server}, {host: new, role: agent}]";
         assert!(
-            replace(twice, "node2")
+            replace(duplicate, "node2")
                 .unwrap_err()
                 .contains("duplicate host")
         );

@@ -1,4 +1,6 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use insta::assert_snapshot;
@@ -6,7 +8,11 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{AllowedFrom, AllowedPort, FirewallMode, K3sArg, SnapshotStore, StoreUrl};
+use crate::{
+    AgeRecipient, AllowedFrom, AllowedPort, ApiAddress, BackupTarget, BackupUrl, ClusterName,
+    ContainerRuntime, FirewallMode, FirewallSettings, K3sArg, K3sConfig, K3sSource, NodeAttributes,
+    PreflightCheck, Role, SnapshotSchedule, TcpPort, Timeout,
+};
 
 fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
     let env = |name: &str| match name {
@@ -18,7 +24,7 @@ fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
     ClusterSpec::parse_with_updates(text, env, &rules())
 }
 
-/// A small stand-in for the definition of the `UpdateManager` spec.
+/// Returns a small test substitute for the schema and the validation of the `UpdateManager` spec.
 fn rules() -> UpdatesRules {
     let text = json!({ "type": "string" });
     let window = json!({
@@ -45,11 +51,12 @@ fn rules() -> UpdatesRules {
     }
 }
 
-fn wrong(text: &str) -> String {
+fn error_text(text: &str) -> String {
     parse(text).unwrap_err().to_text("f")
 }
 
-/// Every key except `endpoint`, which excludes `vip`.
+/// A cluster.yaml for tests that sets every key except `endpoint`, which cannot be combined with
+/// `vip`.
 const ALL: &str = r#"
 apiVersion: smartup/v1alpha1
 name: office
@@ -109,7 +116,7 @@ hosts:
 "#;
 
 #[test]
-fn a_host_may_say_otherwise() {
+fn host_settings_override_top_level_settings() {
     let cluster = parse(ALL).unwrap();
     assert_eq!(
         (cluster.api.to_string(), cluster.port.map(TcpPort::get)),
@@ -187,7 +194,7 @@ fn a_host_may_say_otherwise() {
     );
     assert_eq!(common.addr(), Some("10.0.0.12".parse().unwrap()));
 
-    // added rather than replaced
+    // These settings of a host are merged with the top-level settings instead of replacing them.
     assert_eq!(
         own.k3s_config.to_flags(),
         ["--disable=traefik", "--kubelet-arg=max-pods=200"]
@@ -206,13 +213,13 @@ fn a_host_may_say_otherwise() {
 }
 
 #[test]
-fn a_small_file_does() {
+fn accepts_a_minimal_config() {
     let cluster =
         parse("vip: fd00::10\nhosts: [{host: 12e4, role: server}, {host: 010, role: agent}]")
             .unwrap();
     assert_eq!(cluster.port, None);
     assert_eq!(cluster.hosts[0].timeout, Timeout::READY);
-    // what YAML takes for numbers are names here
+    // Hostnames that look like YAML numbers keep their original text.
     assert_eq!(
         (
             cluster.hosts[0].host.as_str(),
@@ -223,7 +230,7 @@ fn a_small_file_does() {
 }
 
 #[test]
-fn even_numbers_of_servers_are_warned_of() {
+fn warns_about_an_even_number_of_servers() {
     let servers = |n: usize| {
         let hosts: Vec<_> = (0..n)
             .map(|i| format!("{{host: h{i}, role: server}}"))
@@ -240,36 +247,36 @@ fn even_numbers_of_servers_are_warned_of() {
 }
 
 #[test]
-fn the_example_is_valid_and_so_is_what_is_commented_out() {
+fn the_example_and_its_commented_keys_are_valid() {
     let cluster = parse(EXAMPLE).unwrap();
     assert_eq!((cluster.servers().count(), cluster.hosts.len()), (3, 4));
 
     let lines: Vec<&str> = EXAMPLE.lines().collect();
-    // a commented key, and how far its comment is indented
+    // Returns the indentation if the line is a commented-out key.
     let key = |line: &str| {
         let indent = line.len() - line.trim_start().len();
         let word = line.trim_start().strip_prefix("# ")?.split(':').next()?;
         (line.contains(':') && !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric()))
             .then_some(indent)
     };
-    let mut shown = BTreeSet::new();
+    let mut documented = BTreeSet::new();
     for (at, indent) in lines
         .iter()
         .enumerate()
         .filter_map(|(at, line)| Some((at, key(line)?)))
     {
         let mut text = String::new();
-        let mut within = false;
+        let mut in_block = false;
         for (i, line) in lines.iter().enumerate() {
-            within = i == at || within && line.starts_with("#   ");
-            text.push_str(&if within {
+            in_block = i == at || in_block && line.starts_with("#   ");
+            text.push_str(&if in_block {
                 line.replacen("# ", "", 1)
             } else {
                 (*line).to_owned()
             });
             text.push('\n');
         }
-        // unicast needs what the example's short hosts do not say
+        // Unicast requires IP addresses, but the example specifies only hostnames.
         let text = text.replace("unicast: true ", "unicast: false");
         // An endpoint excludes the VIP.
         let text = if text.contains("\nendpoint:") {
@@ -285,15 +292,15 @@ fn the_example_is_valid_and_so_is_what_is_commented_out() {
             .split(':')
             .next()
             .unwrap();
-        shown.insert((indent > 0, word));
+        documented.insert((indent > 0, word));
     }
-    let of_all: Vec<_> = shown
+    let top_level: Vec<_> = documented
         .iter()
-        .filter(|(of_host, _)| !of_host)
+        .filter(|(per_host, _)| !per_host)
         .map(|(_, word)| *word)
         .collect();
     assert_eq!(
-        of_all,
+        top_level,
         [
             "dnsName",
             "endpoint",
@@ -323,18 +330,18 @@ fn the_example_is_valid_and_so_is_what_is_commented_out() {
 }
 
 #[test]
-fn variables_stand_in_values_only() {
+fn variables_are_expanded_only_in_values() {
     let text = "vip: 10.0.0.10 # ${NOT_READ}\nport: ${PORT}\ntokenFile: '$${PORT}/${USER}$USER'\nhosts: [{host: a, role: server}]";
     let cluster = parse(text).unwrap();
     assert_eq!(cluster.port.unwrap().get(), 6443);
     assert_eq!(cluster.token_file, Some("${PORT}/admin$USER".into()));
-    assert_snapshot!(wrong("vip: ${VIP}\nport: \"1${PORTS}\"\n${USER}: x\nhosts:\n  - host: a\n    role: ${YAML}\n  - {host: b, role: ${USER}}"), @r#"
+    assert_snapshot!(error_text("vip: ${VIP}\nport: \"1${PORTS}\"\n${USER}: x\nhosts:\n  - host: a\n    role: ${YAML}\n  - {host: b, role: ${USER}}"), @r#"
     f:7:22: invalid YAML: while parsing a flow mapping, did not find expected ',' or '}'
        7 |   - {host: b, role: ${USER}}
          |                      ^
            hint: quote variables inside [ ] and { }: "${NAME}"
     "#);
-    assert_snapshot!(wrong("vip: ${VIP}\nport: \"1${PORTS}\"\n${USER}: x\ntokenFile: ${A:-b}\nhosts:\n  - host: a\n    role: ${YAML}"), @r#"
+    assert_snapshot!(error_text("vip: ${VIP}\nport: \"1${PORTS}\"\n${USER}: x\ntokenFile: ${A:-b}\nhosts:\n  - host: a\n    role: ${YAML}"), @r#"
     f:1:6: environment variable VIP is not set
        1 | vip: ${VIP}
          |      ^^^^^^
@@ -370,7 +377,7 @@ fn anchors_aliases_and_merge_keys() {
             .iter()
             .all(|h| h.ssh.user.as_ref().unwrap().as_str() == "x")
     );
-    assert_snapshot!(wrong("vip: 10.0.0.10\nhosts:\n- &a {host: a, role: server, rank: 1}\n- {<<: *a, host: b}\n- *a\n- *a"), @"
+    assert_snapshot!(error_text("vip: 10.0.0.10\nhosts:\n- &a {host: a, role: server, rank: 1}\n- {<<: *a, host: b}\n- *a\n- *a"), @"
     f:3:13: duplicate host 'a' (first defined on line 3)
        3 | - &a {host: a, role: server, rank: 1}
          |             ^
@@ -380,12 +387,12 @@ fn anchors_aliases_and_merge_keys() {
          |                              ^^^^
            hint: valid keys: host, role, nodeIp, hostKey, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh
     ");
-    assert_snapshot!(wrong("vip: 10.0.0.10\nhosts: *all"), @"
+    assert_snapshot!(error_text("vip: 10.0.0.10\nhosts: *all"), @"
     f:2:8: the alias refers to an undefined anchor
        2 | hosts: *all
          |        ^
     ");
-    assert_snapshot!(wrong("vip: &a [*a]"), @"
+    assert_snapshot!(error_text("vip: &a [*a]"), @"
     f:1:10: invalid YAML: Recursive reference not allowed here
        1 | vip: &a [*a]
          |          ^^
@@ -405,7 +412,7 @@ fn anchors_aliases_and_merge_keys() {
         )
     };
     let bomb = (0..10).map(level).collect::<Vec<_>>().join("\n");
-    assert_snapshot!(wrong(&bomb), @"
+    assert_snapshot!(error_text(&bomb), @"
     f:5:45: the document is too large or too deeply nested after expanding aliases
        5 | a4: &a4 [*a3, *a3, *a3, *a3, *a3, *a3, *a3, *a3, *a3, *a3]
          |                                             ^^^
@@ -413,25 +420,25 @@ fn anchors_aliases_and_merge_keys() {
 }
 
 #[test]
-fn one_document() {
+fn requires_exactly_one_yaml_document() {
     assert!(
         parse("---\n# nothing\n---\nvip: 10.0.0.10\nhosts: [{host: a, role: server}]\n...\n---\n")
             .is_ok()
     );
-    assert_snapshot!(wrong("vip: 10.0.0.10\nhosts: [{host: a, role: server}]\n---\n# another\nvip: 10.0.0.11"), @"
+    assert_snapshot!(error_text("vip: 10.0.0.10\nhosts: [{host: a, role: server}]\n---\n# another\nvip: 10.0.0.11"), @"
     f:5:1: multiple YAML documents are not supported
        5 | vip: 10.0.0.11
          | ^
            hint: keep one document per file; each `---` starts a new document
     ");
     for empty in ["", "\n", "# nothing\n", "---\n---\n", "null"] {
-        assert!(wrong(empty).contains("the file is empty"), "{empty}");
+        assert!(error_text(empty).contains("the file is empty"), "{empty}");
     }
-    assert_snapshot!(wrong(""), @"
+    assert_snapshot!(error_text(""), @"
     f:1:1: the file is empty
            hint: run `smartup config example` to print an example config
     ");
-    assert_snapshot!(wrong("10.0.0.10"), @"
+    assert_snapshot!(error_text("10.0.0.10"), @"
     f:1:1: the config must be a mapping
        1 | 10.0.0.10
          | ^^^^^^^^^
@@ -440,39 +447,39 @@ fn one_document() {
 }
 
 #[test]
-fn what_is_not_yaml() {
-    assert_snapshot!(wrong("vip: 10.0.0.10\nvip: 10.0.0.11\n"), @"
+fn reports_invalid_yaml() {
+    assert_snapshot!(error_text("vip: 10.0.0.10\nvip: 10.0.0.11\n"), @"
     f:2:1: duplicate key 'vip'
        2 | vip: 10.0.0.11
          | ^^^
     ");
-    assert_snapshot!(wrong("vip: 10.0.0.10\nhosts:\n\t- {host: a, role: server}\n"), @"
+    assert_snapshot!(error_text("vip: 10.0.0.10\nhosts:\n\t- {host: a, role: server}\n"), @"
     f:3:2: invalid YAML: tabs disallowed within this context (block indentation)
        3 |  - {host: a, role: server}
          |  ^
            hint: indent with spaces instead of tabs
     ");
-    assert_snapshot!(wrong("hosts:\n  - host: a\n   role: server\n"), @"
+    assert_snapshot!(error_text("hosts:\n  - host: a\n   role: server\n"), @"
     f:3:4: invalid YAML: while parsing a block collection, did not find expected '-' indicator
        3 |    role: server
          |    ^
     ");
-    assert_snapshot!(wrong("hosts: [{host: a, role: server]\n"), @"
+    assert_snapshot!(error_text("hosts: [{host: a, role: server]\n"), @"
     f:1:9: invalid YAML: mismatched bracket '{' closed by ']'
        1 | hosts: [{host: a, role: server]
          |         ^
     ");
-    assert_snapshot!(wrong("vip: \"10.0.0.10\nhosts: []\n"), @"
+    assert_snapshot!(error_text("vip: \"10.0.0.10\nhosts: []\n"), @"
     f:2:1: invalid YAML: invalid indentation in multiline quoted scalar
        2 | hosts: []
          | ^
     ");
-    assert_snapshot!(wrong("vip: !!python/object:x 10.0.0.10\n"), @"
+    assert_snapshot!(error_text("vip: !!python/object:x 10.0.0.10\n"), @"
     f:1:24: invalid YAML: unsupported tag `!!python/object:x`
        1 | vip: !!python/object:x 10.0.0.10
          |                        ^^^^^^^^^
     ");
-    assert_snapshot!(wrong("? [a, b]\n: c\n"), @"
+    assert_snapshot!(error_text("? [a, b]\n: c\n"), @"
     f:1:3: invalid YAML: expected string scalar
        1 | ? [a, b]
          |   ^
@@ -482,7 +489,7 @@ fn what_is_not_yaml() {
 #[test]
 fn unknown_keys() {
     assert_snapshot!(
-        wrong("vip: 10.0.0.10\nprot: 9443\nhosts:\n- {host: a, role: server, intreface: eth0}\n- {host: b, role: agent, rank: 1, node_ip: 10.0.0.12}\nvrrp: {unicats: true}"),
+        error_text("vip: 10.0.0.10\nprot: 9443\nhosts:\n- {host: a, role: server, intreface: eth0}\n- {host: b, role: agent, rank: 1, node_ip: 10.0.0.12}\nvrrp: {unicats: true}"),
         @"
     f:2:1: unknown key 'prot' in the config
        2 | prot: 9443
@@ -509,8 +516,8 @@ fn unknown_keys() {
 }
 
 #[test]
-fn wrong_values_all_at_once() {
-    assert_snapshot!(wrong("vip: 10.0.0\nport: 99999\nfirewall: yes\nruntime: podman\nk3sArgs: --disable=traefik\ntimeout: 10\ninterface:\nhosts: node1"), @"
+fn reports_all_invalid_values_at_once() {
+    assert_snapshot!(error_text("vip: 10.0.0\nport: 99999\nfirewall: yes\nruntime: podman\nk3sArgs: --disable=traefik\ntimeout: 10\ninterface:\nhosts: node1"), @"
     f:1:6: invalid VIP '10.0.0': must be an IPv4 or IPv6 address, for example 10.0.0.10 or 10.0.0.10/24
        1 | vip: 10.0.0
          |      ^^^^^^
@@ -540,7 +547,7 @@ fn wrong_values_all_at_once() {
            hint: write `[a, b]`, or start the line of each item with `- `
     ");
     assert_snapshot!(
-        wrong("hosts:\n- node1\n- {host: root@a, role: server, hostKey: abc}\n- {role: agent, nodeIp: 127.0.0.1, ssh: {port: 0, jump: 'a,,b'}}\n- {host: a:22, ignore: [[a], prots]}"),
+        error_text("hosts:\n- node1\n- {host: root@a, role: server, hostKey: abc}\n- {role: agent, nodeIp: 127.0.0.1, ssh: {port: 0, jump: 'a,,b'}}\n- {host: a:22, ignore: [[a], prots]}"),
         @"
     f:1:1: missing required key 'vip' or 'endpoint' in the config
        1 | hosts:
@@ -584,7 +591,7 @@ fn wrong_values_all_at_once() {
          |                              ^^^^^
     "
     );
-    assert_snapshot!(wrong("vip: \"10.0.0.10\\u001b[31m\\n\"\nhosts: []"), @r#"
+    assert_snapshot!(error_text("vip: \"10.0.0.10\\u001b[31m\\n\"\nhosts: []"), @r#"
     f:1:6: invalid VIP '10.0.0.10\u{1b}[31m\n': must be an IPv4 or IPv6 address, for example 10.0.0.10 or 10.0.0.10/24
        1 | vip: "10.0.0.10\u001b[31m\n"
          |      ^^^^^^^^^^^^^^^^^^^^^^^
@@ -593,7 +600,7 @@ fn wrong_values_all_at_once() {
          |        ^
            hint: add a host with `role: server`, or three such hosts for high availability
     "#);
-    assert_snapshot!(wrong("vip: 10.0.0.10\nk3s: {path: k3s, version: v1.31.2+k3s1}\nhosts:\n- {host: a, role: server, k3s: {mirror: http://x}}\n- {host: b, role: agent, k3s: {}}"), @"
+    assert_snapshot!(error_text("vip: 10.0.0.10\nk3s: {path: k3s, version: v1.31.2+k3s1}\nhosts:\n- {host: a, role: server, k3s: {mirror: http://x}}\n- {host: b, role: agent, k3s: {}}"), @"
     f:2:13: k3s.path cannot be combined with k3s.version or k3s.mirror
        2 | k3s: {path: k3s, version: v1.31.2+k3s1}
          |             ^^^
@@ -610,15 +617,15 @@ fn wrong_values_all_at_once() {
 }
 
 #[test]
-fn rules_between_values() {
-    assert_snapshot!(wrong("vip: 10.0.0.10\nhosts: [{host: a, role: agent}]"), @"
+fn reports_conflicts_between_values() {
+    assert_snapshot!(error_text("vip: 10.0.0.10\nhosts: [{host: a, role: agent}]"), @"
     f:2:8: no host has the role server
        2 | hosts: [{host: a, role: agent}]
          |        ^
            hint: add a host with `role: server`, or three such hosts for high availability
     ");
     assert_snapshot!(
-        wrong("vip: 10.0.0.10\nhosts:\n- {host: node1, role: server}\n- {host: 10.0.0.10, role: server}\n- {host: NODE1, role: agent}\n- {host: x, role: agent, nodeIp: 10.0.0.12}\n- {host: 10.0.0.12, role: agent}\n- {host: y, role: agent, nodeIp: 10.0.0.10}"),
+        error_text("vip: 10.0.0.10\nhosts:\n- {host: node1, role: server}\n- {host: 10.0.0.10, role: server}\n- {host: NODE1, role: agent}\n- {host: x, role: agent, nodeIp: 10.0.0.12}\n- {host: 10.0.0.12, role: agent}\n- {host: y, role: agent, nodeIp: 10.0.0.10}"),
         @"
     f:4:10: the address of a host must differ from the VIP
        4 | - {host: 10.0.0.10, role: server}
@@ -639,7 +646,7 @@ fn rules_between_values() {
          |                                  ^^^^^^^^^
     "
     );
-    assert_snapshot!(wrong("vip: 10.0.0.10\nvrrp: {unicast: true}\nhosts:\n- {host: node1, role: server}\n- {host: fd00::1, role: server}\n- {host: node2, role: agent}"), @"
+    assert_snapshot!(error_text("vip: 10.0.0.10\nvrrp: {unicast: true}\nhosts:\n- {host: node1, role: server}\n- {host: fd00::1, role: server}\n- {host: node2, role: agent}"), @"
     f:4:10: vrrp.unicast (line 2) requires the IP address of every server, but 'node1' is a hostname
        4 | - {host: node1, role: server}
          |          ^^^^^
@@ -649,7 +656,7 @@ fn rules_between_values() {
          |          ^^^^^^^
            hint: set `nodeIp` to an address in the same IP family as 10.0.0.10
     ");
-    assert_snapshot!(wrong("vip: fd00::10\nvrrp: {authPassFile: pass}\nhosts: [{host: node1, role: server}]"), @"
+    assert_snapshot!(error_text("vip: fd00::10\nvrrp: {authPassFile: pass}\nhosts: [{host: node1, role: server}]"), @"
     f:2:22: vrrp.authPassFile requires VRRP version 2, which does not support an IPv6 VIP
        2 | vrrp: {authPassFile: pass}
          |                      ^^^^
@@ -748,19 +755,19 @@ fn errors_in_updates_have_a_position() {
 }
 
 #[test]
-fn docker_has_no_archives_that_k3s_imports() {
+fn rejects_images_and_registries_with_docker() {
     for text in [
         "vip: 10.0.0.10\nruntime: docker\nimages: [a.tar]\nhosts: [{host: a, role: server}]",
         "vip: 10.0.0.10\nhosts: [{host: a, role: server, runtime: docker, registries: r.yaml}]",
     ] {
-        let said = wrong(text);
-        assert!(said.contains("'a' uses docker"), "{said}");
+        let message = error_text(text);
+        assert!(message.contains("'a' uses docker"), "{message}");
     }
 }
 
 #[test]
 fn secrets_are_refused_and_not_printed() {
-    let text = wrong(
+    let text = error_text(
         "vip: 10.0.0.10\ntoken: s3cret\nhosts: [{host: a, role: server, ssh: {password: s3cret}, k3sArgs: [--token=s3cret]}]\nvrrp: {authPass: s3cret}",
     );
     assert!(!text.contains("s3cret"), "{text}");
@@ -781,7 +788,7 @@ fn secrets_are_refused_and_not_printed() {
          |        ^^^^^^^^
            hint: store secrets in separate files, and refer to them with `tokenFile`, `vrrp.authPassFile` or `ssh.sudoPasswordFile`
     ");
-    assert!(!wrong("token: \"s3cret").contains("s3cret"));
+    assert!(!error_text("token: \"s3cret").contains("s3cret"));
 }
 
 #[test]
@@ -812,7 +819,7 @@ fn the_schema_and_the_reader_know_the_same_keys() {
             .cloned()
             .collect::<BTreeSet<_>>()
     };
-    for (pointer, of_all, text) in [
+    for (pointer, full_config, text) in [
         ("", &all, "zzzzzz: 1"),
         ("/properties/vrrp", &all["vrrp"], "vrrp: {zzzzzz: 1}"),
         (
@@ -855,7 +862,7 @@ fn the_schema_and_the_reader_know_the_same_keys() {
     ] {
         let object = schema.pointer(pointer).unwrap();
         assert_eq!(keys(&object["properties"]), known(text), "{pointer}");
-        assert_eq!(keys(of_all), known(text), "{pointer}");
+        assert_eq!(keys(full_config), known(text), "{pointer}");
     }
     assert_eq!(
         keys(&schema["properties"]["k3s"]["properties"]),
@@ -864,9 +871,10 @@ fn the_schema_and_the_reader_know_the_same_keys() {
 }
 
 #[test]
-fn the_schema_takes_what_the_reader_takes() {
+fn the_schema_and_the_parser_accept_the_same_configs() {
     let schema = json_schema(&rules());
-    let fits = |text: &str| fits(&schema, &serde_saphyr::from_str(text).unwrap());
+    let validate_schema =
+        |text: &str| validate_schema(&schema, &serde_saphyr::from_str(text).unwrap());
     for good in [
         EXAMPLE,
         ALL,
@@ -874,7 +882,7 @@ fn the_schema_takes_what_the_reader_takes() {
         "{endpoint: 'lb:6443', firewall: none, hosts: [{host: a, role: server}]}",
         "vip: '${VIP}'\nport: ${PORT}\nfirewall: ${F}\nhosts: [{host: a, role: '${ROLE}'}]",
     ] {
-        assert_eq!(fits(good), Ok(()));
+        assert_eq!(validate_schema(good), Ok(()));
     }
     for bad in [
         "hosts: [{host: a, role: server}]",
@@ -898,28 +906,28 @@ fn the_schema_takes_what_the_reader_takes() {
         "{vip: 10.0.0.10, k3s: {path: a, mirror: b}, hosts: [{host: a, role: server}]}",
         "{vip: 10.0.0.10, k3sArgs: --a, hosts: [{host: a, role: server}]}",
     ] {
-        assert!(fits(bad).is_err(), "{bad}");
+        assert!(validate_schema(bad).is_err(), "{bad}");
         assert!(parse(bad).is_err(), "{bad}");
     }
 }
 
-/// As much of JSON schema as ours uses; another keyword fails the test rather than being passed
-/// over.
-fn fits(schema: &Value, value: &Value) -> Result<(), String> {
-    let no = |why: &str| Err(format!("{value}: {why} {schema}"));
-    let some = |schemas: &Value| {
+/// Validates a value against the subset of JSON Schema that the cluster.yaml schema uses. Panics on
+/// any other keyword, so that no rule is silently skipped.
+fn validate_schema(schema: &Value, value: &Value) -> Result<(), String> {
+    let mismatch = |reason: &str| Err(format!("{value}: {reason} {schema}"));
+    let count_matches = |schemas: &Value| {
         schemas
             .as_array()
             .unwrap()
             .iter()
-            .filter(|s| fits(s, value).is_ok())
+            .filter(|s| validate_schema(s, value).is_ok())
             .count()
     };
-    for (keyword, with) in schema.as_object().unwrap() {
+    for (keyword, argument) in schema.as_object().unwrap() {
         let object = value.as_object();
         let ok = match keyword.as_str() {
             "$schema" | "title" | "description" => true,
-            "type" => match with.as_str().unwrap() {
+            "type" => match argument.as_str().unwrap() {
                 "object" => value.is_object(),
                 "array" => value.is_array(),
                 "string" => value.is_string(),
@@ -929,52 +937,58 @@ fn fits(schema: &Value, value: &Value) -> Result<(), String> {
             },
             "properties" => {
                 for (key, value) in object.into_iter().flatten() {
-                    with.get(key).map_or(Ok(()), |schema| fits(schema, value))?;
+                    argument
+                        .get(key)
+                        .map_or(Ok(()), |schema| validate_schema(schema, value))?;
                 }
                 true
             }
-            "additionalProperties" => object
-                .into_iter()
-                .flatten()
-                .all(|(key, _)| *with != json!(false) || schema["properties"].get(key).is_some()),
-            "required" => with
+            "additionalProperties" => object.into_iter().flatten().all(|(key, _)| {
+                *argument != json!(false) || schema["properties"].get(key).is_some()
+            }),
+            "required" => argument
                 .as_array()
                 .unwrap()
                 .iter()
                 .all(|key| value.get(key.as_str().unwrap()).is_some()),
-            "dependentRequired" => with.as_object().unwrap().iter().all(|(key, needs)| {
-                value.get(key).is_none() || fits(&json!({"required": needs}), value).is_ok()
+            "dependentRequired" => argument.as_object().unwrap().iter().all(|(key, required)| {
+                value.get(key).is_none()
+                    || validate_schema(&json!({"required": required}), value).is_ok()
             }),
             "items" => {
                 for item in value.as_array().into_iter().flatten() {
-                    fits(with, item)?;
+                    validate_schema(argument, item)?;
                 }
                 true
             }
             "minItems" => value
                 .as_array()
-                .is_none_or(|a| a.len() as u64 >= with.as_u64().unwrap()),
+                .is_none_or(|a| a.len() as u64 >= argument.as_u64().unwrap()),
             "minLength" => value
                 .as_str()
-                .is_none_or(|s| s.len() as u64 >= with.as_u64().unwrap()),
-            "minimum" => value.as_u64().is_none_or(|n| n >= with.as_u64().unwrap()),
-            "maximum" => value.as_u64().is_none_or(|n| n <= with.as_u64().unwrap()),
+                .is_none_or(|s| s.len() as u64 >= argument.as_u64().unwrap()),
+            "minimum" => value
+                .as_u64()
+                .is_none_or(|n| n >= argument.as_u64().unwrap()),
+            "maximum" => value
+                .as_u64()
+                .is_none_or(|n| n <= argument.as_u64().unwrap()),
             "pattern" => value
                 .as_str()
-                .is_none_or(|s| s.contains(&with.as_str().unwrap().replace('\\', ""))),
-            "enum" => with.as_array().unwrap().contains(value),
-            "anyOf" => some(with) > 0,
-            "not" => fits(with, value).is_err(),
+                .is_none_or(|s| s.contains(&argument.as_str().unwrap().replace('\\', ""))),
+            "enum" => argument.as_array().unwrap().contains(value),
+            "anyOf" => count_matches(argument) > 0,
+            "not" => validate_schema(argument, value).is_err(),
             other => panic!("keyword {other}"),
         };
         if !ok {
-            return no(keyword);
+            return mismatch(keyword);
         }
     }
     Ok(())
 }
 
-/// The file that describes this cluster.
+/// Serializes a cluster spec as cluster.yaml.
 fn render(cluster: &ClusterSpec) -> String {
     let hosts: Vec<Value> = cluster.hosts.iter().map(render_host).collect();
     let snapshots = match &cluster.snapshot_schedule {
@@ -1028,7 +1042,7 @@ fn without_null(value: Value) -> Value {
     }
 }
 
-/// Names that YAML could take for something else are among them.
+/// Generates hostnames, including names that YAML could parse as null, a boolean or a number.
 fn name() -> impl Strategy<Value = String> {
     prop_oneof![
         "[a-z][a-z0-9.-]{0,12}",
@@ -1122,10 +1136,10 @@ prop_compose! {
         url in parsed(prop_oneof!["ssh://[a-z]{1,5}@[a-z]{1,5}(:[1-9][0-9]{0,3})?/[a-z /]{0,9}[a-z]", "s3(\\+http)?://[a-z]{1,5}/[a-z]{1,5}(/[a-z]{1,5})?"]),
         key_file in file_name(),
         region in prop::option::of("[a-z]{2}-[0-9]"),
-    ) -> SnapshotStore {
-        let is_ssh = matches!(url, StoreUrl::Ssh { .. });
+    ) -> BackupTarget {
+        let is_ssh = matches!(url, BackupUrl::Ssh { .. });
         let host_key = is_ssh.then(|| "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU".parse().unwrap());
-        SnapshotStore { url, key_file, host_key, region: region.filter(|_| !is_ssh) }
+        BackupTarget { url, key_file, host_key, region: region.filter(|_| !is_ssh) }
     }
 }
 
@@ -1159,19 +1173,19 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn a_file_comes_back_as_it_went(cluster in a_cluster()) {
+    fn a_cluster_config_round_trips(cluster in a_cluster()) {
         let text = render(&cluster);
-        let back = ClusterSpec::parse(&text, |_| None);
-        prop_assert_eq!(back, Ok(cluster), "{}", text);
+        let reparsed = ClusterSpec::parse(&text, |_| None);
+        prop_assert_eq!(reparsed, Ok(cluster), "{}", text);
     }
 
     #[test]
-    fn any_text_is_answered(text in "(?s).{0,200}") {
+    fn parsing_arbitrary_text_does_not_panic(text in "(?s).{0,200}") {
         let _ = parse(&text).map_err(|e| e.to_text("f"));
     }
 
     #[test]
-    fn anything_like_a_file_is_answered(
+    fn parsing_yaml_fragments_yields_printable_errors(
         words in prop::collection::vec(
             prop::sample::select(vec![
                 "vip", "hosts", "host", "role", "server", "ssh", "k3s", "vrrp", "10.0.0.10", ": ", ":", "- ", "\n", "\n  ", "\n    ", "\t", "{", "}", "[", "]",
@@ -1199,11 +1213,19 @@ fn a_witness_is_a_server_without_an_api() {
     let cluster = file(&["witness", "server", "server"]).unwrap();
     assert_eq!(cluster.servers().count(), 3);
     let first = cluster.api_servers().next().unwrap();
-    assert_eq!(first.host.as_str(), "10.0.0.2", "it starts the cluster");
-    assert_eq!(cluster.unicast.len(), 2, "a witness speaks no VRRP");
+    assert_eq!(
+        first.host.as_str(),
+        "10.0.0.2",
+        "the first API server initializes the cluster"
+    );
+    assert_eq!(
+        cluster.unicast.len(),
+        2,
+        "a witness must not be a VRRP peer"
+    );
     assert!(cluster.warnings().is_empty());
-    let lonely = file(&["server", "witness", "witness"]).unwrap();
-    assert_snapshot!(lonely.warnings()[0], @"only one server runs the Kubernetes API, so the API is not highly available; add a second server");
-    let none = file(&["witness", "witness"]).unwrap_err().to_string();
-    assert!(none.contains("no host has the role server"), "{none}");
+    let single_server = file(&["server", "witness", "witness"]).unwrap();
+    assert_snapshot!(single_server.warnings()[0], @"only one server runs the Kubernetes API, so the API is not highly available; add a second server");
+    let error = file(&["witness", "witness"]).unwrap_err().to_string();
+    assert!(error.contains("no host has the role server"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! YAML as a tree in which every value knows its place in the text.
+//! Parses YAML into a tree that records the source position of every value.
 
 use std::fmt;
 
@@ -8,15 +8,15 @@ use serde_saphyr::{Error, Location, MessageFormatter as _, Spanned, UserMessageF
 
 use super::problem::{FileProblem, TextSpan};
 
-/// A value and where it is written; for an alias that is where its anchor is.
+/// A YAML value with its source position. An alias has the position of its anchor.
 #[derive(Debug, Clone)]
 pub(super) struct YamlNode {
     pub at: TextSpan,
     pub value: YamlValue,
 }
 
-/// YAML value without the types of scalars: which one is meant, the key says. `12e4` may be the
-/// name of a host.
+/// A YAML value with untyped scalars. The key determines the type of a scalar. For example, `12e4`
+/// can be a hostname.
 #[derive(Debug, Clone)]
 pub(super) enum YamlValue {
     Nothing,
@@ -31,9 +31,10 @@ pub(super) struct YamlKey {
     pub name: String,
 }
 
-/// Reads YAML with its anchors, aliases and merge keys; None where there is nothing but comments.
+/// Parses a single YAML document and resolves anchors, aliases and merge keys. Returns `None` if
+/// the source contains only comments.
 pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProblem>> {
-    // far more than 1000 hosts need, far less than hurts
+    // The limits bound the resource usage, and far exceed the needs of 1000 hosts.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_nodes: 100_000,
@@ -52,7 +53,7 @@ pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProble
     };
     let documents: Vec<Spanned<RawValue>> =
         serde_saphyr::from_multiple_with_options(source, options)
-            .map_err(|e| Box::new(problem_of(source, &e)))?;
+            .map_err(|e| Box::new(convert_parser_error(source, &e)))?;
     let mut documents = documents.into_iter().map(|d| build_node(source, d));
     match (documents.next(), documents.next()) {
         (_, Some(second)) => Err(Box::new(
@@ -67,10 +68,10 @@ pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProble
     }
 }
 
-/// A value as serde sees it.
+/// A YAML value as the serde deserializer reports it.
 enum RawValue {
     Nothing,
-    /// A plain word that YAML takes for a number or a truth value.
+    /// An unquoted scalar that YAML parses as a number or a boolean.
     Plain(String),
     Text(String),
     List(Vec<Spanned<RawValue>>),
@@ -137,7 +138,7 @@ fn build_node(source: &str, raw: Spanned<RawValue>) -> YamlNode {
     let value = match raw.value {
         RawValue::Nothing => YamlValue::Nothing,
         RawValue::Plain(canonical) => {
-            YamlValue::Text(written_word(source, &raw.defined).unwrap_or(canonical))
+            YamlValue::Text(scalar_source_text(source, &raw.defined).unwrap_or(canonical))
         }
         RawValue::Text(text) => YamlValue::Text(text),
         RawValue::List(list) => YamlValue::List(
@@ -166,8 +167,9 @@ fn build_node(source: &str, raw: Spanned<RawValue>) -> YamlNode {
     }
 }
 
-/// A plain word as it is written: YAML would make 120000 of `12e4`.
-fn written_word(source: &str, at: &Location) -> Option<String> {
+/// Returns the original source text of an unquoted YAML scalar, because the parser would convert
+/// `12e4` to 120000.
+fn scalar_source_text(source: &str, at: &Location) -> Option<String> {
     let start = usize::try_from(at.span().byte_offset()?).ok()?;
     let length = usize::try_from(at.span().byte_len()?).ok()?;
     let text = source.get(start..start.checked_add(length)?)?.trim();
@@ -182,13 +184,14 @@ fn span_of(at: &Location) -> TextSpan {
     }
 }
 
-/// Line, column or length from the parser, as a number from 1 on.
+/// Converts a line, column or length from the parser to a `usize` of at least 1.
 fn at_least_one(n: u64) -> usize {
     usize::try_from(n).unwrap_or(usize::MAX).max(1)
 }
 
-/// The parser's complaint, in our words where its own are about its settings or its callers.
-fn problem_of(source: &str, error: &Error) -> FileProblem {
+/// Converts a parser error to a `FileProblem`. Replaces messages that refer to the parser's
+/// settings or to the calling code.
+fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
     let at = error.location().map_or(TextSpan::WHOLE, |l| span_of(&l));
     let error = match error {
         Error::AliasError { error, .. } => error,

@@ -8,20 +8,23 @@ use serde_json::{Map, Value, json};
 use super::problem::TextSpan;
 use super::table::{ValueReader, YamlTable, parse_flag};
 use super::tree::{YamlKey, YamlNode, YamlValue};
+use super::value::ConfigValue;
 
-/// The key that allows updates without a maintenance window. The key is not part of the spec.
+/// The key under `updates` in cluster.yaml that allows updates without a maintenance window. The
+/// key is not part of the `UpdateManager` spec.
 const ANY_TIME: &str = "anyTime";
 const WINDOWS: &str = "maintenanceWindows";
 
-pub(super) const EXAMPLE: &str =
-    "`updates: {maintenanceWindows: [{schedule: \"0 2 * * 6\", duration: 4h}]}`";
+const EXAMPLE: &str = "`updates: {maintenanceWindows: [{schedule: \"0 2 * * 6\", duration: 4h}]}`";
 
-/// The definition of the `UpdateManager` spec.
+/// The schema and the validation function of the `UpdateManager` spec, which check the key
+/// `updates` in cluster.yaml.
 #[derive(Debug)]
 pub struct UpdatesRules {
-    /// The structural schema of the spec, as in the CRD.
+    /// The structural schema of the `UpdateManager` spec, as in the CRD.
     pub schema: Value,
-    /// Validates a spec that matches the schema. Every top-level field must be optional.
+    /// A function that validates an `UpdateManager` spec that matches the schema. The function must
+    /// accept a spec in which any top-level field is absent.
     pub validate: fn(&Value) -> Result<(), String>,
 }
 
@@ -47,7 +50,22 @@ impl UpdatesRules {
     }
 }
 
-/// The API server drops unknown fields, but the reader rejects them.
+/// The unparsed mapping `updates` in cluster.yaml. The valid entries and their schema depend on the
+/// [`UpdatesRules`].
+pub(super) struct UpdatesTable(pub YamlTable);
+
+impl ConfigValue for UpdatesTable {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        YamlTable::new(reader, node, key, EXAMPLE).map(Self)
+    }
+
+    fn schema() -> Value {
+        json!({ "type": "object" })
+    }
+}
+
+/// Recursively sets `additionalProperties: false` in a schema. The API server drops unknown fields,
+/// but the config reader rejects unknown fields.
 fn forbid_unknown_keys(schema: &mut Value) {
     let Value::Object(keywords) = schema else {
         return;
@@ -61,8 +79,8 @@ fn forbid_unknown_keys(schema: &mut Value) {
     }
 }
 
-/// Returns the spec with only the fields that the config sets. `anyTime: true` becomes an empty
-/// list of maintenance windows.
+/// Converts the mapping `updates` to an `UpdateManager` spec with only the fields that the config
+/// sets. `anyTime: true` becomes an empty list of maintenance windows.
 pub(super) fn read_updates(
     reader: &mut ValueReader<'_>,
     table: YamlTable,
@@ -88,13 +106,13 @@ pub(super) fn read_updates(
     let windows = spec.entry(WINDOWS).or_insert_with(|| json!([]));
     let has_windows = windows.as_array().is_some_and(|list| !list.is_empty());
     if any_time && has_windows {
-        reader.wrong_with_hint(
+        reader.report_with_hint(
             at,
             "updates.anyTime and updates.maintenanceWindows are mutually exclusive",
             "remove one of the two keys",
         );
     } else if !any_time && !has_windows && reader.problems.len() == problems_before {
-        reader.wrong_with_hint(
+        reader.report_with_hint(
             at,
             "updates requires a maintenance window",
             format!(
@@ -106,7 +124,8 @@ pub(super) fn read_updates(
     Value::Object(spec)
 }
 
-/// Reads one entry of the mapping at `path`. `schema` is the schema of the mapping.
+/// Converts one entry of the YAML mapping at `path` to JSON. `schema` is the schema of the mapping.
+/// Reports an unknown key or an invalid value.
 fn read_field(
     reader: &mut ValueReader<'_>,
     key: &YamlKey,

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use engine::{Error, Result};
 
-/// The destination to resolve. `user` and `port` take precedence over the configuration files.
+/// The SSH destination that `ssh -G` resolves. `user` and `port` take precedence over the
+/// configuration files.
 #[derive(Clone, Copy)]
 pub(super) struct ConfigRequest<'a> {
     pub(super) alias: &'a str,
@@ -16,8 +17,8 @@ pub(super) struct ConfigRequest<'a> {
     pub(super) port: Option<u16>,
 }
 
-/// Returns the output of `ssh -G` for a destination and an optional `-o` argument. The output is
-/// empty if ssh is not installed.
+/// A function that returns the output of `ssh -G` for a destination and an optional `-o` argument.
+/// The output is empty if ssh is not installed.
 pub(super) type ConfigQuery<'a> = &'a dyn Fn(&ConfigRequest<'_>, Option<&str>) -> Result<String>;
 
 /// The proxy through which a host is reached.
@@ -29,24 +30,26 @@ pub(super) enum ProxySetting {
     Command(String),
 }
 
-/// The settings of one host, as ssh prints them. A setting that ssh omits is None, empty or false.
+/// The SSH settings of one host, as `ssh -G` prints them. An omitted setting is `None`, empty or
+/// false.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SshSettings {
     pub(super) host_name: Option<String>,
     pub(super) user: Option<String>,
     pub(super) port: Option<u16>,
-    /// Can contain tokens. ssh lists its default keys if no key is configured.
+    /// The private key files, whose paths can contain tokens. ssh lists the default keys if no key
+    /// is configured.
     pub(super) identity_files: Option<Vec<String>>,
     pub(super) identities_only: bool,
     pub(super) identity_agent: Option<String>,
-    /// Can contain tokens.
+    /// The `ProxyJump` or `ProxyCommand` setting, which can contain tokens.
     pub(super) proxy: Option<ProxySetting>,
     pub(super) proxy_uses_fdpass: bool,
     pub(super) user_known_hosts: Option<Vec<String>>,
-    /// Can contain tokens.
+    /// The system-wide `known_hosts` files, whose paths can contain tokens.
     pub(super) global_known_hosts: Option<Vec<String>>,
     pub(super) host_key_alias: Option<String>,
-    /// Can contain tokens.
+    /// The path from `RevokedHostKeys`, which can contain tokens.
     pub(super) revoked_host_keys: Option<String>,
     pub(super) hash_known_hosts: bool,
 }
@@ -55,7 +58,7 @@ impl SshSettings {
     /// Parses the output of `ssh -G`, and ignores the keywords that smartup does not use.
     ///
     /// # Errors
-    /// Invalid if the port is not a number from 1 to 65535.
+    /// Fails with `Invalid` if the port is not a number from 1 to 65535.
     fn parse(output: &str) -> Result<Self> {
         let mut settings = Self::default();
         for (keyword, value) in entries(output) {
@@ -88,7 +91,8 @@ impl SshSettings {
     }
 }
 
-/// The SSH configuration of one destination.
+/// A reader for the SSH configuration of one destination, which runs `ssh -G` to obtain settings
+/// and to expand tokens.
 pub(super) struct HostConfig<'a> {
     pub(super) request: ConfigRequest<'a>,
     pub(super) query: ConfigQuery<'a>,
@@ -97,7 +101,7 @@ pub(super) struct HostConfig<'a> {
 }
 
 impl HostConfig<'_> {
-    /// Returns the settings of the destination.
+    /// Returns the SSH settings of the destination, parsed from the output of `ssh -G`.
     pub(super) fn settings(&self) -> Result<SshSettings> {
         SshSettings::parse(&(self.query)(&self.request, None)?)
     }
@@ -128,7 +132,7 @@ impl HostConfig<'_> {
         values.iter().map(|value| self.expand_path(value)).collect()
     }
 
-    /// Expands only a leading `~/`.
+    /// Replaces a leading `~/` in a path with the home directory, and expands nothing else.
     pub(super) fn expand_home(&self, value: &str) -> PathBuf {
         match value.strip_prefix("~/") {
             Some(rest) => self.home.join(rest.trim_start_matches('/')),
@@ -136,7 +140,7 @@ impl HostConfig<'_> {
         }
     }
 
-    /// Sets an option on the command line of ssh, and returns the value that ssh prints for it.
+    /// Sets an option on the command line of ssh, and returns the expanded value that ssh prints.
     fn read_back(&self, keyword: &str, value: &str) -> Result<String> {
         let output = (self.query)(&self.request, Some(&format!("{keyword}={value}")))?;
         let expanded = entries(&output).find(|(printed, _)| *printed == keyword);
@@ -150,7 +154,8 @@ impl HostConfig<'_> {
     }
 }
 
-/// Returns the keyword and the value of each line that has a value.
+/// Returns the keyword and the value of each line in the output of `ssh -G`. Skips lines without a
+/// value.
 fn entries(output: &str) -> impl Iterator<Item = (&str, &str)> {
     output
         .lines()
@@ -302,7 +307,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_output_panics(output in "([ /~%\n0-9a-zé]|port |userknownhostsfile |none){0,40}") {
+        fn parsing_ssh_output_never_panics(output in "([ /~%\n0-9a-zé]|port |userknownhostsfile |none){0,40}") {
             let _ = SshSettings::parse(&output);
         }
     }

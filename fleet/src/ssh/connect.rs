@@ -1,4 +1,4 @@
-//! From a target to a connection on which we are logged in.
+//! Opens an authenticated SSH connection to a target host.
 
 use std::env;
 use std::fmt;
@@ -8,54 +8,54 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::{Context as _, Error, Result};
-use russh::{ChannelMsg, Disconnect};
+use russh::Disconnect;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
+use super::auth::sudo::RootAccess;
+use super::auth::sudo_password::SudoPasswords;
 use super::config::ConfigRequest;
-use super::host_key::warn_once;
 use super::process::RemoteProcess;
 use super::route::{RouteContext, RouteHop, find_route};
-use super::session::{OpenJump, SshSession, forwarding_error, open_session};
-use super::sudo::RootAccess;
-use super::sudo_password::SudoPasswords;
-use super::tunnel::ForwardedStream;
-use super::tunnel_stream::TunnelStream;
+use super::session::{OpenJump, forwarding_error, open_session};
+use super::shell::RemoteShell;
+use super::trust::host_key::warn_once;
+use super::tunnel_stream::{ForwardedStream, TunnelStream};
 use super::{SshOptions, SshTarget, jump, openssh};
 
-/// Time that a host may take to hear that we leave.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// The timeout for a graceful SSH disconnect.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection to a host, logged in.
+/// An authenticated SSH connection to a host.
 pub struct SshConnection {
-    name: String,
-    user: String,
-    session: SshSession,
+    shell: RemoteShell,
     #[expect(dead_code, reason = "kept alive")]
     through: Option<Arc<OpenJump>>,
     sudo_password_file: Option<PathBuf>,
     sudo_passwords: SudoPasswords,
-    /// Resolved when the first command runs as root.
+    /// The method for becoming root, which is determined when the first command runs as root.
     root_access: OnceCell<RootAccess>,
 }
 
-/// Connects to `target`, through its jump hosts, and logs in.
+/// Connects to `target` through any configured jump hosts, and logs in.
 ///
 /// # Errors
-/// Refused when a host's key is not known, not the known one, or revoked. Failed when a host cannot
-/// be reached, takes too long, or does not let us in. Invalid when `~/.ssh/config` cannot be read
-/// as it is. Each says which host.
+/// Fails with `Refused` if a host key is unknown, changed or revoked. Fails with `Failed` if a host
+/// is unreachable, times out or rejects the login. Fails with `Invalid` if `~/.ssh/config` is
+/// invalid. Each error names the affected host.
 pub async fn connect(target: &SshTarget, options: &SshOptions) -> Result<SshConnection> {
     let hops = resolve_route(target, options).await?;
-    let Some((last, before)) = hops.split_last() else {
+    let Some((last, jump_hosts)) = hops.split_last() else {
         return Err(Error::invalid("no SSH host is specified"));
     };
-    let through = jump::connect_through(before, options).await?;
+    let through = jump::connect_through(jump_hosts, options).await?;
     let session = open_session(last, through.as_deref(), options).await?;
     Ok(SshConnection {
-        name: last.name.clone(),
-        user: last.user.clone(),
-        session,
+        shell: RemoteShell {
+            host: last.name.clone(),
+            user: last.user.clone(),
+            session,
+        },
         through,
         sudo_password_file: target.sudo_password_file.clone(),
         sudo_passwords: options.sudo_passwords.clone(),
@@ -63,10 +63,10 @@ pub async fn connect(target: &SshTarget, options: &SshOptions) -> Result<SshConn
     })
 }
 
-/// True if a host is dialled, and not reached through another one or a `ProxyCommand`.
+/// Returns true if the connection to `target` uses neither a jump host nor a `ProxyCommand`.
 ///
 /// # Errors
-/// Invalid when `~/.ssh/config` cannot be read as it is.
+/// Fails with `Invalid` if `~/.ssh/config` is invalid.
 pub async fn is_direct(target: &SshTarget, options: &SshOptions) -> Result<bool> {
     let hops = resolve_route(target, options).await?;
     Ok(matches!(hops.as_slice(), [only] if only.proxy_command.is_none()))
@@ -74,48 +74,24 @@ pub async fn is_direct(target: &SshTarget, options: &SshOptions) -> Result<bool>
 
 async fn resolve_route(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>> {
     let (target, options) = (target.clone(), options.clone());
-    // the configuration may have commands run
+    // Resolving the route can block, because the SSH configuration can run commands.
     tokio::task::spawn_blocking(move || route_hops(&target, &options))
         .await
         .context("cannot read the SSH configuration")?
 }
 
 impl SshConnection {
-    /// Name of the user who is logged in.
+    /// Returns the name of the SSH user that is logged in on the remote host.
     pub fn user(&self) -> &str {
-        &self.user
+        &self.shell.user
     }
 
-    /// Starts a command; the user's shell there reads it.
+    /// Starts a command in the login shell of the remote user.
     ///
     /// # Errors
-    /// Failed when the host does not start it, or is gone.
+    /// Fails if the host rejects the command or the connection is closed.
     pub async fn exec(&self, command: &str) -> Result<RemoteProcess> {
-        let failed = format!("cannot start a command on {}", self.name);
-        let mut channel = self
-            .session
-            .handle
-            .channel_open_session()
-            .await
-            .context(&failed)?;
-        channel.exec(true, command).await.context(&failed)?;
-        loop {
-            match channel.wait().await {
-                Some(ChannelMsg::Success) => return Ok(RemoteProcess::new(channel)),
-                Some(ChannelMsg::Failure) => {
-                    return Err(Error::failed(failed).hint(
-                        "check whether ForceCommand in sshd_config or a restricted shell blocks \
-                         the command",
-                    ));
-                }
-                Some(_) => {}
-                None => {
-                    return Err(Error::failed(format!(
-                        "{failed}: the SSH connection was closed"
-                    )));
-                }
-            }
-        }
+        self.shell.exec(command).await
     }
 
     /// Starts a script in `sh` as root. `quoted_script` must be quoted as one shell word.
@@ -125,49 +101,54 @@ impl SshConnection {
     /// `$SMARTUP_SUDO_PASSWORD` and [`SshOptions::sudo_passwords`].
     ///
     /// # Errors
-    /// Failed if sudo does not grant root access, or if the command cannot be started. Invalid if
-    /// the configured password cannot be read, is empty, or has more than one line.
+    /// Fails with `Failed` if sudo does not grant root access, or if the command cannot be started.
+    /// Fails with `Invalid` if the configured password cannot be read, is empty, or has more than
+    /// one line.
     pub async fn exec_as_root(&self, quoted_script: &str) -> Result<RemoteProcess> {
         let file = self.sudo_password_file.as_deref();
         let access = self
             .root_access
-            .get_or_try_init(|| Box::pin(RootAccess::resolve(self, file, &self.sudo_passwords)))
+            .get_or_try_init(|| {
+                Box::pin(RootAccess::resolve(&self.shell, file, &self.sudo_passwords))
+            })
             .await?;
-        access.exec(self, quoted_script).await
+        access.exec(&self.shell, quoted_script).await
     }
 
-    /// Opens a stream to an address as this host reaches it.
+    /// Opens a TCP stream from the remote host to `host` and `port`, using SSH port forwarding.
     pub(super) async fn open_stream(&self, host: &str, port: u16) -> Result<ForwardedStream> {
-        let handle = &self.session.handle;
+        let handle = &self.shell.session.handle;
         let channel = handle
             .channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0)
             .await
             .map_err(|e| {
-                let what = format!("cannot connect to {host}:{port}");
-                forwarding_error(&what, &self.name, e)
+                let message = format!("cannot connect to {host}:{port}");
+                forwarding_error(&message, &self.shell.host, e)
             })?;
         let stream = channel.into_stream();
-        Ok(TunnelStream::new(stream, self.session.over.clone()))
+        Ok(TunnelStream::new(stream, self.shell.session.closed.clone()))
     }
 
-    /// Takes leave. A connection that is dropped ends too, but its host hears of it later.
+    /// Disconnects gracefully. Dropping the value also closes the connection, but the host notices
+    /// the disconnect later.
     pub async fn close(mut self) {
-        let farewell = async {
-            // Nothing is lost when it is gone already.
+        let disconnect = async {
+            // The error is ignored because the connection may already be closed.
             let _ = self
+                .shell
                 .session
                 .handle
                 .disconnect(Disconnect::ByApplication, "", "")
                 .await;
-            let _ = (&mut self.session.handle).await;
+            let _ = (&mut self.shell.session.handle).await;
         };
-        let _ = tokio::time::timeout(FAREWELL, farewell).await;
+        let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, disconnect).await;
     }
 }
 
 impl fmt::Debug for SshConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Connection({}@{})", self.user, self.name)
+        write!(f, "Connection({}@{})", self.shell.user, self.shell.host)
     }
 }
 
@@ -210,13 +191,14 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
     )
 }
 
-/// The value of a variable of this process's environment.
+/// Returns the value of an environment variable of the current process.
 fn env_variable(name: &str) -> Option<String> {
     env::var(name).ok()
 }
 
-/// Name and home of a user, as /etc/passwd says. Not with the C library, for the reason that names
-/// are not resolved with it.
+/// Returns the name and the home directory of the user `uid` from the content of /etc/passwd. The C
+/// library is not used, because a statically linked glibc needs the shared libraries of the release
+/// that it was built with.
 fn find_account(passwd: &str, uid: u32) -> Option<(String, PathBuf)> {
     passwd.lines().find_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();

@@ -1,4 +1,4 @@
-//! Names to addresses to a TCP connection.
+//! Resolves a hostname and opens a TCP connection to the host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -8,23 +8,25 @@ use futures::future::select_ok;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::ResolverConfig;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use socket2::SockRef;
 use tokio::net::TcpStream;
 
-/// Time that an address may stay silent before the next one is tried beside it (RFC 8305, 5).
-const STAGGER: Duration = Duration::from_millis(250);
+/// The delay before a connection attempt to the next address starts in parallel (RFC 8305, section
+/// 5).
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Connects to the first address of `host` that answers. The connection is over when what is sent
-/// stays unacknowledged for longer than `unacknowledged` (tcp(7), `TCP_USER_TIMEOUT`); the kernel's
-/// own limit is a quarter of an hour.
+/// Connects to the first address of `host` that accepts the connection.
+///
+/// The connection is closed if sent data remains unacknowledged for longer than `ack_timeout`
+/// (`TCP_USER_TIMEOUT` in tcp(7)). The default of the kernel is about 15 minutes. macOS lacks
+/// that option, so only the SSH keepalive messages detect a lost connection on macOS.
 ///
 /// # Errors
-/// Failed when the name has no address, or none of them takes the connection.
+/// Fails if the name cannot be resolved, or if no address accepts the connection.
 pub(super) async fn dial_host(
     name: &str,
     host: &str,
     port: u16,
-    unacknowledged: Duration,
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))] ack_timeout: Duration,
 ) -> Result<TcpStream> {
     let addresses = resolve_host(host).await?;
     let attempts = addresses.iter().zip(0..).map(|(address, n)| {
@@ -36,7 +38,7 @@ pub(super) async fn dial_host(
             address.to_string()
         };
         Box::pin(async move {
-            tokio::time::sleep(STAGGER * n).await;
+            tokio::time::sleep(CONNECTION_ATTEMPT_DELAY * n).await;
             TcpStream::connect(address)
                 .await
                 .context(format!("TCP connection to {peer} failed"))
@@ -50,19 +52,20 @@ pub(super) async fn dial_host(
     stream
         .set_nodelay(true)
         .context("cannot set TCP_NODELAY on the SSH connection")?;
-    SockRef::from(&stream)
-        .set_tcp_user_timeout(Some(unacknowledged))
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(&stream)
+        .set_tcp_user_timeout(Some(ack_timeout))
         .context("cannot set TCP_USER_TIMEOUT on the SSH connection")?;
     Ok(stream)
 }
 
-/// Not with the C library: linked statically, its `getaddrinfo` wants the libraries of the very
-/// release it was built on.
+/// Resolves `host` to IP addresses without the C library. A statically linked `getaddrinfo` needs
+/// the shared libraries of the exact release that the binary was built with.
 async fn resolve_host(host: &str) -> Result<Vec<IpAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![address]);
     }
-    // Without name servers, /etc/hosts may still know.
+    // Without configured name servers, /etc/hosts can still resolve the name.
     let builder = TokioResolver::builder_tokio().unwrap_or_else(|_| {
         TokioResolver::builder_with_config(
             ResolverConfig::default(),

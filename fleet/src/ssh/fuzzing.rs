@@ -1,4 +1,4 @@
-//! Readers of what others write about SSH, for the fuzz targets.
+//! Entry points for fuzzing the parsers of the SSH configuration and of `known_hosts`.
 
 use std::path::Path;
 
@@ -9,8 +9,8 @@ use russh::keys::ssh_key::public::KeyData;
 
 use super::SshTarget;
 use super::config::ConfigRequest;
-use super::known_hosts::{KeyVerdict, KnownKeys, KnownName};
 use super::route::{RouteContext, find_route};
+use super::trust::known_hosts::{KeyVerdict, KnownKeys, KnownName};
 
 /// Finds the route to a host, with `text` as the output of every `ssh -G` call.
 pub fn read_config(text: &str) {
@@ -41,7 +41,8 @@ pub fn read_config(text: &str) {
     }
 }
 
-/// Judges a key by a file of known hosts, and by the same file with a line that makes it known.
+/// Verifies a host key against `text` as a `known_hosts` file. Asserts that appending a line for
+/// the key makes the key trusted, unless the key is revoked.
 pub fn read_known_hosts(text: &str) {
     let key = [&b"\0\0\0\x0bssh-ed25519\0\0\0\x20"[..], &[7; 32]].concat();
     let key = PublicKey::from_openssh(&format!("ssh-ed25519 {}", BASE64_STANDARD.encode(key)));
@@ -58,10 +59,10 @@ pub fn read_known_hosts(text: &str) {
     }
 }
 
-/// The verdict of a `known_hosts` with this text on a host's key.
+/// Returns the result of verifying a host key against a `known_hosts` file with the content `text`.
 fn key_verdict(text: &str, name: &KnownName, key: &KeyData) -> KeyVerdict {
     let mut known = KnownKeys::new(name.clone());
     known.add_file(Path::new("known_hosts"), text);
     assert!(known.warnings.iter().all(|w| !w.contains('\n')));
-    known.judge_key(key, None, 1 << 31)
+    known.verify_key(key, None, 1 << 31)
 }

@@ -5,30 +5,29 @@ use std::ffi::OsString;
 use std::process::Stdio;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::io::{AsyncReadExt as _, Join};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::stderr_tail::StderrTail;
-use super::sudo_password::PASSWORD_VARIABLE;
 
-/// Time that the last words of a command that was ended may take to arrive.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// The maximum time to wait for the remaining stderr of a command that has exited.
+const STDERR_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ignores Ctrl-C, which reaches all processes of a terminal: smartup itself ends the steps under
-/// way first, and needs its connections for that.
-const DEAF_TO_INTERRUPT: &str = r#"trap '' INT; exec "$0" -c "$1""#;
+/// A wrapper script that makes a `ProxyCommand` ignore SIGINT. Ctrl-C signals all foreground
+/// processes, but smartup needs the SSH connections to finish the steps in progress.
+const IGNORE_SIGINT_SCRIPT: &str = r#"trap '' INT; exec "$0" -c "$1""#;
 
-/// The user's shell, as ssh takes it.
+/// Returns `$SHELL`, or `/bin/sh` if the variable is unset or empty, like ssh.
 fn user_shell() -> OsString {
     env::var_os("SHELL")
         .filter(|shell| !shell.is_empty())
         .unwrap_or_else(|| "/bin/sh".into())
 }
 
-/// Collects the stderr of a local command in the background.
+/// A background task that collects the end of the stderr of a local command.
 pub(super) struct StderrReader {
     tail: StderrTail,
     task: JoinHandle<()>,
@@ -48,10 +47,10 @@ impl StderrReader {
         Self { tail, task }
     }
 
-    /// Returns the trimmed output of a command that has ended. Waits at most one second, because a
-    /// child of the command can keep stderr open.
+    /// Returns the trimmed stderr of a local command that has ended. Waits at most one second,
+    /// because a child of the command can keep stderr open.
     pub(super) async fn finish(mut self) -> String {
-        let _ = timeout(LAST_WORDS, &mut self.task).await;
+        let _ = timeout(STDERR_DRAIN_TIMEOUT, &mut self.task).await;
         self.tail.text().trim().to_owned()
     }
 }
@@ -62,32 +61,36 @@ impl Drop for StderrReader {
     }
 }
 
-/// A running `ProxyCommand`, which carries a connection. Dropping it ends it.
+/// A running `ProxyCommand` that carries an SSH connection. Dropping the value kills the process.
 pub(super) struct ProxyCommand {
     child: Child,
     stderr: StderrReader,
 }
 
-/// Stream to a command: what is written goes to its standard input, and its standard output comes
-/// back.
+/// A stream that writes to the stdin of a `ProxyCommand` and reads from the stdout of the command.
 pub(super) type ProxyStream = Join<ChildStdout, ChildStdin>;
 
 impl ProxyCommand {
-    /// Starts `command`, its tokens replaced.
+    /// Starts `command` in the shell of the user. The SSH tokens in `command` must already be
+    /// expanded.
     ///
     /// # Errors
-    /// Failed when there is no shell to run it.
+    /// Fails if `/bin/sh` cannot be started.
     pub(super) fn start(command: &str) -> Result<(Self, ProxyStream)> {
-        let mut run = Command::new("/bin/sh");
-        run.args(["-c", DEAF_TO_INTERRUPT])
+        // The arguments are omitted, because they can contain the password of a proxy.
+        tracing::debug!("running the ProxyCommand");
+        let mut shell = Command::new("/bin/sh");
+        shell
+            .args(["-c", IGNORE_SIGINT_SCRIPT])
             .arg(user_shell())
             .arg(format!("exec {command}"));
-        run.env_remove(PASSWORD_VARIABLE)
+        shell
+            .env_remove(SUDO_PASSWORD_VARIABLE)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let mut child = run.spawn().context("cannot run the ProxyCommand")?;
+        let mut child = shell.spawn().context("cannot run the ProxyCommand")?;
         let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(Error::failed("the ProxyCommand has no stdin or stdout"));
         };
@@ -95,7 +98,7 @@ impl ProxyCommand {
         Ok((Self { child, stderr }, tokio::io::join(stdout, stdin)))
     }
 
-    /// Kills the command, and returns its stderr.
+    /// Kills the `ProxyCommand`, and returns the stderr of the command.
     pub(super) async fn end(mut self) -> String {
         // The command may have exited already.
         let _ = self.child.start_kill();

@@ -1,27 +1,24 @@
-//! Connections to hosts over SSH, with what `~/.ssh/config`, the agent and `known_hosts` say. russh
-//! is used nowhere else.
+//! An SSH client that honors `~/.ssh/config`, ssh-agent and `known_hosts`. No other module uses
+//! russh.
 
+mod auth;
 mod config;
 mod connect;
 mod dial;
 #[cfg(fuzzing)]
 pub mod fuzzing;
-mod host_key;
 mod jump;
-mod known_hosts;
 mod local_command;
-mod login;
 mod openssh;
-mod passphrase;
 mod pattern;
 mod pausable_timeout;
 mod process;
 mod retry;
 mod route;
 mod session;
+mod shell;
 mod stderr_tail;
-mod sudo;
-mod sudo_password;
+mod trust;
 mod tunnel;
 mod tunnel_stream;
 
@@ -30,69 +27,83 @@ use std::time::Duration;
 
 use cluster::HostKeyFingerprint;
 
+pub use auth::passphrase::{PassphraseStore, prompt_passphrase};
+pub use auth::sudo_password::{SudoPasswords, prompt_sudo_password};
 pub use connect::{SshConnection, connect, is_direct};
 pub use jump::JumpCache;
 pub use openssh::ConfigCache;
-pub use passphrase::{PassphraseStore, ask_on_terminal};
 pub use process::{CommandExit, RemoteProcess, RemoteStdin, Stdout};
-pub use sudo_password::{SudoPasswords, ask_sudo_password};
-pub use tunnel::{ForwardedStream, SshTunnel};
+pub use tunnel::SshTunnel;
+pub use tunnel_stream::ForwardedStream;
 
-/// A host as cluster.yaml and the command line say it. What they leave out is asked of
+/// The SSH settings of a host from cluster.yaml and the command line. Unset values are read from
 /// `~/.ssh/config`.
 #[derive(Debug, Clone, Default)]
 pub struct SshTarget {
-    /// Name of the host in messages and in `~/.ssh/config`: a name or an address.
+    /// The hostname or IP address, as used in messages and for the lookup in `~/.ssh/config`.
     pub name: String,
-    /// Default: 22.
+    /// The SSH port of the host. `None` selects the port from the SSH configuration, or 22.
     pub port: Option<u16>,
-    /// Default: the user who runs smartup.
+    /// The SSH login name. `None` selects the user from the SSH configuration, or the user who runs
+    /// smartup.
     pub user: Option<String>,
-    /// Key files, beside the keys of the agent; for the jump hosts too. They go before what the
-    /// configuration names. Default: the keys that `ssh -G` lists. Without ssh, the default is
-    /// `id_ed25519`, `id_ecdsa` and `id_rsa` in `~/.ssh`.
+    /// The key files to try in addition to the keys of ssh-agent, also for jump hosts. The files
+    /// take precedence over the SSH configuration. Default: the keys that `ssh -G` lists. Without
+    /// ssh, the default is `id_ed25519`, `id_ecdsa` and `id_rsa` in `~/.ssh`.
     pub identity_files: Vec<PathBuf>,
-    /// The hosts to go through, in this order: `[user@]host[:port]`. `none` switches the configured
-    /// ones, and a `ProxyCommand`, off.
+    /// The jump hosts in connection order, each as `[user@]host[:port]`. The value `none` disables
+    /// a configured `ProxyJump` or `ProxyCommand`.
     pub jump: Vec<String>,
-    /// Fingerprint of the key that it must show, whatever `known_hosts` says (but not one that is
-    /// marked as revoked there).
+    /// The fingerprint of the key that the host must present. The fingerprint overrides
+    /// `known_hosts`, except that a revoked key is still rejected.
     pub host_key: Option<HostKeyFingerprint>,
     /// A file that contains the sudo password. The file is read only if sudo requires a password.
     /// Default: `$SMARTUP_SUDO_PASSWORD`, or a prompt.
     pub sudo_password_file: Option<PathBuf>,
 }
 
-/// Options of all connections.
+impl SshTarget {
+    /// Returns the span that attributes log events to this host. The span has the debug level, so
+    /// the span does not appear in the default output.
+    pub(crate) fn span(&self) -> tracing::Span {
+        tracing::debug_span!("host", name = %self.name)
+    }
+}
+
+/// The options that apply to all SSH connections.
 #[derive(Debug, Clone)]
 pub struct SshOptions {
-    /// The OpenSSH client, which resolves the configuration files with `ssh -G`. If the value is
-    /// None or the binary does not exist, the configuration files are ignored. Default: `ssh` in
-    /// `PATH`.
+    /// The path of the OpenSSH client, which resolves the configuration files with `ssh -G`. If the
+    /// value is `None` or the binary does not exist, the configuration files are ignored. Default:
+    /// `ssh` in `PATH`.
     pub binary: Option<PathBuf>,
     /// The results of `ssh -G`, shared by all connections.
     pub configs: ConfigCache,
-    /// The only configuration file. Default: `~/.ssh/config`, then `/etc/ssh/ssh_config`.
+    /// The SSH configuration file to read instead of the default files. If the value is `None`, ssh
+    /// reads `~/.ssh/config` and then `/etc/ssh/ssh_config`.
     pub config: Option<PathBuf>,
-    /// Files where the keys of hosts are looked for; new ones go into the first. Empty: what the
-    /// configuration says, or `known_hosts` and `known_hosts2` in `~/.ssh`, and `ssh_known_hosts`
-    /// and `ssh_known_hosts2` in `/etc/ssh`.
+    /// The `known_hosts` files to read. New keys are appended to the first file. If the list is
+    /// empty, the SSH configuration selects the files, with the defaults `known_hosts` and
+    /// `known_hosts2` in `~/.ssh`, and `ssh_known_hosts` and `ssh_known_hosts2` in `/etc/ssh`.
     pub known_hosts: Vec<PathBuf>,
-    /// True if the key of a host of which nothing is known is accepted, and made known.
+    /// True if the key of an unknown host is trusted on first use and added to `known_hosts`.
     pub accept_new: bool,
-    /// Time that each host on the way may take until we are logged in; the time in which a human
-    /// types does not count.
+    /// The timeout for connecting and logging in to each host on the route. Time spent waiting for
+    /// user input is not counted. Default: 10 seconds.
     pub connect_timeout: Duration,
-    /// Opens encrypted key files; shared by all connections.
+    /// The store that decrypts private key files, and caches the decrypted keys for all
+    /// connections.
     pub passphrases: PassphraseStore,
-    /// Prompts for sudo passwords, shared by all connections. Default: a prompt on the terminal.
+    /// The source of interactively entered sudo passwords, shared by all connections. Default: a
+    /// prompt on the terminal.
     pub sudo_passwords: SudoPasswords,
-    /// Connections to jump hosts; shared by all that lead through them.
+    /// The connections to jump hosts, shared by all targets behind the same jump host.
     pub jumps: JumpCache,
 }
 
 impl Default for SshOptions {
-    /// 10 seconds, the terminal for passphrases, and no unknown keys.
+    /// Returns options with a 10-second timeout that prompt for passphrases on the terminal and
+    /// reject unknown host keys.
     fn default() -> Self {
         Self {
             binary: Some("ssh".into()),

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -17,7 +17,6 @@ use tokio::time::timeout;
 use super::SshOptions;
 use super::config::ConfigRequest;
 use super::local_command::StderrReader;
-use super::sudo_password::PASSWORD_VARIABLE;
 use crate::printable::printable;
 
 /// The time limit for `ssh -G`, which runs the commands of `Match exec` blocks.
@@ -26,7 +25,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The output of one `ssh -G` command line, or None if ssh is not installed.
 type CachedOutput = Arc<OnceCell<Option<String>>>;
 
-/// Caches the output of `ssh -G` per command line. Clones share the cache. Failures are not cached.
+/// A cache of the output of `ssh -G`, keyed by command line. Clones share the cache. Failures are
+/// not cached.
 #[derive(Clone, Default)]
 pub struct ConfigCache(Arc<Mutex<HashMap<Vec<OsString>, CachedOutput>>>);
 
@@ -48,8 +48,8 @@ impl fmt::Debug for ConfigCache {
 /// Returns the output of `ssh -G`, or None if ssh is not installed. `option` is passed with `-o`.
 ///
 /// # Errors
-/// Invalid if ssh rejects the configuration. Failed if ssh cannot be run, or does not finish within
-/// 30 seconds.
+/// Fails with `Invalid` if ssh rejects the configuration. Fails with `Failed` if ssh cannot be run,
+/// or does not finish within 30 seconds.
 pub(super) async fn query_config(
     options: &SshOptions,
     request: &ConfigRequest<'_>,
@@ -94,11 +94,12 @@ fn arguments(
 }
 
 async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Option<String>> {
-    let what = format!("cannot read the SSH configuration for {alias}");
+    let message = format!("cannot read the SSH configuration for {alias}");
     let cannot_run = format!("cannot run {}", binary.display());
+    engine::log_command(&binary.to_string_lossy(), arguments);
     let spawned = Command::new(binary)
         .args(arguments)
-        .env_remove(PASSWORD_VARIABLE)
+        .env_remove(SUDO_PASSWORD_VARIABLE)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -112,7 +113,7 @@ async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Optio
     let stderr = StderrReader::start(child.stderr.take());
     let Ok(output) = timeout(QUERY_TIMEOUT, child.wait_with_output()).await else {
         return Err(Error::failed(format!(
-            "{what}: `ssh -G` did not finish within {}s",
+            "{message}: `ssh -G` did not finish within {}s",
             QUERY_TIMEOUT.as_secs()
         ))
         .hint("check the `Match exec` commands in ~/.ssh/config"));
@@ -127,9 +128,11 @@ async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Optio
     } else {
         printable(&stderr.lines().collect::<Vec<_>>().join("; "))
     };
-    Err(Error::invalid(format!("{what}: {details}")).hint(format!(
-        "correct the SSH configuration, and check the result with `ssh -G {alias}`"
-    )))
+    Err(
+        Error::invalid(format!("{message}: {details}")).hint(format!(
+            "correct the SSH configuration, and check the result with `ssh -G {alias}`"
+        )),
+    )
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
-//! Patterns as OpenSSH reads them (`ssh_config(5)`, PATTERNS): `*`, `?`, and lists in which `!`
-//! excludes.
+//! OpenSSH pattern matching (`ssh_config(5)`, PATTERNS), with the wildcards `*` and `?`, and with
+//! `!` for negation in lists.
 
-/// True if `pattern` matches all of `text`: `*` is any number of characters, `?` is exactly one.
+/// Returns true if `pattern` matches all of `text`. `*` matches any number of characters, and `?`
+/// matches a single character.
 pub(super) fn pattern_matches(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) =
         (pattern.chars().collect(), text.chars().collect());
     let (mut p, mut t) = (0, 0);
-    // Where to go on when what follows the last `*` did not fit: let that `*` swallow one character
-    // more.
+    // If the pattern after the last `*` does not match, matching backtracks to these positions,
+    // where the `*` consumes one more character.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {
         match pattern.get(p) {
@@ -32,7 +33,8 @@ pub(super) fn pattern_matches(pattern: &str, text: &str) -> bool {
     pattern[p..].iter().all(|c| *c == '*')
 }
 
-/// True if a list matches: one of its patterns does, and none of those that begin with `!`.
+/// Returns true if `text` matches at least one pattern of the list and no pattern that is negated
+/// with `!`.
 pub(super) fn list_matches<'a>(patterns: impl IntoIterator<Item = &'a str>, text: &str) -> bool {
     let mut found = false;
     for pattern in patterns {
@@ -52,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_the_man_page_says() {
+    fn wildcards_follow_the_ssh_config_man_page() {
         for (pattern, text) in [
             ("*.co.uk", "a.co.uk"),
             ("192.168.0.?", "192.168.0.7"),
@@ -74,27 +76,27 @@ mod tests {
     }
 
     #[test]
-    fn an_exclusion_wins_wherever_it_stands_and_is_no_match_of_its_own() {
+    fn a_negation_takes_precedence_and_never_matches_alone() {
         assert!(list_matches(["*.example", "!bad.example"], "good.example"));
         assert!(!list_matches(["*.example", "!bad.example"], "bad.example"));
         assert!(!list_matches(["!bad.example", "*.example"], "bad.example"));
         assert!(!list_matches(["!bad.example"], "good.example"));
     }
 
-    /// The definition, without the cleverness.
+    /// A simple recursive reference implementation of pattern matching.
     fn naive(pattern: &[char], text: &[char]) -> bool {
         match pattern.split_first() {
             None => text.is_empty(),
             Some(('*', rest)) => (0..=text.len()).any(|n| naive(rest, &text[n..])),
             Some((c, rest)) => text
                 .split_first()
-                .is_some_and(|(t, left)| (*c == '?' || c == t) && naive(rest, left)),
+                .is_some_and(|(t, remaining)| (*c == '?' || c == t) && naive(rest, remaining)),
         }
     }
 
     proptest! {
         #[test]
-        fn agrees_with_the_definition(pattern in "[ab*?]{0,8}", text in "[ab]{0,8}") {
+        fn matches_like_the_reference_implementation(pattern in "[ab*?]{0,8}", text in "[ab]{0,8}") {
             let (p, t): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
             prop_assert_eq!(pattern_matches(&pattern, &text), naive(&p, &t));
         }

@@ -1,28 +1,29 @@
-//! Time limit for a host to let us in; the time in which a human types does not count.
+//! A login timeout that excludes the time spent waiting for user input.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A time limit that can be stopped.
+/// A timeout that can be paused.
 pub(super) struct PausableTimeout {
-    /// Time that is left, and since when it runs; None while it is stopped.
+    /// The remaining time, and the instant at which the timer started or resumed. The instant is
+    /// `None` during a pause.
     state: watch::Sender<(Duration, Option<Instant>)>,
 }
 
-/// While it lives, the time does not count.
+/// A guard that pauses the timeout until the guard is dropped.
 pub(super) struct TimeoutPause<'a>(&'a PausableTimeout);
 
 impl PausableTimeout {
-    /// Starts now.
-    pub(super) fn new(limit: Duration) -> Self {
+    /// Creates a timeout that starts immediately.
+    pub(super) fn new(timeout: Duration) -> Self {
         Self {
-            state: watch::Sender::new((limit, Some(Instant::now()))),
+            state: watch::Sender::new((timeout, Some(Instant::now()))),
         }
     }
 
-    /// Does `work`; None when the time is over before it is done.
+    /// Runs `work` and returns the output, or returns `None` if the timeout expires first.
     pub(super) async fn run_within<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             done = work => Some(done),
@@ -30,11 +31,11 @@ impl PausableTimeout {
         }
     }
 
-    /// Stops the time.
+    /// Pauses the timeout until the returned guard is dropped.
     pub(super) fn pause(&self) -> TimeoutPause<'_> {
-        self.state.send_modify(|(left, since)| {
+        self.state.send_modify(|(remaining, since)| {
             if let Some(since) = since.take() {
-                *left = left.saturating_sub(since.elapsed());
+                *remaining = remaining.saturating_sub(since.elapsed());
             }
         });
         TimeoutPause(self)
@@ -43,16 +44,16 @@ impl PausableTimeout {
     async fn until_expired(&self) {
         let mut state = self.state.subscribe();
         loop {
-            let (left, since) = *state.borrow_and_update();
-            let limit = async {
+            let (remaining, since) = *state.borrow_and_update();
+            let expiry = async {
                 match since {
-                    Some(since) => tokio::time::sleep_until(since + left).await,
+                    Some(since) => tokio::time::sleep_until(since + remaining).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                () = limit => return,
-                // The sender is in self: it outlives this.
+                () = expiry => return,
+                // This call cannot fail, because `self` owns the sender.
                 _ = state.changed() => {}
             }
         }
@@ -72,21 +73,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_in_which_a_human_types_does_not_count() {
-        let patience = PausableTimeout::new(Duration::from_secs(10));
+    async fn paused_time_does_not_count_toward_the_timeout() {
+        let timeout = PausableTimeout::new(Duration::from_secs(10));
         let typing = async {
             tokio::time::sleep(Duration::from_secs(6)).await;
-            let pause = patience.pause();
+            let pause = timeout.pause();
             tokio::time::sleep(Duration::from_secs(1000)).await;
             drop(pause);
             tokio::time::sleep(Duration::from_secs(3)).await;
         };
-        assert_eq!(patience.run_within(typing).await, Some(()));
-        let begun = Instant::now();
-        assert_eq!(
-            patience.run_within(std::future::pending::<()>()).await,
-            None
-        );
-        assert_eq!(begun.elapsed(), Duration::from_secs(1));
+        assert_eq!(timeout.run_within(typing).await, Some(()));
+        let started = Instant::now();
+        assert_eq!(timeout.run_within(std::future::pending::<()>()).await, None);
+        assert_eq!(started.elapsed(), Duration::from_secs(1));
     }
 }

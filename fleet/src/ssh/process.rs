@@ -1,4 +1,4 @@
-//! A command on a host.
+//! A process that runs on a remote host over SSH.
 
 use std::io;
 use std::pin::Pin;
@@ -14,56 +14,58 @@ use tokio_util::sync::CancellationToken;
 use super::stderr_tail::StderrTail;
 use super::tunnel_stream::TunnelStream;
 
-/// Size of the output that may wait for its reader, in bytes.
-const BUFFER: usize = 64 * 1024;
+/// The size of the buffer for the unread stdout of a remote command, in bytes.
+const STDOUT_BUFFER_BYTES: usize = 64 * 1024;
 
-/// SSH's number for standard error (RFC 4254, 5.2).
+/// The SSH extended data type for stderr (RFC 4254, section 5.2).
 const EXTENDED_DATA_STDERR: u32 = 1;
 
-/// Result of a command.
+/// The exit status of a remote command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandExit {
-    /// The command ended by itself, with this code.
+    /// The command exited with the given code.
     Code(u32),
-    /// A signal ended it: its name without `SIG`.
+    /// The command was terminated by the given signal. The name has no `SIG` prefix.
     Signal(String),
-    /// The connection ended before the command's end was heard of: whether it still runs, and what
-    /// it did, is unknown.
+    /// The connection closed before the exit status arrived. The effects of the command are
+    /// unknown, and the command may still be running.
     Lost,
 }
 
-/// Standard output of a command; the end is the command's, or that of the connection.
+/// The stdout of a remote command. The stream reaches EOF when the command exits or the connection
+/// closes.
 pub type Stdout = BufReader<DuplexStream>;
 
-/// A running command. Dropping it does not end the command, but its standard input.
+/// A running remote command. Dropping the value closes stdin, but does not terminate the command.
 pub struct RemoteProcess {
-    /// Standard input of the command. `shutdown`, or dropping it, is the end of the input.
+    /// The stdin of the command. Calling `shutdown` or dropping the value sends EOF.
     pub stdin: Option<RemoteStdin>,
-    /// Must be read, or dropped, for the command to go on: there is room for some 64 KiB only.
+    /// The stdout of the command. The command blocks unless the stream is read or dropped, because
+    /// only about 64 KiB are buffered.
     pub stdout: Option<Stdout>,
     stderr: StderrTail,
     exit: JoinHandle<CommandExit>,
 }
 
 impl RemoteProcess {
-    /// Over a channel in which a command was started.
+    /// Wraps an SSH channel on which a command was started.
     pub(super) fn new(channel: Channel<Msg>) -> Self {
         let (read, write) = channel.split();
-        let (output, stdout) = tokio::io::duplex(BUFFER);
-        let (end, ended) = oneshot::channel::<()>();
-        let over = CancellationToken::new();
+        let (output, stdout) = tokio::io::duplex(STDOUT_BUFFER_BYTES);
+        let (eof_sender, eof_receiver) = oneshot::channel::<()>();
+        let closed = CancellationToken::new();
         let stderr = StderrTail::default();
 
         let stdin = RemoteStdin {
-            data: TunnelStream::new(Box::pin(write.make_writer()), over.clone()),
-            end: Some(end),
+            data: TunnelStream::new(Box::pin(write.make_writer()), closed.clone()),
+            eof_sender: Some(eof_sender),
         };
         tokio::spawn(async move {
-            let _ = ended.await;
-            // The connection may have ended before.
+            let _ = eof_receiver.await;
+            // The connection may already be closed.
             let _ = write.eof().await;
         });
-        let exit = tokio::spawn(drain_channel(read, output, stderr.clone(), over));
+        let exit = tokio::spawn(drain_channel(read, output, stderr.clone(), closed));
         Self {
             stdin: Some(stdin),
             stdout: Some(BufReader::new(stdout)),
@@ -72,31 +74,32 @@ impl RemoteProcess {
         }
     }
 
-    /// Waits for the end. Ends the input first, and drops the output, if they are still here.
+    /// Waits for the command to exit. Closes stdin and drops stdout first, unless the caller has
+    /// taken the streams.
     pub async fn wait(&mut self) -> CommandExit {
         self.stdin = None;
         self.stdout = None;
         (&mut self.exit).await.unwrap_or(CommandExit::Lost)
     }
 
-    /// The last few KiB of standard error so far.
+    /// Returns the last 8 KiB that the command has written to stderr so far.
     pub fn stderr(&self) -> String {
         self.stderr.text()
     }
 }
 
-/// Reads all that comes from the command, until the channel is closed.
+/// Forwards the output of the command until the channel closes, and returns the exit status.
 async fn drain_channel(
     mut channel: ChannelReadHalf,
     mut output: DuplexStream,
     stderr: StderrTail,
-    over: CancellationToken,
+    closed: CancellationToken,
 ) -> CommandExit {
-    let _over = over.drop_guard();
+    let _closed_guard = closed.drop_guard();
     let mut exit = CommandExit::Lost;
     while let Some(message) = channel.wait().await {
         match message {
-            // An error: nobody reads it any more.
+            // A write error only means that the reader of stdout was dropped.
             ChannelMsg::Data { data } => drop(output.write_all(&data).await),
             ChannelMsg::ExtendedData {
                 data,
@@ -120,10 +123,10 @@ fn name_of_signal(signal: Sig) -> String {
     }
 }
 
-/// A command's standard input. Writing fails with `BrokenPipe` once the command has ended.
+/// The stdin of a remote command. Writing fails with `BrokenPipe` after the command has exited.
 pub struct RemoteStdin {
     data: TunnelStream<Pin<Box<dyn AsyncWrite + Send>>>,
-    end: Option<oneshot::Sender<()>>,
+    eof_sender: Option<oneshot::Sender<()>>,
 }
 
 impl AsyncWrite for RemoteStdin {
@@ -132,19 +135,19 @@ impl AsyncWrite for RemoteStdin {
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.end {
+        match self.eof_sender {
             Some(_) => Pin::new(&mut self.data).poll_write(cx, data),
             None => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
         }
     }
 
-    /// Does nothing: what is written is on its way already.
+    /// Does nothing, because written data is passed to the connection immediately.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.end = None;
+        self.eof_sender = None;
         Poll::Ready(Ok(()))
     }
 }

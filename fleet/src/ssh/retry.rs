@@ -7,10 +7,13 @@
 use std::io;
 use std::time::Duration;
 
-/// The maximum number of connection attempts per host.
+use engine::exponential_delay;
+
+/// The maximum number of SSH connection attempts per host, including the first attempt.
 pub(super) const MAX_ATTEMPTS: u32 = 5;
 
-/// The shortest delay after the first attempt. The delay doubles with each attempt.
+/// The shortest delay after the first failed SSH connection attempt. The delay doubles with each
+/// attempt.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 
 /// Messages of `ssh -W` for a connection that the bastion host dropped.
@@ -21,7 +24,8 @@ const DROP_MESSAGES: [&str; 4] = [
     "Connection closed",
 ];
 
-/// Messages of `ssh -W` that rule out a retry, even next to one of [`DROP_MESSAGES`].
+/// Messages of `ssh -W` that rule out a retry, even if the output also contains one of the
+/// [`DROP_MESSAGES`].
 const FINAL_MESSAGES: [&str; 3] = [
     "Permission denied",
     "Host key verification failed",
@@ -49,8 +53,9 @@ pub(super) fn proxy_allows_retry(stderr: &str) -> bool {
     stderr.is_empty() || (mentions(&DROP_MESSAGES) && !mentions(&FINAL_MESSAGES))
 }
 
-/// Returns the delay after attempt number `attempt`, counted from 1. A random part of up to 100%
-/// keeps the connections to many hosts from retrying at the same moment.
+/// Returns the delay after the failed SSH connection attempt number `attempt`, counted from 1. The
+/// exponential delay is extended by a random amount of up to 100%, so that the connections to many
+/// hosts do not retry at the same moment.
 pub(super) fn random_delay(attempt: u32) -> Duration {
     let mut jitter = [0];
     // Without a random number, the delay is still valid.
@@ -59,7 +64,7 @@ pub(super) fn random_delay(attempt: u32) -> Duration {
 }
 
 fn delay(attempt: u32, jitter: u8) -> Duration {
-    let base = FIRST_DELAY * 2_u32.pow(attempt.saturating_sub(1));
+    let base = exponential_delay(FIRST_DELAY, Duration::MAX, attempt);
     base + base * u32::from(jitter) / u32::from(u8::MAX)
 }
 

@@ -1,5 +1,5 @@
-//! A host's address and the route to it: what the caller says, then `~/.ssh/config`, then the
-//! defaults.
+//! Determines the address of a host and the jump hosts on the route. Settings from the caller take
+//! precedence over `~/.ssh/config`, which takes precedence over the defaults.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -9,75 +9,79 @@ use engine::{Error, Result};
 
 use super::SshTarget;
 use super::config::{ConfigQuery, ConfigRequest, HostConfig, ProxySetting, SshSettings};
-use super::known_hosts::KnownName;
+use super::trust::known_hosts::KnownName;
 
-/// Largest number of hosts on the way: more is a loop in the configuration.
-const MOST_HOPS: usize = 16;
+/// The maximum number of hosts on a route. A longer route indicates a loop in the SSH
+/// configuration.
+const MAX_HOPS: usize = 16;
 
-/// The key files to try if ssh is not installed.
+/// The default private key files for the SSH login, which are used if ssh is not installed.
 const DEFAULT_KEYS: [&str; 3] = ["~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa"];
 
-/// The prefix of the default keys of ssh, which `ssh -G` prints like configured keys.
+/// The path prefix that identifies the default key files of ssh, which `ssh -G` prints like
+/// configured keys.
 const DEFAULT_KEY_PREFIX: &str = "~/.ssh/id_";
 
-/// The `known_hosts` files to read if ssh is not installed.
+/// The default `known_hosts` files of the user, which are read if ssh is not installed.
 const USER_KNOWN_HOSTS: [&str; 2] = ["~/.ssh/known_hosts", "~/.ssh/known_hosts2"];
 const GLOBAL_KNOWN_HOSTS: [&str; 2] = ["/etc/ssh/ssh_known_hosts", "/etc/ssh/ssh_known_hosts2"];
 
-/// One host on the way, the last of them being the target.
+/// The connection settings of a jump host or of the target host.
 #[derive(Debug, Clone)]
 pub(super) struct RouteHop {
-    /// Name of the host in messages.
+    /// The name of the jump host or target host in messages.
     pub(super) name: String,
-    /// Name in DNS, or address.
+    /// The DNS name or IP address to connect to.
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) user: String,
-    /// The command that carries the connection, its tokens replaced; None = the host is dialled, or
-    /// reached through the one before.
+    /// The `ProxyCommand`, with all tokens expanded. `None` if the host is reached directly or
+    /// through the previous hop.
     pub(super) proxy_command: Option<String>,
     pub(super) identities: LoginIdentities,
     pub(super) known_as: KnownName,
-    /// Files where its key is looked for.
+    /// The `known_hosts` files in which the host key is looked up.
     pub(super) known_hosts: Vec<PathBuf>,
-    /// File of keys that are refused, whatever else says of them.
+    /// The `RevokedHostKeys` file. The listed keys are rejected even if otherwise trusted.
     pub(super) revoked_keys: Option<PathBuf>,
-    /// File of the user's into which a new key goes.
+    /// The `known_hosts` file of the user, to which new host keys are appended.
     pub(super) new_keys: Option<PathBuf>,
-    /// True if names are hashed in new lines.
+    /// True if hostnames are hashed in new `known_hosts` lines.
     pub(super) hash_names: bool,
     pub(super) pinned: Option<HostKeyFingerprint>,
 }
 
-/// Keys with which to log in.
+/// The sources of the keys for public key authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LoginIdentities {
     pub(super) files: Vec<PathBuf>,
-    /// True if somebody named these files: then a missing one is worth a word.
+    /// True if the key files were configured explicitly. A missing file is reported only in that
+    /// case.
     pub(super) named: bool,
-    /// True if the agent's other keys are not to be tried.
+    /// True if ssh-agent keys that match no key file are skipped (`IdentitiesOnly`).
     pub(super) only: bool,
-    /// Socket where the agent listens.
+    /// The path of the ssh-agent socket, or `None` if no agent is used.
     pub(super) agent: Option<PathBuf>,
 }
 
-/// Context in which a route is found.
+/// The local environment in which a route is resolved.
 pub(super) struct RouteContext<'a> {
-    /// Files with hosts' keys to use instead of the configured ones, if any.
+    /// The `known_hosts` files that override the SSH configuration, unless the list is empty.
     pub(super) known_hosts: &'a [PathBuf],
     /// The home directory of the local user.
     pub(super) home: &'a Path,
     /// The name of the local user, which is the default login name.
     pub(super) local_user: &'a str,
-    /// Returns the value of an environment variable.
+    /// A function that returns the value of an environment variable, or `None` if the variable is
+    /// unset.
     pub(super) env: &'a dyn Fn(&str) -> Option<String>,
     pub(super) query: ConfigQuery<'a>,
 }
 
-/// The hosts on the way to `target`, it being the last one.
+/// Returns the hosts on the route to `target`, ending with the target host.
 ///
 /// # Errors
-/// Invalid when a value cannot be, or when jump hosts lead to each other.
+/// Fails with `Invalid` if a setting is invalid, or if the jump hosts form a loop.
 pub(super) fn find_route(target: &SshTarget, ctx: &RouteContext<'_>) -> Result<Vec<RouteHop>> {
     let mut hops = Vec::new();
     extend_route(&mut hops, target, true, ctx)?;
@@ -85,17 +89,18 @@ pub(super) fn find_route(target: &SshTarget, ctx: &RouteContext<'_>) -> Result<V
     Ok(hops)
 }
 
-/// Adds `target`, then what leads to it, backwards. `is_entry`: whether no other host has to stand
-/// before it.
+/// Appends `target` to the SSH route `hops`, followed by the jump hosts of `target` in reverse
+/// order. If `is_entry` is false, `target` is reached through the previous jump host of a list, and
+/// the proxy settings of `target` are ignored.
 fn extend_route(
     hops: &mut Vec<RouteHop>,
     target: &SshTarget,
     is_entry: bool,
     ctx: &RouteContext<'_>,
 ) -> Result<()> {
-    if hops.len() >= MOST_HOPS {
+    if hops.len() >= MAX_HOPS {
         return Err(Error::invalid(format!(
-            "the route to {} has more than {MOST_HOPS} jump hosts",
+            "the route to {} has more than {MAX_HOPS} jump hosts",
             hops[0].name
         ))
         .hint("check the ProxyJump settings in ~/.ssh/config for a loop"));
@@ -131,8 +136,8 @@ fn extend_route(
             identity_files: target.identity_files.clone(),
             ..SshTarget::default()
         };
-        // Only the first of a chain is reached as the configuration says; the others through the
-        // one before.
+        // Only the first jump host of a list uses its own proxy settings. Each further jump host is
+        // reached through the previous jump host.
         extend_route(hops, &jump, n + 1 == count, ctx)?;
     }
     Ok(())
@@ -231,7 +236,7 @@ fn login_identities(
     })
 }
 
-/// A jump host as `ProxyJump` names it: `[user@]host[:port]`, also as an `ssh://` URI.
+/// A jump host in `ProxyJump` syntax: `[user@]host[:port]`, or an `ssh://` URI.
 #[derive(Debug, PartialEq, Eq)]
 struct JumpSpec {
     user: Option<String>,
@@ -250,7 +255,7 @@ fn parse_jumps<'a>(list: impl IntoIterator<Item = &'a str>) -> Result<Vec<JumpSp
 impl FromStr for JumpSpec {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let bad = || {
+        let invalid = || {
             Error::invalid(format!(
                 "invalid jump host {text:?}: expected [user@]host[:port]"
             ))
@@ -261,27 +266,27 @@ impl FromStr for JumpSpec {
             .map_or((None, rest), |(user, rest)| (Some(user.to_owned()), rest));
         let (host, port) = match rest.strip_prefix('[') {
             Some(bracketed) => {
-                let (host, after) = bracketed.split_once(']').ok_or_else(bad)?;
+                let (host, after) = bracketed.split_once(']').ok_or_else(invalid)?;
                 (
                     host,
                     if after.is_empty() {
                         None
                     } else {
-                        Some(after.strip_prefix(':').ok_or_else(bad)?)
+                        Some(after.strip_prefix(':').ok_or_else(invalid)?)
                     },
                 )
             }
-            // More than one colon: an IPv6 address without a port.
+            // A value with more than one colon is an IPv6 address without a port.
             None => match rest.split_once(':') {
                 Some((host, port)) if !port.contains(':') => (host, Some(port)),
                 _ => (rest, None),
             },
         };
         let port = port
-            .map(|p| p.parse().ok().filter(|p: &u16| *p != 0).ok_or_else(bad))
+            .map(|p| p.parse().ok().filter(|p: &u16| *p != 0).ok_or_else(invalid))
             .transpose()?;
         if host.is_empty() || host.contains(char::is_whitespace) || user.as_deref() == Some("") {
-            return Err(bad());
+            return Err(invalid());
         }
         Ok(Self {
             user,
@@ -297,7 +302,7 @@ mod tests {
 
     /// Finds the route with a fake ssh. Each line of `config` is a host name, or `*` for all hosts,
     /// followed by a line of `ssh -G` output. The fake expands only the token `%n`.
-    fn way(target: &SshTarget, config: &str) -> Result<Vec<RouteHop>> {
+    fn resolve(target: &SshTarget, config: &str) -> Result<Vec<RouteHop>> {
         let env = |name: &str| (name == "SSH_AUTH_SOCK").then(|| "/run/agent".to_owned());
         let query = |request: &ConfigRequest<'_>, option: Option<&str>| -> Result<String> {
             if let Some((keyword, value)) = option.and_then(|option| option.split_once('=')) {
@@ -332,7 +337,7 @@ mod tests {
     }
 
     fn hosts(target: &SshTarget, config: &str) -> Vec<String> {
-        way(target, config)
+        resolve(target, config)
             .unwrap()
             .iter()
             .map(|h| format!("{}@{}:{}", h.user, h.host, h.port))
@@ -340,22 +345,22 @@ mod tests {
     }
 
     #[test]
-    fn the_caller_then_the_configuration_then_the_defaults() {
+    fn explicit_settings_override_the_ssh_config_and_defaults() {
         let config = "h1 hostname 10.0.0.1\nh1 port 2222\nh1 user admin\nh1 identityfile ~/.ssh/%n";
         assert_eq!(hosts(&named("h1"), config), ["admin@10.0.0.1:2222"]);
         assert_eq!(hosts(&named("h2"), config), ["u@h2:22"]);
-        let said = SshTarget {
+        let explicit = SshTarget {
             port: Some(1),
             user: Some("root".into()),
             identity_files: vec!["/key".into()],
             ..named("h1")
         };
-        assert_eq!(hosts(&said, config), ["root@10.0.0.1:1"]);
+        assert_eq!(hosts(&explicit, config), ["root@10.0.0.1:1"]);
 
-        let files = |target: &SshTarget| way(target, config).unwrap().remove(0).identities;
+        let files = |target: &SshTarget| resolve(target, config).unwrap().remove(0).identities;
         let agent = Some(PathBuf::from("/run/agent"));
         assert_eq!(
-            files(&said),
+            files(&explicit),
             LoginIdentities {
                 files: vec!["/key".into()],
                 named: true,
@@ -379,8 +384,8 @@ mod tests {
     }
 
     #[test]
-    fn known_hosts_are_where_the_configuration_says() {
-        let files = |config| way(&named("h1"), config).unwrap().remove(0).known_hosts;
+    fn uses_the_configured_known_hosts_files() {
+        let files = |config| resolve(&named("h1"), config).unwrap().remove(0).known_hosts;
         let system = ["/etc/ssh/ssh_known_hosts", "/etc/ssh/ssh_known_hosts2"].map(PathBuf::from);
         assert_eq!(
             files(""),
@@ -399,7 +404,7 @@ mod tests {
             [Path::new("/c")]
         );
 
-        let new_keys = |config| way(&named("h1"), config).unwrap().remove(0).new_keys;
+        let new_keys = |config| resolve(&named("h1"), config).unwrap().remove(0).new_keys;
         assert_eq!(
             new_keys("* userknownhostsfile ~/a /b").unwrap(),
             Path::new("/home/u/a")
@@ -407,14 +412,14 @@ mod tests {
         assert_eq!(
             new_keys("* userknownhostsfile none"),
             None,
-            "those of all users are not ours to write"
+            "the system-wide known_hosts files must not be modified"
         );
     }
 
     #[test]
-    fn the_agent_is_where_the_configuration_says() {
+    fn uses_the_configured_ssh_agent_socket() {
         let agent = |config| {
-            way(&named("h1"), config)
+            resolve(&named("h1"), config)
                 .unwrap()
                 .remove(0)
                 .identities
@@ -435,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn jump_hosts_come_in_their_order_and_the_first_as_the_configuration_reaches_it() {
+    fn orders_jump_hosts_and_applies_proxy_settings_only_to_the_first() {
         let config =
             "outer user o\na proxyjump outer\na port 1\nb proxyjump never\nh1 proxyjump x@a,b:2";
         assert_eq!(
@@ -460,9 +465,10 @@ mod tests {
     }
 
     #[test]
-    fn a_command_carries_what_it_is_configured_for() {
-        let command =
-            |target: &SshTarget, config: &str| way(target, config).unwrap().remove(0).proxy_command;
+    fn uses_the_configured_proxy_command() {
+        let command = |target: &SshTarget, config: &str| {
+            resolve(target, config).unwrap().remove(0).proxy_command
+        };
         let config = "h1 hostname 10.0.0.1\nh1 proxycommand tunnel %n $X\nh2 proxyjump h1";
         assert_eq!(command(&named("h1"), config).unwrap(), "tunnel h1 $X");
         assert_eq!(hosts(&named("h2"), config), ["u@10.0.0.1:22", "u@h2:22"]);
@@ -486,13 +492,13 @@ mod tests {
     #[test]
     fn a_proxy_command_that_passes_a_descriptor_is_refused() {
         let config = "* proxycommand connect\n* proxyusefdpass yes";
-        let error = way(&named("h1"), config).unwrap_err();
+        let error = resolve(&named("h1"), config).unwrap_err();
         assert_eq!(error.kind, engine::ErrorKind::Invalid);
     }
 
     #[test]
     fn the_default_keys_of_ssh_are_optional() {
-        let is_named = |config| way(&named("h1"), config).unwrap()[0].identities.named;
+        let is_named = |config| resolve(&named("h1"), config).unwrap()[0].identities.named;
         assert!(!is_named(
             "* identityfile ~/.ssh/id_rsa\n* identityfile ~/.ssh/id_ed25519_sk"
         ));
@@ -500,17 +506,17 @@ mod tests {
     }
 
     #[test]
-    fn jump_hosts_that_lead_to_each_other_are_refused() {
-        let e = way(&named("h1"), "* proxyjump h1").unwrap_err();
+    fn rejects_a_loop_of_jump_hosts() {
+        let e = resolve(&named("h1"), "* proxyjump h1").unwrap_err();
         assert!(
-            e.what.contains("the route to h1 has more than"),
+            e.message.contains("the route to h1 has more than"),
             "{}",
-            e.what
+            e.message
         );
     }
 
     #[test]
-    fn jump_hosts_are_read_as_openssh_reads_them() {
+    fn parses_jump_hosts_like_openssh() {
         let jump = |user: Option<&str>, host: &str, port| JumpSpec {
             user: user.map(str::to_owned),
             host: host.to_owned(),

@@ -1,46 +1,47 @@
-//! A session with one host on the way: connected, its key checked, logged in.
+//! Opens an SSH session with a single host on a route: connects, verifies the host key, and logs
+//! in.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Error, Result};
+use engine::{Error, Result, RetryPolicy};
 use russh::{ChannelOpenFailure, client};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use super::host_key::{HandshakeFailure, HostKeyVerifier};
 use super::local_command::{ProxyCommand, ProxyStream};
 use super::pausable_timeout::PausableTimeout;
 use super::route::RouteHop;
+use super::trust::host_key::{HandshakeFailure, HostKeyVerifier};
 use super::tunnel_stream::TunnelStream;
-use super::{SshOptions, dial, login, retry};
+use super::{SshOptions, auth::login, dial, retry};
 use crate::printable::printable;
 
-/// Interval in which a silent host is asked whether it is still there, and number of answers that
-/// may be missing.
-const KEEPALIVE: (Duration, usize) = (Duration::from_secs(15), 3);
+/// The interval between SSH keepalive requests to an idle host, and the maximum number of missed
+/// responses.
+const KEEPALIVE_SETTINGS: (Duration, usize) = (Duration::from_secs(15), 3);
 
-/// Time that what we send may stay unacknowledged: russh does not ask while it waits for room to
-/// write.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(60);
+/// The maximum time for which sent data may remain unacknowledged. russh sends no keepalive
+/// requests while a write is blocked.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A host that let us in.
+/// An authenticated SSH session.
 pub(super) struct SshSession {
     pub(super) handle: client::Handle<HostKeyVerifier>,
-    /// Says when the connection is over.
-    pub(super) over: CancellationToken,
+    /// A token that is canceled when the connection closes.
+    pub(super) closed: CancellationToken,
     #[expect(dead_code, reason = "ends with the session")]
     proxy: Option<ProxyCommand>,
 }
 
-/// A session with a jump host, which keeps those before it alive.
+/// A session with a jump host, which also keeps the sessions with the preceding jump hosts open.
 pub(super) struct OpenJump {
     pub(super) session: SshSession,
     #[expect(dead_code, reason = "kept alive")]
-    pub(super) before: Option<Arc<OpenJump>>,
+    pub(super) previous: Option<Arc<OpenJump>>,
 }
 
-/// A failed connection attempt.
+/// A failed SSH connection attempt, with the error and whether a retry can succeed.
 struct AttemptFailure {
     error: Error,
     /// True if the connection was dropped during the handshake, so that a retry can succeed.
@@ -63,27 +64,24 @@ pub(super) async fn open_session(
     through: Option<&OpenJump>,
     options: &SshOptions,
 ) -> Result<SshSession> {
-    let mut attempt = 1;
-    loop {
-        let failure = match Box::pin(attempt_session(hop, through, options)).await {
-            Ok(session) => return Ok(session),
-            Err(failure) => failure,
-        };
+    let attempts = retry::MAX_ATTEMPTS;
+    let policy = RetryPolicy::after_delays((1..attempts).map(retry::random_delay));
+    let attempt = || Box::pin(attempt_session(hop, through, options));
+    let is_dropped = |failure: &AttemptFailure| {
+        tracing::debug!("an SSH connection failed: {}", failure.error.chain());
+        failure.dropped
+    };
+    policy.run(attempt, is_dropped).await.map_err(|failure| {
         if !failure.dropped {
-            return Err(failure.error);
+            return failure.error;
         }
-        if attempt == retry::MAX_ATTEMPTS {
-            return Err(failure.error.hint(format!(
-                "all {attempt} connection attempts were dropped. Check the sshd log on the host \
-                 and on the bastion host: MaxStartups limits concurrent logins, and \
-                 PerSourcePenalties blocks an address after failed logins. For a bastion host, \
-                 prefer ProxyJump to ProxyCommand, because ProxyJump logs in only once"
-            )));
-        }
-        tracing::debug!("retrying the SSH connection: {}", failure.error.chain());
-        tokio::time::sleep(retry::random_delay(attempt)).await;
-        attempt += 1;
-    }
+        failure.error.hint(format!(
+            "all {attempts} connection attempts were dropped. Check the sshd log on the host \
+             and on the bastion host: MaxStartups limits concurrent logins, and \
+             PerSourcePenalties blocks an address after failed logins. For a bastion host, \
+             prefer ProxyJump to ProxyCommand, because ProxyJump logs in only once"
+        ))
+    })
 }
 
 async fn attempt_session(
@@ -108,7 +106,7 @@ async fn attempt_session(
             } else {
                 output
             };
-            error.what = format!("{} (ProxyCommand output: {output})", error.what);
+            error.message = format!("{} (ProxyCommand output: {output})", error.message);
             Err(AttemptFailure { error, dropped })
         }
     }
@@ -120,20 +118,20 @@ async fn log_in(
     proxy: Option<ProxyStream>,
     options: &SshOptions,
 ) -> Result<SshSession, AttemptFailure> {
-    let patience = PausableTimeout::new(options.connect_timeout);
+    let login_timeout = PausableTimeout::new(options.connect_timeout);
     let verifier = HostKeyVerifier::new(hop, options.accept_new)?;
-    let over = verifier.connection_over();
+    let closed = verifier.closed_token();
     let config = Arc::new(client::Config {
         preferred: verifier.preferred_algorithms(),
-        keepalive_interval: Some(KEEPALIVE.0),
-        keepalive_max: KEEPALIVE.1,
+        keepalive_interval: Some(KEEPALIVE_SETTINGS.0),
+        keepalive_max: KEEPALIVE_SETTINGS.1,
         ..client::Config::default()
     });
     let work = async {
         let mut handle = match (proxy, through) {
             (Some(stream), _) => handshake(hop, config, stream, verifier).await?,
             (None, None) => {
-                let stream = dial::dial_host(&hop.name, &hop.host, hop.port, UNACKNOWLEDGED)
+                let stream = dial::dial_host(&hop.name, &hop.host, hop.port, TCP_USER_TIMEOUT)
                     .await
                     .map_err(|e| at_hop(hop, e))?;
                 handshake(hop, config, stream, verifier).await?
@@ -148,20 +146,20 @@ async fn log_in(
                 handshake(
                     hop,
                     config,
-                    TunnelStream::new(channel.into_stream(), jump.session.over.clone()),
+                    TunnelStream::new(channel.into_stream(), jump.session.closed.clone()),
                     verifier,
                 )
                 .await?
             }
         };
-        login::log_in(&mut handle, hop, &options.passphrases, &patience).await?;
+        login::log_in(&mut handle, hop, &options.passphrases, &login_timeout).await?;
         Ok::<_, AttemptFailure>(SshSession {
             handle,
-            over,
+            closed,
             proxy: None,
         })
     };
-    patience.run_within(work).await.unwrap_or_else(|| {
+    login_timeout.run_within(work).await.unwrap_or_else(|| {
         Err(Error::failed(format!(
             "SSH connection to {} ({}:{}) timed out after {}s",
             hop.name,
@@ -227,9 +225,9 @@ fn unreachable_error(hop: &RouteHop, e: russh::Error) -> Error {
     )
 }
 
-/// Error of a channel that another host, called `relay`, did not open.
-pub(super) fn forwarding_error(what: &str, relay: &str, e: russh::Error) -> Error {
-    let (why, hint) = match &e {
+/// Returns the error for a TCP forwarding channel that the host `relay` failed to open.
+pub(super) fn forwarding_error(message: &str, relay: &str, e: russh::Error) -> Error {
+    let (reason, hint) = match &e {
         russh::Error::ChannelOpenFailure(ChannelOpenFailure::AdministrativelyProhibited) => (
             format!("{relay} does not allow TCP forwarding to this address"),
             format!("check AllowTcpForwarding and PermitOpen in sshd_config on {relay}"),
@@ -243,7 +241,7 @@ pub(super) fn forwarding_error(what: &str, relay: &str, e: russh::Error) -> Erro
             format!("check the sshd log on {relay}"),
         ),
     };
-    Error::failed(format!("{what}: {why}"))
+    Error::failed(format!("{message}: {reason}"))
         .hint(hint)
         .because(e)
 }

@@ -1,30 +1,30 @@
-//! The end of what a command writes to standard error.
+//! A bounded buffer for the most recent stderr output of a command.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use engine::OutputTail;
 
-/// Size that is kept, in bytes.
-const LIMIT: usize = 8 * 1024;
+/// The maximum number of bytes that are kept from the end of the stderr of a command.
+const MAX_BYTES: usize = 8 * 1024;
 
-/// The last 8 KiB of standard error. Clones share it.
+/// A buffer that holds the last 8 KiB of the stderr of a command. Clones share the buffer.
 #[derive(Clone)]
 pub(super) struct StderrTail(Arc<Mutex<OutputTail>>);
 
 impl Default for StderrTail {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(OutputTail::new(LIMIT))))
+        Self(Arc::new(Mutex::new(OutputTail::new(MAX_BYTES))))
     }
 }
 
 impl StderrTail {
-    /// Takes what was written next.
+    /// Appends output to the buffer, and discards the oldest output if the buffer is full.
     pub(super) fn push(&self, written: &[u8]) {
         let mut tail = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tail.push(written);
     }
 
-    /// The tail so far; what is not UTF-8 is replaced.
+    /// Returns the buffered stderr output as text, with invalid UTF-8 replaced.
     pub(super) fn text(&self) -> String {
         let mut tail = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tail.text()

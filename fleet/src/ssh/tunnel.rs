@@ -1,25 +1,21 @@
-//! Streams to addresses that only the hosts at the other end of SSH reach.
+//! Forwards TCP connections through SSH to addresses that only the remote hosts can reach.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::{Error, Result};
-use russh::ChannelStream;
-use russh::client::Msg;
 use tokio::sync::Mutex;
 
 use super::connect::{SshConnection, connect};
-use super::tunnel_stream::TunnelStream;
+use super::tunnel_stream::ForwardedStream;
 use super::{SshOptions, SshTarget};
 
-/// Time that a host may take to connect to the address: one that is silent may be dead itself.
-const OPEN: Duration = Duration::from_secs(5);
+/// The timeout for opening a forwarded connection. An SSH host that does not respond may itself be
+/// down.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stream to an address that a host reaches.
-pub type ForwardedStream = TunnelStream<ChannelStream<Msg>>;
-
-/// Way to addresses that any of several hosts reaches: one connection carries all streams, and
-/// another host takes over when it ends. Clones share it.
+/// An SSH tunnel with failover between several hosts. A single SSH connection carries all streams,
+/// and another host takes over if that connection fails. Clones share the tunnel.
 #[derive(Clone)]
 pub struct SshTunnel(Arc<TunnelHosts>);
 
@@ -32,12 +28,13 @@ struct TunnelHosts {
 #[derive(Default)]
 struct TunnelState {
     connection: Option<SshConnection>,
-    /// Number of hosts that were tried so far: it says whose turn is next.
-    tried: usize,
+    /// The number of connection attempts so far, which selects the next host in round-robin order.
+    attempts: usize,
 }
 
 impl SshTunnel {
-    /// Through the first of these hosts that can be reached.
+    /// Creates an SSH tunnel that uses the first reachable host of `targets`. No connection is made
+    /// until the first stream is opened.
     pub fn new(targets: Vec<SshTarget>, options: SshOptions) -> Self {
         Self(Arc::new(TunnelHosts {
             targets,
@@ -46,10 +43,10 @@ impl SshTunnel {
         }))
     }
 
-    /// Opens a stream to an address.
+    /// Opens a TCP stream to `host` and `port` through the tunnel.
     ///
     /// # Errors
-    /// When no host can be reached that gets there.
+    /// Fails if no SSH host is reachable that can connect to the address.
     pub async fn open_stream(&self, host: &str, port: u16) -> Result<ForwardedStream> {
         let TunnelHosts {
             targets,
@@ -58,19 +55,20 @@ impl SshTunnel {
         } = &*self.0;
         let mut state = state.lock().await;
         if let Some(connection) = state.connection.take()
-            && let Ok(stream) = open_in_time(&connection, host, port).await
+            && let Ok(stream) = open_with_timeout(&connection, host, port).await
         {
             state.connection = Some(connection);
             return Ok(stream);
         }
         let mut failures = Vec::new();
         for _ in targets {
-            let target = &targets[state.tried % targets.len()];
-            // whoever gives up waiting begins with the next one
-            state.tried += 1;
+            let target = &targets[state.attempts % targets.len()];
+            // The counter is incremented first, so that the call after a canceled call starts with
+            // the next host.
+            state.attempts += 1;
             let opened = async {
                 let connection = connect(target, options).await?;
-                let stream = open_in_time(&connection, host, port).await?;
+                let stream = open_with_timeout(&connection, host, port).await?;
                 Ok::<_, Error>((connection, stream))
             };
             match opened.await {
@@ -88,12 +86,12 @@ impl SshTunnel {
     }
 }
 
-async fn open_in_time(
+async fn open_with_timeout(
     connection: &SshConnection,
     host: &str,
     port: u16,
 ) -> Result<ForwardedStream> {
-    tokio::time::timeout(OPEN, connection.open_stream(host, port))
+    tokio::time::timeout(OPEN_TIMEOUT, connection.open_stream(host, port))
         .await
         .unwrap_or_else(|_| {
             Err(Error::failed(format!(

@@ -1,30 +1,35 @@
-//! A stream that runs through a connection, and ends with it.
+//! A stream that runs through an SSH connection and fails when the connection closes.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use hyper_util::client::legacy::connect::{Connected, Connection};
+use russh::ChannelStream;
+use russh::client::Msg;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Writing fails with `BrokenPipe` once the connection is over. Without that, whoever waits for the
-/// other side to make room would wait for ever: russh does not wake him.
+/// A TCP stream that is forwarded through an SSH host.
+pub type ForwardedStream = TunnelStream<ChannelStream<Msg>>;
+
+/// A stream whose writes fail with `BrokenPipe` after the SSH connection closes. Without this
+/// wrapper, a blocked writer would wait forever, because russh does not wake the task.
 pub struct TunnelStream<S> {
     stream: S,
-    over: Pin<Box<WaitForCancellationFutureOwned>>,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl<S> TunnelStream<S> {
-    pub(super) fn new(stream: S, over: CancellationToken) -> Self {
+    pub(super) fn new(stream: S, closed: CancellationToken) -> Self {
         Self {
             stream,
-            over: Box::pin(over.cancelled_owned()),
+            closed: Box::pin(closed.cancelled_owned()),
         }
     }
 
-    fn poll_carrier(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.over.as_mut().poll(cx).is_ready() {
+    fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.closed.as_mut().poll(cx).is_ready() {
             Err(io::ErrorKind::BrokenPipe.into())
         } else {
             Ok(())
@@ -32,7 +37,7 @@ impl<S> TunnelStream<S> {
     }
 }
 
-/// So HTTP can be spoken through it.
+/// Allows the hyper client to send HTTP requests through the stream.
 impl<S> Connection for TunnelStream<S> {
     fn connected(&self) -> Connected {
         Connected::new()
@@ -55,17 +60,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TunnelStream<S> {
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_carrier(cx)?;
+        self.check_open(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, data)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_carrier(cx)?;
+        self.check_open(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_carrier(cx)?;
+        self.check_open(cx)?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

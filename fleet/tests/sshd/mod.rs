@@ -1,4 +1,4 @@
-//! A real sshd on loopback, with its keys in a temporary folder.
+//! Runs a real sshd on the loopback interface, with the keys in a temporary directory.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,7 +18,7 @@ use fleet::ssh::{CommandExit, SshConnection, SshOptions, SshTarget, connect};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 
-/// An sshd that lets root in with the key `id` in its folder.
+/// An sshd process that accepts root logins with the key `id` from the temporary directory.
 pub struct Sshd {
     pub dir: TempDir,
     pub port: u16,
@@ -27,7 +27,8 @@ pub struct Sshd {
 }
 
 impl Sshd {
-    /// With host keys of these types, and these lines of configuration.
+    /// Starts sshd with a host key of each type in `types`. `config` contains additional
+    /// `sshd_config` lines.
     pub fn start(types: &[&str], config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         keygen(&dir.path().join("id"), "ed25519", "");
@@ -50,21 +51,21 @@ impl Sshd {
         }
     }
 
-    /// Starts it anew, on another port, with these lines of configuration.
+    /// Restarts sshd on a new port. `config` contains additional `sshd_config` lines.
     pub fn restart(&mut self, config: &str) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
         (self.child, self.port) = start(self.dir.path(), &self.types, config);
     }
 
-    /// The process of the only connection.
+    /// Returns the PID of the sshd child process that handles the only open connection.
     pub fn child(&self) -> String {
         run(Command::new("pgrep").args(["-P", &self.child.id().to_string()]))
             .trim()
             .to_owned()
     }
 
-    /// Lets the process of the only connection stand still.
+    /// Sends SIGSTOP to the sshd child process that handles the only open connection.
     pub fn stop_child(&self) -> Stopped {
         let stopped = Stopped(self.child());
         run(Command::new("kill").args(["-STOP", &stopped.0]));
@@ -84,7 +85,7 @@ impl Sshd {
         fs::read_to_string(self.path(name)).unwrap()
     }
 
-    /// A public key in the folder, `type base64`.
+    /// Returns the public key `NAME.pub` from the temporary directory in the format `type base64`.
     pub fn public(&self, name: &str) -> String {
         let text = self.read(&format!("{name}.pub"));
         text.split_whitespace()
@@ -93,20 +94,21 @@ impl Sshd {
             .join(" ")
     }
 
-    /// Fingerprint of a public key in the folder, as a user gets it.
+    /// Returns the fingerprint of the public key `NAME.pub`, as `ssh-keygen -l` shows the
+    /// fingerprint to a user.
     pub fn fingerprint(&self, name: &str) -> cluster::HostKeyFingerprint {
-        let said = run(Command::new("ssh-keygen")
+        let stdout = run(Command::new("ssh-keygen")
             .arg("-lf")
             .arg(self.path(&format!("{name}.pub"))));
-        said.split_whitespace().nth(1).unwrap().parse().unwrap()
+        stdout.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
-    /// `[127.0.0.1]:port`
+    /// Returns the name of the test sshd in `known_hosts` format: `[127.0.0.1]:port`.
     pub fn name(&self) -> String {
         format!("[127.0.0.1]:{}", self.port)
     }
 
-    /// This sshd, and the key `id`.
+    /// Returns a target that logs in to this sshd as root with the key `id`.
     pub fn target(&self) -> SshTarget {
         SshTarget {
             name: "127.0.0.1".into(),
@@ -117,14 +119,15 @@ impl Sshd {
         }
     }
 
-    /// Nothing but what is in the folder: `config`, or without it no agent; `known_hosts`.
+    /// Returns client options that use only the files `config` and `known_hosts` in the temporary
+    /// directory. If `config` does not exist, creates a default that disables ssh-agent.
     pub fn options(&self) -> SshOptions {
         let config = self.path("config");
         if !config.exists() {
             fs::write(&config, "IdentityAgent none\n").unwrap();
         }
-        // Patient: without optimisation, and beside other tests, the arithmetic alone takes
-        // seconds.
+        // The timeout is long because the cryptography takes seconds in an unoptimized build that
+        // runs in parallel with other tests.
         let connect_timeout = Duration::from_secs(120);
         SshOptions {
             config: Some(config),
@@ -134,15 +137,16 @@ impl Sshd {
         }
     }
 
-    /// Makes the key of this type known.
-    pub fn know(&self, kind: &str) {
+    /// Overwrites `known_hosts` with an entry for the host key of type `kind`.
+    pub fn trust_host_key(&self, kind: &str) {
         self.write(
             "known_hosts",
             &format!("{} {}\n", self.name(), self.public(&format!("host_{kind}"))),
         );
     }
 
-    /// Whether OpenSSH's own client trusts this host, as `known_hosts` in the folder says.
+    /// Logs in with the OpenSSH client, and returns true if the client trusts the host key of the
+    /// test sshd, based on the `known_hosts` file in the temporary directory.
     pub fn ssh(&self) -> bool {
         let output = Command::new("ssh")
             .args([
@@ -169,15 +173,15 @@ impl Sshd {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.success() || said.contains("Host key verification failed"),
-            "{said}"
+            output.status.success() || stderr.contains("Host key verification failed"),
+            "{stderr}"
         );
         output.status.success()
     }
 
-    /// Connects as [`Self::target`] and [`Self::options`] say.
+    /// Connects to this sshd with [`Self::target`] and [`Self::options`].
     pub async fn connect(&self) -> engine::Result<SshConnection> {
         connect(&self.target(), &self.options()).await
     }
@@ -191,7 +195,7 @@ impl Drop for Sshd {
 }
 
 fn start(dir: &Path, types: &[String], config: &str) -> (Child, u16) {
-    // held until sshd listens there, so that no other test is given the port
+    // The socket reserves the port until sshd listens, so that no other test gets the same port.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();
     reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -236,7 +240,7 @@ fn start(dir: &Path, types: &[String], config: &str) -> (Child, u16) {
     }
 }
 
-/// A process that stands still, and is ended with this.
+/// A guard for a process that was stopped with SIGSTOP. Dropping the guard kills the process.
 pub struct Stopped(String);
 
 impl Drop for Stopped {
@@ -245,11 +249,12 @@ impl Drop for Stopped {
     }
 }
 
-/// An ssh-agent at `agent` in the folder.
+/// An ssh-agent process that listens on the socket `agent` in the temporary directory of an
+/// [`Sshd`].
 pub struct Agent(Child);
 
 impl Agent {
-    /// With these keys of the folder.
+    /// Starts ssh-agent and adds the named keys from the temporary directory of `sshd`.
     pub fn start(sshd: &Sshd, keys: &[&str]) -> Self {
         let socket = sshd.path("agent");
         let child = Command::new("ssh-agent")
@@ -279,18 +284,18 @@ impl Drop for Agent {
     }
 }
 
-/// Makes a key: `path` and `path.pub`.
+/// Generates an SSH key pair in the files `path` and `path.pub`.
 pub fn keygen(path: &Path, kind: &str, passphrase: &str) {
     run(Command::new("ssh-keygen")
         .args(["-q", "-t", kind, "-C", "", "-N", passphrase, "-f"])
         .arg(path));
 }
 
-/// Signs a key for hosts: `path-cert.pub`.
-pub fn certify(authority: &Path, key: &Path, options: &[&str]) {
+/// Signs a host key with a CA key, and writes the certificate to `KEY-cert.pub`.
+pub fn certify(ca_key: &Path, key: &Path, options: &[&str]) {
     run(Command::new("ssh-keygen")
         .args(["-q", "-h", "-I", "a host", "-s"])
-        .arg(authority)
+        .arg(ca_key)
         .args(options)
         .arg(key.with_extension("pub")));
 }
@@ -305,7 +310,7 @@ pub fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Runs a command to its end: standard output, and how it ended.
+/// Runs a remote command to completion. Returns the standard output and the exit status.
 pub async fn output(connection: &SshConnection, command: &str) -> (String, CommandExit) {
     let mut process = connection.exec(command).await.unwrap();
     let mut out = String::new();

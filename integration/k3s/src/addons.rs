@@ -1,10 +1,10 @@
 //! Addons: one object per manifest file, which records the file's checksum and the objects that
 //! the file owns (`pkg/deploy/controller.go`).
 
-use crate::kubeconfig::soon;
 use crate::layout::Layout;
 use crate::process::{kubernetes, run};
-use crate::token::hash;
+use crate::security::kubeconfig::with_timeout;
+use crate::security::token::hash;
 use crate::{info, warning};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Event;
@@ -22,14 +22,15 @@ use std::time::Duration;
 const NAMESPACE: &str = "kube-system";
 const API_VERSION: &str = "k3s.cattle.io/v1";
 const CRD: &str = "addons.k3s.cattle.io";
-/// The field manager, and the source of Events.
+/// The name that the manifest controller uses as the field manager and as the source of Events.
 const COMPONENT: &str = "deploy";
-/// An annotation of an Addon: the applied objects, as JSON. k3s finds them by a label instead.
+/// The key of the Addon annotation that lists the applied objects as JSON. A real k3s finds the
+/// objects by a label instead.
 const OBJECTS: &str = "addon.k3s.cattle.io/objects";
-/// An annotation of an applied object: the Addon that applied the object last.
+/// The key of the annotation that names the Addon that applied an object last.
 const OWNER: &str = "objectset.rio.cattle.io/owner-name";
 
-/// Identifies an applied object.
+/// The group, version, kind, namespace and name of an object that was applied from a manifest.
 #[derive(Debug, Serialize, Deserialize)]
 struct ObjectId {
     gvk: GroupVersionKind,
@@ -47,7 +48,7 @@ impl ObjectId {
         })
     }
 
-    /// Returns whether both identify one object, possibly in different API versions.
+    /// Returns whether two IDs identify the same object, possibly in different API versions.
     fn is(&self, other: &Self) -> bool {
         self.gvk.group == other.gvk.group
             && self.gvk.kind == other.gvk.kind
@@ -56,7 +57,7 @@ impl ObjectId {
     }
 }
 
-/// Applies and removes manifests on behalf of one server.
+/// A client that applies and removes manifest files as k3s Addons on behalf of one server.
 pub struct Addons {
     client: Client,
     api: Api<DynamicObject>,
@@ -65,7 +66,8 @@ pub struct Addons {
 }
 
 impl Addons {
-    /// Creates the CRD and waits until the API server serves Addons.
+    /// Creates the Addon CRD, waits until the API server serves Addons, and returns the Addon
+    /// client.
     pub async fn start(layout: &Layout, client: Client, node: String) -> Self {
         let resource =
             ApiResource::from_gvk(&GroupVersionKind::gvk("k3s.cattle.io", "v1", "Addon"));
@@ -76,7 +78,7 @@ impl Addons {
             node,
         };
         let mut delay = Duration::from_millis(100);
-        while let Err(e) = addons.define().await {
+        while let Err(e) = addons.create_crd().await {
             info!("Waiting for CRD {CRD} to become available: {e:#}");
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(Duration::from_secs(2));
@@ -84,8 +86,8 @@ impl Addons {
         addons
     }
 
-    async fn define(&self) -> Result<()> {
-        let definition = Patch::Apply(json!({
+    async fn create_crd(&self) -> Result<()> {
+        let crd = Patch::Apply(json!({
             "apiVersion": "apiextensions.k8s.io/v1",
             "kind": "CustomResourceDefinition",
             "metadata": {"name": CRD},
@@ -106,18 +108,18 @@ impl Addons {
                 }],
             },
         }));
-        let definitions: Api<CustomResourceDefinition> = Api::all(self.client.clone());
-        soon(definitions.patch(CRD, &PatchParams::apply(COMPONENT).force(), &definition)).await?;
-        soon(self.api.list(&ListParams::default().limit(1))).await?;
+        let crds: Api<CustomResourceDefinition> = Api::all(self.client.clone());
+        with_timeout(crds.patch(CRD, &PatchParams::apply(COMPONENT).force(), &crd)).await?;
+        with_timeout(self.api.list(&ListParams::default().limit(1))).await?;
         Ok(())
     }
 
-    /// Applies the file, and deletes the objects that the file no longer contains. Without
+    /// Applies a manifest file, and deletes the objects that the file no longer contains. Without
     /// `force`, skips a file whose checksum the Addon already has.
     ///
     /// # Errors
-    /// The file cannot be read, the Addon name is invalid, or the API server rejects an object.
-    /// The Addon then keeps its previous checksum.
+    /// Fails if the file cannot be read, the Addon name is invalid, or the API server rejects an
+    /// object. The Addon then keeps its previous checksum.
     pub async fn deploy(&self, path: &Path, force: bool) -> Result<()> {
         let content = std::fs::read(path)?;
         let (name, source) = (addon_name(path), path.display().to_string());
@@ -129,7 +131,7 @@ impl Addons {
             "spec": {"source": source},
         }));
         let params = PatchParams::apply(COMPONENT).force();
-        let addon = soon(self.api.patch(&name, &params, &base)).await?;
+        let addon = with_timeout(self.api.patch(&name, &params, &base)).await?;
         if !force && addon.data["spec"]["checksum"] == checksum.as_str() {
             return Ok(());
         }
@@ -152,20 +154,21 @@ impl Addons {
             "metadata": {"annotations": {OBJECTS: serde_json::to_string(&objects)?}},
             "spec": {"checksum": checksum},
         }));
-        soon(self.api.patch(&name, &PatchParams::default(), &result)).await?;
+        with_timeout(self.api.patch(&name, &PatchParams::default(), &result)).await?;
         info!("{applied}");
         Ok(())
     }
 
-    /// Deletes the file's objects, its Addon and the file, as `--disable` does.
+    /// Deletes a manifest file, the Addon of the file and the objects that the Addon owns, as
+    /// `--disable` does in k3s.
     ///
     /// # Errors
-    /// A deletion fails.
+    /// Fails if an object, the Addon or the file cannot be deleted.
     pub async fn remove(&self, path: &Path) -> Result<()> {
         let name = addon_name(path);
-        if let Some(addon) = soon(self.api.get_opt(&name)).await? {
+        if let Some(addon) = with_timeout(self.api.get_opt(&name)).await? {
             self.prune(&addon, &[]).await?;
-            soon(self.api.delete(&name, &DeleteParams::default())).await?;
+            with_timeout(self.api.delete(&name, &DeleteParams::default())).await?;
         }
         Ok(std::fs::remove_file(path)?)
     }
@@ -207,7 +210,7 @@ impl Addons {
         let api = self.api_of(id).await?;
         let api = api.with_context(|| format!("the kind {} is not served", id.gvk.kind))?;
         let patch = Patch::Merge(json!({"metadata": {"annotations": {OWNER: addon.name_any()}}}));
-        soon(api.patch(&id.name, &PatchParams::default(), &patch)).await?;
+        with_timeout(api.patch(&id.name, &PatchParams::default(), &patch)).await?;
         Ok(())
     }
 
@@ -217,9 +220,9 @@ impl Addons {
             let Some(api) = self.api_of(&id).await? else {
                 continue;
             };
-            let object = soon(api.get_opt(&id.name)).await?;
+            let object = with_timeout(api.get_opt(&id.name)).await?;
             if object.is_some_and(|object| owns(addon, &object)) {
-                soon(api.delete(&id.name, &DeleteParams::background())).await?;
+                with_timeout(api.delete(&id.name, &DeleteParams::background())).await?;
             }
         }
         Ok(())
@@ -246,7 +249,8 @@ impl Addons {
         }
     }
 
-    /// Creates the Event. As in client-go, a repetition updates `count` and `lastTimestamp`.
+    /// Creates an Event for the Addon. As in client-go, a repeated Event only updates `count` and
+    /// `lastTimestamp`.
     async fn write_event(
         &self,
         addon: &DynamicObject,
@@ -261,10 +265,10 @@ impl Addons {
         let now = jiff::Timestamp::now()
             .strftime("%Y-%m-%dT%H:%M:%SZ")
             .to_string();
-        if let Some(earlier) = soon(events.get_opt(&name)).await? {
+        if let Some(earlier) = with_timeout(events.get_opt(&name)).await? {
             let count = earlier.count.unwrap_or(1).saturating_add(1);
             let patch = Patch::Merge(json!({"count": count, "lastTimestamp": now}));
-            soon(events.patch(&name, &PatchParams::default(), &patch)).await?;
+            with_timeout(events.patch(&name, &PatchParams::default(), &patch)).await?;
             return Ok(());
         }
         let event: Event = serde_json::from_value(json!({
@@ -284,12 +288,12 @@ impl Addons {
             "firstTimestamp": now,
             "lastTimestamp": now,
         }))?;
-        soon(events.create(&PostParams::default(), &event)).await?;
+        with_timeout(events.create(&PostParams::default(), &event)).await?;
         Ok(())
     }
 }
 
-/// Returns the file name up to the first dot.
+/// Returns the name of the Addon for a manifest file, which is the file name up to the first dot.
 fn addon_name(path: &Path) -> String {
     let file = path.file_name().unwrap_or_default().to_string_lossy();
     file.split('.').next().unwrap_or_default().to_owned()
@@ -315,7 +319,7 @@ fn owns(addon: &DynamicObject, object: &DynamicObject) -> bool {
     object.annotations().get(OWNER) == Some(&addon.name_any())
 }
 
-/// Returns the objects that the Addon lists and `keep` does not.
+/// Returns the objects that the Addon applied earlier and that are not in `keep`.
 fn obsolete(addon: &DynamicObject, keep: &[ObjectId]) -> Result<Vec<ObjectId>> {
     let Some(listed) = addon.annotations().get(OBJECTS) else {
         return Ok(Vec::new());

@@ -1,24 +1,27 @@
-//! A node: certificates from a server, containerd, kubelet, kube-proxy and the pod network.
+//! Runs the node components: fetches certificates from a server, and starts containerd, kubelet,
+//! kube-proxy and the pod network.
 
 use crate::client::Remote;
-use crate::cluster_config::{ClusterConfig, joined};
-use crate::kubeconfig::{self, by_reference};
-use crate::layout::{folder, write};
-use crate::loadbalancer::LoadBalancer;
+use crate::layout::{directory, write};
+use crate::node::loadbalancer::LoadBalancer;
+use crate::node::{containerd, network, network_policy, node_config};
+use crate::options::cluster_config::{ClusterConfig, joined};
+use crate::options::settings::Node;
 use crate::process::kubernetes_component;
-use crate::settings::Node;
-use crate::{
-    containerd, error, info, network, network_policy, node_config, node_password, release,
-};
+use crate::security::kubeconfig::{self, by_reference};
+use crate::security::node_password;
+use crate::{error, info, release};
 use anyhow::{Context as _, Result, anyhow, bail};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Joins the cluster behind `url` and runs until the process ends. `ready` is called once all
-/// components run. Without flannel, the network policy controller also requires a Ready node.
+/// Joins the node to the cluster at `url`, and runs the node components until the process ends.
+/// `ready` is called once all components run. Without flannel, `ready` also waits until the node is
+/// Ready, unless the network policy controller is disabled.
 ///
 /// # Errors
-/// What makes a real agent give up; a server that does not answer or refuses is asked again.
+/// Fails on the errors that are also fatal for a real k3s agent. Retries if the server is
+/// unreachable or rejects a request.
 pub async fn run(
     node: Node,
     url: &str,
@@ -27,9 +30,12 @@ pub async fn run(
     args: &[String],
     ready: impl FnOnce(),
 ) -> Result<()> {
-    // A node that has joined is known by its certificate, too: its token may have ended.
-    let own = |end: &str| std::fs::read(node.layout.agent(&format!("client-kubelet.{end}"))).ok();
-    let certificate = own("crt").zip(own("key"));
+    // A node that has already joined also authenticates with its certificate, because the token may
+    // have expired.
+    let read_kubelet_file = |extension: &str| {
+        std::fs::read(node.layout.agent(&format!("client-kubelet.{extension}"))).ok()
+    };
+    let certificate = read_kubelet_file("crt").zip(read_kubelet_file("key"));
     let remote = loop {
         match Remote::connect(
             url,
@@ -49,7 +55,8 @@ pub async fn run(
             Ok(config) => break config,
             Err(e) => info!("Waiting to retrieve agent configuration: {e:#}"),
         }
-        // Our own server is up in a moment; another one is asked as often as k3s does.
+        // The local server starts quickly. A remote server is polled at the same interval as in
+        // k3s.
         tokio::time::sleep(Duration::from_millis(if balancer.is_some() {
             5000
         } else {
@@ -73,14 +80,14 @@ pub async fn run(
     };
     let kubelet = kubeconfig("kubelet", "kubelet")?;
     let proxy = kubeconfig("kubeproxy", "kube-proxy")?;
-    // The only one of the three that may read all nodes.
+    // Of the three kubeconfigs, only this kubeconfig grants read access to all Nodes.
     let controller = kubeconfig("k3scontroller", "k3s-controller")?;
     containerd::start(&node, config.has_flannel()).await?;
     wait_for_api(&kubelet).await;
     start_kubelet(&node, &config, &kubelet).await?;
     start_kube_proxy(&node, &config, &proxy).await?;
     if config.has_flannel() {
-        tokio::spawn(network::keep(
+        tokio::spawn(network::run_flannel(
             node.clone(),
             config.cluster_cidrs.clone(),
             controller.clone(),
@@ -104,10 +111,11 @@ pub async fn run(
     std::future::pending().await
 }
 
-/// Gets configuration and certificates, and writes the latter.
+/// Fetches the cluster configuration and the node's certificates from a server. Writes the
+/// certificates to disk and returns the configuration.
 async fn fetch(node: &Node, remote: &Remote) -> Result<ClusterConfig> {
     let config: ClusterConfig = serde_json::from_slice(&remote.get("/v1-k3s/config", &[]).await?)?;
-    let password = node_password::own().context("cannot read the node password")?;
+    let password = node_password::load_or_generate().context("cannot read the node password")?;
     let ip = joined(&node.ips(&config), ",");
     let headers = [
         ("k3s-Node-Name", node.name.as_str()),
@@ -151,7 +159,7 @@ async fn fetch(node: &Node, remote: &Remote) -> Result<ClusterConfig> {
     Ok(config)
 }
 
-/// Certificates and key come in one piece.
+/// Splits a PEM bundle into a certificate file and a private key file.
 fn split(pem: &[u8], crt: &Path, key: &Path) -> Result<()> {
     let text = std::str::from_utf8(pem)?;
     let at = text
@@ -164,11 +172,13 @@ fn split(pem: &[u8], crt: &Path, key: &Path) -> Result<()> {
     write(key, &pem[at..], 0o600)
 }
 
-/// kubelet would try only every few seconds.
+/// Polls until the API server responds. The kubelet would retry only every few seconds.
 async fn wait_for_api(kubelet: &Path) {
     loop {
         if let Ok(client) = kubeconfig::client(kubelet).await
-            && kubeconfig::soon(client.apiserver_version()).await.is_ok()
+            && kubeconfig::with_timeout(client.apiserver_version())
+                .await
+                .is_ok()
         {
             return;
         }
@@ -178,7 +188,7 @@ async fn wait_for_api(kubelet: &Path) {
 
 async fn start_kubelet(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -> Result<()> {
     let agent = |f: &str| node.layout.agent(f);
-    folder(&agent("pod-manifests"))?;
+    directory(&agent("pod-manifests"))?;
     let text = serde_json::json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -198,7 +208,7 @@ async fn start_kubelet(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -
         "failSwapOn": false,
         "healthzBindAddress": "127.0.0.1",
         "imageGCHighThresholdPercent": 100,
-        // Changes show within 2 s; without a change there is nothing to write.
+        // Status changes are reported within 2 s. An unchanged status needs no frequent writes.
         "nodeStatusReportFrequency": "1m",
         "nodeStatusUpdateFrequency": "2s",
         "registerWithTaints": node.taints.iter().map(|taint| parse_taint(taint)).collect::<Result<Vec<_>>>()?,
@@ -209,10 +219,10 @@ async fn start_kubelet(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -
         "tlsPrivateKeyFile": agent("serving-kubelet.key"),
         "volumePluginDir": agent("volume-plugins"),
     });
-    // As in k3s the defaults are one file of several; whoever adds one overrides them.
-    let folder = agent("etc/kubelet.conf.d");
+    // As in k3s, the defaults are a drop-in file that additional drop-ins can override.
+    let directory = agent("etc/kubelet.conf.d");
     write(
-        &folder.join("00-k3s-defaults.conf"),
+        &directory.join("00-k3s-defaults.conf"),
         text.to_string().as_bytes(),
         0o600,
     )?;
@@ -222,7 +232,7 @@ async fn start_kubelet(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -
     ];
     labels.extend(node.labels.iter().cloned());
     let flags = [
-        ("config-dir", folder.display().to_string()),
+        ("config-dir", directory.display().to_string()),
         ("hostname-override", node.name.clone()),
         ("kubeconfig", kubeconfig.display().to_string()),
         ("node-ip", joined(&node.ips(config), ",")),
@@ -232,7 +242,8 @@ async fn start_kubelet(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -
     kubernetes_component("kubelet", &flags, &node.kubelet_args).await
 }
 
-/// `key=value:Effect`, `key:Effect`, as the kubelet's configuration wants it.
+/// Converts a taint of the form `key=value:Effect` or `key:Effect` to the format of the kubelet
+/// configuration.
 fn parse_taint(text: &str) -> Result<serde_json::Value> {
     let (key, effect) = text
         .rsplit_once(':')
@@ -241,16 +252,17 @@ fn parse_taint(text: &str) -> Result<serde_json::Value> {
     Ok(serde_json::json!({"key": key, "value": value, "effect": effect}))
 }
 
-/// kubelet wants a file that exists; as k3s does, a host without a useful one gets a made-up one.
-fn resolv_conf(made: &Path) -> Result<PathBuf> {
+/// Returns the path of a `resolv.conf` for the kubelet, which requires an existing file. As in k3s,
+/// generates the file `fallback` if the host has no name server.
+fn resolv_conf(fallback: &Path) -> Result<PathBuf> {
     let host = Path::new("/etc/resolv.conf");
     if std::fs::read_to_string(host)
         .is_ok_and(|t| t.lines().any(|l| l.trim_start().starts_with("nameserver")))
     {
         return Ok(host.to_owned());
     }
-    write(made, b"nameserver 8.8.8.8\n", 0o644)?;
-    Ok(made.to_owned())
+    write(fallback, b"nameserver 8.8.8.8\n", 0o644)?;
+    Ok(fallback.to_owned())
 }
 
 async fn start_kube_proxy(node: &Node, config: &ClusterConfig, kubeconfig: &Path) -> Result<()> {
@@ -259,7 +271,7 @@ async fn start_kube_proxy(node: &Node, config: &ClusterConfig, kubeconfig: &Path
     }
     let flags = [
         ("cluster-cidr", joined(&config.cluster_cidrs, ",")),
-        // The machine's own limits are not a host's to change.
+        // The lab hosts share a kernel, so a host must not change the conntrack limits.
         ("conntrack-max-per-core", "0".to_owned()),
         ("conntrack-tcp-timeout-close-wait", "0s".to_owned()),
         ("conntrack-tcp-timeout-established", "0s".to_owned()),

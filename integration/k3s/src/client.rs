@@ -1,8 +1,9 @@
-//! Asking another server: its CA certificates first, checked against the token, then the rest
-//! with the token's credentials. Errors read as in k3s, which is written in Go.
+//! A client for a k3s server. The client fetches the CA certificates, verifies the certificates
+//! against the token, and authenticates later requests with the token. Error messages imitate the
+//! Go errors of k3s.
 
 use crate::layout::Layout;
-use crate::token::{Credentials, Token, hash};
+use crate::security::token::{Credentials, Token, hash};
 use anyhow::{Result, anyhow, bail};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -10,10 +11,11 @@ use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A TLS configuration that trusts `ca` and shows `identity` (certificate, key), all PEM.
+/// Returns a TLS configuration that trusts `ca` and presents `identity` (certificate, key). All
+/// inputs are PEM.
 ///
 /// # Errors
-/// No PEM, or a key that does not fit.
+/// Fails if an input is not valid PEM, or if the key does not match the certificate.
 pub fn tls(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     for cert in CertificateDer::pem_slice_iter(ca) {
@@ -32,10 +34,10 @@ pub fn tls(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<ClientConfig> 
     })
 }
 
-/// An HTTP client over such a configuration.
+/// Returns an HTTP client that uses the given TLS configuration.
 ///
 /// # Errors
-/// The client cannot be made.
+/// Fails if the client cannot be built.
 pub fn http(tls: ClientConfig) -> Result<reqwest::Client> {
     Ok(reqwest::Client::builder()
         .no_proxy()
@@ -45,7 +47,8 @@ pub fn http(tls: ClientConfig) -> Result<reqwest::Client> {
         .build()?)
 }
 
-/// Accepts whatever certificate: only for fetching the CA bundle, which the token's hash proves.
+/// A verifier that accepts any server certificate. Used only to fetch the CA bundle, which is then
+/// verified against the hash in the token.
 #[derive(Debug)]
 struct AnyServer(rustls::crypto::CryptoProvider);
 
@@ -102,11 +105,11 @@ fn insecure() -> Result<ClientConfig> {
     )
 }
 
-/// The server that a command on this host asks, with the token that it was given or else the one on
-/// the disk.
+/// Returns a client for the k3s server at `url`, for use by a k3s subcommand on this host. If
+/// `token` is `None`, uses the server token in the data directory.
 ///
 /// # Errors
-/// No token; [`Remote::connect`]'s.
+/// Fails if the token file cannot be read, or if [`Remote::connect`] fails.
 pub async fn server(layout: &Layout, url: &str, token: Option<&str>) -> Result<Remote> {
     let token = match token {
         Some(token) => token.to_owned(),
@@ -116,7 +119,7 @@ pub async fn server(layout: &Layout, url: &str, token: Option<&str>) -> Result<R
     Remote::connect(url, token.trim(), "server", None).await
 }
 
-/// A server whose CA certificates we know.
+/// A client for a k3s server whose CA certificates have been fetched.
 #[derive(Clone)]
 pub struct Remote {
     url: String,
@@ -125,12 +128,13 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Fetches the CA bundle and checks it against the token's hash, if the token has one. Later
-    /// questions show the client's certificate, with its key, beside the token.
+    /// Connects to a k3s server: fetches the CA bundle, and verifies the bundle if the token
+    /// contains a CA hash. Later requests authenticate with the token and, if given, the client
+    /// `certificate` (certificate, key).
     ///
     /// # Errors
-    /// `failed to get CA certs: …`; `token CA hash does not match …`; an address that is no https
-    /// URL.
+    /// Fails if the URL is not an HTTPS URL, with `failed to get CA certs: …` if the download
+    /// fails, and with `token CA hash does not match …` if the verification fails.
     pub async fn connect(
         url: &str,
         token: &str,
@@ -165,24 +169,26 @@ impl Remote {
         Ok(Self { url, client, token })
     }
 
-    /// A GET with the token's credentials.
+    /// Sends a GET request with the credentials of the token, and returns the response body.
     ///
     /// # Errors
-    /// `https://…: 401 Unauthorized` and the like; connection errors.
+    /// Fails on a connection error or a status other than 200, for example with
+    /// `https://…: 401 Unauthorized`.
     pub async fn get(&self, path: &str, headers: &[(&str, &str)]) -> Result<Vec<u8>> {
         let url = format!("{}{path}", self.url);
         get(&self.client, &url, Some(&self.token), headers).await
     }
 
-    /// A PUT with the token's credentials, answered within `limit`.
+    /// Sends a PUT request with the credentials of the token, and waits up to `timeout` for the
+    /// response.
     ///
     /// # Errors
-    /// What the server says; connection errors.
-    pub async fn put(&self, path: &str, body: &serde_json::Value, limit: Duration) -> Result<()> {
+    /// Fails on a connection error, or with the message of the server if the status is not 200.
+    pub async fn put(&self, path: &str, body: &serde_json::Value, timeout: Duration) -> Result<()> {
         let url = format!("{}{path}", self.url);
         let request = authorized(self.client.put(&url), &self.token)
             .json(body)
-            .timeout(limit);
+            .timeout(timeout);
         let response = request
             .send()
             .await
@@ -191,10 +197,10 @@ impl Remote {
             return Ok(());
         }
         let status = response.status();
-        let answer: serde_json::Value = response.json().await.unwrap_or_default();
+        let details: serde_json::Value = response.json().await.unwrap_or_default();
         bail!(
             "{url}: {status}: {}",
-            answer["message"].as_str().unwrap_or_default()
+            details["message"].as_str().unwrap_or_default()
         )
     }
 }
@@ -230,7 +236,7 @@ async fn get(
     Ok(response.bytes().await?.to_vec())
 }
 
-/// The error in Go's words, since that is what people (and programs) look for in k3s's log.
+/// Formats a request error like Go, because users and tools search the k3s log for the Go messages.
 pub fn go_error(error: &reqwest::Error) -> String {
     let host = error
         .url()
@@ -243,7 +249,7 @@ pub fn go_error(error: &reqwest::Error) -> String {
             return tls_error(e);
         }
         if let Some(io) = e.downcast_ref::<std::io::Error>() {
-            // They may be wrapped in each other, and do not name each other as their source.
+            // I/O errors can be nested, and `source()` does not return the wrapped error.
             let mut inner = io.get_ref();
             while let Some(e) = inner {
                 if let Some(e) = e.downcast_ref::<rustls::Error>() {
@@ -298,13 +304,13 @@ fn tls_error(error: &rustls::Error) -> String {
             expected,
             presented,
         }) => {
-            let wanted = match expected {
+            let expected_name = match expected {
                 ServerName::DnsName(name) => name.as_ref().to_owned(),
                 ServerName::IpAddress(a) => std::net::IpAddr::from(*a).to_string(),
                 _ => String::new(),
             };
             format!(
-                "x509: certificate is valid for {}, not {wanted}",
+                "x509: certificate is valid for {}, not {expected_name}",
                 presented.join(", ")
             )
         }

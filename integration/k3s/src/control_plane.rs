@@ -1,38 +1,41 @@
-//! kube-apiserver, kube-controller-manager and kube-scheduler.
+//! Starts kube-apiserver, kube-controller-manager and kube-scheduler.
 
-use crate::cluster_config::{ClusterConfig, joined};
-use crate::kubeconfig::by_reference;
 use crate::layout::Layout;
+use crate::options::cluster_config::{ClusterConfig, joined};
 use crate::process::kubernetes_component;
+use crate::security::kubeconfig::by_reference;
 use anyhow::Result;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-/// The loopback address that kube-apiserver has for itself; k3s's own listener has all others.
+/// The loopback address that is reserved for kube-apiserver. The k3s supervisor listens on all
+/// other addresses.
 pub const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
-/// What the three need to know.
+/// The settings of the control plane components.
 pub struct ControlPlane<'a> {
-    /// The data folder.
+    /// The paths in the k3s data directory.
     pub layout: &'a Layout,
-    /// Shown in the `kubernetes` endpoints.
+    /// The address that the API server publishes in the `kubernetes` endpoints.
     pub advertise: IpAddr,
-    /// The port, the networks and the domain.
+    /// The cluster configuration, which provides the API port, the pod and service CIDRs, and the
+    /// cluster domain.
     pub cluster: &'a ClusterConfig,
-    /// Where etcd listens.
+    /// The client URL of the datastore for kube-apiserver: etcd, or kine if the server uses SQLite.
     pub etcd: &'a str,
 }
 
 impl ControlPlane<'_> {
-    /// The API as the components on this host reach it.
+    /// Returns the URL of the API server for the components on this host.
     pub fn url(&self) -> String {
         format!("https://{LOOPBACK}:{}", self.cluster.port)
     }
 
-    /// Writes `server/cred/*.kubeconfig`.
+    /// Writes the kubeconfigs of the administrator and of the control plane components to
+    /// `server/cred` in the k3s data directory.
     ///
     /// # Errors
-    /// A file cannot be written.
+    /// Fails if a file cannot be written.
     pub fn kubeconfigs(&self) -> Result<()> {
         for (file, cert) in [
             ("admin", "client-admin"),
@@ -54,7 +57,7 @@ impl ControlPlane<'_> {
     /// Starts kube-apiserver.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// Fails if the process cannot be started.
     pub async fn api_server(&self, extra: &[String]) -> Result<()> {
         let tls = |f: &str| self.layout.tls(f);
         let issuer = format!("https://kubernetes.default.svc.{}", self.cluster.domain);
@@ -127,7 +130,7 @@ impl ControlPlane<'_> {
     /// Starts kube-controller-manager.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// Fails if the process cannot be started.
     pub async fn controller_manager(&self, extra: &[String]) -> Result<()> {
         let tls = |f: &str| self.layout.tls(f);
         let kubeconfig = path(&self.layout.cred("controller.kubeconfig"));
@@ -141,8 +144,8 @@ impl ControlPlane<'_> {
             ("cluster-signing-key-file", path(&tls("client-ca.key"))),
             ("configure-cloud-routes", "false".into()),
             ("controllers", "*,tokencleaner".into()),
-            // It starts its controllers one by one, and a node waits for the one with the
-            // addresses.
+            // Raise the rate limits, because the controllers start sequentially and a node waits
+            // for the controller that allocates pod CIDRs.
             ("kube-api-burst", "200".into()),
             ("kube-api-qps", "100".into()),
             ("kubeconfig", kubeconfig),
@@ -164,7 +167,7 @@ impl ControlPlane<'_> {
     /// Starts kube-scheduler.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// Fails if the process cannot be started.
     pub async fn scheduler(&self, extra: &[String]) -> Result<()> {
         let kubeconfig = path(&self.layout.cred("scheduler.kubeconfig"));
         let flags = [

@@ -1,66 +1,70 @@
-//! Where k3s keeps its files.
+//! The paths in the k3s data directory, and helpers that write files.
 
 use std::path::{Path, PathBuf};
 
-/// The data folder (`/var/lib/rancher/k3s` unless told otherwise).
+/// The directory on lab hosts with the binaries that a real k3s bundles
+/// (`integration/recipes/kubernetes.sh`).
+pub const KUBERNETES: &str = "/usr/libexec/lab-kubernetes";
+
+/// The paths in the k3s data directory, which is `/var/lib/rancher/k3s` by default.
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
 }
 
 impl Layout {
-    /// A data folder.
+    /// Creates the layout for the data directory `root`.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
-    /// `data/…`
+    /// Returns the path `data/<path>` in the data directory.
     pub fn data(&self, path: &str) -> PathBuf {
         self.root.join("data").join(path)
     }
-    /// `server/…`
+    /// Returns the path `server/<path>` in the data directory.
     pub fn server(&self, path: &str) -> PathBuf {
         self.root.join("server").join(path)
     }
-    /// `server/tls/…`
+    /// Returns the path `server/tls/<path>` in the data directory.
     pub fn tls(&self, path: &str) -> PathBuf {
         self.root.join("server/tls").join(path)
     }
-    /// `server/cred/…`
+    /// Returns the path `server/cred/<path>` in the data directory.
     pub fn cred(&self, path: &str) -> PathBuf {
         self.root.join("server/cred").join(path)
     }
-    /// `agent/…`
+    /// Returns the path `agent/<path>` in the data directory.
     pub fn agent(&self, path: &str) -> PathBuf {
         self.root.join("agent").join(path)
     }
-    /// `server/db/…`
+    /// Returns the path `server/db/<path>` in the data directory.
     pub fn db(&self, path: &str) -> PathBuf {
         self.root.join("server/db").join(path)
     }
-    /// Whether etcd has been up here before.
+    /// Returns whether etcd has run in this data directory before.
     pub fn etcd_initialised(&self) -> bool {
         self.db("etcd/member/wal").is_dir()
     }
 }
 
-/// Writes a file with exactly this mode, by way of a rename, making its folder (0700) if needed.
+/// Atomically writes a file with the given mode. Creates missing parent directories with mode 0700.
 ///
 /// # Errors
-/// The folder or the file cannot be written.
+/// Fails if the directory cannot be created or the file cannot be written.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
     use std::io::Write as _;
     use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
     let failed = |e: std::io::Error| anyhow::anyhow!("failed to write to {}: {e}", path.display());
-    let folder = path.parent().unwrap_or(Path::new("/"));
+    let directory = path.parent().unwrap_or(Path::new("/"));
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(folder)
+        .create(directory)
         .map_err(failed)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".tmp");
     let temporary = path.with_file_name(name);
-    // A left-over would keep its mode.
+    // A leftover temporary file would keep its old mode.
     if temporary.exists() {
         std::fs::remove_file(&temporary).map_err(failed)?;
     }
@@ -74,11 +78,11 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
     std::fs::rename(&temporary, path).map_err(failed)
 }
 
-/// Makes a folder and its parents with mode 0700.
+/// Creates a directory and any missing parents with mode 0700.
 ///
 /// # Errors
-/// It cannot be made.
-pub fn folder(path: &Path) -> anyhow::Result<()> {
+/// Fails if a directory cannot be created.
+pub fn directory(path: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     std::fs::DirBuilder::new()
         .recursive(true)

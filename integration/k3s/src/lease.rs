@@ -1,4 +1,5 @@
-//! Leader election among the servers, by a Lease of `kube-system`, with the times of k3s's own.
+//! Leader election among the servers. The election uses a Lease in `kube-system` and the same
+//! timings as k3s.
 
 use crate::{error, info};
 use anyhow::Result;
@@ -9,32 +10,32 @@ use kube::{Api, Client};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a lease lasts after its holder has renewed it last.
-const DURATION: Duration = Duration::from_secs(45);
-/// A leader that could not renew for so long ends.
+/// The time for which the leader election Lease is valid after the last renewal.
+const LEASE_DURATION: Duration = Duration::from_secs(45);
+/// The time without a successful renewal after which the leader considers the Lease lost.
 const RENEW_DEADLINE: Duration = Duration::from_secs(30);
-/// How often all of them look.
+/// The interval between attempts to acquire or renew the lease.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// One server's part in the election.
+/// A server's candidacy in a leader election.
 pub struct Election {
     api: Api<Lease>,
     name: &'static str,
-    own: String,
+    identity: String,
 }
 
 impl Election {
-    /// The election for the lease of this name; `own` names the server.
-    pub fn new(client: &Client, name: &'static str, own: &str) -> Self {
+    /// Creates a candidate for the Lease `name`. `identity` identifies this server as the holder.
+    pub fn new(client: &Client, name: &'static str, identity: &str) -> Self {
         Self {
             api: Api::namespaced(client.clone(), "kube-system"),
             name,
-            own: own.to_owned(),
+            identity: identity.to_owned(),
         }
     }
 
-    /// Waits until this server leads.
-    pub async fn won(&self) {
+    /// Waits until this server has acquired the lease.
+    pub async fn acquire(&self) {
         let mut seen: Option<(Lease, Instant)> = None;
         loop {
             match self.attempt(&mut seen).await {
@@ -49,8 +50,8 @@ impl Election {
         }
     }
 
-    /// Renews the lease for as long as that works.
-    pub async fn lost(&self) {
+    /// Renews the lease periodically, and returns when the lease is lost.
+    pub async fn renew_until_lost(&self) {
         let mut renewed = Instant::now();
         while renewed.elapsed() < RENEW_DEADLINE {
             sleep(RETRY_PERIOD).await;
@@ -65,8 +66,8 @@ impl Election {
         }
     }
 
-    /// Takes or renews the lease, if it is ours, nobody's, or has not changed for as long as it
-    /// lasts.
+    /// Tries to acquire or renew the lease. Returns `false` if another server holds the lease and
+    /// the Lease object has changed within the lease duration.
     async fn attempt(&self, seen: &mut Option<(Lease, Instant)>) -> Result<bool> {
         let Some(mut lease) = self.api.get_opt(self.name).await? else {
             let metadata = ObjectMeta {
@@ -89,13 +90,13 @@ impl Election {
             .as_ref()
             .and_then(|spec| spec.holder_identity.as_deref())
             .unwrap_or_default();
-        if !holder.is_empty() && holder != self.own {
+        if !holder.is_empty() && holder != self.identity {
             let since = match seen {
                 Some((before, since)) if *before == lease => *since,
                 _ => Instant::now(),
             };
             *seen = Some((lease.clone(), since));
-            if since.elapsed() < DURATION {
+            if since.elapsed() < LEASE_DURATION {
                 return Ok(false);
             }
         }
@@ -108,8 +109,8 @@ impl Election {
 
     fn spec(&self) -> LeaseSpec {
         LeaseSpec {
-            holder_identity: Some(self.own.clone()),
-            lease_duration_seconds: i32::try_from(DURATION.as_secs()).ok(),
+            holder_identity: Some(self.identity.clone()),
+            lease_duration_seconds: i32::try_from(LEASE_DURATION.as_secs()).ok(),
             renew_time: Some(MicroTime(jiff::Timestamp::now())),
             ..LeaseSpec::default()
         }

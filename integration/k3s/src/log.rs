@@ -1,17 +1,17 @@
-//! Log lines in the form that k3s gives them (logrus, to stderr).
+//! Writes log lines to stderr in the logrus format that k3s uses.
 
 use std::fmt::Write as _;
 
-/// Severity of a line, as k3s names it.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// Normal course of events.
+    /// The log level for normal operation.
     Info,
-    /// Worth a look.
+    /// The log level for a condition that may need attention.
     Warning,
-    /// Something failed, k3s goes on.
+    /// The log level for a failed operation after which k3s keeps running.
     Error,
-    /// k3s ends with status 1.
+    /// The log level for an error that makes k3s exit with status 1.
     Fatal,
 }
 
@@ -26,7 +26,7 @@ impl Level {
     }
 }
 
-/// Writes one line to stderr.
+/// Writes a log line with the current time to stderr.
 pub fn line(level: Level, message: &str) {
     let now = jiff::Zoned::now()
         .strftime("%Y-%m-%dT%H:%M:%S.%9f%:z")
@@ -52,20 +52,20 @@ fn render(now: &str, level: Level, message: &str) -> String {
     format!("time=\"{now}\" level={} msg=\"{quoted}\"", level.name())
 }
 
-/// Logs the message and ends the process with status 1, as k3s does.
-/// The kernel takes the children along (see [`crate::process`]).
+/// Logs the message and exits with status 1, as k3s does. The kernel then kills the child processes
+/// (see [`crate::process`]).
 pub fn fatal(message: &str) -> ! {
     line(Level::Fatal, message);
     std::process::exit(1)
 }
 
-/// `level=info`
+/// Logs a formatted message with `level=info`.
 #[macro_export]
 macro_rules! info { ($($a:tt)*) => { $crate::log::line($crate::log::Level::Info, &format!($($a)*)) }; }
-/// `level=warning`
+/// Logs a formatted message with `level=warning`.
 #[macro_export]
 macro_rules! warning { ($($a:tt)*) => { $crate::log::line($crate::log::Level::Warning, &format!($($a)*)) }; }
-/// `level=error`
+/// Logs a formatted message with `level=error`.
 #[macro_export]
 macro_rules! error { ($($a:tt)*) => { $crate::log::line($crate::log::Level::Error, &format!($($a)*)) }; }
 

@@ -1,48 +1,28 @@
-//! The lab's own `k3s`: k3s's command line, files, endpoints and failures, over a real
-//! Kubernetes and a real etcd, for hosts that no real k3s can be brought to.
+//! A stand-in for `k3s` on lab hosts where the real k3s is not available. The stand-in imitates the
+//! command line, files, endpoints and failures of k3s, and runs real Kubernetes and etcd binaries.
 
 mod addons;
 mod agent;
-mod bootstrap;
-mod certificates;
-mod cli;
 mod client;
-mod cluster_config;
-mod config;
-mod containerd;
 mod control_plane;
-mod encryption;
-mod etcd;
-mod identity;
-mod kine;
-mod kubeconfig;
+mod datastore;
 mod layout;
 mod lease;
-mod loadbalancer;
 mod log;
 mod manifests;
-mod network;
-mod network_policy;
-mod node_config;
-mod node_password;
-mod nodes;
+mod node;
 mod notify;
-mod passwd;
-mod pki;
+mod options;
 mod process;
 mod proxy;
 mod release;
+mod security;
 mod server;
-mod serving;
-mod settings;
-mod snapshot;
+mod server_state;
 mod supervisor;
-mod token;
-mod tokens;
-mod yaml;
 
 use anyhow::{Context as _, Result, bail};
-use cli::{Command, Parsed};
+use options::cli::{Command, Parsed};
 use std::os::unix::process::CommandExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -66,7 +46,8 @@ GLOBAL OPTIONS:
    --version, -v  print the version
 ";
 
-/// The environment variable with the arguments that `ps` does not show.
+/// The name of the environment variable that passes the command-line arguments to the re-executed
+/// k3s stand-in, so that `ps` does not show the arguments.
 const ARGUMENTS: &str = "LAB_K3S_ARGUMENTS";
 
 fn main() {
@@ -77,9 +58,9 @@ fn main() {
 
 fn dispatch() -> Result<()> {
     let mut words = std::env::args();
-    let program = words.next().unwrap_or_default();
+    let binary = words.next().unwrap_or_default();
     let mut args: Vec<String> = words.collect();
-    match std::path::Path::new(&program)
+    match std::path::Path::new(&binary)
         .file_name()
         .and_then(|n| n.to_str())
     {
@@ -87,7 +68,7 @@ fn dispatch() -> Result<()> {
         Some("ctr") => return ctr(&args),
         _ => {}
     }
-    // Before the command it means the same as after it.
+    // `--debug` has the same meaning before and after the subcommand.
     if args.len() > 1 && args[0] == "--debug" {
         args.swap(0, 1);
     }
@@ -133,7 +114,7 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
     };
     let help = |arg: &String| ["--help", "-help", "-h"].contains(&arg.as_str());
     if args.iter().any(help) {
-        // all flags are read before help is given
+        // All flags are validated before the help is printed.
         let others: Vec<String> = args.into_iter().filter(|arg| !help(arg)).collect();
         return match Parsed::parse(command, &others, |_| None) {
             Ok(_) => {
@@ -147,16 +128,16 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
         };
     }
     if command.runs_a_node() {
-        args = hidden(command, &args)?;
+        args = hide_arguments(command, &args)?;
     }
     let environment = |name: &str| std::env::var(name).ok();
     // The Node's annotation also contains the keys that a server skips.
     let mut reported = vec![command.name().to_owned()];
     if command.reads_the_configuration() {
-        let file = config::file(&args, environment("K3S_CONFIG_FILE"));
-        let from_files = config::flags(&file)?;
+        let file = options::config::file(&args, environment("K3S_CONFIG_FILE"));
+        let from_files = options::config::flags(&file)?;
         reported.extend(from_files.iter().chain(&args).cloned());
-        args = [config::without_unknown(command, from_files), args].concat();
+        args = [options::config::without_unknown(command, from_files), args].concat();
     }
     let flags = match Parsed::parse(command, &args, environment) {
         Ok(flags) => flags,
@@ -182,12 +163,13 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
         match command {
             Command::Server => Box::pin(server::run(&flags, &reported)).await,
             Command::Agent => Box::pin(join(&flags, &reported)).await,
-            Command::Snapshot => snapshot::command(&verb, &flags).await,
-            Command::Token => tokens::command(&verb, &flags).await,
-            Command::Certificate => certificates::command(&verb, &flags),
+            Command::Snapshot => datastore::snapshot::command(&verb, &flags).await,
+            Command::Token => security::tokens::command(&verb, &flags).await,
+            Command::Certificate => security::certificates::command(&verb, &flags),
         }
     };
-    // On a worker: children end with the thread that started them, and workers last.
+    // Spawn the work on a worker thread. Child processes are killed when the thread that started
+    // them exits, and worker threads run until the process exits.
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -199,32 +181,34 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
     })
 }
 
-/// Takes the arguments out of what `ps` shows, as k3s does: they may be secrets. This program
-/// starts itself anew without them.
-fn hidden(command: Command, args: &[String]) -> Result<Vec<String>> {
+/// Hides the arguments from `ps`, as k3s does, because arguments may contain secrets. Re-executes
+/// this binary with the arguments in an environment variable, and returns the arguments in the new
+/// process image.
+fn hide_arguments(command: Command, args: &[String]) -> Result<Vec<String>> {
     if let Ok(hidden) = std::env::var(ARGUMENTS) {
         return Ok(serde_json::from_str(&hidden)?);
     }
-    let mut again = std::process::Command::new("/proc/self/exe");
-    again
+    let mut reexec = std::process::Command::new("/proc/self/exe");
+    reexec
         .arg0(std::env::args().next().unwrap_or_default())
         .arg(command.name())
         .env(ARGUMENTS, serde_json::to_string(args)?);
-    bail!("exec k3s: {}", again.exec())
+    bail!("exec k3s: {}", reexec.exec())
 }
 
-/// `k3s agent`
+/// Runs `k3s agent`.
 async fn join(flags: &Parsed, args: &[String]) -> Result<()> {
-    let token = settings::token(flags, "token", "token-file")?.context("--token is required")?;
+    let token =
+        options::settings::token(flags, "token", "token-file")?.context("--token is required")?;
     let url = flags
         .one("server")
         .context("--server is required")?
         .trim_end_matches('/')
         .to_owned();
-    let node = settings::Node::new(flags).await?;
+    let node = options::settings::Node::new(flags).await?;
     info!("Starting k3s agent {} (1d4adb03)", release::name());
-    let balancer = loadbalancer::LoadBalancer::start(&node.layout, &url).await?;
-    let local = format!("https://{}", loadbalancer::ADDRESS);
+    let balancer = node::loadbalancer::LoadBalancer::start(&node.layout, &url).await?;
+    let local = format!("https://{}", node::loadbalancer::ADDRESS);
     let ready = || {
         info!("k3s agent is up and running");
         if let Err(e) = notify::ready() {
@@ -234,13 +218,13 @@ async fn join(flags: &Parsed, args: &[String]) -> Result<()> {
     agent::run(node, &local, Some((balancer, url)), &token, args, ready).await
 }
 
-/// The real kubectl, with k3s's kubeconfig unless another one is named.
+/// Executes the real kubectl. Uses the kubeconfig of k3s unless `KUBECONFIG` is set.
 fn kubectl(args: &[String]) -> Result<()> {
     let mut command = std::process::Command::new(process::kubernetes("kubectl"));
     command.args(args).env(release::VARIABLE, release::name());
     command.envs(process::go_runtime());
     if std::env::var_os("KUBECONFIG").is_none_or(|v| v.is_empty()) {
-        command.env("KUBECONFIG", cli::DEFAULT_KUBECONFIG);
+        command.env("KUBECONFIG", options::cli::DEFAULT_KUBECONFIG);
     }
     bail!("exec kubectl: {}", command.exec())
 }
@@ -249,7 +233,7 @@ fn ctr(args: &[String]) -> Result<()> {
     let mut command = std::process::Command::new(process::kubernetes("ctr"));
     command.args(args);
     if std::env::var_os("CONTAINERD_ADDRESS").is_none() {
-        command.env("CONTAINERD_ADDRESS", containerd::SOCKET);
+        command.env("CONTAINERD_ADDRESS", node::containerd::SOCKET);
     }
     if std::env::var_os("CONTAINERD_NAMESPACE").is_none() {
         command.env("CONTAINERD_NAMESPACE", "k8s.io");

@@ -2,28 +2,32 @@
 //! deletes nothing in the cluster.
 
 use crate::addons::Addons;
-use crate::config::has_extension;
 use crate::error;
 use crate::layout::{Layout, write};
+use crate::options::config::has_extension;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// A scan only reads the directory. k3s scans every 15 s.
+/// The interval between scans of the manifest directory. k3s scans every 15 s, but a scan is cheap
+/// because it only reads the directory.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before an unchanged file is retried after a failure. Each attempt runs kubectl.
+/// The delay before an unchanged manifest file is processed again after a failure. Each attempt
+/// runs kubectl.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What agents may read with k3s's own certificate: a kubelet's lets it see its own Node only.
+/// The RBAC rules for the k3s controller certificate of agents. The kubelet certificate allows
+/// reading only the kubelet's own Node.
 const ROLE_BINDINGS: &str = include_str!("rolebindings.yaml");
 
-/// The modification time and the size of a file.
+/// The modification time and the size in bytes of a manifest file, which are compared to detect a
+/// change.
 type Stamp = (SystemTime, u64);
 
-/// The outcome of the last attempt to process a file.
+/// The outcome of the last attempt to apply or remove a manifest file.
 struct Attempt {
     stamp: Stamp,
-    /// `None` after a success.
+    /// The time at which the manifest file is retried after a failure, or `None` after a success.
     retry_at: Option<Instant>,
 }
 
@@ -33,9 +37,14 @@ impl Attempt {
     }
 }
 
-/// Applies the directory until the process ends. Files that `disabled` names are removed together
-/// with their objects.
-pub async fn keep(layout: Layout, client: kube::Client, node: String, disabled: Vec<String>) {
+/// Applies the files in the manifest directory at startup and after each change, until the process
+/// exits. Deletes the files that `disabled` names, together with their objects.
+pub async fn run_controller(
+    layout: Layout,
+    client: kube::Client,
+    node: String,
+    disabled: Vec<String>,
+) {
     let directory = layout.server("manifests");
     let packaged = directory.join("rolebindings.yaml");
     if let Err(e) = write(&packaged, ROLE_BINDINGS.as_bytes(), 0o600) {
@@ -71,7 +80,8 @@ pub async fn keep(layout: Layout, client: kube::Client, node: String, disabled: 
     }
 }
 
-/// Returns the manifests in `root` and its subdirectories.
+/// Returns the path, the modification time and the size of each manifest file in `root` and its
+/// subdirectories. Omits the files that k3s skips.
 fn scan(root: &Path) -> BTreeMap<PathBuf, Stamp> {
     let mut found = BTreeMap::new();
     let mut directories = vec![root.to_owned()];
@@ -97,7 +107,8 @@ fn scan(root: &Path) -> BTreeMap<PathBuf, Stamp> {
     found
 }
 
-/// k3s skips hidden files, and `x.yaml` if `x.yaml.skip` exists.
+/// Returns whether k3s skips the file. k3s skips hidden files, and `x.yaml` if `x.yaml.skip`
+/// exists.
 fn is_skipped(path: &Path) -> bool {
     let mut marker = path.as_os_str().to_owned();
     marker.push(".skip");
@@ -105,7 +116,8 @@ fn is_skipped(path: &Path) -> bool {
     name.starts_with('.') || PathBuf::from(marker).exists()
 }
 
-/// `--disable` matches a file name without its extension, or a subdirectory of `root`.
+/// Returns whether a `--disable` value matches the file name without its extension, or a
+/// subdirectory of `root` that contains the file.
 fn is_disabled(root: &Path, path: &Path, disabled: &[String]) -> bool {
     disabled.iter().any(|name| {
         path.file_stem().is_some_and(|stem| stem == name.as_str())
@@ -120,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_applied() {
+    fn scan_returns_only_applicable_manifests() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("sub")).unwrap();
         for f in [

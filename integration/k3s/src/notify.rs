@@ -1,13 +1,13 @@
-//! systemd's readiness protocol.
+//! The readiness notification protocol of systemd.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Tells systemd that we are ready, if it asked to be told.
+/// Notifies systemd that the service is ready. Does nothing if `NOTIFY_SOCKET` is not set.
 ///
 /// # Errors
-/// The socket that it named cannot be written to.
+/// Fails if the message cannot be sent to the socket.
 pub fn ready() -> std::io::Result<()> {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else {
         return Ok(());

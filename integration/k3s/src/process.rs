@@ -1,7 +1,8 @@
-//! The processes that stand for what a real k3s runs inside its own: they end when we do,
-//! however we end, and we end when one of them does.
+//! Manages the child processes that replace the components embedded in a real k3s. The child
+//! processes are killed whenever this process exits, and this process exits if a child process
+//! exits.
 
-use crate::layout::Layout;
+use crate::layout::{KUBERNETES, Layout};
 use crate::release;
 use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal};
@@ -13,61 +14,60 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-/// Where the lab keeps the programs that a real k3s carries (`integration/recipes/kubernetes.sh`).
-pub const KUBERNETES: &str = "/usr/libexec/lab-kubernetes";
-
-/// The path of a program that a real k3s carries: Kubernetes' own, etcd, containerd, runc, the CNI
-/// plugins. A host may have those of an earlier minor version, too, in a folder that is called like
-/// it.
-pub fn kubernetes(program: &str) -> PathBuf {
-    let own = Path::new(KUBERNETES).join(release::minor());
-    let folder = if own.is_dir() {
-        own
+/// Returns the path of a binary that a real k3s bundles: a Kubernetes component, etcd, containerd,
+/// runc or a CNI plugin. Prefers a subdirectory that is named after the minor version of the
+/// release, because a host may also have the binaries of an earlier minor version.
+pub fn kubernetes(binary: &str) -> PathBuf {
+    let versioned = Path::new(KUBERNETES).join(release::minor());
+    let directory = if versioned.is_dir() {
+        versioned
     } else {
         PathBuf::from(KUBERNETES)
     };
-    folder.join(program)
+    directory.join(binary)
 }
 
-/// Lays the programs out below `data` as a real k3s does that unpacks itself: `current` leads to
-/// those of this release.
+/// Creates the `data` directory that a real k3s extracts at startup. The link `current` points to
+/// the binaries of this release.
 ///
 /// # Errors
-/// The folder or a link cannot be made.
+/// Fails if the directory or a link cannot be created.
 pub fn unpack(layout: &Layout) -> Result<()> {
     use std::os::unix::fs::symlink;
-    let release = layout.data(&crate::token::hash(release::name().as_bytes()));
+    let release = layout.data(&crate::security::token::hash(release::name().as_bytes()));
     let (bin, current) = (release.join("bin"), layout.data("current"));
     if !bin.exists() {
-        crate::layout::folder(&release)?;
+        crate::layout::directory(&release)?;
         symlink(kubernetes(""), &bin)?;
     }
     if std::fs::read_link(&current).ok().as_ref() != Some(&release) {
-        // Only a link can be there.
+        // The path is either missing or a symbolic link.
         let _ = std::fs::remove_file(&current);
         symlink(&release, &current)?;
     }
     Ok(())
 }
 
-/// Settings of Go's runtime for dozens of programs on one machine: each has half of its processors,
-/// and spends memory to collect garbage less often.
+/// Returns the Go runtime variables for running dozens of processes on the same machine. Each
+/// process uses half of the CPU cores, and trades memory for less frequent garbage collection.
 pub fn go_runtime() -> [(&'static str, String); 2] {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     [
-        ("GOMAXPROCS", processors.div_ceil(2).to_string()),
+        ("GOMAXPROCS", cores.div_ceil(2).to_string()),
         ("GOGC", "400".to_owned()),
     ]
 }
 
-/// A command in a process group of its own that the kernel kills when the starting thread ends.
-/// Start it on the runtime's own threads: those last as long as we do.
-pub fn command(program: impl AsRef<Path>) -> Command {
+/// Returns a command that runs in a new process group, and that the kernel kills when the spawning
+/// thread exits. Spawn the command on a Tokio worker thread, because worker threads run until the
+/// process exits.
+pub fn command(binary: impl AsRef<Path>) -> Command {
     let mut command = Command::new("setpriv");
     command
         .args(["--pdeathsig", "KILL", "--"])
-        .arg(program.as_ref());
-    // Readiness is ours to tell, not containerd's.
+        .arg(binary.as_ref());
+    // Only this process may notify systemd of readiness. containerd would otherwise send the
+    // notification.
     command
         .env_remove("NOTIFY_SOCKET")
         .env_remove(crate::ARGUMENTS);
@@ -79,7 +79,8 @@ pub fn command(program: impl AsRef<Path>) -> Command {
     command
 }
 
-/// One of Kubernetes' programs with these flags, then the user's (`key=value`, so that they win).
+/// Starts a Kubernetes component with `flags`, followed by the user's `extra` flags (`key=value`),
+/// which take precedence.
 pub async fn kubernetes_component(
     name: &'static str,
     flags: &[(&str, String)],
@@ -99,14 +100,15 @@ pub async fn kubernetes_component(
     component(name, command, None)
 }
 
-/// Starts a component; its end is ours, as a component's end ends k3s.
+/// Starts a k3s component, such as etcd or the kubelet, as a child process. As in k3s, this process
+/// shuts down if the component exits.
 ///
 /// # Errors
-/// It cannot be started.
+/// Fails if the component cannot be started.
 pub fn component(name: &'static str, mut command: Command, log: Option<&Path>) -> Result<()> {
     if let Some(path) = log {
-        if let Some(folder) = path.parent() {
-            crate::layout::folder(folder)?;
+        if let Some(directory) = path.parent() {
+            crate::layout::directory(directory)?;
         }
         let file = File::options().create(true).append(true).open(path)?;
         command.stdout(file.try_clone()?).stderr(file);
@@ -126,13 +128,13 @@ pub fn component(name: &'static str, mut command: Command, log: Option<&Path>) -
             .push((name, id));
     }
     tokio::spawn(async move {
-        let end = match child.wait().await {
+        let exit_status = match child.wait().await {
             Ok(status) => status.to_string(),
             Err(e) => e.to_string(),
         };
         if !STOPPING.load(Ordering::Relaxed) {
-            // As in k3s that is a shutdown like any other, with status 0.
-            crate::error!("Shutdown request received: \"{name} exited: {end}\"");
+            // As in k3s, the exit of a component causes a regular shutdown with status 0.
+            crate::error!("Shutdown request received: \"{name} exited: {exit_status}\"");
             stop().await;
         }
     });
@@ -142,11 +144,13 @@ pub fn component(name: &'static str, mut command: Command, log: Option<&Path>) -
 static STOPPING: AtomicBool = AtomicBool::new(false);
 static COMPONENTS: Mutex<Vec<(&str, Pid)>> = Mutex::new(Vec::new());
 
-/// For so long the others go on when k3s is told to stop, while etcd hands its leadership over.
-const HANDOVER: Duration = Duration::from_secs(5);
+/// The time for which the other components keep running during shutdown, while etcd transfers its
+/// leadership.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Ends the process with status 0; the kernel takes along what is left. etcd ends first, but not
-/// before its clients are gone.
+/// Stops etcd and exits with status 0. The kernel then kills the remaining components. etcd does
+/// not exit while clients are connected, so the other components are killed if etcd is still
+/// running after a timeout.
 pub async fn stop() -> ! {
     STOPPING.store(true, Ordering::Relaxed);
     let components = COMPONENTS
@@ -157,31 +161,34 @@ pub async fn stop() -> ! {
         .into_iter()
         .partition(|(name, _)| *name == "etcd");
     for (_, etcd) in etcd {
-        // One that has ended already is as good.
+        // Ignore errors, because etcd may have exited already.
         let _ = rustix::process::kill_process(etcd, Signal::TERM);
-        let ended = async {
+        let exited = async {
             while rustix::process::test_kill_process(etcd).is_ok() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::pin!(ended);
-        if tokio::time::timeout(HANDOVER, &mut ended).await.is_err() {
+        tokio::pin!(exited);
+        if tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, &mut exited)
+            .await
+            .is_err()
+        {
             for (_, other) in &others {
                 let _ = rustix::process::kill_process(*other, Signal::KILL);
             }
-            ended.await;
+            exited.await;
         }
     }
     std::process::exit(0)
 }
 
-/// Runs a command to its end; its standard output.
+/// Runs a command to completion and returns its stdout.
 ///
 /// # Errors
-/// It cannot be started, or fails: with what it wrote to stderr.
-pub async fn run(program: impl AsRef<Path>, args: &[&str]) -> Result<String> {
-    let name = program.as_ref().display().to_string();
-    let out = Command::new(program.as_ref())
+/// Fails if the command cannot be started or exits with an error. The message includes stderr.
+pub async fn run(binary: impl AsRef<Path>, args: &[&str]) -> Result<String> {
+    let name = binary.as_ref().display().to_string();
+    let out = Command::new(binary.as_ref())
         .args(args)
         .stdin(Stdio::null())
         .output()

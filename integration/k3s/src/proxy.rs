@@ -1,8 +1,8 @@
-//! Passing requests on to kube-apiserver: who asks goes along in front-proxy headers, bodies
-//! stream, upgraded connections (exec, port-forward) become pipes.
+//! A reverse proxy for kube-apiserver. The proxy sends the client's identity in front-proxy
+//! headers, streams bodies, and tunnels upgraded connections (exec, port-forward).
 
-use crate::identity::Identity;
 use crate::layout::Layout;
+use crate::security::identity::Identity;
 use anyhow::Result;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, combinators::BoxBody};
@@ -12,17 +12,17 @@ use hyper::{Request, Response, StatusCode, Uri, Version};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-/// The body of an answer.
+/// The body of an HTTP response.
 pub type Body = BoxBody<Bytes, hyper::Error>;
 
-/// A whole body.
+/// Returns a response body that consists of `bytes`.
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into())
         .map_err(|never| match never {})
         .boxed()
 }
 
-/// An error in Kubernetes' form.
+/// Returns an error response whose body is a Kubernetes `Status` object.
 pub fn status(code: StatusCode, reason: &str, message: &str) -> Response<Body> {
     let text = serde_json::json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
@@ -38,7 +38,7 @@ pub fn status(code: StatusCode, reason: &str, message: &str) -> Response<Body> {
     response
 }
 
-/// A kube-apiserver.
+/// A reverse proxy for a single kube-apiserver.
 #[derive(Clone)]
 pub struct Proxy {
     authority: String,
@@ -46,10 +46,11 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Passes on to `authority` (`address:port`), with the front-proxy certificate.
+    /// Creates a proxy for the API server at `authority` (`address:port`). The proxy authenticates
+    /// with the front-proxy client certificate.
     ///
     /// # Errors
-    /// The certificates under `server/tls` cannot be used.
+    /// Fails if the certificates in `server/tls` are missing or invalid.
     pub fn new(layout: &Layout, authority: String) -> Result<Self> {
         let read = |f: &str| std::fs::read(layout.tls(f));
         let (ca, crt, key) = (
@@ -68,13 +69,14 @@ impl Proxy {
         })
     }
 
-    /// Passes one request on.
-    pub async fn pass(
+    /// Forwards a request to kube-apiserver on behalf of `identity`. Responds with status 503 if
+    /// forwarding fails.
+    pub async fn forward(
         &self,
         request: Request<Incoming>,
         identity: Option<&Identity>,
     ) -> Response<Body> {
-        match self.try_pass(request, identity).await {
+        match self.try_forward(request, identity).await {
             Ok(response) => response,
             Err(_) => status(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -84,7 +86,7 @@ impl Proxy {
         }
     }
 
-    async fn try_pass(
+    async fn try_forward(
         &self,
         mut request: Request<Incoming>,
         identity: Option<&Identity>,
@@ -92,12 +94,12 @@ impl Proxy {
         let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
         let uri: Uri = format!("https://{}{path}", self.authority).parse()?;
         let upgrade = request.headers().get(header::UPGRADE).cloned();
-        let down = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
+        let downstream = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         let (mut parts, body) = request.into_parts();
         parts.uri = uri;
         parts.version = Version::HTTP_11;
         parts.extensions.clear();
-        clean(&mut parts.headers);
+        remove_hop_by_hop_headers(&mut parts.headers);
         parts.headers.remove(header::HOST);
         forward_identity(&mut parts.headers, identity)?;
         if let Some(protocol) = upgrade {
@@ -111,28 +113,28 @@ impl Proxy {
             .request(Request::from_parts(parts, body))
             .await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
-            && let Some(down) = down
+            && let Some(downstream) = downstream
         {
-            let up = hyper::upgrade::on(&mut response);
+            let upstream = hyper::upgrade::on(&mut response);
             tokio::spawn(async move {
-                if let (Ok(up), Ok(down)) = (up.await, down.await) {
-                    // Either side may hang up at any time.
+                if let (Ok(upstream), Ok(downstream)) = (upstream.await, downstream.await) {
+                    // Either side can close the connection at any time.
                     let _ = tokio::io::copy_bidirectional(
-                        &mut TokioIo::new(up),
-                        &mut TokioIo::new(down),
+                        &mut TokioIo::new(upstream),
+                        &mut TokioIo::new(downstream),
                     )
                     .await;
                 }
             });
             return Ok(response.map(BodyExt::boxed));
         }
-        clean(response.headers_mut());
+        remove_hop_by_hop_headers(response.headers_mut());
         Ok(response.map(BodyExt::boxed))
     }
 }
 
-/// Takes out what belongs to one connection only.
-fn clean(headers: &mut HeaderMap) {
+/// Removes the hop-by-hop headers, which apply only to a single connection.
+fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     for name in [
         header::CONNECTION,
         header::UPGRADE,
@@ -144,7 +146,8 @@ fn clean(headers: &mut HeaderMap) {
     headers.remove("keep-alive");
 }
 
-/// Nobody may claim an identity by these headers: the sender's own go, ours come.
+/// Sets the front-proxy headers for `identity`. Always removes the `X-Remote-*` headers of the
+/// client, so that a client cannot impersonate another user.
 fn forward_identity(headers: &mut HeaderMap, identity: Option<&Identity>) -> Result<()> {
     let claimed: Vec<HeaderName> = headers
         .keys()
@@ -175,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claimed_identities_go() {
+    fn removes_client_supplied_identity_headers() {
         let mut headers = HeaderMap::new();
         headers.insert("x-remote-user", HeaderValue::from_static("root"));
         headers.insert("x-remote-group", HeaderValue::from_static("system:masters"));

@@ -12,23 +12,23 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 const MODULE: &str = include_str!("../../kubernetes/go.mod");
-const MARK: &str = "\nlab-k3s-release=";
+const MARKER: &str = "\nlab-k3s-release=";
 
-/// The environment variable that tells Kubernetes' programs which release they are
-/// (`integration/kubernetes/main.go`).
+/// The environment variable that sets the release which the Kubernetes binaries report. The lab's
+/// Go wrapper for Kubernetes reads the variable.
 pub const VARIABLE: &str = "LAB_KUBERNETES_RELEASE";
 
-/// The release, such as `v1.37.2+k3s1`.
+/// Returns the k3s release of the running binary, for example `v1.37.2+k3s1`.
 pub fn name() -> &'static str {
     static NAME: OnceLock<String> = OnceLock::new();
     NAME.get_or_init(|| {
-        appended(Path::new("/proc/self/exe"))
+        appended_release(Path::new("/proc/self/exe"))
             .unwrap_or_default()
-            .unwrap_or_else(built)
+            .unwrap_or_else(default_release)
     })
 }
 
-/// Its minor version, such as `v1.37`.
+/// Returns the minor version of the k3s release, for example `v1.37`.
 pub fn minor() -> &'static str {
     let name = name();
     name.match_indices('.')
@@ -36,8 +36,8 @@ pub fn minor() -> &'static str {
         .map_or(name, |(end, _)| &name[..end])
 }
 
-/// Whether a kubelet of this release ends on control groups of v1, unless it is told that they are
-/// meant: from 1.35 on.
+/// Returns whether the kubelet of this release exits on cgroup v1 by default, which is the case
+/// since Kubernetes 1.35.
 pub fn refuses_cgroup_v1() -> bool {
     minor()
         .strip_prefix("v1.")
@@ -45,20 +45,21 @@ pub fn refuses_cgroup_v1() -> bool {
         .is_none_or(|minor| minor >= 35)
 }
 
-/// Returns the flag that sets the version which a prebuilt Kubernetes component reports. The build
-/// from source reads [`VARIABLE`] instead.
+/// Returns the `--version` flag that sets the version which a prebuilt Kubernetes component
+/// reports. Returns `None` for the build from source, which reads [`VARIABLE`] instead.
 pub fn version_flag() -> Option<String> {
     prebuilt_version().map(|_| format!("--version={}", name()))
 }
 
 /// Returns the version of the host's Kubernetes if `recipes/kubernetes-prebuilt.sh` provided it.
 fn prebuilt_version() -> Option<String> {
-    let file = Path::new(crate::process::KUBERNETES).join("prebuilt-version");
+    let file = Path::new(crate::layout::KUBERNETES).join("prebuilt-version");
     Some(std::fs::read_to_string(file).ok()?.trim().to_owned())
 }
 
-/// Returns the default release.
-fn built() -> String {
+/// Returns the k3s release that the stand-in reports by default: the version of the host's
+/// Kubernetes with the suffix `+k3s1`.
+fn default_release() -> String {
     let prebuilt = prebuilt_version();
     let version = prebuilt.as_deref().or_else(|| {
         MODULE
@@ -68,16 +69,17 @@ fn built() -> String {
     format!("{}+k3s1", version.unwrap_or("v0.0.0"))
 }
 
-/// The release that stands at the end of a program.
-fn appended(program: &Path) -> std::io::Result<Option<String>> {
-    let mut file = File::open(program)?;
+/// Returns the release from the marker line at the end of `binary`, or `None` if there is no
+/// marker.
+fn appended_release(binary: &Path) -> std::io::Result<Option<String>> {
+    let mut file = File::open(binary)?;
     let size = file.metadata()?.len();
     file.seek(SeekFrom::Start(size.saturating_sub(64)))?;
     let mut end = Vec::new();
     file.read_to_end(&mut end)?;
     let end = String::from_utf8_lossy(&end);
     Ok(end
-        .rsplit_once(MARK)
+        .rsplit_once(MARKER)
         .map(|(_, release)| release.trim().to_owned()))
 }
 
@@ -86,8 +88,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_release_is_that_of_the_go_module() {
-        let release = built();
+    fn the_default_release_comes_from_the_go_module() {
+        let release = default_release();
         assert!(
             release.starts_with("v1.") && release.ends_with("+k3s1"),
             "{release}"
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_at_the_end_makes_it_another_release() {
+    fn an_appended_marker_overrides_the_release() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(
             file.path(),
@@ -108,10 +110,10 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            appended(file.path()).unwrap().as_deref(),
+            appended_release(file.path()).unwrap().as_deref(),
             Some("v1.21.0+k3s1")
         );
         std::fs::write(file.path(), b"\x7fELF").unwrap();
-        assert_eq!(appended(file.path()).unwrap(), None);
+        assert_eq!(appended_release(file.path()).unwrap(), None);
     }
 }

@@ -1,24 +1,25 @@
-//! `k3s server`.
+//! The `k3s server` command.
 
-use crate::cli::{DEFAULT_KUBECONFIG, Parsed};
 use crate::client::Remote;
-use crate::cluster_config::ClusterConfig;
 use crate::control_plane::{ControlPlane, LOOPBACK};
-use crate::etcd::{self, Etcd, Members};
-use crate::identity::{Verifier, server_tls};
-use crate::layout::{Layout, folder, write};
-use crate::loadbalancer::{self, LoadBalancer};
-use crate::passwd::Passwords;
-use crate::pki::{BOOTSTRAP, Sans, ensure_server};
+use crate::datastore::etcd::{self, Etcd, Members};
+use crate::datastore::{kine, snapshot};
+use crate::layout::{Layout, directory, write};
+use crate::node::loadbalancer::{self, LoadBalancer};
+use crate::node::nodes;
+use crate::options::cli::{DEFAULT_KUBECONFIG, Parsed};
+use crate::options::cluster_config::ClusterConfig;
+use crate::options::settings::{Node, component_args, token};
 use crate::proxy::Proxy;
-use crate::serving::ServingCertificate;
-use crate::settings::{Node, component_args, token};
+use crate::security::identity::{Verifier, server_tls};
+use crate::security::passwd::Passwords;
+use crate::security::pki::{BOOTSTRAP, Sans, ensure_server};
+use crate::security::serving::ServingCertificate;
+use crate::security::token::Token;
+use crate::security::{bootstrap as keys, encryption, kubeconfig, passwd};
+use crate::server_state::ServerState;
 use crate::supervisor::{Supervisor, listen};
-use crate::token::Token;
-use crate::{
-    agent, bootstrap as keys, encryption, error, info, kine, kubeconfig, manifests, nodes, notify,
-    passwd, snapshot, warning,
-};
+use crate::{agent, error, info, manifests, notify, warning};
 use anyhow::{Context as _, Result, anyhow, bail};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,31 +29,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-/// After which kube-apiserver's silence is worth a line, each time.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The time between two warnings while the server waits for kube-apiserver.
+const API_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Where the data is to come from.
+/// The way in which a starting server obtains its datastore.
 enum Datastore {
-    /// etcd has been up here before: no cluster flag counts.
+    /// etcd is already initialized on this host, so the server ignores the flags for creating or
+    /// joining a cluster.
     Existing,
-    /// A new cluster of etcd's.
+    /// The server creates a new etcd cluster.
     New,
-    /// A member of another one's.
+    /// The server joins the etcd cluster of a remote server.
     Join(Box<Remote>),
-    /// No etcd cluster asked for: sqlite, which nobody can join.
+    /// The server uses SQLite, because no etcd cluster was requested. Other servers cannot join.
     Sqlite,
 }
 
-/// Runs a server until the process ends.
+/// Runs `k3s server` in the stand-in until the process exits.
 ///
 /// # Errors
-/// What makes a real one log `level=fatal` and exit 1.
+/// Fails in the cases in which a real k3s server logs `level=fatal` and exits with code 1.
 pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     let node = Node::new(flags).await?;
     let layout = &node.layout;
     let cluster = ClusterConfig::new(flags, node.ip)?;
     let port = cluster.port;
-    let given = token(flags, "token", "token-file")?;
+    let server_token = token(flags, "token", "token-file")?;
     let agent_token = token(flags, "agent-token", "agent-token-file")?;
     let bind = flags
         .one("bind-address")
@@ -65,11 +67,11 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         .transpose()
         .context("invalid advertise-address")?;
     info!("Starting k3s {} (1d4adb03)", crate::release::name());
-    prepare_folders(layout)?;
+    prepare_directories(layout)?;
     let reset = flags.is("cluster-reset");
     check_reset(layout, reset, flags)?;
 
-    let datastore = bootstrap(layout, flags, &cluster, given.as_deref(), reset)
+    let datastore = bootstrap(layout, flags, &cluster, server_token.as_deref(), reset)
         .await
         .map_err(|e| anyhow!("starting kubernetes: preparing server: {e:#}"))?;
     let (api_names, members) = sans(&node, flags, advertise, &cluster)?;
@@ -85,9 +87,9 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         )?),
     };
     if let (Datastore::Existing, Some(etcd), false) = (&datastore, &etcd, reset) {
-        resume(layout, etcd, given.as_deref()).await?;
+        resume(layout, etcd, server_token.as_deref()).await?;
     }
-    let passwords = passwd::ensure(layout, given.as_deref(), agent_token.as_deref())?;
+    let passwords = passwd::ensure(layout, server_token.as_deref(), agent_token.as_deref())?;
     passwd::write_tokens(layout, &passwords)?;
     if let Some(etcd) = etcd.as_mut().filter(|_| reset) {
         return reset_cluster(
@@ -108,8 +110,9 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         },
     };
     plane.kubeconfigs()?;
-    // a witness has no API of its own: what asks one goes to the others, as on an agent
-    let others = if flags.is("disable-apiserver") {
+    // A witness runs no API server. Like an agent node, a witness sends API requests to the other
+    // servers through the load balancer.
+    let load_balancer = if flags.is("disable-apiserver") {
         let url = flags
             .one("server")
             .context("--server is required with --disable-apiserver")?;
@@ -117,7 +120,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     } else {
         None
     };
-    let witness = others.is_some();
+    let witness = load_balancer.is_some();
     let api = if witness {
         format!("https://{}", loadbalancer::ADDRESS)
     } else {
@@ -132,37 +135,40 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     let verifier = Verifier::new(&std::fs::read(layout.tls("client-ca.crt"))?)?;
     let serving = ServingCertificate::new(layout, &api_names)?;
     let tls = server_tls(verifier.clone(), serving.clone())?;
-    let supervisor = Arc::new(Supervisor {
+    let state = ServerState {
         layout: layout.clone(),
         passwords: RwLock::new(passwords.clone()),
         encryption: flags
             .one("secrets-encryption-provider")
             .unwrap_or_default()
             .to_owned(),
-        proxy: Proxy::new(layout, format!("{LOOPBACK}:{port}"))?,
         etcd: etcd.clone(),
-        config: serde_json::to_value(&cluster)?,
         node: node.name.clone(),
-        ready: AtomicBool::new(false),
         kube: kube.clone(),
+    };
+    let supervisor = Arc::new(Supervisor {
+        state,
+        proxy: Proxy::new(layout, format!("{LOOPBACK}:{port}"))?,
+        config: serde_json::to_value(&cluster)?,
+        ready: AtomicBool::new(false),
         verifier,
     });
     tokio::spawn(supervisor.clone().serve(listen(bind, port)?, tls));
 
     if !flags.is("disable-agent") {
         let (node, args, secret) = (node.clone(), args.to_vec(), passwords.node.clone());
-        let long = Token::long(
+        let node_token = Token::long(
             "node",
             &secret,
             &std::fs::read(layout.tls("server-ca.crt"))?,
         );
         tokio::spawn(async move {
-            if let Err(e) = agent::run(node, &api, others, &long, &args, || {}).await {
+            if let Err(e) = agent::run(node, &api, load_balancer, &node_token, &args, || {}).await {
                 crate::log::fatal(&format!("{e:#}"));
             }
         });
     }
-    // the other servers get it with the keys that are saved below
+    // The other servers receive the encryption config with the bootstrap data that is saved below.
     let encryption = encryption::arguments(layout, flags)?;
     if let Some(etcd) = &etcd {
         start_etcd(etcd, &datastore).await?;
@@ -179,7 +185,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         tokio::spawn(serving.share(kube.clone()));
         info!("k3s is up and running");
         notify::ready().context("cannot notify systemd")?;
-        nodes::keep(kube, node.name, etcd, true).await;
+        nodes::run_controller(kube, node.name, etcd, true).await;
         return Ok(());
     }
     plane
@@ -187,10 +193,11 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         .await?;
     wait_for(&kube, "/livez/ping").await;
     supervisor.ready.store(true, Ordering::Relaxed);
-    // As with a real k3s, systemd hears of it 1.5 to 2 s before /readyz is ok.
+    // As in a real k3s, systemd is notified 1.5 to 2 s before /readyz succeeds.
     info!("k3s is up and running");
     notify::ready().context("cannot notify systemd")?;
-    // The two need roles that the API makes for itself after its start, and end without them.
+    // The controller manager and the scheduler exit without their RBAC roles, which the API server
+    // creates after startup.
     wait_for(&kube, "/readyz").await;
     tokio::spawn(serving.share(kube.clone()));
     if !flags.is("disable-controller-manager") {
@@ -203,7 +210,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
             .scheduler(&component_args(flags, "kube-scheduler-arg"))
             .await?;
     }
-    tokio::spawn(manifests::keep(
+    tokio::spawn(manifests::run_controller(
         layout.clone(),
         kube.clone(),
         node.name.clone(),
@@ -214,11 +221,12 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         kube.clone(),
         node.name.clone(),
     ));
-    nodes::keep(kube, node.name, etcd, false).await;
+    nodes::run_controller(kube, node.name, etcd, false).await;
     Ok(())
 }
 
-/// Starts the etcd of a server that has been up before, and proves the token with what it holds.
+/// Starts etcd on a previously initialized server, and verifies the token against the bootstrap
+/// data in etcd.
 async fn resume(layout: &Layout, etcd: &Etcd, token: Option<&str>) -> Result<()> {
     etcd.start_existing()?;
     let Some(token) = token else { return Ok(()) };
@@ -227,40 +235,42 @@ async fn resume(layout: &Layout, etcd: &Etcd, token: Option<&str>) -> Result<()>
         .context("starting kubernetes: preparing server")
 }
 
-/// The names of the API's certificate, and of etcd's.
+/// Returns the subject alternative names of the API certificate and of the etcd certificates.
 fn sans(
     node: &Node,
     flags: &Parsed,
     advertise: Option<IpAddr>,
     cluster: &ClusterConfig,
 ) -> Result<(Vec<String>, Sans)> {
-    let mut own = vec![
+    let mut local_names = vec![
         "127.0.0.1".to_owned(),
         "::1".to_owned(),
         "localhost".to_owned(),
         node.name.clone(),
     ];
-    own.extend(node.ips(cluster).iter().map(ToString::to_string));
-    let mut all = own.clone();
-    all.extend(["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(String::from));
-    all.push(format!("kubernetes.default.svc.{}", cluster.domain));
-    all.extend([LOOPBACK.to_string(), cluster.api_address()?.to_string()]);
-    all.extend(flags.comma_separated("tls-san"));
-    all.extend(advertise.map(|a| a.to_string()));
-    Ok((all, Sans::new(own)))
+    local_names.extend(node.ips(cluster).iter().map(ToString::to_string));
+    let mut api_names = local_names.clone();
+    api_names
+        .extend(["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(String::from));
+    api_names.push(format!("kubernetes.default.svc.{}", cluster.domain));
+    api_names.extend([LOOPBACK.to_string(), cluster.api_address()?.to_string()]);
+    api_names.extend(flags.comma_separated("tls-san"));
+    api_names.extend(advertise.map(|a| a.to_string()));
+    Ok((api_names, Sans::new(local_names)))
 }
 
-fn prepare_folders(layout: &Layout) -> Result<()> {
+fn prepare_directories(layout: &Layout) -> Result<()> {
     for path in ["tls/etcd", "cred", "db", "etc", "manifests", "static"] {
-        folder(&layout.server(path))?;
+        directory(&layout.server(path))?;
     }
     Ok(())
 }
 
-/// A second reset in a row, and a restore without reset, are refused as in k3s; a start without
-/// the flag clears the mark of the first.
+/// Validates the cluster reset flags as k3s does. Rejects a second consecutive reset, and a restore
+/// without a reset. A start without `--cluster-reset` removes the marker file of the previous
+/// reset.
 fn check_reset(layout: &Layout, reset: bool, flags: &Parsed) -> Result<()> {
-    let mark = layout.db("reset-flag");
+    let marker = layout.db("reset-flag");
     let restore = flags.one("cluster-reset-restore-path");
     let url = flags.one("server");
     if restore.is_some() && !reset {
@@ -271,26 +281,26 @@ fn check_reset(layout: &Layout, reset: bool, flags: &Parsed) -> Result<()> {
             "cannot perform cluster-reset while server URL is set - remove server from configuration before resetting"
         );
     }
-    let kept = layout.server("token");
-    // `--token-file` does not count
-    if restore.is_some() && flags.one("token").is_none() && !kept.exists() {
+    let token_file = layout.server("token");
+    // As in k3s, `--token-file` does not satisfy this check.
+    if restore.is_some() && flags.one("token").is_none() && !token_file.exists() {
         bail!(
             "{} does not exist, please pass --token to complete the restoration",
-            kept.display()
+            token_file.display()
         );
     }
     // With this flag, k3s treats the path as an object name. The stand-in has no S3 client.
     if let Some(path) = restore.filter(|_| flags.is("etcd-s3")) {
         bail!("cannot download {path} from S3: no bucket is configured");
     }
-    if reset && mark.exists() {
+    if reset && marker.exists() {
         bail!(
             "Cluster reset was successfully performed, please remove the cluster-reset flag and start k3s normally, if you need to perform another cluster reset, you must first manually delete the {} file",
-            mark.display()
+            marker.display()
         );
     }
-    if !reset && mark.exists() {
-        std::fs::remove_file(&mark)?;
+    if !reset && marker.exists() {
+        std::fs::remove_file(&marker)?;
     }
     Ok(())
 }
@@ -306,8 +316,8 @@ async fn bootstrap(
         info!("Managed etcd cluster bootstrap already complete and initialized");
         return Ok(Datastore::Existing);
     }
-    // k3s takes etcd only if asked to, or if it has all it needs to join: a URL without a token
-    // quietly makes a cluster of its own.
+    // k3s uses etcd only with `--cluster-init`, or with both a server URL and a token. With a URL
+    // but no token, k3s silently creates a separate cluster.
     let (url, token) = match (flags.one("server"), token) {
         (Some(url), Some(token)) => (url, token),
         _ if flags.is("cluster-init") => {
@@ -321,16 +331,17 @@ async fn bootstrap(
     };
     let remote = Remote::connect(url, token, "server", None).await?;
     info!("Managed etcd cluster not yet initialized");
-    let agent_token = crate::settings::token(flags, "agent-token", "agent-token-file")?;
+    let agent_token = crate::options::settings::token(flags, "agent-token", "agent-token-file")?;
     compare_config(url, agent_token.as_deref().unwrap_or(token), cluster).await?;
-    let answer: BTreeMap<String, keys::SharedFile> =
+    let files: BTreeMap<String, keys::SharedFile> =
         serde_json::from_slice(&remote.get("/v1-k3s/server-bootstrap", &[]).await?)?;
     for (name, path) in BOOTSTRAP {
-        let Some(file) = answer.get(*name) else {
+        let Some(file) = files.get(*name) else {
             continue;
         };
         let path = layout.server(path);
-        // What is here already stays: a folder of another cluster goes on with its own keys.
+        // Existing files are not overwritten, so the data directory of another cluster keeps its
+        // own keys.
         if !path.exists() {
             file.write_to(&path)?;
         }
@@ -339,16 +350,16 @@ async fn bootstrap(
 }
 
 /// Refuses to join a cluster whose critical settings differ. Only the first join is checked.
-async fn compare_config(url: &str, token: &str, own: &ClusterConfig) -> Result<()> {
+async fn compare_config(url: &str, token: &str, local_config: &ClusterConfig) -> Result<()> {
     let remote = Remote::connect(url, token, "node", None).await?;
-    let theirs: ClusterConfig = match remote.get("/v1-k3s/config", &[]).await {
+    let remote_config: ClusterConfig = match remote.get("/v1-k3s/config", &[]).await {
         Ok(text) => serde_json::from_slice(&text)?,
         Err(e) => {
             warning!("Skipping cluster configuration validation: {e:#}");
             return Ok(());
         }
     };
-    let differences = own.critical_differences(&theirs);
+    let differences = local_config.critical_differences(&remote_config);
     for flag in &differences {
         warning!("critical configuration mismatched: {flag}");
     }
@@ -366,21 +377,24 @@ async fn start_etcd(etcd: &Etcd, datastore: &Datastore) -> Result<()> {
         Datastore::New => etcd.start_new(),
         Datastore::Join(remote) => {
             let join = async || {
-                let known: Members = serde_json::from_slice(&remote.get("/db/info", &[]).await?)?;
-                etcd.join(&known).await
+                let members: Members = serde_json::from_slice(&remote.get("/db/info", &[]).await?)?;
+                etcd.join(&members).await
             };
-            // As k3s does since 2023; others are joining, or have joined within the last 5 s.
-            let waits = |e: &anyhow::Error| {
+            // Like k3s since 2023, retry while other members are joining or have joined within the
+            // last 5 s.
+            let is_retryable = |e: &anyhow::Error| {
                 ["too many learner", "unhealthy cluster"]
                     .iter()
-                    .any(|why| format!("{e:#}").contains(why))
+                    .any(|message| format!("{e:#}").contains(message))
             };
             loop {
                 match join().await {
-                    Err(e) if waits(&e) => {
+                    Err(e) if is_retryable(&e) => {
                         info!("Waiting for other members to finish joining etcd cluster: {e:#}");
                     }
-                    done => return done.map_err(|e| anyhow!("etcd cluster join failed: {e:#}")),
+                    result => {
+                        return result.map_err(|e| anyhow!("etcd cluster join failed: {e:#}"));
+                    }
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -404,25 +418,26 @@ async fn reset_cluster(
     etcd.start_reset()?;
     etcd.finish_reset().await?;
     keys::load(layout, etcd.client(), &passwords.server, true).await?;
-    // what the flags say goes before what the datastore had
+    // The tokens from the flags override the tokens from the datastore.
     passwd::save(layout, passwords)?;
     info!(
         "Etcd is running, restart without --cluster-reset flag now. Backup and delete ${{datadir}}/server/db on each peer etcd server and rejoin the nodes"
     );
-    // etcd has written its data; it ends with us.
+    // etcd has written its data, and exits with this process.
     std::process::exit(0)
 }
 
 async fn wait_for(kube: &kube::Client, path: &str) {
     info!("Waiting for API server to become available");
-    let mut warn_at = tokio::time::Instant::now() + PATIENCE;
-    let ask = async || {
-        kubeconfig::soon(kube.request_text(hyper::Request::get(path).body(Vec::new())?)).await
+    let mut warn_at = tokio::time::Instant::now() + API_WARNING_INTERVAL;
+    let request = async || {
+        kubeconfig::with_timeout(kube.request_text(hyper::Request::get(path).body(Vec::new())?))
+            .await
     };
-    while let Err(e) = ask().await {
+    while let Err(e) = request().await {
         if tokio::time::Instant::now() > warn_at {
             warning!("API server is not responding yet: {e:#}");
-            warn_at += PATIENCE;
+            warn_at += API_WARNING_INTERVAL;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -441,7 +456,7 @@ fn write_kubeconfig(layout: &Layout, flags: &Parsed, api: &str) -> Result<()> {
         &layout.tls("client-admin.crt"),
         &layout.tls("client-admin.key"),
     )?;
-    // A folder for others too: a kubeconfig's mode is what protects it.
+    // A directory for others too: a kubeconfig's mode is what protects it.
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
     }
@@ -476,7 +491,7 @@ fn link_kubeconfig(kubeconfig: &Path, default: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Command;
+    use crate::options::cli::Command;
 
     #[test]
     fn a_custom_kubeconfig_replaces_the_default_with_a_link() {
@@ -490,10 +505,10 @@ mod tests {
     }
 
     #[test]
-    fn resets_are_guarded() {
+    fn rejects_invalid_cluster_resets() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
-        folder(&layout.server("db")).unwrap();
+        directory(&layout.server("db")).unwrap();
         let flags = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             Parsed::parse(Command::Server, &words, |_| None).unwrap()
@@ -502,18 +517,21 @@ mod tests {
         let restore = ["--cluster-reset-restore-path=/x", "--token=s"];
         assert!(check_reset(&layout, false, &flags(&restore)).is_err());
         check_reset(&layout, true, &flags(&restore)).unwrap();
-        let why = check_reset(&layout, true, &flags(&restore[..1])).unwrap_err();
-        assert!(why.to_string().contains("please pass --token"), "{why}");
+        let error = check_reset(&layout, true, &flags(&restore[..1])).unwrap_err();
+        assert!(error.to_string().contains("please pass --token"), "{error}");
         let s3 = [restore[0], restore[1], "--etcd-s3", "--etcd-s3=false"];
-        let why = check_reset(&layout, true, &flags(&s3[..3])).unwrap_err();
-        assert!(why.to_string().contains("from S3"), "{why}");
+        let error = check_reset(&layout, true, &flags(&s3[..3])).unwrap_err();
+        assert!(error.to_string().contains("from S3"), "{error}");
         check_reset(&layout, true, &flags(&s3)).unwrap();
         check_reset(&layout, true, &none).unwrap();
-        let why = check_reset(&layout, true, &flags(&["--server=https://x"])).unwrap_err();
-        assert!(why.to_string().contains("while server URL is set"), "{why}");
+        let error = check_reset(&layout, true, &flags(&["--server=https://x"])).unwrap_err();
+        assert!(
+            error.to_string().contains("while server URL is set"),
+            "{error}"
+        );
         write(&layout.db("reset-flag"), b"", 0o600).unwrap();
-        let why = check_reset(&layout, true, &none).unwrap_err();
-        assert!(why.to_string().contains("reset-flag"), "{why}");
+        let error = check_reset(&layout, true, &none).unwrap_err();
+        assert!(error.to_string().contains("reset-flag"), "{error}");
         check_reset(&layout, false, &none).unwrap();
         assert!(!layout.db("reset-flag").exists());
     }

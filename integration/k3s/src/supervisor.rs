@@ -1,13 +1,12 @@
-//! k3s's own endpoints beside the Kubernetes API, on one port.
+//! The k3s supervisor endpoints, which share a port with the Kubernetes API.
 
-use crate::etcd::Etcd;
-use crate::identity::{Identity, Verifier};
-use crate::layout::Layout;
-use crate::node_password::{self, Verdict};
-use crate::passwd::Passwords;
-use crate::pki::{Request as CertRequest, Sans, kubelet_bundle};
+use crate::error;
 use crate::proxy::{Body, Proxy, full, status};
-use crate::{bootstrap, encryption, error, tokens};
+use crate::security::identity::{Identity, Verifier};
+use crate::security::node_password::{self, Verdict};
+use crate::security::pki::{Request as CertRequest, Sans, kubelet_bundle};
+use crate::security::{bootstrap, encryption, tokens};
+use crate::server_state::ServerState;
 use anyhow::Result;
 use base64::Engine as _;
 use http_body_util::BodyExt as _;
@@ -17,40 +16,35 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// What the endpoints answer from.
+/// The k3s supervisor, an HTTPS server that serves the k3s endpoints and forwards Kubernetes API
+/// requests to kube-apiserver.
 pub struct Supervisor {
-    /// The data folder.
-    pub layout: Layout,
-    /// The tokens' users.
-    pub passwords: RwLock<Passwords>,
-    /// The kind of keys that encrypt Secrets.
-    pub encryption: String,
-    /// Where everything else goes.
+    /// The data directory, the credentials and the clients of this server.
+    pub state: ServerState,
+    /// The proxy that forwards requests to kube-apiserver if the supervisor does not serve the
+    /// path.
     pub proxy: Proxy,
-    /// This server's member, if it has one.
-    pub etcd: Option<Etcd>,
-    /// Of `/v1-k3s/config`.
+    /// The cluster configuration that `/v1-k3s/config` returns.
     pub config: serde_json::Value,
-    /// This server's own node.
-    pub node: String,
-    /// Whether kube-apiserver is up.
+    /// True once the local kube-apiserver has responded to a liveness probe. The supervisor
+    /// forwards no API requests before then.
     pub ready: AtomicBool,
-    /// For the node passwords.
-    pub kube: kube::Client,
-    /// Judges client certificates.
+    /// The verifier for client certificates.
     pub verifier: Arc<Verifier>,
 }
 
-/// Who may ask for what a node needs.
-const NODES: &[&str] = &["k3s:agent", "system:nodes", "system:bootstrappers"];
-/// Who may ask for the cluster's keys, and change them.
-const SERVERS: &[&str] = &["k3s:server"];
-const SERVERS_PATHS: &[&str] = &[
+/// The user groups that may request the certificates and configuration of a node from the
+/// supervisor.
+const NODE_GROUPS: &[&str] = &["k3s:agent", "system:nodes", "system:bootstrappers"];
+/// The user groups that may use the server-only endpoints of the supervisor, which read and change
+/// the cluster's keys.
+const SERVER_GROUPS: &[&str] = &["k3s:server"];
+const SERVER_ONLY_PATHS: &[&str] = &[
     "/v1-k3s/server-bootstrap",
     "/db/info",
     "/v1-k3s/token",
@@ -58,23 +52,8 @@ const SERVERS_PATHS: &[&str] = &[
 ];
 
 impl Supervisor {
-    /// The tokens' users, as they are now.
-    pub fn passwords(&self) -> Passwords {
-        self.passwords
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    }
-
-    /// From now on the tokens are these.
-    pub fn set_passwords(&self, passwords: Passwords) {
-        *self
-            .passwords
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = passwords;
-    }
-
-    /// Serves for ever.
+    /// Serves the supervisor endpoints and the proxied Kubernetes API over TLS until the process
+    /// exits.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, tls: rustls::ServerConfig) {
         let acceptor = TlsAcceptor::from(Arc::new(tls));
         loop {
@@ -86,7 +65,7 @@ impl Supervisor {
                     continue;
                 }
             };
-            // Meant for kube-apiserver, which does not listen yet.
+            // This connection is intended for kube-apiserver, which is not listening yet.
             if stream
                 .local_addr()
                 .is_ok_and(|a| a.ip().to_canonical() == crate::control_plane::LOOPBACK)
@@ -95,7 +74,8 @@ impl Supervisor {
             }
             let (this, acceptor) = (self.clone(), acceptor.clone());
             tokio::spawn(async move {
-                // A request and its answer are small and wait for each other.
+                // Requests and responses are small and alternate, so Nagle's algorithm would delay
+                // them.
                 let _ = stream.set_nodelay(true);
                 let Ok(stream) = acceptor.accept(stream).await else {
                     return;
@@ -109,10 +89,10 @@ impl Supervisor {
                 let service = hyper::service::service_fn(move |request| {
                     let (this, identity) = (this.clone(), identity.clone());
                     async move {
-                        Ok::<_, Infallible>(this.answer(request, identity.as_deref(), peer).await)
+                        Ok::<_, Infallible>(this.handle(request, identity.as_deref(), peer).await)
                     }
                 });
-                // The peer may hang up at any time.
+                // The peer can close the connection at any time.
                 let _ = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new())
                     .serve_connection_with_upgrades(TokioIo::new(stream), service)
                     .await;
@@ -120,7 +100,7 @@ impl Supervisor {
         }
     }
 
-    async fn answer(
+    async fn handle(
         &self,
         request: Request<Incoming>,
         identity: Option<&Identity>,
@@ -140,24 +120,28 @@ impl Supervisor {
             .get(header::AUTHORIZATION)
             .and_then(|value| value.to_str().ok())
             .map(ToOwned::to_owned);
-        let shown = self.authenticate(authorization.as_deref()).await;
-        // A wrong token harms nobody who has a certificate.
-        let identity = shown.as_ref().or(identity);
+        let token_identity = self.authenticate(authorization.as_deref()).await;
+        // An invalid token is ignored if the client has a valid certificate.
+        let identity = token_identity.as_ref().or(identity);
         if !(path.starts_with("/v1-k3s/") || path == "/db/info") {
             return if self.ready.load(Ordering::Relaxed) {
-                self.proxy.pass(request, identity).await
+                self.proxy.forward(request, identity).await
             } else {
                 not_ready()
             };
         }
-        let server_only = SERVERS_PATHS.contains(&path.as_str());
+        let server_only = SERVER_ONLY_PATHS.contains(&path.as_str());
         if server_only
             && !self.ready.load(Ordering::Relaxed)
             && !peer.ip().to_canonical().is_loopback()
         {
             return not_ready();
         }
-        let roles = if server_only { SERVERS } else { NODES };
+        let roles = if server_only {
+            SERVER_GROUPS
+        } else {
+            NODE_GROUPS
+        };
         let identity = match identity {
             Some(identity)
                 if identity
@@ -174,7 +158,7 @@ impl Supervisor {
         };
         match path.as_str() {
             "/v1-k3s/server-bootstrap" => self.bootstrap(),
-            "/db/info" => match &self.etcd {
+            "/db/info" => match &self.state.etcd {
                 Some(etcd) => json(&serde_json::to_value(etcd.info().await).unwrap_or_default()),
                 None => not_found(),
             },
@@ -201,12 +185,13 @@ impl Supervisor {
         }
     }
 
-    /// Whose secret or bootstrap token an `Authorization` header shows.
+    /// Returns the identity for the password or bootstrap token in an `Authorization` header, or
+    /// `None` if the credentials are missing or invalid.
     async fn authenticate(&self, header: Option<&str>) -> Option<Identity> {
         let (kind, value) = header?.split_once(' ')?;
         if kind == "Bearer" {
-            // Any other kind is kube-apiserver's to judge.
-            return tokens::bootstrapper(&self.kube, value)
+            // kube-apiserver validates all other kinds of bearer token.
+            return tokens::authenticate_bootstrap_token(&self.state.kube, value)
                 .await
                 .unwrap_or_else(|e| {
                     error!("unable to verify a bootstrap token: {e:#}");
@@ -220,7 +205,7 @@ impl Supervisor {
         )
         .ok()?;
         let (user, password) = decoded.split_once(':')?;
-        let (user, group) = self.passwords().check(user, password)?;
+        let (user, group) = self.state.passwords().check(user, password)?;
         Some(Identity {
             user: user.to_owned(),
             groups: vec![group.to_owned()],
@@ -232,19 +217,19 @@ impl Supervisor {
             serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
         match path {
             "/v1-k3s/token" => {
-                tokens::rotate(self, body["newToken"].as_str().unwrap_or_default()).await
+                tokens::rotate(&self.state, body["newToken"].as_str().unwrap_or_default()).await
             }
-            _ => encryption::change(self, &body).await,
+            _ => encryption::change(&self.state, &body).await,
         }
     }
 
-    /// Whatever an administrator has put in `server/static`, for everybody.
+    /// Serves a file that an administrator placed in `server/static`. Requires no authentication.
     fn static_file(&self, name: &str) -> Response<Body> {
         let name = name.replace("%2B", "+");
         if name.split('/').any(|part| part == "..") {
             return not_found();
         }
-        match std::fs::read(self.layout.server("static").join(name)) {
+        match std::fs::read(self.state.layout.server("static").join(name)) {
             Ok(bytes) => text(bytes),
             Err(_) => not_found(),
         }
@@ -253,7 +238,7 @@ impl Supervisor {
     fn file(&self, paths: &[&str]) -> Response<Body> {
         let mut all = Vec::new();
         for path in paths {
-            match std::fs::read(self.layout.server(path)) {
+            match std::fs::read(self.state.layout.server(path)) {
                 Ok(bytes) => all.extend(bytes),
                 Err(e) => {
                     error!("Failed to read {path}: {e}");
@@ -265,7 +250,8 @@ impl Supervisor {
     }
 
     fn bootstrap(&self) -> Response<Body> {
-        match bootstrap::read(&self.layout).and_then(|files| Ok(serde_json::to_value(files)?)) {
+        match bootstrap::read(&self.state.layout).and_then(|files| Ok(serde_json::to_value(files)?))
+        {
             Ok(value) => json(&value),
             Err(e) => internal(&format!("{e:#}")),
         }
@@ -292,13 +278,15 @@ impl Supervisor {
         if password.is_empty() {
             return internal("node password not set");
         }
-        // Our own node may ask before the API is there: its password is on this disk.
-        let own = node == self.node && node_password::own().is_ok_and(|p| p == password);
-        if !own {
+        // The local node can request its certificates before the API is available, because its
+        // password is stored on this host.
+        let is_local_node = node == self.state.node
+            && node_password::load_or_generate().is_ok_and(|p| p == password);
+        if !is_local_node {
             if identity
                 .user
                 .strip_prefix("system:node:")
-                .is_some_and(|known| known != node)
+                .is_some_and(|authenticated| authenticated != node)
             {
                 return status(
                     StatusCode::BAD_REQUEST,
@@ -306,9 +294,9 @@ impl Supervisor {
                     "header node name does not match auth node name",
                 );
             }
-            match node_password::check(&self.kube, &node, password).await {
-                Ok(Verdict::Right) => {}
-                Ok(Verdict::Wrong) => {
+            match node_password::check(&self.state.kube, &node, password).await {
+                Ok(Verdict::Accepted) => {}
+                Ok(Verdict::Rejected) => {
                     let message = format!(
                         "Node password validation failed for '{node}', hash does not match"
                     );
@@ -321,7 +309,7 @@ impl Supervisor {
                 }
             }
         }
-        let made = if serving {
+        let bundle = if serving {
             let addresses = header("k3s-node-ip")
                 .split(',')
                 .filter(|a| a.parse::<IpAddr>().is_ok());
@@ -330,26 +318,36 @@ impl Supervisor {
                     .into_iter()
                     .chain(addresses),
             );
-            let wanted = CertRequest {
+            let cert_request = CertRequest {
                 name: &node,
                 organisation: "",
                 sans,
                 server: true,
                 client: false,
             };
-            kubelet_bundle(&self.layout, "serving-kubelet.key", "server-ca", &wanted)
+            kubelet_bundle(
+                &self.state.layout,
+                "serving-kubelet.key",
+                "server-ca",
+                &cert_request,
+            )
         } else {
             let name = format!("system:node:{node}");
-            let wanted = CertRequest {
+            let cert_request = CertRequest {
                 name: &name,
                 organisation: "system:nodes",
                 sans: Sans::default(),
                 server: false,
                 client: true,
             };
-            kubelet_bundle(&self.layout, "client-kubelet.key", "client-ca", &wanted)
+            kubelet_bundle(
+                &self.state.layout,
+                "client-kubelet.key",
+                "client-ca",
+                &cert_request,
+            )
         };
-        match made {
+        match bundle {
             Ok(pem) => text(pem),
             Err(e) => internal(&format!("{e:#}")),
         }
@@ -389,15 +387,16 @@ fn not_ready() -> Response<Body> {
     )
 }
 
-/// Listens on the API port of all addresses, or of one. kube-apiserver shares the port, on a
-/// loopback address of its own, so that the `kubernetes` endpoints show the port that others
-/// reach.
+/// Listens on the API port of the address `bind`, or of all addresses if `bind` is `None`.
+/// kube-apiserver uses the same port on a separate loopback address, so that the `kubernetes`
+/// endpoints show the port that other nodes can reach.
 ///
 /// # Errors
-/// `listen tcp :6443: bind: address already in use`
+/// Fails if the port cannot be bound, for example with
+/// `listen tcp :6443: bind: address already in use`.
 pub fn listen(bind: Option<IpAddr>, port: u16) -> Result<TcpListener> {
     use socket2::{Domain, Socket, Type};
-    let shown = bind.map(|a| a.to_string()).unwrap_or_default();
+    let host = bind.map(|a| a.to_string()).unwrap_or_default();
     let open = |address: IpAddr| -> std::io::Result<TcpListener> {
         let address = SocketAddr::new(address, port);
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -415,14 +414,14 @@ pub fn listen(bind: Option<IpAddr>, port: u16) -> Result<TcpListener> {
         Some(address) => open(address),
         None => open(std::net::Ipv6Addr::UNSPECIFIED.into()).or_else(|e| match e.kind() {
             std::io::ErrorKind::AddrInUse => Err(e),
-            // A kernel without IPv6.
+            // Fall back to IPv4 on a kernel without IPv6.
             _ => open(std::net::Ipv4Addr::UNSPECIFIED.into()),
         }),
     };
     listener.map_err(|e| match e.kind() {
         std::io::ErrorKind::AddrInUse => {
-            anyhow::anyhow!("listen tcp {shown}:{port}: bind: address already in use")
+            anyhow::anyhow!("listen tcp {host}:{port}: bind: address already in use")
         }
-        _ => anyhow::anyhow!("listen tcp {shown}:{port}: {e}"),
+        _ => anyhow::anyhow!("listen tcp {host}:{port}: {e}"),
     })
 }

@@ -1,4 +1,4 @@
-//! `lab`: real hosts on one machine, by hand.
+//! The `lab` command, for running lab hosts manually.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -29,7 +29,7 @@ enum Cmd {
     With {
         #[command(flatten)]
         up: Up,
-        /// The command and its arguments.
+        /// Command to run, with its arguments
         #[arg(required = true, last = true)]
         argv: Vec<String>,
     },
@@ -37,7 +37,7 @@ enum Cmd {
     Exec {
         /// Name of the host, e.g. h1
         host: String,
-        /// The command and its arguments.
+        /// Command to run, with its arguments
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         argv: Vec<String>,
     },
@@ -51,20 +51,20 @@ enum Cmd {
     },
     /// Open a shell or run a command in the lab network, outside the hosts
     Shell {
-        /// The command and its arguments.
+        /// Command to run, with its arguments
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         argv: Vec<String>,
     },
-    /// Cut a host's power.
-    CutPower(One),
+    /// Simulate a power failure of a host
+    CutPower(HostArg),
     /// Start a host that is powered off
-    PowerOn(One),
+    PowerOn(HostArg),
     /// Reboot a host, and wait until the host is ready
-    Reboot(One),
+    Reboot(HostArg),
     /// Suspend all processes of a host
-    Freeze(One),
+    Freeze(HostArg),
     /// Resume a frozen host
-    Thaw(One),
+    Thaw(HostArg),
     /// Disconnect or reconnect the network cable of a host
     Cable {
         /// Name of the host, e.g. h1
@@ -74,13 +74,13 @@ enum Cmd {
         what: String,
     },
     /// Silently drop all packets to and from a host
-    Partition(One),
+    Partition(HostArg),
     /// Revert `lab partition`
-    Heal(One),
+    Heal(HostArg),
     /// Silently drop all packets between two hosts
-    Cut(Two),
+    Cut(HostPair),
     /// Revert `lab cut`
-    Mend(Two),
+    Reconnect(HostPair),
     /// Drop a percentage of the packets to and from a host
     Lose {
         /// Name of the host, e.g. h1
@@ -89,8 +89,8 @@ enum Cmd {
         percent: u8,
     },
     /// Erase the disk of a host that is powered off
-    Wipe(One),
-    /// List the hosts.
+    Wipe(HostArg),
+    /// List the hosts with their state and addresses
     Status,
     /// Stop the lab and delete its files
     Down,
@@ -98,7 +98,7 @@ enum Cmd {
     Gc,
     /// Build the lab components that are not cached yet
     Cache {
-        /// The names of the trees, such as `debian13` or `kubernetes`.
+        /// Names of the components, e.g. `debian13` or `kubernetes`
         #[arg(required = true)]
         trees: Vec<String>,
     },
@@ -106,9 +106,9 @@ enum Cmd {
     /// is a version such as v1.37.2+k3s1
     K3s,
     #[command(hide = true)]
-    KeepHost { folder: PathBuf, host: String },
+    KeepHost { directory: PathBuf, host: String },
     #[command(hide = true)]
-    Reap { folder: PathBuf },
+    Reap { directory: PathBuf },
 }
 
 #[derive(Debug, Args)]
@@ -119,10 +119,10 @@ struct Up {
     /// through apt
     #[arg(long, default_value_t = 0)]
     plain: u8,
-    /// Additional hosts with Debian 12.
+    /// Number of additional hosts with Debian 12
     #[arg(long, default_value_t = 0)]
     debian12: u8,
-    /// Additional hosts with packages from Debian testing.
+    /// Number of additional hosts with packages from Debian testing
     #[arg(long, default_value_t = 0)]
     testing: u8,
     /// Avoid long builds: omit kine, and use the prebuilt Kubernetes if micromamba is installed.
@@ -156,13 +156,13 @@ impl Up {
 }
 
 #[derive(Debug, Args)]
-struct One {
+struct HostArg {
     /// Name of the host, e.g. h1
     host: String,
 }
 
 #[derive(Debug, Args)]
-struct Two {
+struct HostPair {
     /// Name of the first host
     a: String,
     /// Name of the second host
@@ -185,53 +185,53 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Cmd::Up(up) => status(&Lab::up(&up.spec().named(&cli.name).kept())?)?,
         Cmd::With { up, argv } => {
             let lab = Lab::up(&up.spec().named(&cli.name))?;
-            let (program, arguments) = argv.split_first().context("no command")?;
-            let ended = follow(
-                Command::new(program)
+            let (binary, arguments) = argv.split_first().context("no command")?;
+            let result = run_attached(
+                Command::new(binary)
                     .args(arguments)
                     .env("SMARTUP_LAB_NAME", lab.id()),
             );
             lab.down()?;
-            return ended;
+            return result;
         }
-        Cmd::Exec { host, argv } => return follow(&mut lab()?.host(&host)?.command(argv)?),
-        Cmd::Ssh { host, line } => return follow(&mut lab()?.host(&host)?.ssh_command(line)),
+        Cmd::Exec { host, argv } => return run_attached(&mut lab()?.host(&host)?.command(argv)?),
+        Cmd::Ssh { host, line } => return run_attached(&mut lab()?.host(&host)?.ssh_command(line)),
         Cmd::Shell { argv } if argv.is_empty() => {
-            return follow(&mut lab()?.probe().command(["bash"]));
+            return run_attached(&mut lab()?.probe().command(["bash"]));
         }
-        Cmd::Shell { argv } => return follow(&mut lab()?.probe().command(argv)),
-        Cmd::CutPower(one) => lab()?.host(&one.host)?.power_cut()?,
-        Cmd::PowerOn(one) => lab()?.host(&one.host)?.power_on()?,
-        Cmd::Reboot(one) => lab()?.host(&one.host)?.reboot()?,
-        Cmd::Freeze(one) => lab()?.host(&one.host)?.freeze()?,
-        Cmd::Thaw(one) => lab()?.host(&one.host)?.thaw()?,
+        Cmd::Shell { argv } => return run_attached(&mut lab()?.probe().command(argv)),
+        Cmd::CutPower(args) => lab()?.host(&args.host)?.power_cut()?,
+        Cmd::PowerOn(args) => lab()?.host(&args.host)?.power_on()?,
+        Cmd::Reboot(args) => lab()?.host(&args.host)?.reboot()?,
+        Cmd::Freeze(args) => lab()?.host(&args.host)?.freeze()?,
+        Cmd::Thaw(args) => lab()?.host(&args.host)?.thaw()?,
         Cmd::Cable { host, what } if what == "pull" => lab()?.host(&host)?.cable_pull()?,
         Cmd::Cable { host, .. } => lab()?.host(&host)?.cable_plug()?,
-        Cmd::Partition(one) => lab()?.host(&one.host)?.partition()?,
-        Cmd::Heal(one) => lab()?.host(&one.host)?.heal()?,
-        Cmd::Cut(two) => {
+        Cmd::Partition(args) => lab()?.host(&args.host)?.partition()?,
+        Cmd::Heal(args) => lab()?.host(&args.host)?.heal()?,
+        Cmd::Cut(pair) => {
             let lab = lab()?;
-            lab.host(&two.a)?.cut(lab.host(&two.b)?)?;
+            lab.host(&pair.a)?.cut(lab.host(&pair.b)?)?;
         }
-        Cmd::Mend(two) => {
+        Cmd::Reconnect(pair) => {
             let lab = lab()?;
-            lab.host(&two.a)?.mend(lab.host(&two.b)?)?;
+            lab.host(&pair.a)?.reconnect(lab.host(&pair.b)?)?;
         }
         Cmd::Lose { host, percent } => lab()?.host(&host)?.lose(percent)?,
-        Cmd::Wipe(one) => lab()?.host(&one.host)?.wipe()?,
+        Cmd::Wipe(args) => lab()?.host(&args.host)?.wipe()?,
         Cmd::Status => status(&lab()?)?,
         Cmd::Down => lab()?.down()?,
         Cmd::Gc => gc::collect()?.iter().for_each(|id| println!("{id}")),
         Cmd::Cache { trees } => integration::fill_cache(&trees)?,
         Cmd::K3s => println!("{}", integration::k3s()?.display()),
-        Cmd::KeepHost { folder, host } => reboot_supervisor::keep(&folder, &host)?,
-        Cmd::Reap { folder } => gc::reap(&folder)?,
+        Cmd::KeepHost { directory, host } => reboot_supervisor::supervise(&directory, &host)?,
+        Cmd::Reap { directory } => gc::reap(&directory)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a command on our terminal, and ends as it does.
-fn follow(command: &mut Command) -> Result<ExitCode> {
+/// Runs a command with inherited standard streams, and returns the command's exit code.
+fn run_attached(command: &mut Command) -> Result<ExitCode> {
     let code = integration::exit_code(command.status()?);
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }

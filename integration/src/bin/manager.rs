@@ -1,5 +1,5 @@
-//! What tests run on a lab host to reach crate `packages` there: `manager MANAGER COMMAND`, data as
-//! JSON on stdin and stdout.
+//! A test helper that runs the `packages` crate on a lab host. The usage is
+//! `manager MANAGER COMMAND`. The helper reads JSON from stdin and writes JSON to stdout.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -20,7 +20,7 @@ fn hang_timeout() -> Duration {
 }
 
 #[derive(Deserialize)]
-struct Wanted {
+struct ResolveRequest {
     wanted: BTreeSet<PackageName>,
     banned: Vec<PackageName>,
 }
@@ -29,12 +29,12 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let done = runtime
-        .map_err(|e| Error::failed("no runtime").because(e))
+    let result = runtime
+        .map_err(|e| Error::failed("cannot start tokio").because(e))
         .and_then(|runtime| runtime.block_on(run()));
-    match done {
-        Ok(said) => {
-            println!("{said}");
+    match result {
+        Ok(output) => {
+            println!("{output}");
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -61,7 +61,7 @@ async fn run() -> Result<String> {
     match command.as_str() {
         "available" => json(&manager.available(&host).await?),
         "resolve" => {
-            let input: Wanted = stdin()?;
+            let input: ResolveRequest = stdin()?;
             json(
                 &manager
                     .resolve(&host, &input.wanted, &input.banned.iter().collect())
@@ -74,7 +74,7 @@ async fn run() -> Result<String> {
                 .await?,
         ),
         "install" => json(
-            &watched(
+            &abort_on_hang(
                 &host,
                 manager.install(&host, &stdin::<PackageTransaction>()?),
             )
@@ -90,18 +90,19 @@ async fn run() -> Result<String> {
             let sentinel = RebootSentinel::File("/var/run/reboot-required".into());
             json(&needs_reboot(&host, Some(manager), Some(&sentinel)).await?)
         }
-        other => Err(Error::invalid(format!("there is no command {other}"))),
+        other => Err(Error::invalid(format!("unknown command {other}"))),
     }
 }
 
-/// Gives up, and so kills, what makes no progress.
-async fn watched(host: &HostAccess, work: impl Future<Output = Result<()>>) -> Result<()> {
+/// Awaits `work`. Drops the future, which kills the running command, if the command makes no
+/// progress for [`hang_timeout`].
+async fn abort_on_hang(host: &HostAccess, work: impl Future<Output = Result<()>>) -> Result<()> {
     let mut work = std::pin::pin!(work);
     let mut mark = host.progress_mark();
     loop {
         match tokio::time::timeout(hang_timeout(), &mut work).await {
-            Ok(done) => return done,
-            Err(_) if !host.progress_mark().is_beyond(&mark) => {
+            Ok(result) => return result,
+            Err(_) if !host.progress_mark().has_advanced_since(&mark) => {
                 return Err(Error::failed("it hangs"));
             }
             Err(_) => mark = host.progress_mark(),

@@ -1,4 +1,4 @@
-//! A host that smartup is run on against the others, as on somebody's laptop.
+//! The control host, which acts as a user's workstation and runs smartup against the other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,57 +6,62 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, Outcome, Running, until, yaml_host};
 use serde_json::Value;
 
-use super::{LONG, Site, health_status, holders, smartup, status};
+use super::{Site, WAIT_TIMEOUT, health_status, smartup, status, vip_holders};
 
-/// Where its cluster.yaml is.
+/// The path of cluster.yaml on the control host.
 pub const FILE: &str = "/root/cluster.yaml";
-/// Identifies the error for a host that another smartup process has locked. Other refusals have
-/// the same exit code.
+/// A fragment of the error message for a host that another smartup process has locked. Tests match
+/// this text because other refusals have the same exit code.
 pub const HOST_LOCKED: &str = "in progress on this host";
-/// Where a run that goes on in the background says which process it is.
+/// The file that contains the process ID of the background `smartup apply`.
 const PID: &str = "/run/apply.pid";
 
-/// The host, which has the lab's ssh key and knows the keys of the others.
+/// The control host, a lab host on which tests run smartup against the other hosts. The control
+/// host has the lab's SSH key and trusts the SSH host keys of the other hosts.
 pub struct Control<'a> {
     pub host: &'a Host,
 }
 
 impl<'a> Control<'a> {
-    /// On this host of the lab, with this cluster.yaml.
+    /// Prepares the lab host `name` as the control host, with `yaml` as cluster.yaml.
     pub fn on(lab: &'a Lab, name: &str, yaml: &str) -> Result<Self> {
-        let mut known = String::new();
+        let mut known_hosts = String::new();
         for host in lab.hosts().iter().filter(|h| h.is_up()) {
             let key = host.read("/etc/ssh/ssh_host_ed25519_key.pub")?;
-            known.extend([host.name(), ",", &host.ipv4().to_string(), " ", &key]);
+            known_hosts.extend([host.name(), ",", &host.ipv4().to_string(), " ", &key]);
         }
         let control = Self {
             host: lab.host(name)?,
         };
-        control.host.write("/root/.ssh/known_hosts", 0o600, known)?;
-        control.says(yaml)?;
+        control
+            .host
+            .write("/root/.ssh/known_hosts", 0o600, known_hosts)?;
+        control.write_config(yaml)?;
         Ok(control)
     }
 
-    /// Gives it a kubectl for the cluster of its kubeconfig.
-    pub fn has_kubectl(&self) -> Result<()> {
+    /// Installs a `kubectl` wrapper on the control host that uses `/root/.kube/config`.
+    pub fn install_kubectl(&self) -> Result<()> {
         let kubectl = "#!/bin/sh\nexport KUBECONFIG=/root/.kube/config\nexec k3s kubectl \"$@\"\n";
         // On a node, the path is a link to the k3s binary.
         self.host.run(["rm", "-f", "/usr/local/bin/kubectl"])?;
         self.host.write("/usr/local/bin/kubectl", 0o755, kubectl)
     }
 
-    /// Changes its cluster.yaml.
-    pub fn says(&self, yaml: &str) -> Result<()> {
+    /// Replaces cluster.yaml on the control host.
+    pub fn write_config(&self, yaml: &str) -> Result<()> {
         self.host.write(FILE, 0o644, yaml)
     }
 
-    /// `smartup apply`, which is not asked whether it may.
+    /// Runs `smartup apply --yes` with `args`, and returns the outcome without checking the exit
+    /// code.
     pub fn apply(&self, args: &[&str]) -> Result<Outcome> {
         smartup(self.host, &[&["apply", "--yes", "-f", FILE], args].concat())
     }
 
-    /// The same, and it must work; answers all that it said.
-    pub fn applied(&self, args: &[&str]) -> Result<String> {
+    /// Runs `smartup apply --yes` with `args`, and returns stdout followed by stderr. Fails on a
+    /// non-zero exit code.
+    pub fn apply_ok(&self, args: &[&str]) -> Result<String> {
         let Outcome {
             code,
             stdout,
@@ -70,24 +75,24 @@ impl<'a> Control<'a> {
         Ok(stdout + &stderr)
     }
 
-    /// One that does not succeed: with this exit code, and with these words as the first of its
-    /// report.
-    pub fn fails(&self, code: i32, first: &str) -> Result<String> {
+    /// Runs `smartup apply --yes`, and returns stdout. Fails unless the exit code is `code`, the
+    /// report starts with `prefix`, and the last line explains how to resume.
+    pub fn apply_expecting_failure(&self, code: i32, prefix: &str) -> Result<String> {
         let Outcome {
-            code: was,
+            code: actual,
             stdout,
             stderr,
         } = self.apply(&[])?;
         ensure!(
-            was == code && stdout.starts_with(first),
-            "wanted {code} and '{first}', got {was}:\n{stdout}\n{stderr}"
+            actual == code && stdout.starts_with(prefix),
+            "expected exit code {code} and the prefix '{prefix}', got {actual}:\n{stdout}\n{stderr}"
         );
         let last_line = stdout.lines().last().unwrap_or_default();
         ensure!(last_line.contains("resume"), "{stdout}");
         Ok(stdout)
     }
 
-    /// `smartup plan --exit-code`.
+    /// Runs `smartup plan --exit-code` with `args`.
     pub fn plan(&self, args: &[&str]) -> Result<Outcome> {
         smartup(
             self.host,
@@ -95,12 +100,12 @@ impl<'a> Control<'a> {
         )
     }
 
-    /// Another of its commands that take the file.
+    /// Runs `smartup COMMAND -f cluster.yaml` with `args`.
     pub fn run(&self, command: &str, args: &[&str]) -> Result<Outcome> {
         smartup(self.host, &[&[command, "-f", FILE], args].concat())
     }
 
-    /// `smartup apply` in the background, its events line by line.
+    /// Starts `smartup apply` in the background. The process prints one JSON event per line.
     pub fn start(&self, args: &[&str]) -> Result<Running> {
         let script = format!("echo $$ > {PID}; exec \"$@\"");
         let command = [
@@ -109,15 +114,15 @@ impl<'a> Control<'a> {
         self.host.spawn([&command, args].concat())
     }
 
-    /// Sends a signal to what was started last.
+    /// Sends the signal `name` to the most recently started background `smartup apply`.
     pub fn signal(&self, name: &str) -> Result<()> {
         self.host
             .sh(&format!("kill -{name} $(cat {PID})"))
             .map(drop)
     }
 
-    /// Fails unless a plan finds nothing to do.
-    pub fn is_settled(&self) -> Result<()> {
+    /// Fails unless `smartup plan` reports no changes.
+    pub fn ensure_converged(&self) -> Result<()> {
         let Outcome {
             code,
             stdout,
@@ -125,7 +130,7 @@ impl<'a> Control<'a> {
         } = self.plan(&[])?;
         ensure!(
             code == 0,
-            "exit code {code} of a plan that should find nothing to do:\n{stdout}\n{stderr}"
+            "expected a plan without changes, got exit code {code}:\n{stdout}\n{stderr}"
         );
         Ok(())
     }
@@ -139,28 +144,29 @@ pub fn yaml(top: &str, hosts: &[&str]) -> String {
     format!("{api}\nssh: {{user: root}}\n{top}\nhosts:\n{hosts}")
 }
 
-/// What the lines of `--events json` say.
+/// Parses the output of `--events json`, which has one event per line.
 pub fn events(lines: &str) -> Result<Vec<Value>> {
     lines
         .lines()
-        .map(|l| serde_json::from_str(l).with_context(|| format!("not an event: {l}")))
+        .map(|l| serde_json::from_str(l).with_context(|| format!("invalid event: {l}")))
         .collect()
 }
 
-/// Follows a run until an event is there that `wanted` says yes to.
-pub fn follow(run: &mut Running, mut wanted: impl FnMut(&Value) -> bool) -> Result<Value> {
+/// Reads the events of a running command, and returns the first event that satisfies `predicate`.
+/// Fails if the output ends without such an event.
+pub fn follow(run: &mut Running, mut predicate: impl FnMut(&Value) -> bool) -> Result<Value> {
     while let Some(line) = run.line()? {
         let event: Value =
-            serde_json::from_str(&line).with_context(|| format!("not an event: {line}"))?;
-        if wanted(&event) {
+            serde_json::from_str(&line).with_context(|| format!("invalid event: {line}"))?;
+        if predicate(&event) {
             return Ok(event);
         }
     }
-    anyhow::bail!("the run ended before that")
+    anyhow::bail!("the command exited before the expected event")
 }
 
-/// What is left of a run's events.
-pub fn rest(run: &mut Running) -> Result<Vec<Value>> {
+/// Reads and returns all remaining events of a running command.
+pub fn remaining_events(run: &mut Running) -> Result<Vec<Value>> {
     let mut events = Vec::new();
     while let Some(line) = run.line()? {
         events.push(serde_json::from_str(&line)?);
@@ -177,16 +183,16 @@ pub fn host_error<'a>(report: &'a str, host: &str) -> &'a str {
 
 /// Returns true if the text report of `apply` shows that the connection to `host` failed or timed
 /// out.
-pub fn is_away(report: &str, host: &str) -> bool {
+pub fn is_unreachable(report: &str, host: &str) -> bool {
     let error = host_error(report, host);
     error.contains("connect") && error.contains(&format!(" to {host}"))
 }
 
-/// How each host ended, from a report with `-o json`: its name and its outcome.
+/// Parses a report from `-o json`, and returns the outcome of each host by host name.
 pub fn outcomes(report: &str) -> Result<BTreeMap<String, String>> {
     let report: Value =
-        serde_json::from_str(report).with_context(|| format!("not a report: {report}"))?;
-    let of = |host: &Value| {
+        serde_json::from_str(report).with_context(|| format!("invalid report: {report}"))?;
+    let parse_host = |host: &Value| {
         Some((
             host["host"].as_str()?.to_owned(),
             host["outcome"].as_str()?.to_owned(),
@@ -196,33 +202,33 @@ pub fn outcomes(report: &str) -> Result<BTreeMap<String, String>> {
         .as_array()
         .into_iter()
         .flatten()
-        .map(|h| of(h).with_context(|| format!("not a host: {h}")))
+        .map(|h| parse_host(h).with_context(|| format!("invalid host entry: {h}")))
         .collect()
 }
 
-/// The name of the event's host, when it is that event of that step.
+/// Returns the host name of `event` if the event has the given `kind` and `step`.
 pub fn host_at<'a>(event: &'a Value, kind: &str, step: &str) -> Option<&'a str> {
     (event["event"] == kind && event["step"] == step)
         .then(|| event["host"].as_str())
         .flatten()
 }
 
-/// Waits until these hosts are one cluster, whole and healthy, started by one of them: on a busy
-/// machine a kubelet may miss its turn.
-pub fn is_one_cluster(servers: &[&Host], agents: &[&Host]) -> Result<()> {
-    until("one whole cluster", LONG, || {
-        whole(servers, agents).map(Some)
+/// Waits until the hosts form a single healthy cluster that exactly one server initialized. Retries
+/// are necessary because a kubelet can miss a heartbeat on a busy machine.
+pub fn wait_for_healthy_cluster(servers: &[&Host], agents: &[&Host]) -> Result<()> {
+    until("the hosts form one healthy cluster", WAIT_TIMEOUT, || {
+        check_cluster(servers, agents).map(Some)
     })
 }
 
-fn whole(servers: &[&Host], agents: &[&Host]) -> Result<()> {
+fn check_cluster(servers: &[&Host], agents: &[&Host]) -> Result<()> {
     let report = status(servers[0])?;
     let nodes = report["nodes"].as_array().cloned().unwrap_or_default();
     let names: BTreeSet<&str> = nodes.iter().filter_map(|n| n["name"].as_str()).collect();
-    let wanted: BTreeSet<&str> = servers.iter().chain(agents).map(|h| h.name()).collect();
+    let expected: BTreeSet<&str> = servers.iter().chain(agents).map(|h| h.name()).collect();
     ensure!(
-        names == wanted && nodes.iter().all(|n| n["ready"] == "True"),
-        "all nodes are Ready: {report:#}"
+        names == expected && nodes.iter().all(|n| n["ready"] == "True"),
+        "expected a Ready node for each host: {report:#}"
     );
     ensure!(report["api"]["reachable"] == true, "{report:#}");
     let members = report["etcd"].as_array().cloned().unwrap_or_default();
@@ -232,24 +238,31 @@ fn whole(servers: &[&Host], agents: &[&Host]) -> Result<()> {
         .all(|m| m["learner"] == false && m["error"].is_null());
     ensure!(
         members.len() == servers.len() && names.len() == servers.len() && healthy,
-        "one voter for each server: {report:#}"
+        "expected one healthy voting etcd member per server: {report:#}"
     );
-    let mut authorities = BTreeSet::new();
-    let mut first = 0;
+    let mut server_cas = BTreeSet::new();
+    let mut initializers = 0;
     for server in servers {
-        authorities.insert(server.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")?);
+        server_cas.insert(server.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")?);
         let membership: Value =
             serde_json::from_str(&server.read("/var/lib/smartup/membership.json")?)?;
-        first += usize::from(membership["first"] == true);
+        initializers += usize::from(membership["first"] == true);
     }
-    ensure!(authorities.len() == 1, "{} authorities", authorities.len());
     ensure!(
-        first == 1,
-        "{first} hosts report that they started the cluster"
+        server_cas.len() == 1,
+        "the servers have {} different CAs",
+        server_cas.len()
+    );
+    ensure!(
+        initializers == 1,
+        "{initializers} hosts report that they started the cluster"
     );
     if Site::current().has_vip() {
-        let holders = holders(servers)?;
-        ensure!(holders.len() == 1, "one holder: {holders:?}");
+        let holders = vip_holders(servers)?;
+        ensure!(
+            holders.len() == 1,
+            "expected one server with the VIP: {holders:?}"
+        );
     } else {
         for server in servers {
             let code = health_status(server)?;

@@ -6,23 +6,23 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, Outcome, k3s_flags, until};
 use serde_json::Value;
 
-use super::{Control, FILE, LONG, VIP, holders, outcomes, updating};
+use super::{Control, FILE, VIP, WAIT_TIMEOUT, outcomes, updating, vip_holders};
 
-/// The server token of the clusters that this module creates.
+/// The k3s server token of the test clusters that are set up without smartup.
 pub const TOKEN: &str = "a-secret-of-the-installer";
 /// The default config file of k3s.
 pub const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
-/// The unit that the install script creates on a server.
+/// The name of the systemd unit that the k3s install script creates on a server.
 pub const SERVER_UNIT: &str = "k3s.service";
-/// The unit that the install script creates on an agent node.
+/// The name of the systemd unit that the k3s install script creates on an agent node.
 pub const AGENT_UNIT: &str = "k3s-agent.service";
 
-/// Returns the directory that contains one subdirectory per test case.
+/// Returns the fixture directory `k3s-installs`, which contains one subdirectory per test case.
 pub fn cases() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fixtures/k3s-installs")
 }
 
-/// Reads a file below [`cases`].
+/// Reads the fixture file at `path`, which is relative to the [`cases`] directory.
 pub fn case(path: &str) -> Result<String> {
     let path = cases().join(path);
     std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
@@ -112,7 +112,7 @@ pub fn kubectl(server: &Host, line: &str) -> Result<String> {
 /// Waits until the cluster has exactly `count` nodes that are Ready and have reported their
 /// arguments.
 pub fn wait_for_nodes(server: &Host, count: usize) -> Result<()> {
-    until(&format!("{count} nodes are Ready"), LONG, || {
+    until(&format!("{count} nodes are Ready"), WAIT_TIMEOUT, || {
         let list: Value = serde_json::from_str(&kubectl(server, "get nodes -o json")?)?;
         let nodes = list["items"].as_array().context("no list of nodes")?;
         let is_up = |node: &Value| {
@@ -125,9 +125,11 @@ pub fn wait_for_nodes(server: &Host, count: usize) -> Result<()> {
 
 /// Waits until `server` holds the VIP.
 pub fn wait_for_vip(server: &Host) -> Result<()> {
-    until(&format!("{} holds the VIP", server.name()), LONG, || {
-        Ok((!holders(&[server])?.is_empty()).then_some(()))
-    })
+    until(
+        &format!("{} holds the VIP", server.name()),
+        WAIT_TIMEOUT,
+        || Ok((!vip_holders(&[server])?.is_empty()).then_some(())),
+    )
 }
 
 /// Restarts k3s on `host`, and waits until the node renews its Lease. The Ready condition alone can
@@ -140,12 +142,14 @@ pub fn restart(server: &Host, host: &Host, unit: &str) -> Result<()> {
 /// Waits until the kubelet on `host` renews its Lease again.
 pub fn wait_for_lease(server: &Host, host: &Host) -> Result<()> {
     let restarted = unix_time(host)?;
-    until(&format!("{} renews its Lease", host.name()), LONG, || {
-        Ok((server.lease_renewed(host.name())? > restarted).then_some(()))
-    })
+    until(
+        &format!("{} renews its Lease", host.name()),
+        WAIT_TIMEOUT,
+        || Ok((server.lease_renewed(host.name())? > restarted).then_some(())),
+    )
 }
 
-/// Returns the time on a host, in seconds since 1970.
+/// Returns the current time on a lab host, in seconds since the Unix epoch.
 pub fn unix_time(host: &Host) -> Result<u64> {
     Ok(host.run(["date", "+%s"])?.trim().parse()?)
 }
@@ -181,7 +185,7 @@ pub fn smartup_files(host: &Host) -> Result<Vec<String>> {
     Ok(found.lines().map(str::to_owned).collect())
 }
 
-/// Prepares a workstation that has no cluster config yet.
+/// Prepares the lab host `name` as a control host that has no cluster.yaml yet.
 pub fn workstation<'a>(lab: &'a Lab, name: &str) -> Result<Control<'a>> {
     let control = Control::on(lab, name, "")?;
     control.host.run(["rm", FILE])?;
@@ -193,16 +197,17 @@ pub fn generate_config(control: &Control<'_>) -> Result<Outcome> {
     control.run("adopt", &["--dry-run", "--vip", VIP, "h1"])
 }
 
-/// Adopts the hosts in the cluster config. Returns the outcome of each host, sorted by address.
+/// Runs `smartup adopt` for the hosts in cluster.yaml. Returns the outcome of each host, sorted by
+/// address.
 pub fn adopt(control: &Control<'_>) -> Result<Vec<String>> {
     let report = control.run("adopt", &["--yes", "-o", "json"])?.checked()?;
     Ok(outcomes(&report)?.into_values().collect())
 }
 
-/// Appends a server without settings of its own to the generated cluster config.
+/// Appends a server without host-specific settings to the generated cluster config.
 pub fn add_server(control: &Control<'_>, server: &Host) -> Result<()> {
     let config = control.host.read(FILE)?;
-    control.says(&format!(
+    control.write_config(&format!(
         "{config}  - {{host: {}, role: server}}\n",
         server.ipv4()
     ))

@@ -1,4 +1,4 @@
-//! Crate `packages` on a lab host, reached through the program `manager`.
+//! Calls the `packages` crate on a lab host through the `manager` binary.
 
 use std::collections::BTreeSet;
 
@@ -6,39 +6,41 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, Variant, until};
 use serde_json::{Value, json};
 
-use super::LONG;
+use super::WAIT_TIMEOUT;
 
-/// A host, and the package manager that is tried on it.
-pub struct Tried<'a> {
+/// A test client that calls the `packages` crate on a lab host through the `manager` binary.
+pub struct ManagerClient<'a> {
     pub host: &'a Host,
-    /// As `repository.sh` calls it.
+    /// The name that `repository.sh` uses for the package manager under test: `apt`, `dnf`,
+    /// `zypper` or `pacman`.
     pub kind: &'a str,
-    /// As smartup calls it.
+    /// The name that smartup uses for the package manager under test. This name is the first
+    /// argument of the `manager` binary.
     pub manager: &'a str,
 }
 
-impl Tried<'_> {
-    pub fn ask(&self, command: &str, input: &Value) -> Result<Outcome> {
+impl ManagerClient<'_> {
+    pub fn run_command(&self, command: &str, input: &Value) -> Result<Outcome> {
         self.host.exec_with(
             ["manager", self.manager, command],
             input.to_string().as_bytes(),
         )
     }
 
-    pub fn told(&self, command: &str, input: &Value) -> Result<Value> {
-        let said = self
-            .ask(command, input)?
+    pub fn run_json(&self, command: &str, input: &Value) -> Result<Value> {
+        let output = self
+            .run_command(command, input)?
             .checked()
             .with_context(|| format!("{}: {command}", self.manager))?;
-        Ok(serde_json::from_str(&said)?)
+        Ok(serde_json::from_str(&output)?)
     }
 
     pub fn has_rpm(&self) -> bool {
         ["dnf", "zypper"].contains(&self.kind)
     }
 
-    /// How the manager names version `version` of a package.
-    pub fn named(&self, name: &str, version: u8) -> String {
+    /// Returns the package manager's identifier for `version` of the package `name`.
+    pub fn package_id(&self, name: &str, version: u8) -> String {
         match self.kind {
             "apt" => format!("{name}={version}-1"),
             "pacman" => format!("{name}-{version}-1.any"),
@@ -46,46 +48,47 @@ impl Tried<'_> {
         }
     }
 
-    /// What could be installed, each with what it takes the place of.
+    /// Returns the available upgrades as pairs of the new package and the installed package.
     pub fn upgrades(&self) -> Result<BTreeSet<(String, String)>> {
-        let all = self.told("available", &Value::Null)?;
+        let all = self.run_json("available", &Value::Null)?;
         let all = all["upgrades"].as_array().context("no upgrades")?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let pair = |upgrade: &Value| (text(&upgrade["package"]), text(&upgrade["installed"]));
         Ok(all.iter().map(pair).collect())
     }
 
-    pub fn resolved(&self, wanted: &[&str], banned: &[&str]) -> Result<Value> {
+    pub fn resolve(&self, requested: &[&str], banned: &[&str]) -> Result<Value> {
         let names = |all: &[&str]| {
             all.iter()
-                .map(|name| self.named(name, 2))
+                .map(|name| self.package_id(name, 2))
                 .collect::<Vec<_>>()
         };
-        self.told(
+        self.run_json(
             "resolve",
-            &json!({ "wanted": names(wanted), "banned": names(banned) }),
+            &json!({ "wanted": names(requested), "banned": names(banned) }),
         )
     }
 
-    /// The transaction for all that is wanted.
-    pub fn transaction(&self, wanted: &[&str]) -> Result<Value> {
-        let resolved = self.resolved(wanted, &[])?;
+    /// Resolves and downloads version 2 of the `requested` packages, and returns the transaction.
+    /// Fails if a package is excluded.
+    pub fn transaction(&self, requested: &[&str]) -> Result<Value> {
+        let resolved = self.resolve(requested, &[])?;
         ensure!(resolved["excluded"] == json!([]), "{resolved:#}");
-        self.told("download", &resolved["transaction"])?;
+        self.run_json("download", &resolved["transaction"])?;
         Ok(resolved["transaction"].clone())
     }
 
     pub fn installed(&self) -> Result<BTreeSet<String>> {
-        let all: Vec<String> = serde_json::from_value(self.told("installed", &Value::Null)?)?;
+        let all: Vec<String> = serde_json::from_value(self.run_json("installed", &Value::Null)?)?;
         Ok(all
             .into_iter()
             .filter(|name| name.starts_with("lab-"))
             .collect())
     }
 
-    /// Waits until the script of a package hangs.
-    pub fn hangs(&self) -> Result<()> {
-        until("a script hangs", LONG, || {
+    /// Waits until a package script hangs, which is indicated by a running `sleep` process.
+    pub fn wait_for_hang(&self) -> Result<()> {
+        until("a script hangs", WAIT_TIMEOUT, || {
             Ok(self.host.exec(["pgrep", "-x", "sleep"])?.ok().then_some(()))
         })
     }

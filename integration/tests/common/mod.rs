@@ -1,8 +1,8 @@
-//! What the tests that drive smartup share.
+//! Shared helpers for the integration tests that run smartup.
 #![allow(dead_code, unused_imports, reason = "each test file uses its own part")]
 
+pub mod agent_driver;
 mod control;
-pub mod driven;
 mod failover;
 pub mod installer;
 pub mod manager;
@@ -25,21 +25,26 @@ use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 use serde_json::Value;
 
 pub use control::{
-    Control, FILE, HOST_LOCKED, events, follow, host_at, host_error, is_away, is_one_cluster,
-    outcomes, rest, yaml,
+    Control, FILE, HOST_LOCKED, events, follow, host_at, host_error, is_unreachable, outcomes,
+    remaining_events, wait_for_healthy_cluster, yaml,
 };
 pub use failover::failover;
 pub use repository::install;
 pub use site::{DNS_NAME, Site};
 pub use updaters::Updater;
-pub use watch::{arguments, longest_silence};
+pub use watch::{arguments, longest_api_outage};
 
-/// The floating address that the tests use.
+/// The virtual IP (VIP) of the test clusters.
 pub const VIP: &str = "10.79.0.200";
-/// For what takes seconds on a quiet machine.
-pub const LONG: Duration = Duration::from_secs(180);
+/// The names of the `smartup doctor` checks whose results the tests ignore. Lab hosts use the clock
+/// of the machine without time synchronization, have little memory, and share a disk.
+pub const MACHINE_CHECKS: [&str; 4] = ["clock", "memory", "disk", "fsync"];
+/// The default timeout when a test waits for a condition that takes a few seconds on an idle
+/// machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The hosts of [`cluster`], for a cluster.yaml.
+/// The cluster.yaml host entries of the test cluster that [`cluster`] boots: three servers and one
+/// agent node.
 pub const CLUSTER: [&str; 4] = [
     "h1, role: server",
     "h2, role: server",
@@ -47,7 +52,8 @@ pub const CLUSTER: [&str; 4] = [
     "h4, role: agent",
 ];
 
-/// The hosts of [`small_cluster`], for a cluster.yaml.
+/// The cluster.yaml host entries of the test cluster that [`small_cluster`] boots: one server and
+/// one agent node.
 pub const SMALL_CLUSTER: [&str; 2] = ["h1, role: server", "h2, role: agent"];
 
 /// Boots the healthy cluster [`CLUSTER`] from cached disks. h5 is the workstation.
@@ -69,7 +75,7 @@ pub fn small_cluster() -> Result<Lab> {
 
 fn build_cluster(lab: &Lab, hosts: &[&str]) -> Result<()> {
     let workstation = lab.hosts().last().context("the lab has no hosts")?;
-    Control::on(lab, workstation.name(), &yaml("", hosts))?.applied(&[])?;
+    Control::on(lab, workstation.name(), &yaml("", hosts))?.apply_ok(&[])?;
     wait_for_cluster(lab)
 }
 
@@ -77,32 +83,33 @@ fn wait_for_cluster(lab: &Lab) -> Result<()> {
     let [servers @ .., agent, _workstation] = lab.hosts() else {
         bail!("the lab has too few hosts")
     };
-    is_one_cluster(&servers.iter().collect::<Vec<_>>(), &[agent])
+    wait_for_healthy_cluster(&servers.iter().collect::<Vec<_>>(), &[agent])
 }
 
-/// Does all of it at the same time, to the end of each; fails with all that failed.
-pub fn side_by_side<T: Send>(
-    all: impl IntoIterator<Item = impl FnOnce() -> Result<T> + Send>,
+/// Runs all `tasks` in parallel, waits for every task, and returns the results in order. Fails with
+/// the errors of all failed tasks.
+pub fn in_parallel<T: Send>(
+    tasks: impl IntoIterator<Item = impl FnOnce() -> Result<T> + Send>,
 ) -> Result<Vec<T>> {
-    let ends: Vec<Result<T>> = std::thread::scope(|s| {
-        let threads: Vec<_> = all.into_iter().map(|one| s.spawn(one)).collect();
-        let ends = threads.into_iter().map(|thread| {
+    let results: Vec<Result<T>> = std::thread::scope(|s| {
+        let threads: Vec<_> = tasks.into_iter().map(|task| s.spawn(task)).collect();
+        let results = threads.into_iter().map(|thread| {
             thread
                 .join()
                 .map_err(|_| anyhow!("a thread panicked"))
                 .flatten()
         });
-        ends.collect()
+        results.collect()
     });
-    let (mut done, mut failed) = (Vec::new(), Vec::new());
-    for end in ends {
-        match end {
-            Ok(one) => done.push(one),
+    let (mut values, mut failed) = (Vec::new(), Vec::new());
+    for result in results {
+        match result {
+            Ok(value) => values.push(value),
             Err(e) => failed.push(format!("{e:#}")),
         }
     }
     ensure!(failed.is_empty(), "{}", failed.join("\n\n"));
-    Ok(done)
+    Ok(values)
 }
 
 /// Runs smartup on a host.
@@ -110,17 +117,17 @@ pub fn smartup(host: &Host, args: &[&str]) -> Result<Outcome> {
     host.exec(smartup_command(args))
 }
 
-/// Runs smartup on a host, which must work; answers its standard output.
-pub fn done(host: &Host, args: &[&str]) -> Result<String> {
+/// Runs smartup on a host, and returns stdout. Fails on a non-zero exit code.
+pub fn smartup_ok(host: &Host, args: &[&str]) -> Result<String> {
     smartup(host, args)?
         .checked()
         .with_context(|| format!("{}: smartup {}", host.name(), args.join(" ")))
 }
 
-/// Makes a host the first server.
+/// Runs `smartup init` to create a cluster with `host` as the first server, and returns stdout.
 pub fn init(host: &Host) -> Result<String> {
     let [flag, address] = Site::current().api_args();
-    done(host, &["init", flag, address])
+    smartup_ok(host, &["init", flag, address])
 }
 
 /// Runs `smartup init ARGS` until `step` has succeeded, and then kills smartup with SIGKILL.
@@ -151,30 +158,30 @@ pub fn enable_ufw(host: &Host) -> Result<()> {
         .map(drop)
 }
 
-/// A ticket from a server.
-pub fn ticket(server: &Host, role: &str) -> Result<String> {
-    Ok(done(server, &["token", "create", "--role", role])?
+/// Creates a join token for `role` on `server`.
+pub fn create_join_token(server: &Host, role: &str) -> Result<String> {
+    Ok(smartup_ok(server, &["token", "create", "--role", role])?
         .trim()
         .to_owned())
 }
 
-/// Joins with a ticket on standard input.
-pub fn join(host: &Host, role: &str, ticket: &str) -> Result<Outcome> {
+/// Runs `smartup join` on `host`, and passes `join_token` on stdin.
+pub fn join(host: &Host, role: &str, join_token: &str) -> Result<Outcome> {
     host.exec_with(
         smartup_command(&["join", "--role", role, "--join-token-file", "-"]),
-        ticket.as_bytes(),
+        join_token.as_bytes(),
     )
 }
 
-/// `smartup status` as data.
+/// Returns the parsed output of `smartup status -o json`.
 pub fn status(host: &Host) -> Result<Value> {
-    Ok(serde_json::from_str(&done(
+    Ok(serde_json::from_str(&smartup_ok(
         host,
         &["status", "-o", "json"],
     )?)?)
 }
 
-/// The members of etcd, as a server's `smartup status` has them.
+/// Returns the etcd members that `smartup status` reports on `server`.
 pub fn members(server: &Host) -> Result<Vec<Value>> {
     Ok(status(server)?["etcd"]
         .as_array()
@@ -182,13 +189,14 @@ pub fn members(server: &Host) -> Result<Vec<Value>> {
         .unwrap_or_default())
 }
 
-/// Starts a client that continuously writes through the API address, as a server's administrator.
+/// Starts a test client that continuously writes to the Kubernetes API through the cluster's API
+/// address, with the administrator credentials of `server`.
 pub fn writes(lab: &Lab, server: &Host) -> Result<Writes> {
     let site = Site::current();
     Writes::start_with_server_name(lab.probe(), server, site.api_address(lab)?, site.api_host())
 }
 
-/// After which silence of the leader's a server's etcd elects another, as its k3s was told.
+/// Returns the etcd election timeout from the k3s arguments of `server`.
 pub fn etcd_timing(server: &Host) -> Result<Duration> {
     let env = server.read("/etc/k3s/k3s-server.env")?;
     let ms = env
@@ -196,12 +204,12 @@ pub fn etcd_timing(server: &Host) -> Result<Duration> {
         .nth(1)
         .and_then(|rest| rest.split([' ', '"']).next()?.parse().ok());
     Ok(Duration::from_millis(ms.with_context(|| {
-        format!("{}: no timing of etcd's in {env}", server.name())
+        format!("{}: no etcd election timeout in {env}", server.name())
     })?))
 }
 
-/// The hosts that have the VIP now.
-pub fn holders(hosts: &[&Host]) -> Result<Vec<String>> {
+/// Returns the names of the running hosts that currently hold the VIP.
+pub fn vip_holders(hosts: &[&Host]) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for host in hosts.iter().filter(|h| h.is_up()) {
         if host
@@ -215,8 +223,8 @@ pub fn holders(hosts: &[&Host]) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Returns whether the probe reaches the API through the API address.
-pub fn answers(lab: &Lab) -> Result<bool> {
+/// Returns whether the lab's probe receives HTTP 200 from `/ping` at the cluster's API address.
+pub fn api_responds(lab: &Lab) -> Result<bool> {
     let url = format!("https://{}/ping", Site::current().api_address(lab)?);
     Ok(lab
         .probe()
@@ -237,10 +245,12 @@ pub fn answers(lab: &Lab) -> Result<bool> {
 }
 
 /// Waits until the API responds through the API address.
-pub fn answered(lab: &Lab) -> Result<()> {
-    until("the API responds through the API address", LONG, || {
-        Ok(answers(lab)?.then_some(()))
-    })
+pub fn wait_for_api(lab: &Lab) -> Result<()> {
+    until(
+        "the API responds through the API address",
+        WAIT_TIMEOUT,
+        || Ok(api_responds(lab)?.then_some(())),
+    )
 }
 
 /// Returns the HTTP status of a server's health endpoint, or `000` if the request fails.
@@ -255,10 +265,10 @@ pub fn http_status(host: &Host, url: &str) -> Result<String> {
     Ok(host.exec(["sh", "-c", curl, url])?.stdout)
 }
 
-/// The arguments that a server's k3s was started with, as its Node tells once they have this flag;
-/// `ps` does not show them.
+/// Waits until the `k3s.io/node-args` annotation of the server's Node contains `flag`, and returns
+/// the annotation. `ps` does not show the k3s arguments.
 pub fn k3s_arguments(server: &Host, flag: &str) -> Result<String> {
-    // `--raw`: anything else would leave a cache in the home folder
+    // Without `--raw`, kubectl would write a cache to the home directory.
     let get = [
         "k3s",
         "kubectl",
@@ -268,7 +278,7 @@ pub fn k3s_arguments(server: &Host, flag: &str) -> Result<String> {
     ];
     until(
         &format!("{}: k3s runs with {flag}", server.name()),
-        LONG,
+        WAIT_TIMEOUT,
         || {
             let node: Value = serde_json::from_str(&server.run(get)?)?;
             let arguments = node["metadata"]["annotations"]["k3s.io/node-args"]
@@ -279,7 +289,7 @@ pub fn k3s_arguments(server: &Host, flag: &str) -> Result<String> {
     )
 }
 
-/// The drop-in with the user's k3s settings.
+/// The path of the k3s config drop-in file in which smartup stores the user's k3s settings.
 pub const K3S_DROP_IN: &str = "/etc/rancher/k3s/config.yaml.d/zz-smartup-config.yaml";
 
 /// Returns the content of [`K3S_DROP_IN`], which is empty if the file does not exist.
@@ -287,7 +297,7 @@ pub fn k3s_drop_in(host: &Host) -> Result<String> {
     host.sh(&format!("test ! -e {K3S_DROP_IN} || cat {K3S_DROP_IN}"))
 }
 
-/// Makes a Secret whose value is `plain-text`.
+/// Creates a Secret whose key `word` has the value `plain-text`.
 pub fn create_secret(server: &Host, name: &str) -> Result<()> {
     server.sh(&format!(
         "k3s kubectl create secret generic {name} --from-literal=word=plain-text"
@@ -295,8 +305,8 @@ pub fn create_secret(server: &Host, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that this server's own API can read it.
-pub fn reads_secret(server: &Host, name: &str) -> Result<()> {
+/// Checks that the API server on `server` can read a Secret from [`create_secret`].
+pub fn ensure_secret_readable(server: &Host, name: &str) -> Result<()> {
     let word = server.sh(&format!(
         "k3s kubectl get secret {name} -o jsonpath='{{.data.word}}' | base64 -d"
     ))?;
@@ -304,20 +314,21 @@ pub fn reads_secret(server: &Host, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Restarts k3s on one server after the other, twice: what its first start leaves behind, only the next one
-/// finds.
+/// Restarts k3s on one server at a time, in two rounds. Only the second restart reveals problems
+/// with the state that the first restart leaves behind.
 pub fn restart_servers(servers: &[&Host]) -> Result<()> {
     for server in servers.iter().chain(servers) {
         server.sh("systemctl restart k3s-server || { journalctl -u k3s-server -n 20; exit 1; }")?;
     }
-    // the unit is active before the API has run its start hooks
+    // The unit becomes active before the API server has run its post-start hooks.
     for server in servers {
         integration::wait_for_readyz(server)?;
     }
     Ok(())
 }
 
-/// PIDs and restart counters of what smartup runs.
+/// Returns the main PID, restart count and start time of each service that smartup manages, by unit
+/// name.
 pub fn processes(host: &Host) -> Result<BTreeMap<String, String>> {
     let mut found = BTreeMap::new();
     for unit in [
@@ -341,16 +352,16 @@ pub fn processes(host: &Host) -> Result<BTreeMap<String, String>> {
     Ok(found)
 }
 
-/// A host's files, units and firewall, to be compared with later.
+/// A snapshot of the files, units and firewall rules of a host, for a later comparison.
 pub struct Before {
     tree: Snapshot,
     units: Snapshot,
     firewall: Snapshot,
-    left_out: Vec<&'static str>,
+    excluded: Vec<&'static str>,
 }
 
 impl Before {
-    /// How a host is now.
+    /// Takes a snapshot of the current state of `host`.
     pub fn of(host: &Host) -> Result<Self> {
         let (tree, units, firewall) = (
             host.tree_snapshot()?,
@@ -361,20 +372,21 @@ impl Before {
             tree,
             units,
             firewall,
-            left_out: Vec::new(),
+            excluded: Vec::new(),
         })
     }
 
-    /// Leaves out these folders and units, in which others work.
+    /// Excludes the paths and units that start with one of `names` from the comparison, because
+    /// other software changes those paths and units.
     #[must_use]
-    pub fn but(self, names: &[&'static str]) -> Self {
+    pub fn excluding(self, names: &[&'static str]) -> Self {
         Self {
-            left_out: names.to_vec(),
+            excluded: names.to_vec(),
             ..self
         }
     }
 
-    /// Fails, naming each difference, when the host is not as it was.
+    /// Fails if `host` differs from the snapshot. The error lists the differences.
     pub fn unchanged(&self, host: &Host) -> Result<()> {
         self.compare(host, Self::of(host)?)
     }
@@ -387,33 +399,37 @@ impl Before {
     }
 
     fn compare(&self, host: &Host, now: Self) -> Result<()> {
-        let counts = |name: &str| !self.left_out.iter().any(|out| name.starts_with(out));
-        let differ =
-            |was: &Snapshot, is: Snapshot| was.clone().filter(counts).diff(&is.filter(counts));
-        for (what, diff) in [
-            ("files", differ(&self.tree, now.tree)),
-            ("units", differ(&self.units, now.units)),
+        let is_included = |name: &str| !self.excluded.iter().any(|prefix| name.starts_with(prefix));
+        let filtered_diff = |before: &Snapshot, after: Snapshot| {
+            before
+                .clone()
+                .filter(is_included)
+                .diff(&after.filter(is_included))
+        };
+        for (category, diff) in [
+            ("files", filtered_diff(&self.tree, now.tree)),
+            ("units", filtered_diff(&self.units, now.units)),
             ("firewall", self.firewall.diff(&now.firewall)),
         ] {
-            // of a unit that ended by itself its own words tell why
-            let said = || {
+            // The journal shows why a unit exited unexpectedly.
+            let logs = || {
                 diff.changes()
                     .iter()
-                    .filter(|c| what == "units" && c.name.ends_with(".service"))
+                    .filter(|c| category == "units" && c.name.ends_with(".service"))
                     .map(|c| journal(host, &c.name))
             };
             ensure!(
                 diff.is_empty(),
-                "{}: {what} differ:\n{diff}{}",
+                "{}: {category} differ:\n{diff}{}",
                 host.name(),
-                said().collect::<String>()
+                logs().collect::<String>()
             );
         }
         Ok(())
     }
 }
 
-/// What a unit, the bus and systemd of it said last.
+/// Returns the last 40 journal lines that mention `unit`, D-Bus or a systemd reload.
 fn journal(host: &Host, unit: &str) -> String {
     let word = unit.strip_suffix(".service").unwrap_or(unit);
     let script = "journalctl --no-pager -o short-precise | grep -i -e \"$0\" -e dbus -e Reloading | tail -n 40";

@@ -1,4 +1,4 @@
-//! Somebody who follows the documentation, with the lab's hosts in the place of its examples.
+//! Runs the commands of a documentation page, with the lab hosts substituted for the example hosts.
 
 use anyhow::Result;
 use integration::page::follow;
@@ -6,7 +6,7 @@ use integration::{Host, Lab, k3s_flags};
 
 use super::VIP;
 
-/// The lab, and the host on which `$` commands are typed.
+/// A simulated reader of the documentation. Commands with the `$` prompt run on the host `laptop`.
 pub struct PageReader<'a> {
     lab: &'a Lab,
     pub laptop: &'a Host,
@@ -17,13 +17,14 @@ impl<'a> PageReader<'a> {
         Self { lab, laptop }
     }
 
-    pub fn follows(&self, page: &str) -> Result<()> {
-        self.follows_with(page, &[])
+    pub fn run_page(&self, page: &str) -> Result<()> {
+        self.run_page_with(page, &[])
     }
 
-    /// `own` are more pairs of what the page has, and what is typed for it.
-    pub fn follows_with(&self, page: &str, own: &[(&str, &str)]) -> Result<()> {
-        // the hosts have their k3s, and could download none
+    /// Runs the commands of `page`. Each additional pair in `replacements` contains a text on the
+    /// page and the substitute for that text.
+    pub fn run_page_with(&self, page: &str, replacements: &[(&str, &str)]) -> Result<()> {
+        // The lab hosts already have k3s, and cannot download another version.
         let settings = format!("k3sArgs: [{}]", k3s_flags().join(", "));
         let common = [
             ("k3s: {version: v1.36.3+k3s1}", settings.as_str()),
@@ -33,6 +34,11 @@ impl<'a> PageReader<'a> {
             ("node3", "h3"),
             ("node4", "h4"),
         ];
-        follow(self.lab, self.laptop, page, &[own, &common].concat())
+        follow(
+            self.lab,
+            self.laptop,
+            page,
+            &[replacements, &common].concat(),
+        )
     }
 }

@@ -1,4 +1,4 @@
-//! Files of the repository, and of a release.
+//! Helpers for repository paths, release packages and build IDs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,23 +6,24 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use integration::Host;
 
-/// The repository.
+/// Returns the root directory of the smartup source repository.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Runs a script of `deploy/package` with the program under test.
-pub fn pack(script: &str, arguments: &[&str], folder: &Path) -> Result<()> {
+/// Runs a packaging script from `deploy/package` with the smartup binary under test, and passes
+/// `directory` as the last argument.
+pub fn pack(script: &str, arguments: &[&str], directory: &Path) -> Result<()> {
     let root = root();
     let tools = root.join("target/tools/bin");
     let path = std::env::var("PATH")?;
-    let packed = Command::new(root.join("deploy/package").join(script))
-        .arg(root.join("target/debug/smartup"))
+    let status = Command::new(root.join("deploy/package").join(script))
+        .arg(integration::smartup()?)
         .args(arguments)
-        .arg(folder)
+        .arg(directory)
         .env("PATH", format!("{}:{path}", tools.display()))
         .status()?;
-    ensure!(packed.success(), "{script} failed: {packed}");
+    ensure!(status.success(), "{script} failed: {status}");
     Ok(())
 }
 

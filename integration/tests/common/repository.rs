@@ -1,20 +1,22 @@
-//! Packages for any package manager, and their repository on the host that has it.
+//! Builds test packages for each package manager, and a local repository on the lab host.
 
 use anyhow::{Context as _, Result};
 use integration::Host;
 
-/// Makes packages for `apt`, `dnf`, `zypper` or `pacman`, as `repository.sh` says: version 1 is
-/// installed, others are in the repository.
+/// Builds the packages in `table` for `apt`, `dnf`, `zypper` or `pacman`. Installs version 1 of
+/// each package, and publishes the other versions in the repository. `repository.sh` describes the
+/// table format.
 pub fn packages(host: &Host, manager: &str, table: &str) -> Result<()> {
     host.write(
         "/usr/local/bin/repository.sh",
         0o755,
         include_str!("repository.sh"),
     )?;
-    let made = host.exec_with(["repository.sh", manager], table.as_bytes())?;
-    made.checked()
+    let outcome = host.exec_with(["repository.sh", manager], table.as_bytes())?;
+    outcome
+        .checked()
         .map(drop)
-        .with_context(|| format!("{}: packages for {manager}", host.name()))
+        .with_context(|| format!("{}: cannot build the packages for {manager}", host.name()))
 }
 
 /// Installs packages from the local repository of a `Plain` host.

@@ -1,33 +1,35 @@
 #!/bin/sh
 # repository.sh apt|dnf|zypper|pacman < PACKAGES
 #
-# Makes packages for one package manager, one for each line: name|[epoch:]version|relations|[WHEN:]script.
-# The script runs after an upgrade to the package, or with WHEN:
-#   before          before that upgrade
-#   removal         before its own removal
-#   removed         after its own removal (dpkg, rpm)
-#   last            at the end of the transaction: a trigger, %posttrans, or a hook
-# Relations have spaces between them:
-#   NAME[:VERSION]  what it needs, in this version at least
-#   with=NAME       what it needs in exactly its own version
-#   replaces=NAME   what it takes the place of
-#   machine         it is made for this machine's processor only (rpm)
-#   arch=ARCH       it is made for that processor (rpm)
-#   size=BYTES      it has a file `large` of this size
-#   fixes=CVE       it is a security fix
-#   reboot          the advisory of that fix suggests a reboot (rpm)
-# Version 1 is installed, all others are put into the repository /srv/repo, which is served on port
-# 8079. It may be run again with more.
+# Builds packages for one package manager. Each input line defines a package:
+# name|[epoch:]version|relations|[WHEN:]script.
+# By default, the script runs after an upgrade to the package. WHEN selects another time:
+#   before          before the upgrade to the package
+#   removal         before the package is removed
+#   removed         after the package is removed (dpkg, rpm)
+#   last            at the end of the transaction, as a trigger, %posttrans script or hook
+# Relations are separated by spaces:
+#   NAME[:VERSION]  The package depends on NAME, in at least VERSION.
+#   with=NAME       The package depends on NAME, in exactly the package's own version.
+#   replaces=NAME   The package replaces NAME.
+#   machine         The package is built for this machine's CPU architecture (rpm).
+#   arch=ARCH       The package is built for the CPU architecture ARCH (rpm).
+#   size=BYTES      The package contains a file named `large` of this size.
+#   fixes=CVE       The package is a security fix for CVE.
+#   reboot          The advisory for the fix suggests a reboot (rpm).
+# Version 1 is installed. All other versions are added to the repository /srv/repo, which is served on
+# port 8079. Run repository.sh again to add more packages.
 set -eu
 manager=$1
 root=/srv
 mkdir -p /etc/rpm
-# Debian's rpm has its database in the home folder otherwise, where zypper does not look
+# By default, Debian's rpm stores its database in the home directory, where zypper does not find the database.
 echo '%_dbpath /var/lib/rpm' > /etc/rpm/macros
 mkdir -p $root/first $root/repo $root/build
 cd $root/build
 
-# $1 name, $2 version, $3 needs, $4 script, $5 folder; $epoch, $when, $replaces, $with, $machine, $arch, $size
+# deb, rpm and pkg each build a package. The arguments are the name, version, dependency, script and output
+# directory. The functions also read $epoch, $hook, $replaces, $exact_dependency, $machine, $arch and $size.
 deb() {
   mkdir -p $1/DEBIAN $1/usr/share/$1 $1/etc
   echo $2 > $1/usr/share/$1/version
@@ -36,10 +38,10 @@ deb() {
   echo /etc/$1.conf > $1/DEBIAN/conffiles
   { printf 'Package: %s\nVersion: %s%s-1\nArchitecture: all\nMaintainer: the lab <lab@lab>\nDescription: of the lab\n' $1 "${epoch:+$epoch:}" $2
     [ -z "$replaces" ] || printf 'Replaces: %s\nConflicts: %s\n' $replaces $replaces
-    [ -z "$with" ] || echo "Depends: $with (= $2-1)"
+    [ -z "$exact_dependency" ] || echo "Depends: $exact_dependency (= $2-1)"
     case $3 in '') ;; *:*) echo "Depends: ${3%:*} (>= ${3#*:})" ;; *) echo "Depends: $3" ;; esac; } > $1/DEBIAN/control
-  case $when in removal) file=prerm ;; removed) file=postrm ;; pre) file=preinst ;; *) file=postinst ;; esac
-  if [ $when = last ]; then
+  case $hook in removal) file=prerm ;; removed) file=postrm ;; pre) file=preinst ;; *) file=postinst ;; esac
+  if [ $hook = last ]; then
     echo "interest-noawait $1" > $1/DEBIAN/triggers
     set -- $1 $2 "$3" "[ \$1 = triggered ] || exec dpkg-trigger --no-await $1; $4" $5
   fi
@@ -52,18 +54,18 @@ rpm() {
     [ -z "$replaces" ] || printf 'Obsoletes: %s\nProvides: %s\n' $replaces $replaces
     [ -z "$epoch" ] || echo "Epoch: $epoch"
     [ $1 != lab-shell ] || printf 'Provides: /bin/sh\nProvides: glibc\n'
-    [ -z "$with" ] || echo "Requires: $with = $2-1"
+    [ -z "$exact_dependency" ] || echo "Requires: $exact_dependency = $2-1"
     case $3 in '') ;; *:*) echo "Requires: ${3%:*} >= ${3#*:}" ;; *) echo "Requires: $3" ;; esac
     printf '%%description\nOf the lab.\n%%install\nmkdir -p %%{buildroot}/usr/share/%s %%{buildroot}/etc\necho %s > %%{buildroot}/usr/share/%s/version\necho setting=%s > %%{buildroot}/etc/%s.conf\n' $1 $2 $1 $2 $1
     [ -z "$size" ] || echo "truncate -s $size %{buildroot}/usr/share/$1/large"
-    case $when in removal) section=preun ;; removed) section=postun ;; last) section=posttrans ;; *) section=$when ;; esac
+    case $hook in removal) section=preun ;; removed) section=postun ;; last) section=posttrans ;; *) section=$hook ;; esac
     [ -z "$4" ] || printf '%%%s\n%s\n' $section "$4"
     printf '%%files\n/usr/share/%s\n%%config(noreplace) /etc/%s.conf\n' $1 $1
   } > $1.spec
   rpmbuild --quiet -bb ${arch:+--target $arch} --define "_topdir $root/build/rpm" --define "_rpmdir $5" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' $1.spec
 }
 pkg() {
-  if [ $when = last ]; then
+  if [ $hook = last ]; then
     mkdir -p /etc/pacman.d/hooks
     printf '[Trigger]\nOperation = Upgrade\nType = Package\nTarget = %s\n[Action]\nWhen = PostTransaction\nExec = /bin/sh -c "%s"\n' $1 "$4" > /etc/pacman.d/hooks/$1.hook
     set -- $1 $2 "$3" '' $5
@@ -71,9 +73,9 @@ pkg() {
   { printf 'pkgname=%s\npkgver=%s\npkgrel=1\narch=(any)\npkgdesc="of the lab"\nbackup=(etc/%s.conf)\noptions=(!strip !debug)\n' $1 $2 $1
     [ -z "$epoch" ] || echo "epoch=$epoch"
     [ -z "$replaces" ] || printf 'replaces=(%s)\nconflicts=(%s)\n' $replaces $replaces
-    [ -z "$with" ] || echo "depends=($with=$2-1)"
+    [ -z "$exact_dependency" ] || echo "depends=($exact_dependency=$2-1)"
     case $3 in '') ;; *:*) echo "depends=('${3%:*}>=${3#*:}')" ;; *) echo "depends=($3)" ;; esac
-    case $when in removal) function=pre_remove ;; *) function=${when}_upgrade ;; esac
+    case $hook in removal) function=pre_remove ;; *) function=${hook}_upgrade ;; esac
     [ -z "$4" ] || { printf 'install=%s.install\n' $1; printf '%s() {\n%s\n}\n' $function "$4" > $1.install; }
     printf 'package() {\n mkdir -p $pkgdir/usr/share/$pkgname $pkgdir/etc\n echo $pkgver > $pkgdir/usr/share/$pkgname/version\n echo setting=$pkgver > $pkgdir/etc/$pkgname.conf\n'
     [ -z "$size" ] || echo " head -c $size /dev/zero > \$pkgdir/usr/share/$1/large"
@@ -84,11 +86,11 @@ pkg() {
 }
 while IFS='|' read -r name version relations script; do
   rm -rf $root/build/one; mkdir $root/build/one; cd $root/build/one
-  epoch= when=post needs= replaces= with= machine= arch= size= fixes= reboot=
+  epoch= hook=post needs= replaces= exact_dependency= machine= arch= size= fixes= reboot=
   for relation in $relations; do
     case $relation in
       replaces=*) replaces=${relation#*=} ;;
-      with=*) with=${relation#*=} ;;
+      with=*) exact_dependency=${relation#*=} ;;
       machine) machine=yes ;;
       arch=*) machine=yes arch=${relation#*=} ;;
       size=*) size=${relation#*=} ;;
@@ -98,7 +100,7 @@ while IFS='|' read -r name version relations script; do
     esac
   done
   case $version in *:*) epoch=${version%%:*} version=${version#*:} ;; esac
-  case $script in before:*) when=pre script=${script#before:} ;; removal:* | removed:* | last:*) when=${script%%:*} script=${script#*:} ;; esac
+  case $script in before:*) hook=pre script=${script#before:} ;; removal:* | removed:* | last:*) hook=${script%%:*} script=${script#*:} ;; esac
   case $version in 1) to=$root/first ;; *) to=$root/repo ;; esac
   [ -z "$fixes" ] || echo $name $version $fixes $reboot >> $root/fixes
   case $manager in
@@ -110,7 +112,7 @@ done
 cd /
 rm -rf $root/build
 touch $root/fixes
-# what rpm's repositories say of security fixes
+# Generates the rpm repository metadata, including the security advisories (updateinfo).
 index_rpms() {
   rm -rf $root/repo/repodata
   createrepo_c -q $root/repo
@@ -145,7 +147,7 @@ case $manager in
       printf 'Filename: ./%s\nSize: %s\nSHA256: %.64s\n\n' "$deb" "$(stat -c %s "$deb")" "$(sha256sum "$deb")"
     done > /tmp/Packages
     mv /tmp/Packages .
-    # an archive has security fixes only, or none
+    # An apt archive contains either only security fixes or no security fixes.
     label=lab; [ ! -s $root/fixes ] || label=Debian-Security
     printf 'Label: %s\nDate: %s\nSHA256:\n %.64s %s Packages\n' $label "$(date -Ru)" "$(sha256sum Packages)" "$(stat -c %s Packages)" > /tmp/Release
     mv /tmp/Release .

@@ -11,35 +11,38 @@ use super::VIP;
 
 /// The `dnsName` of [`Site::NoFirewall`].
 pub const DNS_NAME: &str = "k8s.lab.test";
-/// The `endpoint` of [`Site::Endpoint`], which consists of the next two constants.
+/// The `endpoint` of [`Site::Endpoint`], which consists of `ENDPOINT_HOST` and `ENDPOINT_PORT`.
 const ENDPOINT: &str = "h5:6443";
 const ENDPOINT_HOST: &str = "h5";
 const ENDPOINT_PORT: u16 = 6443;
-/// The default API port of smartup.
+/// The default port of the Kubernetes API in a smartup cluster.
 const SERVER_PORT: u16 = 9443;
 
 static CURRENT: OnceLock<Site> = OnceLock::new();
 
-/// An environment in which a cluster runs.
+/// The network and firewall setup of the lab in which a test cluster runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Site {
-    /// A VIP, and hosts with firewalld. This site is the default.
+    /// The default test site, in which the cluster has a VIP and the hosts run firewalld.
     Vip,
-    /// A load balancer on h5, and hosts with firewalld in two subnets.
+    /// The test site in which a load balancer on h5 replaces the VIP. The hosts run firewalld and
+    /// are in two subnets.
     Endpoint,
-    /// A VIP, and hosts with ufw.
+    /// The test site in which the cluster has a VIP and the hosts run ufw.
     Ufw,
-    /// A VIP with a DNS name, hosts without a firewall, and an agent node in another subnet.
+    /// The test site in which the hosts have no firewall, the VIP has a DNS name, and an agent node
+    /// is in another subnet.
     NoFirewall,
 }
 
 impl Site {
-    /// Returns the site of this process.
+    /// Returns the [`Site`] that this test process has selected, or [`Site::Vip`] by default.
     pub fn current() -> Self {
         *CURRENT.get_or_init(|| Self::Vip)
     }
 
-    /// Selects the site for the whole process. Fails if the process already uses another site.
+    /// Selects this [`Site`] for the whole test process. Fails if the process already uses another
+    /// site.
     pub fn select(self) -> Result<()> {
         let current = *CURRENT.get_or_init(|| self);
         ensure!(
@@ -71,7 +74,8 @@ impl Site {
         }
     }
 
-    /// Returns the VIP or the name of the load balancer.
+    /// Returns the host part of the API address: the VIP, or the name of the load balancer if the
+    /// site has no VIP.
     pub fn api_host(self) -> &'static str {
         if self.has_vip() { VIP } else { ENDPOINT_HOST }
     }

@@ -1,18 +1,19 @@
-//! A host that keeps snapshots.
+//! Sets up a lab host as a backup target for snapshots.
 
 use anyhow::{Context as _, Result};
 use integration::Host;
 
-use super::side_by_side;
+use super::in_parallel;
 
-/// A key of age's, made for this test, and whom it belongs to.
+/// An age private key that was generated for the tests. [`RECIPIENT`] is the matching public key.
 pub const IDENTITY: &str =
     "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
 pub const RECIPIENT: &str = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
 pub const BACKUP_DIR: &str = "/srv/snapshots";
 
-/// Makes a host one that keeps snapshots, with a key for it. Answers the store as cluster.yaml has it.
-pub fn make_store(host: &Host) -> Result<String> {
+/// Creates a user, a directory and an SSH key for backups on `host`. Returns the backup target as
+/// an entry for cluster.yaml.
+pub fn create_backup_target(host: &Host) -> Result<String> {
     host.sh(&format!(
         "useradd -m -s /bin/sh keeper && install -d -o keeper {BACKUP_DIR} \
          && ssh-keygen -q -t ed25519 -N '' -f /root/backup_key \
@@ -20,7 +21,10 @@ pub fn make_store(host: &Host) -> Result<String> {
          && install -m 600 -o keeper /root/backup_key.pub ~keeper/.ssh/authorized_keys"
     ))?;
     let key = host.sh("ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub")?;
-    let key = key.split(' ').nth(1).context("a fingerprint")?;
+    let key = key
+        .split(' ')
+        .nth(1)
+        .context("ssh-keygen printed no fingerprint")?;
     let address = host.ipv4();
     Ok(format!(
         "{{url: \"ssh://keeper@{address}{BACKUP_DIR}\", keyFile: backup_key, hostKey: \"{key}\"}}"
@@ -32,9 +36,9 @@ pub fn stored(store: &Host) -> Result<Vec<String>> {
     Ok(names.lines().map(str::to_owned).collect())
 }
 
-/// What the timer does, on all servers.
+/// Starts `smartup-snapshot.service` on all servers in parallel, as the snapshot timer would.
 pub fn run_schedule(servers: &[&Host]) -> Result<()> {
-    side_by_side(servers.iter().map(|host| {
+    in_parallel(servers.iter().map(|host| {
         move || host.sh("systemctl start smartup-snapshot.service || { journalctl -u smartup-snapshot -n 20; exit 1; }")
     }))
     .map(drop)

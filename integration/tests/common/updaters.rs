@@ -1,32 +1,33 @@
-//! A host's own automatic updates: a service of dnf-automatic's name that leaves a line each time it
-//! runs, and it would run each second.
+//! Simulates the automatic updates of a distribution. A timer starts a fake `dnf-automatic.service`
+//! every second, and the service appends a line to a file on each run.
 
 use anyhow::{Result, ensure};
 use integration::{Host, until};
 
-use super::LONG;
+use super::WAIT_TIMEOUT;
 
 const SERVICE: &str = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\nExecStart=/bin/sh -c 'echo it ran >> /root/updated'\n";
 const TIMER: &str =
     "[Timer]\nOnCalendar=*:*:*\nAccuracySec=100ms\n[Install]\nWantedBy=timers.target\n";
 
-/// A host that updates itself.
+/// A test fixture that simulates a distribution's automatic updates on a lab host with a fake
+/// `dnf-automatic` service and timer.
 pub struct Updater<'a> {
     host: &'a Host,
     before: String,
 }
 
 impl<'a> Updater<'a> {
-    /// On this host.
+    /// Installs the fake `dnf-automatic` service and timer on `host`, and waits for the first run.
     pub fn on(host: &'a Host) -> Result<Self> {
         host.write("/etc/systemd/system/dnf-automatic.service", 0o644, SERVICE)?;
         host.write("/etc/systemd/system/dnf-automatic.timer", 0o644, TIMER)?;
         host.sh("systemctl daemon-reload; systemctl -q enable --now dnf-automatic.timer")?;
         let updater = Self {
-            before: of_systemd(host)?,
+            before: unit_state(host)?,
             host,
         };
-        updater.runs()?;
+        updater.wait_for_run()?;
         Ok(updater)
     }
 
@@ -38,60 +39,64 @@ impl<'a> Updater<'a> {
             .count())
     }
 
-    fn runs(&self) -> Result<()> {
-        let was = self.count()?;
+    fn wait_for_run(&self) -> Result<()> {
+        let before_count = self.count()?;
         until(
-            &format!("{} updates itself", self.host.name()),
-            LONG,
-            || Ok((self.count()? > was).then_some(())),
+            &format!("the automatic updater runs on {}", self.host.name()),
+            WAIT_TIMEOUT,
+            || Ok((self.count()? > before_count).then_some(())),
         )
     }
 
-    /// Waits until it is held back; answers how often it has run.
-    pub fn held(&self) -> Result<usize> {
+    /// Waits until smartup blocks the automatic updates, and returns the number of runs so far.
+    pub fn wait_until_blocked(&self) -> Result<usize> {
         until(
-            &format!("{} does not update itself", self.host.name()),
-            LONG,
+            &format!("the automatic updater is blocked on {}", self.host.name()),
+            WAIT_TIMEOUT,
             || {
-                let shown = self
+                let condition = self
                     .host
                     .sh("systemctl show -p ConditionResult dnf-automatic.service")?;
-                Ok((shown.trim() == "ConditionResult=no").then_some(()))
+                Ok((condition.trim() == "ConditionResult=no").then_some(()))
             },
         )?;
         let apt = self
             .host
             .sh("systemctl show -p DropInPaths apt-daily-upgrade.service")?;
-        ensure!(apt.contains("/90-smartup.conf"), "apt's own too: {apt}");
+        ensure!(
+            apt.contains("/90-smartup.conf"),
+            "apt-daily-upgrade.service must also be blocked: {apt}"
+        );
         self.count()
     }
 
-    /// Fails if it has run since.
-    pub fn still_held(&self, since: usize) -> Result<()> {
+    /// Fails if the number of automatic update runs differs from `expected_runs`.
+    pub fn ensure_still_blocked(&self, expected_runs: usize) -> Result<()> {
         let now = self.count()?;
         ensure!(
-            now == since,
-            "{}: it ran {} times",
+            now == expected_runs,
+            "{}: the blocked updater ran {} times",
             self.host.name(),
-            now - since
+            now - expected_runs
         );
         Ok(())
     }
 
-    /// Fails unless all is as it was, and it runs.
-    pub fn as_before(&self) -> Result<()> {
-        let now = of_systemd(self.host)?;
+    /// Fails unless the update units have their original systemd configuration and the automatic
+    /// updates run again.
+    pub fn ensure_restored(&self) -> Result<()> {
+        let now = unit_state(self.host)?;
         ensure!(
             now == self.before,
             "{}: {now}\nbefore: {}",
             self.host.name(),
             self.before
         );
-        self.runs()
+        self.wait_for_run()
     }
 }
 
-fn of_systemd(host: &Host) -> Result<String> {
+fn unit_state(host: &Host) -> Result<String> {
     let units = "dnf-automatic.service dnf-automatic.timer apt-daily-upgrade.service apt-daily-upgrade.timer";
     host.sh(&format!("systemctl show -p Id,LoadState,UnitFileState,DropInPaths,NeedDaemonReload {units}; systemctl is-active dnf-automatic.timer; find /etc/systemd | grep -E 'upgrade|automatic' | sort"))
 }

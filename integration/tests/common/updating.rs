@@ -1,29 +1,32 @@
-//! Smart updates of a whole cluster, as somebody sees them who is on none of its hosts.
+//! Helpers that control and observe smart updates from a workstation outside the cluster.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, until};
 use serde_json::{Value, json};
 
-use super::{Control, FILE, LONG, smartup};
+use super::{Control, FILE, WAIT_TIMEOUT, smartup};
 
-/// Where the operator is.
+/// The namespace of the operator.
 pub const NAMESPACE: &str = "vz-maintenance-operator";
-/// Where the control host has the administrator's kubeconfig, which points at the floating address.
+/// The path of the administrator's kubeconfig on the control host. The kubeconfig points to the
+/// VIP.
 pub const KUBECONFIG: &str = "/root/.kube/config";
-/// By its name it is a kernel: pods leave before it is installed.
+/// The name of a test package that looks like a kernel, which makes the operator drain the node
+/// before the installation.
 pub const KERNEL: &str = "linux-image-amd64";
-/// What its script does that wants a reboot.
-pub const WANTS_REBOOT: &str =
+/// A package script that marks the host as requiring a reboot.
+pub const REQUEST_REBOOT: &str =
     "touch /run/reboot-required; echo linux-image-amd64 >> /run/reboot-required.pkgs";
 
-/// Puts a command on a host, for an `UpdateManager` to name.
-pub fn put_command(host: &Host, name: &str, script: &str) -> Result<()> {
+/// Installs a shell script in `/etc/smartup/commands`, so that an `UpdateManager` can refer to the
+/// script by `name`.
+pub fn install_command(host: &Host, name: &str, script: &str) -> Result<()> {
     host.run(["mkdir", "-p", "/etc/smartup/commands"])?;
     let path = format!("/etc/smartup/commands/{name}");
     host.write(&path, 0o755, format!("#!/bin/sh\n{script}\n"))
 }
 
-/// Pods that may go anywhere, and are everywhere.
+/// A Deployment of four idle pods that can run on any node and are spread across all nodes.
 const WORKLOAD: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -41,20 +44,21 @@ spec:
       - {name: web, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sh, -c, 'trap exit TERM; sleep 36000 & wait']}
 ";
 
-/// Gives the host a repository of its own, with nothing in it.
+/// Creates an empty local apt repository on `host`, and installs version 1 of the test packages.
 pub fn repository(host: &Host) -> Result<()> {
     host.sh(include_str!("../../fixtures/apt-repository.sh"))
         .map(drop)
 }
 
-/// A new version of a package in the host's repository, whose script does this.
+/// Publishes a package version in the host's repository, with `script` as the `postinst` script.
 pub fn release(host: &Host, package: &str, version: u32, script: &str) -> Result<()> {
     host.run(["/root/release", package, &version.to_string(), script])
         .map(drop)
 }
 
-/// One that is not even unpacked as long as this does not end well; then it does nothing more.
-pub fn release_that_waits_for(
+/// Publishes a package version with `condition` as the `preinst` script. dpkg does not unpack the
+/// package until that script succeeds. The `postinst` script does nothing.
+pub fn release_with_preinst(
     host: &Host,
     package: &str,
     version: u32,
@@ -70,7 +74,7 @@ pub fn release_that_waits_for(
     .map(drop)
 }
 
-/// A package's version and state, as in `2 installed`.
+/// Returns the version and the dpkg state of a package, for example `2 installed`.
 pub fn version(host: &Host, package: &str) -> Result<String> {
     host.run([
         "dpkg-query",
@@ -85,7 +89,7 @@ pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The name of an object.
+/// Returns the `metadata.name` of a Kubernetes object.
 pub fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
@@ -100,9 +104,10 @@ pub fn is_ready(node: &Value) -> bool {
         .any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
 
-/// Returns the API path for `RESOURCE [NAME]`, if tests poll the resource.
-fn polled_path(what: &str) -> Option<String> {
-    let (resource, name) = what.split_once(' ').unwrap_or((what, ""));
+/// Returns the Kubernetes API path for `description`, which has the form `RESOURCE [NAME]`. Returns `None`
+/// unless the resource is one that tests poll frequently.
+fn polled_path(description: &str) -> Option<String> {
+    let (resource, name) = description.split_once(' ').unwrap_or((description, ""));
     let namespaced = |group, plural| format!("/apis/{group}/v1/namespaces/{NAMESPACE}/{plural}");
     let collection = match resource.trim_end_matches('s') {
         _ if name.contains(' ') => return None,
@@ -115,18 +120,21 @@ fn polled_path(what: &str) -> Option<String> {
     Some(format!("{collection}/{name}"))
 }
 
-/// What somebody sees and does who is on none of the cluster's hosts.
+/// A test helper that acts as the cluster administrator, and runs kubectl and smartup on a control
+/// host outside the cluster.
 pub struct Admin<'a> {
     pub control: Control<'a>,
 }
 
 impl<'a> Admin<'a> {
     /// Enables smart updates without delays, and runs idle pods on all nodes.
-    pub fn enables(control: Control<'a>) -> Result<Self> {
+    pub fn enable(control: Control<'a>) -> Result<Self> {
         Self::enable_with_workload(control, WORKLOAD)
     }
 
-    /// Enables smart updates without delays, and waits for the Deployment `web` of `workload`.
+    /// Runs `smartup enable-updates` with no maintenance window, no stage delays and a permanent
+    /// ban after one crash. Then applies the YAML manifest `workload`, and waits until its
+    /// Deployment `web` is rolled out.
     pub fn enable_with_workload(control: Control<'a>, workload: &str) -> Result<Self> {
         control
             .run(
@@ -141,7 +149,7 @@ impl<'a> Admin<'a> {
             )?
             .checked()?;
         let admin = Self { control };
-        // bans as the reference has them: at once and for good
+        // As in Virtuozzo's manual, a crash on a single node causes an immediate and permanent ban.
         admin.spec(&json!({ "stageDelays": { "fast": 0, "slow": 0, "stable": 0 }, "crashBans": { "nodes": 1, "days": 0 } }))?;
         admin
             .control
@@ -163,23 +171,24 @@ impl<'a> Admin<'a> {
     /// Tests poll a few resources continuously. These resources are read with curl, because
     /// starting kubectl for each poll used an eighth of the machine's CPU time. If curl fails,
     /// kubectl retries the request and explains the error.
-    pub fn get(&self, what: &str) -> Result<Value> {
-        let direct = polled_path(what).and_then(|path| {
+    pub fn get(&self, description: &str) -> Result<Value> {
+        let direct = polled_path(description).and_then(|path| {
             let command = ["sh", "-ec", include_str!("api-get.sh"), KUBECONFIG, &path];
             self.control.host.run(command).ok()
         });
-        let json = direct.map_or_else(|| self.kubectl(&format!("get -o json {what}")), Ok)?;
+        let json =
+            direct.map_or_else(|| self.kubectl(&format!("get -o json {description}")), Ok)?;
         Ok(serde_json::from_str(&json)?)
     }
 
-    pub fn items(&self, what: &str) -> Result<Vec<Value>> {
-        Ok(self.get(what)?["items"]
+    pub fn items(&self, description: &str) -> Result<Vec<Value>> {
+        Ok(self.get(description)?["items"]
             .as_array()
             .cloned()
             .unwrap_or_default())
     }
 
-    /// Changes the `UpdateManager`.
+    /// Merges `patch` into the spec of the `UpdateManager`.
     pub fn spec(&self, patch: &Value) -> Result<()> {
         self.kubectl(&format!(
             "patch updatemanager default --type=merge -p '{}'",
@@ -188,7 +197,7 @@ impl<'a> Admin<'a> {
         .map(drop)
     }
 
-    /// `smartup updates`.
+    /// Runs `smartup updates` with `args`, and returns stdout. Fails on a non-zero exit code.
     pub fn updates(&self, args: &[&str]) -> Result<String> {
         smartup(
             self.control.host,
@@ -201,17 +210,17 @@ impl<'a> Admin<'a> {
         self.get(&format!("nodeupdate {}", host.name()))
     }
 
-    /// The run of the node that ended last, or null.
+    /// Returns the latest entry of the node's update history, or null if the history is empty.
     pub fn last_run(&self, host: &Host) -> Result<Value> {
         Ok(self.update_of(host)?["status"]["history"][0].clone())
     }
 
-    /// Waits until the run that ended last is not `before` and nothing is under way any more;
-    /// answers it.
-    pub fn ended(&self, host: &Host, before: &Value) -> Result<Value> {
+    /// Waits until the node's latest history entry differs from `before` and no transaction is in
+    /// progress. Returns the new entry.
+    pub fn wait_for_update(&self, host: &Host, before: &Value) -> Result<Value> {
         until(
-            &format!("an update of {} is over", host.name()),
-            LONG * 2,
+            &format!("an update of {} has finished", host.name()),
+            WAIT_TIMEOUT * 2,
             || {
                 let update = self.update_of(host)?;
                 let run = update["status"]["history"][0].clone();
@@ -238,7 +247,7 @@ impl<'a> Admin<'a> {
         let since = text(&list["metadata"]["resourceVersion"]);
         let before = self.last_run(host)?;
         start()?;
-        let run = self.ended(host, &before)?;
+        let run = self.wait_for_update(host, &before)?;
         let events = self.kubectl(&format!(
             "get --raw '{path}?watch=true&resourceVersion={since}&timeoutSeconds=2'"
         ))?;
@@ -256,18 +265,26 @@ impl<'a> Admin<'a> {
         Ok((phases, run))
     }
 
-    /// Waits until the node has looked for updates as it was asked to, and lists these.
-    pub fn lists(&self, host: &Host, wanted: &[&str]) -> Result<()> {
+    /// Waits until the node has completed the requested check for updates and lists exactly the
+    /// `expected` packages.
+    pub fn wait_for_available(&self, host: &Host, expected: &[&str]) -> Result<()> {
         let mut last = Value::Null;
-        until(&format!("{} lists {wanted:?}", host.name()), LONG, || {
-            last = self.update_of(host)?;
-            let available = last["status"]["packages"]["available"]
-                .as_array()
-                .map(Vec::as_slice)
-                .unwrap_or_default();
-            let names: Vec<_> = available.iter().map(|a| text(&a["name"])).collect();
-            Ok((names == wanted && last["status"]["check"] == last["spec"]["check"]).then_some(()))
-        })
+        until(
+            &format!("{} lists {expected:?}", host.name()),
+            WAIT_TIMEOUT,
+            || {
+                last = self.update_of(host)?;
+                let available = last["status"]["packages"]["available"]
+                    .as_array()
+                    .map(Vec::as_slice)
+                    .unwrap_or_default();
+                let names: Vec<_> = available.iter().map(|a| text(&a["name"])).collect();
+                Ok(
+                    (names == expected && last["status"]["check"] == last["spec"]["check"])
+                        .then_some(()),
+                )
+            },
+        )
         .with_context(|| format!("{last:#}"))
     }
 
@@ -277,14 +294,18 @@ impl<'a> Admin<'a> {
         Ok(leases)
     }
 
-    /// Waits until no lock is held; then there is no cordon either, and nothing is under way.
-    pub fn is_free(&self) -> Result<()> {
-        until("the last lock is gone", LONG, || {
+    /// Waits until all update Leases are released. Fails if a node is then still cordoned or has a
+    /// transaction.
+    pub fn wait_until_unlocked(&self) -> Result<()> {
+        until("all update Leases are released", WAIT_TIMEOUT, || {
             Ok(self.locks()?.is_empty().then_some(()))
         })?;
         for node in self.items("nodes")? {
-            let marked = !node["metadata"]["annotations"]["smartup/cordoned"].is_null();
-            ensure!(node["spec"]["unschedulable"] != true && !marked, "{node:#}");
+            let annotated = !node["metadata"]["annotations"]["smartup/cordoned"].is_null();
+            ensure!(
+                node["spec"]["unschedulable"] != true && !annotated,
+                "{node:#}"
+            );
         }
         for update in self.items("nodeupdates")? {
             ensure!(update["spec"]["transaction"].is_null(), "{update:#}");
@@ -292,19 +313,21 @@ impl<'a> Admin<'a> {
         Ok(())
     }
 
-    /// The same, and nothing is put off.
-    pub fn is_at_rest(&self) -> Result<()> {
-        self.is_free()?;
-        let put_off: Vec<_> = self
+    /// Waits until all update Leases are released. Fails if a node is then still cordoned, has a
+    /// transaction or has a deferred update.
+    pub fn wait_until_idle(&self) -> Result<()> {
+        self.wait_until_unlocked()?;
+        let deferred: Vec<_> = self
             .items("nodeupdates")?
             .into_iter()
             .filter(|u| !u["spec"]["retry"].is_null())
             .collect();
-        ensure!(put_off.is_empty(), "{put_off:#?}");
+        ensure!(deferred.is_empty(), "{deferred:#?}");
         Ok(())
     }
 
-    /// For a test that failed.
+    /// Returns the `NodeUpdates`, Leases, Nodes, pods and operator logs as diagnostic text for a
+    /// failed test.
     pub fn state(&self) -> String {
         let logs = |part: &str| {
             self.kubectl(&format!(
@@ -312,8 +335,8 @@ impl<'a> Admin<'a> {
             ))
             .unwrap_or_else(|e| format!("{e:#}"))
         };
-        let get = |what: &str| {
-            self.kubectl(&format!("get {what}"))
+        let get = |description: &str| {
+            self.kubectl(&format!("get {description}"))
                 .unwrap_or_else(|e| format!("{e:#}"))
         };
         let mut updates = self.items("nodeupdates").unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Watching from beside while something happens.
+//! Observes the lab from a background thread while an operation runs.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,53 +7,54 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use integration::Lab;
 
-use super::answers;
+use super::api_responds;
 
-/// Does something, and `look`s again and again until it is done, with a pause between.
-fn beside<T>(
-    pause: Duration,
-    mut look: impl FnMut() -> Result<()> + Send,
+/// Runs `work`, and calls `check` repeatedly in another thread until `work` returns. Sleeps for
+/// `interval` between two checks.
+fn poll_during<T>(
+    interval: Duration,
+    mut check: impl FnMut() -> Result<()> + Send,
     work: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|s| {
         let watcher = s.spawn(|| -> Result<()> {
-            while !over.load(Ordering::Relaxed) {
-                look()?;
-                std::thread::sleep(pause);
+            while !stop.load(Ordering::Relaxed) {
+                check()?;
+                std::thread::sleep(interval);
             }
             Ok(())
         });
-        let done = work();
-        over.store(true, Ordering::Relaxed);
+        let result = work();
+        stop.store(true, Ordering::Relaxed);
         watcher
             .join()
             .map_err(|_| anyhow!("the watcher panicked"))??;
-        done
+        result
     })
 }
 
-/// Does something, and tells how long at most the API did not answer through the VIP meanwhile,
-/// from one answer to the next.
-pub fn longest_silence<T>(lab: &Lab, work: impl FnOnce() -> Result<T>) -> Result<(T, Duration)> {
+/// Runs `work`, and returns the result together with the longest gap between two API responses
+/// through the API address.
+pub fn longest_api_outage<T>(lab: &Lab, work: impl FnOnce() -> Result<T>) -> Result<(T, Duration)> {
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
-    let look = || {
-        if answers(lab)? {
+    let check = || {
+        if api_responds(lab)? {
             longest = longest.max(last.elapsed());
             last = Instant::now();
         }
         Ok(())
     };
-    let done = beside(Duration::from_millis(50), look, work)?;
-    // it may have gone away for good
-    Ok((done, longest.max(last.elapsed())))
+    let result = poll_during(Duration::from_millis(50), check, work)?;
+    // The final gap also counts, because the API may still be unavailable.
+    Ok((result, longest.max(last.elapsed())))
 }
 
-/// Does something, and collects the arguments of every process that was seen meanwhile on any host:
-/// a lab's processes are the machine's too.
+/// Runs `work`, and returns the result together with the command lines of all processes that were
+/// observed in the meantime. The machine's `/proc` includes the processes of all lab hosts.
 pub fn arguments<T>(work: impl FnOnce() -> Result<T>) -> Result<(T, BTreeSet<String>)> {
     let mut seen = BTreeSet::new();
-    let look = || {
+    let check = || {
         for entry in std::fs::read_dir("/proc")? {
             let name = entry?.file_name();
             if name.to_string_lossy().bytes().all(|b| b.is_ascii_digit())
@@ -65,6 +66,6 @@ pub fn arguments<T>(work: impl FnOnce() -> Result<T>) -> Result<(T, BTreeSet<Str
         }
         Ok(())
     };
-    let done = beside(Duration::from_millis(1), look, work)?;
-    Ok((done, seen))
+    let result = poll_during(Duration::from_millis(1), check, work)?;
+    Ok((result, seen))
 }

@@ -6,12 +6,13 @@ use integration::{Host, Lab, smartup_command, until};
 use serde_json::Value;
 
 use crate::common::{
-    Before, Control, LONG, Site, VIP, done, etcd_timing, init, join, outcomes, processes,
-    side_by_side, smartup, status, ticket,
+    Before, Control, Site, VIP, WAIT_TIMEOUT, create_join_token, etcd_timing, in_parallel, init,
+    join, outcomes, processes, smartup, smartup_ok, status,
 };
 use crate::{Nodes, sites};
 
-/// Runs `init`, with a dry run before and after.
+/// Runs `smartup init` on the first server. Checks that a dry run reports changes before `init`,
+/// and no changes afterwards.
 pub fn init_first_server(host: &Host) -> Result<()> {
     let [flag, address] = Site::current().api_args();
     let dry_run = || smartup(host, &["init", flag, address, "--dry-run", "--exit-code"]);
@@ -30,7 +31,7 @@ pub fn init_first_server(host: &Host) -> Result<()> {
 
 /// Creates the join token for `joining`. A server in another subnet must be admitted by its address.
 fn server_join_token(server: &Host, joining: &Host) -> Result<String> {
-    let token = ticket(server, "server")?;
+    let token = create_join_token(server, "server")?;
     if Site::current() != Site::Endpoint {
         return Ok(token);
     }
@@ -41,7 +42,7 @@ fn server_join_token(server: &Host, joining: &Host) -> Result<String> {
     );
     let address = joining.ipv4().to_string();
     let args = ["token", "create", "--role", "server", "--node-ip", &address];
-    Ok(done(server, &args)?.trim().to_owned())
+    Ok(smartup_ok(server, &args)?.trim().to_owned())
 }
 
 /// Joins h2 and h4, and checks that repeating `init` and `join` changes nothing.
@@ -53,12 +54,12 @@ pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
         etcd_timing(h2)? == etcd_timing(h1)?,
         "the join token must carry the etcd timing"
     );
-    let agent_token = ticket(h2, "agent")?;
+    let agent_token = create_join_token(h2, "agent")?;
     join(h4, "agent", &agent_token)?.checked()?;
 
     // A real k3s can notify systemd of its readiness after the node is already Ready.
     for (host, unit) in [(h2, "k3s-server"), (h4, "k3s-agent")] {
-        until("k3s is active", LONG, || {
+        until("k3s is active", WAIT_TIMEOUT, || {
             host.run(["systemctl", "is-active", unit]).map(Some)
         })?;
     }
@@ -96,8 +97,11 @@ pub fn join_server_and_agent(nodes: &Nodes<'_>) -> Result<()> {
 
 /// Adds h3 with `apply`, and checks the status and the firewall of the complete cluster.
 pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> {
-    let results = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
+    let applied = control.apply(&["-vv", "-o", "json"])?;
+    let log = applied.stderr.clone();
+    let results = outcomes(&applied.checked()?)?;
     ensure!(results["h3"] == "changed", "{results:?}");
+    check_debug_log(&log, nodes.servers[0])?;
     nodes.wait_until_healthy()?;
     nodes.servers.into_iter().try_for_each(check_status)?;
     sites::check_nodes(lab, nodes)?;
@@ -105,7 +109,7 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     // The node filter opens the kubelet's port to nodes only.
     let connect = "exec 3<>/dev/tcp/10.79.0.11/10250";
     for host in nodes.all() {
-        until("the node filter lists all nodes", LONG, || {
+        until("the node filter lists all nodes", WAIT_TIMEOUT, || {
             let set = host.sh("nft list set inet smartup_nodes nodes4")?;
             let listed = |node: &&Host| set.contains(&node.ipv4().to_string());
             Ok(nodes.all().iter().all(listed).then_some(()))
@@ -114,6 +118,28 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     }
     let outsider = lab.probe().exec(["timeout", "2", "bash", "-c", connect])?;
     ensure!(outsider.code == 124, "expected a timeout: {outsider:?}");
+    Ok(())
+}
+
+/// Checks that the `-vv` log of an `apply` shows the commands of the hosts, and no token.
+fn check_debug_log(log: &str, server: &Host) -> Result<()> {
+    let parts = [
+        "host{name=",
+        "fleet::remote:",
+        "job{name=setup}",
+        "running a command",
+    ];
+    ensure!(
+        log.lines()
+            .any(|line| parts.iter().all(|part| line.contains(part))),
+        "-vv must show the debug events of the hosts: {log}"
+    );
+    let token = server.read("/var/lib/rancher/k3s/server/token")?;
+    let password = token.trim().rsplit(':').next().unwrap_or_default();
+    ensure!(
+        !log.contains(password) && !log.contains("smartup1."),
+        "-vv must not show a token: {log}"
+    );
     Ok(())
 }
 
@@ -141,9 +167,9 @@ fn check_status(server: &Host) -> Result<()> {
 
 /// Checks that a second `apply` changes and restarts nothing.
 pub fn apply_again(control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> {
-    let services = || side_by_side(nodes.all().map(|host| move || processes(host)));
+    let services = || in_parallel(nodes.all().map(|host| move || processes(host)));
     let before = services()?;
-    control.is_settled()?;
+    control.ensure_converged()?;
     let results = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
     ensure!(
         results.len() == 4 && results.values().all(|outcome| outcome == "unchanged"),

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::common::{CLUSTER, Control, yaml};
 
-/// The `updates` key of the suite's config.
+/// The line of cluster.yaml with which the core test suite enables smart updates at any time.
 pub const UPDATES: &str = "updates: {anyTime: true}";
 
 /// Runs `plan`, which must find changes, and returns the number of hosts with the given step.
@@ -20,21 +20,21 @@ pub fn hosts_with_planned_step(control: &Control<'_>, step: &str) -> Result<usiz
     Ok(hosts.iter().filter(has_step).count())
 }
 
-/// Checks that `apply` installs the operator and creates the `UpdateManager`, and then removes the
-/// key from the config again.
+/// Checks that `apply` installs the operator and creates the `UpdateManager` if cluster.yaml has
+/// the `updates` key. Then removes that key from cluster.yaml again.
 pub fn apply(control: &Control<'_>) -> Result<()> {
     let without_schedule = control.run("enable-updates", &["--yes"])?;
     ensure!(without_schedule.code == 2, "{without_schedule:?}");
 
-    control.says(&yaml(UPDATES, &CLUSTER))?;
+    control.write_config(&yaml(UPDATES, &CLUSTER))?;
     ensure!(hosts_with_planned_step(control, "smart updates")? == 1);
-    control.applied(&[])?;
-    control.is_settled()?;
+    control.apply_ok(&[])?;
+    control.ensure_converged()?;
 
     // Without the key, the command succeeds only because the UpdateManager exists.
-    control.says(&yaml("", &CLUSTER))?;
-    let again = control.run("enable-updates", &["--dry-run", "-o", "json"])?;
-    let again: Value = serde_json::from_str(&again.checked()?)?;
-    ensure!(again["changes"] == Value::Array(Vec::new()), "{again}");
+    control.write_config(&yaml("", &CLUSTER))?;
+    let report = control.run("enable-updates", &["--dry-run", "-o", "json"])?;
+    let report: Value = serde_json::from_str(&report.checked()?)?;
+    ensure!(report["changes"] == Value::Array(Vec::new()), "{report}");
     Ok(())
 }

@@ -6,11 +6,12 @@ use integration::{Host, until};
 use serde_json::Value;
 
 use crate::Nodes;
-use crate::common::{Control, LONG, health_status, http_status, install, side_by_side};
+use crate::common::{Control, WAIT_TIMEOUT, health_status, http_status, in_parallel, install};
 use crate::rolling_update::NODE_PORT;
 
 const PAGE: &str = include_str!("../../../docs/guides/load-balancer.md");
-/// The addresses of the three servers in [`PAGE`].
+/// The example addresses of the three servers in the load balancer guide ([`PAGE`]). The test
+/// replaces these addresses with those of the lab hosts.
 const DOCUMENTED_SERVERS: [&str; 3] = ["10.0.0.11", "10.0.1.12", "10.0.2.13"];
 
 /// Installs haproxy on a `Plain` host, for the API and for the application's `NodePort`.
@@ -57,7 +58,7 @@ pub fn health_endpoint(nodes: &Nodes<'_>) -> Result<()> {
     h1.sh("systemctl stop --no-block k3s-server")?;
     wait_until_withdrawn(h1).context("before k3s stops")?;
 
-    side_by_side([h1, h2].map(|server| move || server.sh("systemctl stop k3s-server")))?;
+    in_parallel([h1, h2].map(|server| move || server.sh("systemctl stop k3s-server")))?;
     wait_until_withdrawn(h3).context("without quorum")?;
 
     // Neither server becomes ready before etcd has quorum again.
@@ -68,8 +69,8 @@ pub fn health_endpoint(nodes: &Nodes<'_>) -> Result<()> {
 }
 
 fn wait_until_withdrawn(server: &Host) -> Result<()> {
-    let what = format!("{} fails the health check, but not /ping", server.name());
-    until(&what, LONG, || {
+    let description = format!("{} fails the health check, but not /ping", server.name());
+    until(&description, WAIT_TIMEOUT, || {
         let health = health_status(server)?;
         let ping = http_status(server, "https://127.0.0.1:9443/ping")?;
         ensure!(

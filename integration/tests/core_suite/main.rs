@@ -19,10 +19,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use integration::{Host, Lab};
 
 use crate::common::updating::{Admin, repository};
-use crate::common::{Before, CLUSTER, Control, Site, failover, is_one_cluster, side_by_side, yaml};
+use crate::common::{
+    Before, CLUSTER, Control, Site, failover, in_parallel, wait_for_healthy_cluster, yaml,
+};
 
-/// The paths that the test itself changes, by running kubectl and by publishing and installing a
-/// package.
+/// The paths that the comparison after `reset` ignores, because the test itself changes the paths
+/// by running kubectl and by publishing and installing a package.
 const CHANGED_BY_TEST: [&str; 5] = [
     "/root/.kube",
     "/root/Packages",
@@ -31,7 +33,7 @@ const CHANGED_BY_TEST: [&str; 5] = [
     "/var/lib/dpkg",
 ];
 
-/// The nodes of [`CLUSTER`].
+/// The lab hosts that form the test cluster [`CLUSTER`]: three servers and one agent node.
 struct Nodes<'a> {
     servers: [&'a Host; 3],
     agent: &'a Host,
@@ -45,11 +47,11 @@ impl<'a> Nodes<'a> {
 
     /// Waits until all nodes are Ready, etcd is healthy and the API address works.
     fn wait_until_healthy(&self) -> Result<()> {
-        is_one_cluster(&self.servers, &[self.agent])
+        wait_for_healthy_cluster(&self.servers, &[self.agent])
     }
 }
 
-/// Runs a stage and prints its duration.
+/// Runs one stage of the life cycle test, and prints the duration and the name of the stage.
 fn stage<T>(name: &str, run: impl FnOnce() -> Result<T>) -> Result<T> {
     let start = Instant::now();
     let result = run().with_context(|| format!("stage '{name}' failed"))?;
@@ -92,13 +94,13 @@ fn life_cycle(site: Site) -> Result<()> {
     };
     let control = Control::on(&lab, workstation.name(), &yaml("", &CLUSTER))?;
     sites::prepare_workstation(workstation, &nodes)?;
-    let before = side_by_side(nodes.all().map(|host| {
+    let before = in_parallel(nodes.all().map(|host| {
         move || {
             sites::prepare_node(host)?;
             // Some units run only at the first boot.
             host.reboot()?;
             repository(host)?;
-            Ok(Before::of(host)?.but(&CHANGED_BY_TEST))
+            Ok(Before::of(host)?.excluding(&CHANGED_BY_TEST))
         }
     }))?;
 
@@ -135,7 +137,7 @@ fn life_cycle(site: Site) -> Result<()> {
     stage("reset", || {
         admin.control.run("reset", &["--yes"])?.checked()?;
         let hosts = std::iter::zip(before, nodes.all());
-        side_by_side(hosts.map(|(before, host)| move || before.unchanged_after_reboot(host)))
+        in_parallel(hosts.map(|(before, host)| move || before.unchanged_after_reboot(host)))
     })?;
     lab.down()
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::Nodes;
 use crate::common::updating::{Admin, NAMESPACE, name, text};
-use crate::common::{CLUSTER, FILE, LONG, answered, done, outcomes, yaml};
+use crate::common::{CLUSTER, FILE, WAIT_TIMEOUT, outcomes, smartup_ok, wait_for_api, yaml};
 use crate::declared_updates::{UPDATES, hosts_with_planned_step};
 use crate::rolling_update::wait_for_application;
 
@@ -19,8 +19,8 @@ fn k3s_version(host: &Host, binary: &str) -> Result<String> {
     Ok(version.context("k3s printed no version")?.to_owned())
 }
 
-/// Upgrades all nodes by changing cluster.yaml. The stand-in's next release is the same binary with
-/// the revision `k3s2`.
+/// Upgrades k3s on all nodes by changing cluster.yaml and running `apply`. For the lab's k3s
+/// stand-in, the newer release is the same binary with the revision `k3s2`.
 pub fn upgrade(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let workstation = admin.control.host;
     let old = k3s_version(workstation, "k3s")?;
@@ -37,7 +37,7 @@ pub fn upgrade(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
 
     let control = &admin.control;
     let keys = format!("k3s: {{path: {NEWER_K3S}}}\n{UPDATES}");
-    control.says(&yaml(&keys, &CLUSTER))?;
+    control.write_config(&yaml(&keys, &CLUSTER))?;
     ensure!(hosts_with_planned_step(control, "k3s upgrade")? == 4);
     let spec = admin.get("updatemanager default")?["spec"].clone();
     let results = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
@@ -62,10 +62,11 @@ pub fn upgrade(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     nodes.wait_until_healthy()
 }
 
-/// Checks that a restore brings back a deleted object and removes a later object.
+/// Checks that restoring an etcd snapshot brings back a `ConfigMap` that was deleted after the
+/// snapshot, and removes a `ConfigMap` that was created after the snapshot.
 pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let snapshot = |args: &[&str]| {
-        done(
+        smartup_ok(
             admin.control.host,
             &[&["snapshot"], args, &["-f", FILE]].concat(),
         )
@@ -76,7 +77,7 @@ pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> 
     admin.kubectl("-n default create configmap later")?;
 
     snapshot(&["restore", "--yes", text(&saved[0]["name"])])?;
-    answered(lab)?;
+    wait_for_api(lab)?;
     nodes.wait_until_healthy()?;
     let maps = admin.items("-n default configmaps")?;
     let names: Vec<_> = maps.iter().map(name).collect();
@@ -85,7 +86,7 @@ pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> 
         "{names:?}"
     );
     wait_for_application(lab)?;
-    admin.control.is_settled()
+    admin.control.ensure_converged()
 }
 
 /// Checks that `disable` removes the operator and leaves the application running.
@@ -96,7 +97,7 @@ pub fn disable(admin: &Admin<'_>) -> Result<()> {
         !left.contains(NAMESPACE) && !left.contains("maintenance.virtuozzo.io"),
         "{left}"
     );
-    until("the application has three ready pods", LONG, || {
+    until("the application has three ready pods", WAIT_TIMEOUT, || {
         let deployment = admin.get("-n default deployment web")?;
         Ok((deployment["status"]["readyReplicas"] == 3).then_some(()))
     })

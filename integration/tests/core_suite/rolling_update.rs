@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::clock::now;
-use integration::outage::{Get, longest, taken};
+use integration::outage::{Request, longest, taken};
 use integration::watch::Watch;
-use integration::writes::{GAP, Writes};
+use integration::writes::{WRITE_INTERVAL, Writes};
 use integration::{Host, Lab, requests, until};
 use serde_json::Value;
 
 use crate::common::updating::{
-    Admin, KERNEL, WANTS_REBOOT, is_ready, name, release, text, version,
+    Admin, KERNEL, REQUEST_REBOOT, is_ready, name, release, text, version,
 };
-use crate::common::{self, LONG, Site, VIP};
+use crate::common::{self, Site, VIP, WAIT_TIMEOUT};
 use crate::{Nodes, sites};
 
 /// The timeout for updating all four nodes on a busy machine.
@@ -24,25 +24,29 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest permitted outage of the API address: twice the 3 s that VRRP needs with its default
 /// advertisement interval.
 const MAX_API_OUTAGE: Duration = Duration::from_secs(6);
-/// The longest permitted time without writes. With the slowest timing that smartup sets, an etcd
-/// election takes up to 10 s, and a split vote requires a second election.
+/// The longest permitted time in which the Kubernetes API rejects writes during the rolling update.
+/// With the slowest timing that smartup sets, an etcd election takes up to 10 s, and a split vote
+/// requires a second election.
 const MAX_WRITE_OUTAGE: Duration = Duration::from_secs(20);
 /// The application's `NodePort` in `fixtures/web.yaml`.
 pub const NODE_PORT: u16 = 30080;
-/// A request can fail when the VIP moves while its connection is open. Losing one of the three
-/// pods without a drain would fail a third of the requests until the pod is replaced.
+/// The maximum percentage of application requests that may fail during the rolling update. A
+/// request can fail when the VIP moves while its connection is open. Losing one of the three pods
+/// without a drain would fail a third of the requests until the pod is replaced.
 const MAX_FAILED_PERCENT: usize = 1;
 
-/// The observed update of one node.
+/// The test's record of one node's OS update: the node name, whether the node held the VIP, and the
+/// observed phases.
 #[derive(Debug)]
 struct NodeRun {
     node: String,
-    /// Whether the node held the VIP at the start. `None` if the start was not observed.
+    /// Whether the node held the VIP at the start of its update. `None` if the test did not observe
+    /// the start.
     held_vip: Option<bool>,
     phases: Vec<String>,
 }
 
-/// Records the rollout and the invariants that it violated.
+/// The observed updates of a rollout, and the invariants that the rollout violated.
 #[derive(Default)]
 struct Observer {
     runs: Vec<NodeRun>,
@@ -79,8 +83,8 @@ impl Observer {
         is_new
     }
 
-    /// Checks the invariants once, and returns whether all nodes are updated. `watch` is `None`
-    /// if the cluster has no VIP.
+    /// Checks the invariants of the rolling update once, records any violations, and returns
+    /// whether all nodes are updated. `watch` is `None` if the cluster has no VIP.
     fn observe(&mut self, admin: &Admin<'_>, watch: Option<&Watch>) -> Result<bool> {
         // kubectl lists the kinds in this order. The next node takes longer than one listing to
         // acquire its Lease and to be cordoned, so the listing cannot mix two updates.
@@ -143,8 +147,8 @@ impl Observer {
         Ok(())
     }
 
-    /// Checks that the server with the VIP was the last server. On a starved machine, the VIP can
-    /// move by itself, which changes that server.
+    /// Checks that the server with the VIP was updated last among the servers. On a starved
+    /// machine, an unplanned VIP move can change which server that is.
     fn check_order(&self, agent: &Host, vip_moves: usize) -> Result<()> {
         let servers: Vec<_> = self
             .runs
@@ -173,13 +177,14 @@ fn application_address(lab: &Lab) -> Result<SocketAddr> {
 /// Waits until the application responds to ten consecutive requests.
 pub fn wait_for_application(lab: &Lab) -> Result<()> {
     let urls = format!("http://{}/?[1-10]", application_address(lab)?);
-    until("the application responds", LONG, || {
+    until("the application responds", WAIT_TIMEOUT, || {
         let curl = ["curl", "-fsS", "--fail-early", "--max-time", "2", &urls];
         lab.probe().exec(curl)?.checked().map(|_| Some(()))
     })
 }
 
-/// Publishes a kernel, and checks the rollout and its effect on clients.
+/// Publishes a kernel package for all nodes, and checks the rolling update and its effect on
+/// clients.
 pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let hosts = nodes.all();
     let boot_ids = hosts
@@ -190,12 +195,12 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     // find the kernel would start, even if that node holds the VIP.
     admin.updates(&["suspend"])?;
     for host in hosts {
-        let script = format!("{WANTS_REBOOT}; echo >> /var/lib/dpkg/{KERNEL}");
+        let script = format!("{REQUEST_REBOOT}; echo >> /var/lib/dpkg/{KERNEL}");
         release(host, KERNEL, 2, &script)?;
     }
     admin.updates(&["check"])?;
     for host in hosts {
-        admin.lists(host, &[&format!("{KERNEL}=2")])?;
+        admin.wait_for_available(host, &[&format!("{KERNEL}=2")])?;
     }
     wait_for_application(lab)?;
     let writes = common::writes(lab, hosts[0])?;
@@ -227,7 +232,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
         observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
     }
     check_downtime(&writes, &requests, start)?;
-    writes.are_kept(hosts[0])?;
+    writes.verify_persisted(hosts[0])?;
 
     for (host, boot_id) in hosts.iter().zip(boot_ids) {
         let (state, installs) = (
@@ -242,31 +247,31 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
         );
         ensure!(host.boot_id()? != boot_id, "{} did not reboot", host.name());
     }
-    admin.is_at_rest()?;
+    admin.wait_until_idle()?;
     check_history(admin)?;
     nodes.wait_until_healthy()?;
     sites::check_nodes(lab, nodes)?;
-    admin.control.is_settled()
+    admin.control.ensure_converged()
 }
 
 fn wait_for_writes(writes: &Writes, since: Duration) -> Result<()> {
-    until("writes succeed", LONG, || {
+    until("writes succeed", WAIT_TIMEOUT, || {
         Ok(writes
-            .go_well_for(Duration::from_secs(1), since)
+            .succeeded_for(Duration::from_secs(1), since)
             .then_some(()))
     })
 }
 
-fn check_downtime(writes: &Writes, requests: &[Get], start: Duration) -> Result<()> {
-    let [api_outage, write_outage] =
-        [writes.questions(), writes.gets()].map(|gets| longest(&gets, GAP, start, now()));
-    let failed = requests.iter().filter(|request| !request.answered).count();
+fn check_downtime(writes: &Writes, requests: &[Request], start: Duration) -> Result<()> {
+    let [api_outage, write_outage] = [writes.read_requests(), writes.write_requests()]
+        .map(|gets| longest(&gets, WRITE_INTERVAL, start, now()));
+    let failed = requests.iter().filter(|request| !request.succeeded).count();
     let summary = format!(
         "{failed} of {} application requests failed; the API was unreachable for at most \
          {api_outage:.1?} and rejected writes for at most {write_outage:.1?} ({:?}); the \
          longest gap between acknowledged writes was {:.1?}",
         requests.len(),
-        writes.why_not(start),
+        writes.failure_reasons(start),
         writes.longest_pause(start, now())
     );
     ensure!(

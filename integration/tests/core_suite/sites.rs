@@ -3,13 +3,14 @@
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, Variant};
 
-use crate::common::{DNS_NAME, Site, VIP, enable_ufw, install, side_by_side, status};
+use crate::common::{DNS_NAME, Site, VIP, enable_ufw, in_parallel, install, status};
 use crate::{Nodes, load_balancer};
 
-/// The port of a service that is unrelated to the cluster. NFS uses this port.
+/// The port of a test service that is unrelated to the cluster and must stay reachable on hosts
+/// without a firewall. The value is the port of NFS.
 const OTHER_PORT: u16 = 2049;
 
-/// Describes four nodes and the workstation h5.
+/// Returns the `LabSpec` for the current [`Site`], with four nodes and the workstation h5.
 pub fn lab_spec() -> LabSpec {
     let plain = LabSpec::hosts(0).and(5, Variant::Plain);
     let spec = match Site::current() {
@@ -55,7 +56,7 @@ pub fn prepare_workstation(workstation: &Host, nodes: &Nodes<'_>) -> Result<()> 
 
 /// Checks that smartup uses the site's own firewall and load balancer, and adds no others.
 pub fn check_nodes(lab: &Lab, nodes: &Nodes<'_>) -> Result<()> {
-    side_by_side(nodes.all().map(|host| move || check_node(lab, host))).map(drop)
+    in_parallel(nodes.all().map(|host| move || check_node(lab, host))).map(drop)
 }
 
 fn check_node(lab: &Lab, host: &Host) -> Result<()> {

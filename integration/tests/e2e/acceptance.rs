@@ -13,15 +13,15 @@ use crate::common::installer::{
     is_active, kubectl, main_pid, original_files, restart, smartup_files, url, wait_for_lease,
     wait_for_nodes, wait_for_vip, workstation,
 };
-use crate::common::updating::{self, Admin, KERNEL, WANTS_REBOOT};
-use crate::common::{FILE, holders, is_one_cluster, repository};
+use crate::common::updating::{self, Admin, KERNEL, REQUEST_REBOOT};
+use crate::common::{FILE, repository, vip_holders, wait_for_healthy_cluster};
 
-/// Creates a cluster with h1 as the server and h2 as the agent node. A second call runs the
-/// installer again, which restarts k3s.
+/// A callback that runs a third-party k3s installer to create a cluster with h1 as the server and
+/// h2 as the agent node. A second call runs the installer again, which restarts k3s.
 type Installer<'a> = &'a dyn Fn() -> Result<()>;
 
-/// Runs the roles that install k3s. The role `prereq` is omitted, because it needs python3-apt,
-/// which the lab hosts do not have.
+/// An Ansible playbook that runs the k3s-ansible roles that install k3s. The role `prereq` is
+/// omitted, because it needs python3-apt, which the lab hosts do not have.
 const PLAYBOOK: &str = "- {hosts: k3s_cluster, roles: [airgap]}\n\
     - {hosts: server, roles: [k3s_server]}\n\
     - {hosts: agent, roles: [k3s_agent]}\n";
@@ -40,7 +40,7 @@ fn a_cluster_from_the_install_script() -> Result<()> {
             k3s_flags().join(" ")
         ))
     };
-    adopt_grow_patch_and_hand_back(&lab, &|| {
+    adopt_grow_patch_and_release(&lab, &|| {
         run(server, "server", "")?;
         run(agent, "agent", &format!("K3S_URL={}", url(server))).map(drop)
     })
@@ -78,7 +78,7 @@ fn a_cluster_from_k3s_ansible() -> Result<()> {
     }});
     laptop.write("/root/k3s-ansible/lab.json", 0o600, inventory.to_string())?;
     laptop.write("/root/k3s-ansible/lab.yml", 0o600, PLAYBOOK)?;
-    adopt_grow_patch_and_hand_back(&lab, &|| {
+    adopt_grow_patch_and_release(&lab, &|| {
         let playbook = "cd /root/k3s-ansible
             LC_ALL=C.UTF-8 ANSIBLE_COLLECTIONS_PATH=collections timeout 600 ansible-playbook -i lab.json lab.yml";
         laptop.sh(playbook).map(drop)
@@ -121,7 +121,7 @@ fn start_lab() -> Result<Lab> {
     Lab::up(&LabSpec::hosts(3).and(1, Variant::Plain))
 }
 
-fn adopt_grow_patch_and_hand_back(lab: &Lab, install: Installer<'_>) -> Result<()> {
+fn adopt_grow_patch_and_release(lab: &Lab, install: Installer<'_>) -> Result<()> {
     let [server, agent, added, laptop] = lab.hosts() else {
         bail!("the lab has four hosts")
     };
@@ -149,12 +149,12 @@ fn adopt_grow_patch_and_hand_back(lab: &Lab, install: Installer<'_>) -> Result<(
 
     let adopted_hosts = laptop.read(FILE)?;
     add_server(&control, added)?;
-    control.applied(&[])?;
-    is_one_cluster(&[server, added], &[agent])?;
-    control.is_settled()?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[server, added], &[agent])?;
+    control.ensure_converged()?;
 
     updating::repository(agent)?;
-    let admin = Admin::enables(control)?;
+    let admin = Admin::enable(control)?;
     patch(&admin, agent).with_context(|| admin.state())?;
     let control = admin.control;
 
@@ -162,8 +162,8 @@ fn adopt_grow_patch_and_hand_back(lab: &Lab, install: Installer<'_>) -> Result<(
     control
         .run("remove", &["--yes", &added.ipv4().to_string()])?
         .checked()?;
-    control.says(&adopted_hosts)?;
-    is_one_cluster(&[server], &[agent])?;
+    control.write_config(&adopted_hosts)?;
+    wait_for_healthy_cluster(&[server], &[agent])?;
     control.run("reset", &["--yes"])?.checked()?;
     for (host, unit) in units {
         ensure!(is_active(host, unit)?, "{unit} is not active");
@@ -172,7 +172,7 @@ fn adopt_grow_patch_and_hand_back(lab: &Lab, install: Installer<'_>) -> Result<(
         restart(server, host, unit)?;
     }
     wait_for_nodes(server, 2)?;
-    ensure!(files()? == installed && holders(&[server, added])?.is_empty());
+    ensure!(files()? == installed && vip_holders(&[server, added])?.is_empty());
     ensure!(kubectl(server, "get configmap before -o jsonpath={.data.a}")? == "b");
     Ok(())
 }
@@ -180,10 +180,10 @@ fn adopt_grow_patch_and_hand_back(lab: &Lab, install: Installer<'_>) -> Result<(
 /// Publishes a kernel update on `host`, and waits until the operator has installed the update and
 /// rebooted the host.
 fn patch(admin: &Admin<'_>, host: &Host) -> Result<()> {
-    updating::release(host, KERNEL, 2, WANTS_REBOOT)?;
+    updating::release(host, KERNEL, 2, REQUEST_REBOOT)?;
     admin.updates(&["check"])?;
-    let run = admin.ended(host, &Value::Null)?;
+    let run = admin.wait_for_update(host, &Value::Null)?;
     ensure!(run["failure"].is_null() && run["rebooted"] == true, "{run}");
     ensure!(updating::version(host, KERNEL)? == "2 installed");
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }

@@ -18,10 +18,11 @@ use crate::common::installer::{
     unix_time, url, wait_for_nodes, workstation,
 };
 use crate::common::updating::{
-    Admin, KERNEL, KUBECONFIG, WANTS_REBOOT, release, repository, version,
+    Admin, KERNEL, KUBECONFIG, REQUEST_REBOOT, release, repository, version,
 };
 use crate::common::{
-    Before, Control, FILE, LONG, VIP, done, host_at, is_one_cluster, side_by_side, smartup,
+    Before, Control, FILE, VIP, WAIT_TIMEOUT, host_at, in_parallel, smartup, smartup_ok,
+    wait_for_healthy_cluster,
 };
 
 /// The paths and units that change while a cluster runs, with or without smartup.
@@ -31,7 +32,7 @@ const VOLATILE: [&str; 8] = [
     "/var/lib/containerd",
     "/var/lib/cni",
     "/usr/libexec/kubernetes",
-    // kubectl's cache
+    // kubectl writes its cache to this directory.
     "/root/.kube",
     SERVER_UNIT,
     AGENT_UNIT,
@@ -40,27 +41,29 @@ const BINARY: &str = "/usr/local/bin/k3s";
 const DROP_INS: &str = "/etc/rancher/k3s/config.yaml.d";
 const SERVER_TOKEN: &str = "/var/lib/rancher/k3s/server/token";
 
-/// `curl … | K3S_TOKEN=… sh -s - server …`
+/// Installs the first server like `curl … | K3S_TOKEN=… sh -s - server …`.
 fn first_server(host: &Host, arguments: &[&str]) -> Result<()> {
     let config = format!("node-label: [origin=installer]\n{}", kubelet_settings());
     let env = format!("K3S_TOKEN='{TOKEN}'\n");
     install(host, "server", arguments, &env, &config)
 }
 
-/// An agent of k3sup's, which says all in the environment.
+/// Installs an agent node like k3sup, which passes the token and the server URL as environment
+/// variables.
 fn agent(host: &Host, server: &Host) -> Result<()> {
     let env = format!("K3S_TOKEN='{TOKEN}'\nK3S_URL='{}'\n", url(server));
     install(host, "agent", k3s_flags(), &env, "")
 }
 
-/// h1 to h3 are servers and h4 an agent, as the installer, k3s-ansible and k3sup leave them.
+/// Creates a cluster with the servers h1 to h3 and the agent node h4. The hosts have the layouts of
+/// the install script, k3s-ansible and k3sup.
 fn installed_cluster(lab: &Lab) -> Result<()> {
     let [h1, h2, h3, h4, _] = lab.hosts() else {
-        bail!("there are five hosts")
+        bail!("the lab must have five hosts")
     };
     first_server(h1, &["--cluster-init"])?;
     wait_for_nodes(h1, 1)?;
-    // k3s-ansible's is all in the file
+    // k3s-ansible puts all settings in the config file.
     let config = format!(
         "server: {}\ntls-san: {}\ntoken: {TOKEN}\n{}",
         url(h1),
@@ -69,8 +72,8 @@ fn installed_cluster(lab: &Lab) -> Result<()> {
     );
     install(h2, "server", &[], "", &config)?;
     wait_for_nodes(h1, 2)?;
-    let (url, own) = (url(h1), h3.ipv4().to_string());
-    let arguments = [&["--server", &url, "--tls-san", &own], k3s_flags()].concat();
+    let (url, h3_address) = (url(h1), h3.ipv4().to_string());
+    let arguments = [&["--server", &url, "--tls-san", &h3_address], k3s_flags()].concat();
     let env = format!("K3S_TOKEN='{TOKEN}'\n");
     install(h3, "server", &arguments, &env, "")?;
     wait_for_nodes(h1, 3)?;
@@ -78,12 +81,13 @@ fn installed_cluster(lab: &Lab) -> Result<()> {
     wait_for_nodes(h1, 4)
 }
 
-/// A client that writes through one server alone: there is no floating address yet.
+/// Starts a client that writes directly to `server`, because the cluster has no VIP before the
+/// adoption.
 fn writes_to(lab: &Lab, server: &Host) -> Result<Writes> {
     Writes::start(lab.probe(), server, (server.ipv4(), 6443).into())
 }
 
-/// A host that sends a ping to a pod ten times a second.
+/// A handle for a background `ping` process on a lab host that pings a pod ten times per second.
 struct Pings<'a>(&'a Host);
 
 impl<'a> Pings<'a> {
@@ -96,8 +100,8 @@ impl<'a> Pings<'a> {
         Ok(Self(host))
     }
 
-    /// Ends it, and tells the longest time from one answer to the next.
-    fn longest_silence(self) -> Result<f64> {
+    /// Stops the pings, and returns the longest gap between two replies in seconds.
+    fn longest_gap(self) -> Result<f64> {
         self.0.run(["systemctl", "stop", "pings"])?;
         let probe_log = self.0.read(Self::FILE)?;
         self.0.run(["rm", Self::FILE])?;
@@ -132,8 +136,8 @@ fn k3s_pid(host: &Host) -> Result<u32> {
     main_pid(host, unit_of(host))
 }
 
-/// Counts the starts of k3s since `time`, in seconds since 1970. Process IDs alone would not reveal
-/// a second restart on the same host.
+/// Counts the starts of the host's k3s unit since `time`, which is a Unix timestamp in seconds.
+/// Process IDs alone would not reveal a second restart on the same host.
 fn starts_since(host: &Host, time: u64) -> Result<usize> {
     // systemd logs this message ID when it begins to start a unit.
     let starting = "MESSAGE_ID=7d4958e842da4a758f6c1cdc7b36dcc5";
@@ -146,7 +150,7 @@ fn starts_since(host: &Host, time: u64) -> Result<usize> {
 
 fn wait_for_host_port(lab: &Lab, host: &Host) -> Result<()> {
     let url = format!("http://{}/", host.ipv4());
-    until("the hostPort responds", LONG, || {
+    until("the hostPort responds", WAIT_TIMEOUT, || {
         let curl = ["curl", "-fsS", "--max-time", "2", &url];
         lab.probe().exec(curl)?.checked().map(|_| Some(()))
     })
@@ -163,7 +167,7 @@ fn planned_changes(plan: &Value, host: &Host) -> Result<String> {
         .map_or_else(String::new, |_| changes.to_string()))
 }
 
-/// Runs `plan`, which must find changes.
+/// Runs `smartup plan`, and returns the parsed JSON output. Fails unless the plan has changes.
 fn pending_plan(control: &Control<'_>) -> Result<Value> {
     let plan = control.plan(&["-o", "json"])?;
     ensure!(plan.code == 3, "{plan:?}");
@@ -171,10 +175,10 @@ fn pending_plan(control: &Control<'_>) -> Result<Value> {
 }
 
 #[test]
-fn taken_over_while_it_runs_and_given_back() -> Result<()> {
+fn adopts_and_releases_a_running_cluster() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
-        bail!("there are five hosts")
+        bail!("the lab must have five hosts")
     };
     let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
     // Starting firewalld on this host would delete the rules of the hostPort.
@@ -189,7 +193,7 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
     let container = kubectl(h1, started)?;
     // The agent node has no config file, and `reset` keeps the drop-in with the rotated token.
     h4.run(["mkdir", "-p", "/etc/rancher/k3s"])?;
-    let before = side_by_side(all.map(|host| move || Before::of(host)))?;
+    let before = in_parallel(all.map(|host| move || Before::of(host)))?;
     let files = on_each(&all, original_files)?;
 
     // Only `adopt` takes over such a cluster.
@@ -201,7 +205,7 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
 
     let control = workstation(&lab, "h5")?;
     adopt_under_load(&lab, &control, servers, h4)?;
-    is_one_cluster(&servers, &[h4])?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     ensure!(kubectl(h1, started)? == container, "the pod was restarted");
     ensure!(on_each(&all, original_files)? == files);
     ensure!(!is_active(h4, "firewalld")?);
@@ -211,7 +215,7 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
         rewrite_unit(host, unit_of(host))?;
         restart(h1, host, unit_of(host))?;
     }
-    is_one_cluster(&servers, &[h4])?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     ensure!(adopt(&control)? == ["unchanged"; 4]);
 
     // The generated config matches the hosts, so only the etcd timing and the node filter are left
@@ -237,7 +241,7 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
     );
 
     let old_token = h1.read(SERVER_TOKEN)?;
-    done(control.host, &["token", "rotate", "--yes", "-f", FILE])?;
+    smartup_ok(control.host, &["token", "rotate", "--yes", "-f", FILE])?;
     let token = h1.read(SERVER_TOKEN)?;
     ensure!(token != old_token);
     let upgraded = upgrade(&control)?;
@@ -254,7 +258,7 @@ fn taken_over_while_it_runs_and_given_back() -> Result<()> {
             host.name()
         );
         let ignored = [&VOLATILE[..], &[BINARY, DROP_INS]].concat();
-        before.but(&ignored).unchanged(host)?;
+        before.excluding(&ignored).unchanged(host)?;
     }
     ensure!(on_each(&all, original_files)? == files);
     for host in all {
@@ -281,30 +285,35 @@ fn adopt_under_load(
     let (pids, start_time) = (on_each(&all, k3s_pid)?, unix_time(agent)?);
 
     let host_port = SocketAddr::from((agent.ipv4(), 80));
-    let ((report, began, ended), gets) = requests::during(lab.probe(), host_port, || {
-        let began = now();
-        let outcome = control.run("adopt", &["--yes", "-o", "json", "--vip", VIP, "h1"])?;
-        Ok((outcome.checked()?, began, now()))
-    })?;
+    let ((report, started_at, finished_at), gets) =
+        requests::during(lab.probe(), host_port, || {
+            let started_at = now();
+            let outcome = control.run("adopt", &["--yes", "-o", "json", "--vip", VIP, "h1"])?;
+            Ok((outcome.checked()?, started_at, now()))
+        })?;
 
-    let pod = pings.longest_silence()?;
+    let pod = pings.longest_gap()?;
     for (server, writes) in servers.iter().zip(&writes) {
-        let away = writes.longest_pause(began, ended);
-        println!("{} accepted no writes for {away:.1?}", server.name());
-        writes.are_kept(server)?;
+        let write_gap = writes.longest_pause(started_at, finished_at);
+        println!("{} accepted no writes for {write_gap:.1?}", server.name());
+        writes.verify_persisted(server)?;
     }
     let acknowledged = writes.iter().flat_map(Writes::all);
-    let acknowledged = acknowledged.filter(|write| write.get.answered);
-    let api = longest_pause(acknowledged.map(|write| write.ended), began, ended);
+    let acknowledged = acknowledged.filter(|write| write.request.succeeded);
+    let api = longest_pause(
+        acknowledged.map(|write| write.completed_at),
+        started_at,
+        finished_at,
+    );
     drop(writes);
-    let failed = gets.iter().filter(|get| !get.answered).count();
+    let failed = gets.iter().filter(|get| !get.succeeded).count();
     let new_pids = on_each(&all, k3s_pid)?;
     let replaced = pids.iter().zip(&new_pids).filter(|(a, b)| a != b).count();
     let starts = on_each(&all, |host| starts_since(host, start_time))?;
     let restarts: usize = starts.iter().sum();
     println!(
         "adopt took {:.1?} with {restarts} k3s restarts, and {failed} of {} hostPort requests failed",
-        ended.saturating_sub(began),
+        finished_at.saturating_sub(started_at),
         gets.len()
     );
     println!("no server accepted writes for {api:.1?}, the pod was unreachable for {pod:.1} s");
@@ -320,8 +329,8 @@ fn adopt_under_load(
     Ok(())
 }
 
-/// Upgrades the cluster, and returns the output of `k3s --version` for the new binary. The
-/// stand-in's next release is the same binary with the revision `k3s2`.
+/// Runs `smartup upgrade`, and returns the output of `k3s --version` for the new binary. For the
+/// lab's k3s stand-in, the newer release is the same binary with the revision `k3s2`.
 fn upgrade(control: &Control<'_>) -> Result<String> {
     let (host, newer) = (control.host, "/root/k3s");
     let old = host.run([BINARY, "--version"])?;
@@ -342,13 +351,13 @@ fn upgrade(control: &Control<'_>) -> Result<String> {
     Ok(new)
 }
 
-/// `adopt` leaves a single server on SQLite. `apply` migrates the data to etcd, so that other
-/// servers can join.
+/// Tests that `adopt` leaves a single server on SQLite, and that `apply` then migrates the data to
+/// etcd so that two more servers can join.
 #[test]
 fn a_single_server_becomes_three() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4))?;
     let [h1, h2, h3, _] = lab.hosts() else {
-        bail!("there are four hosts")
+        bail!("the lab must have four hosts")
     };
     first_server(h1, &[])?;
     wait_for_nodes(h1, 1)?;
@@ -368,24 +377,25 @@ fn a_single_server_becomes_three() -> Result<()> {
     add_server(&control, h2)?;
     add_server(&control, h3)?;
     let writes = writes_to(&lab, h1)?;
-    let began = now();
-    control.applied(&[])?;
-    let away = writes.longest_pause(began, now());
-    println!("the only server accepted no writes for {away:.1?}");
-    writes.are_kept(h1)?;
+    let started_at = now();
+    control.apply_ok(&[])?;
+    let write_gap = writes.longest_pause(started_at, now());
+    println!("the only server accepted no writes for {write_gap:.1?}");
+    writes.verify_persisted(h1)?;
     drop(writes);
-    is_one_cluster(&[h1, h2, h3], &[])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
     ensure!(kubectl(h3, "get configmap before -o jsonpath={.data.a}")? == "b");
     h1.run(["test", "-e", &format!("{data}/state.db.migrated")])?;
-    control.is_settled()
+    control.ensure_converged()
 }
 
-/// Smart updates alone: k3s, its unit and its settings stay as they are.
+/// Tests that smart updates work on a cluster that smartup has not adopted. k3s, the k3s unit and
+/// the k3s settings must not change.
 #[test]
-fn updates_without_being_taken_over() -> Result<()> {
+fn updates_a_cluster_without_adopting_it() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let [h1, h2, h3] = lab.hosts() else {
-        bail!("there are three hosts")
+        bail!("the lab must have three hosts")
     };
     first_server(h1, &[])?;
     agent(h2, h1)?;
@@ -410,7 +420,7 @@ fn updates_without_being_taken_over() -> Result<()> {
         "-o",
         "json",
     ];
-    let report: Value = serde_json::from_str(&done(h3, &enable)?)?;
+    let report: Value = serde_json::from_str(&smartup_ok(h3, &enable)?)?;
     ensure!(report["nodes"] == json!(["h1", "h2"]), "{report}");
     ensure!((state(h1, "k3s")?, state(h2, "k3s-agent")?) == before);
 
@@ -420,25 +430,25 @@ fn updates_without_being_taken_over() -> Result<()> {
     h3.write(KUBECONFIG, 0o600, kubeconfig)?;
     let admin = Admin { control };
     admin.spec(&json!({ "stageDelays": { "fast": 0, "slow": 0, "stable": 0 } }))?;
-    release(h2, KERNEL, 2, WANTS_REBOOT)?;
-    done(h3, &["updates", "check", "--kubeconfig", KUBECONFIG])?;
+    release(h2, KERNEL, 2, REQUEST_REBOOT)?;
+    smartup_ok(h3, &["updates", "check", "--kubeconfig", KUBECONFIG])?;
     let run = admin
-        .ended(h2, &Value::Null)
+        .wait_for_update(h2, &Value::Null)
         .with_context(|| admin.state())?;
     ensure!(run["failure"].is_null() && run["rebooted"] == true, "{run}");
     ensure!(version(h2, KERNEL)? == "2 installed");
-    admin.is_at_rest()?;
+    admin.wait_until_idle()?;
     wait_for_nodes(h1, 2)?;
     ensure!(state(h1, "k3s")? == before.0);
 
-    done(h1, &["disable", "--yes"])?;
+    smartup_ok(h1, &["disable", "--yes"])?;
     ensure!(!kubectl(h1, "get namespaces")?.contains("vz-maintenance-operator"));
     ensure!(state(h1, "k3s")? == before.0);
     Ok(())
 }
 
 #[test]
-fn as_the_page_says() -> Result<()> {
+fn the_adoption_guide_works() -> Result<()> {
     let [adoption, updates_alone] =
         integration::page::steps(include_str!("../../../docs/guides/adopt.md"))?;
     let lab = Lab::up(&LabSpec::hosts(2))?;
@@ -447,26 +457,27 @@ fn as_the_page_says() -> Result<()> {
     wait_for_nodes(h1, 1)?;
     let reader = common::reader::PageReader::on(&lab, Control::on(&lab, "h2", "")?.host);
     reader.laptop.sh("rm /root/cluster.yaml")?;
-    reader.follows(&updates_alone)?;
-    reader.follows(&adoption)?;
+    reader.run_page(&updates_alone)?;
+    reader.run_page(&adoption)?;
     // The server stays on SQLite until the first `apply`.
-    done(reader.laptop, &["apply", "--yes", "-f", FILE])?;
-    is_one_cluster(&[h1], &[])
+    smartup_ok(reader.laptop, &["apply", "--yes", "-f", FILE])?;
+    wait_for_healthy_cluster(&[h1], &[])
 }
 
-/// Kills smartup once in each step on two servers and on the agent node, and runs `adopt` again.
+/// Tests that `adopt` resumes after smartup is killed, once in each step on two servers and on the
+/// agent node.
 #[test]
-fn killed_in_each_step_it_goes_on() -> Result<()> {
+fn resumes_after_a_kill_in_each_step() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
-        bail!("there are five hosts")
+        bail!("the lab must have five hosts")
     };
     installed_cluster(&lab)?;
     let _control = Control::on(&lab, "h5", "")?;
     let file = "/root/adopted.yaml";
-    done(h5, &["adopt", "--dry-run", "-f", file, "--vip", VIP, "h1"])?;
+    smartup_ok(h5, &["adopt", "--dry-run", "-f", file, "--vip", VIP, "h1"])?;
     let mut killed = BTreeSet::new();
-    while let Some(step) = killed_in_another_step([h1, h2, h4], h5, file, &killed)? {
+    while let Some(step) = kill_in_next_step([h1, h2, h4], h5, file, &killed)? {
         killed.insert(step);
         for host in [h1, h2, h3, h4] {
             host.run(["flock", "/run/smartup.lock", "true"])?;
@@ -474,14 +485,14 @@ fn killed_in_each_step_it_goes_on() -> Result<()> {
     }
     println!("killed in {} steps", killed.len());
     ensure!(killed.len() > 10, "{killed:?}");
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
-    done(h5, &["reset", "--yes", "-f", file])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
+    smartup_ok(h5, &["reset", "--yes", "-f", file])?;
     wait_for_nodes(h1, 4)
 }
 
-/// Runs `adopt` until smartup comes to a step on one of these hosts in which it was not killed before,
-/// and kills it there; None: it came to its end.
-fn killed_in_another_step(
+/// Runs `adopt`, and kills smartup on one of `hosts` in the first step that is not in `killed`.
+/// Returns the host name and the step, or `None` if `adopt` finished without a kill.
+fn kill_in_next_step(
     hosts: [&Host; 3],
     control: &Host,
     file: &str,
@@ -492,27 +503,27 @@ fn killed_in_another_step(
     let mut found = None;
     while let Some(line) = run.line()? {
         let event: Value = serde_json::from_str(&line)?;
-        // the survey has no total
+        // The events of the initial host inspection have no total.
         if found.is_some() || event["total"].is_null() {
             continue;
         }
         let step = event["step"].as_str().unwrap_or_default();
-        // the file has hosts by their addresses
+        // The generated config lists the hosts by IP address.
         let Some(address) = host_at(&event, "step_started", step) else {
             continue;
         };
         let Some(host) = hosts.iter().find(|h| h.ipv4().to_string() == address) else {
             continue;
         };
-        let here = (host.name().to_owned(), step.to_owned());
+        let host_step = (host.name().to_owned(), step.to_owned());
         // A host with few steps can finish before the signal arrives.
         let kill = "kill -9 $(pgrep -f 'smartup-[0-9a-f]* node')";
-        if !killed.contains(&here) && host.exec(["sh", "-c", kill])?.ok() {
-            found = Some(here);
+        if !killed.contains(&host_step) && host.exec(["sh", "-c", kill])?.ok() {
+            found = Some(host_step);
         }
     }
     let code = run.wait()?;
-    // it may have done its last step just before
+    // The command can succeed if the host finished its last step just before the kill.
     ensure!(code == 0 || found.is_some(), "exit code {code}");
     Ok(found)
 }
@@ -535,11 +546,11 @@ fn removed_hosts_stay_stopped_and_lose_their_credentials() -> Result<()> {
     wait_for_nodes(h1, 3)?;
     let _control = Control::on(&lab, "h4", "")?;
     let file = "/root/adopted.yaml";
-    done(h4, &["adopt", "--yes", "-f", file, "--vip", VIP, "h1"])?;
+    smartup_ok(h4, &["adopt", "--yes", "-f", file, "--vip", VIP, "h1"])?;
 
-    done(h1, &["remove", "--yes", "h3"])?;
-    done(h3, &["reset", "--yes", "--removed"])?;
-    done(h4, &["remove", "--yes", "-f", file, &h2.ipv4().to_string()])?;
+    smartup_ok(h1, &["remove", "--yes", "h3"])?;
+    smartup_ok(h3, &["reset", "--yes", "--removed"])?;
+    smartup_ok(h4, &["remove", "--yes", "-f", file, &h2.ipv4().to_string()])?;
     for (host, unit) in [(h3, "k3s-agent"), (h2, "k3s")] {
         let state = host.run(["systemctl", "show", "-P", "ActiveState,UnitFileState", unit])?;
         ensure!(state == "inactive\ndisabled\n", "{unit}: {state}");

@@ -1,20 +1,20 @@
-//! A host that reaches no registry: its images, and how it logs in to a mirror, come with the
-//! cluster's file.
+//! Tests an air-gapped host. The cluster config provides the image archives and the credentials for
+//! a registry mirror.
 
 use anyhow::{Result, ensure};
 use integration::{Lab, LabSpec, until};
 
-use crate::common::{Before, Control, LONG, yaml};
+use crate::common::{Before, Control, WAIT_TIMEOUT, yaml};
 
 const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
 const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
 const SECRET: &str = "s3cret-of-the-mirror";
 
 #[test]
-fn images_and_mirrors_come_with_the_file() -> Result<()> {
+fn installs_images_and_mirrors_from_the_config() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    // the lab brings images to all hosts
+    // The lab preloads images on all hosts. This test needs h1 to start without images.
     h2.run(["cp", &format!("{IMAGES}/lab.tar"), "/root/images.tar"])?;
     h1.run(["rm", "-r", "/var/lib/rancher/k3s"])?;
     let before = Before::of(h1)?;
@@ -23,18 +23,18 @@ fn images_and_mirrors_come_with_the_file() -> Result<()> {
     );
     h2.write("/root/registries.yaml", 0o600, &registries)?;
 
-    // what cannot be is said before a host is asked
+    // A missing archive is reported before smartup contacts any host.
     let listed = ["h1, role: server"];
     let control = Control::on(&lab, "h2", &yaml("images: [none.tar]", &listed))?;
-    let said = control.apply(&[])?;
+    let output = control.apply(&[])?;
     ensure!(
-        said.code == 2 && said.stderr.contains("/root/none.tar"),
+        output.code == 2 && output.stderr.contains("/root/none.tar"),
         "{}: {}",
-        said.code,
-        said.stderr
+        output.code,
+        output.stderr
     );
 
-    control.says(&yaml(
+    control.write_config(&yaml(
         "images: [images.tar]\nregistries: registries.yaml",
         &listed,
     ))?;
@@ -45,41 +45,41 @@ fn images_and_mirrors_come_with_the_file() -> Result<()> {
         plan.stdout
     );
     before.unchanged(h1)?;
-    control.applied(&[])?;
-    let brought = h1.sh(&format!("ls {IMAGES} | grep smartup-images"))?;
-    ensure!(brought.lines().count() == 1, "{brought}");
+    control.apply_ok(&[])?;
+    let first_archives = h1.sh(&format!("ls {IMAGES} | grep smartup-images"))?;
+    ensure!(first_archives.lines().count() == 1, "{first_archives}");
     ensure!(
         h1.read(REGISTRIES)? == registries
             && h1.run(["stat", "-c", "%a", REGISTRIES])?.trim() == "600"
     );
-    until("a pod can begin", LONG, || {
+    until("the pod is created", WAIT_TIMEOUT, || {
         let run = "k3s kubectl run web --image=docker.io/library/busybox:test --image-pull-policy=Never -- sleep 3600";
         Ok(h1.exec(["sh", "-c", run])?.ok().then_some(()))
     })?;
-    until("the pod runs", LONG, || {
+    until("the pod runs", WAIT_TIMEOUT, || {
         Ok(
             (h1.sh("k3s kubectl get pod web -o jsonpath={.status.phase}")? == "Running")
                 .then_some(()),
         )
     })?;
-    control.is_settled()?;
+    control.ensure_converged()?;
 
-    // another archive, and no mirror any more
+    // Replace the archive, and remove the mirror.
     h2.sh("cp /root/images.tar /root/more.tar; head -c 512 /dev/zero >> /root/more.tar")?;
-    control.says(&yaml("images: [more.tar]", &listed))?;
-    control.applied(&[])?;
-    let now = h1.sh(&format!("ls {IMAGES} | grep smartup-images"))?;
+    control.write_config(&yaml("images: [more.tar]", &listed))?;
+    control.apply_ok(&[])?;
+    let new_archives = h1.sh(&format!("ls {IMAGES} | grep smartup-images"))?;
     ensure!(
-        now.lines().count() == 1 && now != brought,
-        "{brought} became {now}"
+        new_archives.lines().count() == 1 && new_archives != first_archives,
+        "{first_archives} became {new_archives}"
     );
     ensure!(
         !h1.exec(["test", "-e", REGISTRIES])?.ok(),
         "registries.yaml is left behind"
     );
-    control.is_settled()?;
+    control.ensure_converged()?;
 
-    // kubectl's cache
+    // kubectl created this cache directory.
     h1.run(["rm", "-r", "/root/.kube"])?;
     control.run("reset", &["--yes"])?.checked()?;
     before.unchanged(h1)

@@ -1,5 +1,5 @@
-//! The whole cluster from one file: made, looked at, changed and taken down from a host that is
-//! none of its own.
+//! Tests the lifecycle of a cluster that is created, inspected, changed and reset through one
+//! cluster config. smartup runs on a host outside the cluster.
 
 use std::time::Duration;
 
@@ -9,22 +9,22 @@ use serde_json::Value;
 
 use crate::common;
 use crate::common::{
-    Before, Control, VIP, arguments, events, holders, host_at, host_error, is_one_cluster,
-    k3s_arguments, longest_silence, outcomes, processes, yaml,
+    Before, Control, VIP, arguments, events, host_at, host_error, k3s_arguments,
+    longest_api_outage, outcomes, processes, vip_holders, wait_for_healthy_cluster, yaml,
 };
 
-/// A holder that is restarted hands the VIP over at once; what is allowed is an advert's time and a
-/// busy machine's.
-const FAILOVER: Duration = Duration::from_secs(3);
+/// The maximum API downtime while the servers restart. A restarting server hands over the VIP
+/// immediately, so the value only allows for one VRRP advertisement interval and a busy machine.
+const MAX_FAILOVER_DURATION: Duration = Duration::from_secs(3);
 
-/// Whatever was written since the mark, but for what the host's own login writes, its log, and what
-/// pods leave that come and go.
+/// Lists the files that changed after `/run/mark` was touched. Ignores logs, and the paths that
+/// logins and short-lived pods change.
 fn written_since_mark(host: &Host) -> Result<String> {
     host.sh("find / -xdev -newercm /run/mark ! -path '/var/log/*' ! -path /run ! -path '/var/lib/cni/*' ! -path /var/lib/kubelet")
 }
 
-/// Fails when one of the secrets is anywhere where it must not be.
-fn keeps(secrets: &[String], place: &str, text: &str) -> Result<()> {
+/// Fails if `text` contains any of the secrets. `place` names the source of the text in the error.
+fn check_no_secrets(secrets: &[String], place: &str, text: &str) -> Result<()> {
     ensure!(
         !secrets.iter().any(|s| text.contains(s.as_str())),
         "a secret in {place}: {text}"
@@ -32,10 +32,11 @@ fn keeps(secrets: &[String], place: &str, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// What anybody on the host can read, and its log.
-fn keeps_on_disk(secrets: &[String], host: &Host) -> Result<()> {
+/// Fails if a secret is in a file that an unprivileged user can read, or in the journal of the
+/// host.
+fn check_no_secrets_on_disk(secrets: &[String], host: &Host) -> Result<()> {
     host.write("/root/secrets", 0o600, secrets.join("\n"))?;
-    // one that must be found, or the search is none
+    // The canary proves that the search works.
     host.write("/tmp/canary", 0o644, &secrets[0])?;
     let readable = "cd /; grep -rlF -f - etc home opt root run tmp usr/local var 2> /dev/null";
     let found = host.sh(&format!(
@@ -43,7 +44,7 @@ fn keeps_on_disk(secrets: &[String], host: &Host) -> Result<()> {
     ))?;
     ensure!(
         found.trim() == "tmp/canary",
-        "{}: anybody can read a secret in {found}",
+        "{}: an unprivileged user can read a secret in {found}",
         host.name()
     );
     let logged = host.sh("journalctl --no-pager -o cat | grep -F -f /root/secrets || true")?;
@@ -56,7 +57,7 @@ fn keeps_on_disk(secrets: &[String], host: &Host) -> Result<()> {
 }
 
 #[test]
-fn from_nothing_to_nothing() -> Result<()> {
+fn full_cluster_lifecycle() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4] =
         ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
@@ -75,7 +76,7 @@ fn from_nothing_to_nothing() -> Result<()> {
     control.host.write("/root/pass", 0o600, "Pa5sW0rd\n")?;
     let mut secrets = vec!["s3cret-t0ken-of-the-lab".to_owned(), "Pa5sW0rd".to_owned()];
 
-    // a plan says what would be changed, and changes nothing: not even what it sent stays
+    // `plan` shows the changes without making any. Even the uploaded binary is removed again.
     let before: Vec<Before> = all.iter().map(|h| Before::of(h)).collect::<Result<_>>()?;
     let plan = control.plan(&[])?;
     ensure!(
@@ -87,28 +88,28 @@ fn from_nothing_to_nothing() -> Result<()> {
     );
     ensure!(
         plan.stdout.contains("+++ /etc/keepalived/keepalived.conf"),
-        "files are shown as diffs: {}",
+        "files must be shown as diffs: {}",
         plan.stdout
     );
-    keeps(&secrets, "the plan", &(plan.stdout + &plan.stderr))?;
+    check_no_secrets(&secrets, "the plan", &(plan.stdout + &plan.stderr))?;
     for (host, before) in all.iter().zip(&before) {
         before.unchanged(host)?;
     }
-    let asks = control.run("apply", &[])?;
+    let unconfirmed = control.run("apply", &[])?;
     ensure!(
-        asks.code == 2 && asks.stderr.contains("--yes"),
+        unconfirmed.code == 2 && unconfirmed.stderr.contains("--yes"),
         "--yes is required without a terminal: {}",
-        asks.stderr
+        unconfirmed.stderr
     );
 
-    // all of it at once, with somebody looking at every process's arguments
+    // Create the whole cluster in one run, and record the arguments of every process.
     let (done, seen) = arguments(|| control.apply(&["--events", "json"]))?;
     ensure!(done.code == 0, "{}\n{}", done.stdout, done.stderr);
     for host in all {
         let log = host.sh("journalctl --sync; journalctl -t smartup -o cat")?;
         ensure!(
             log.contains("smartup node: setup (user root from ") && log.contains("@h5): succeeded"),
-            "{}: who did it is in the log: {log}",
+            "{}: the log must name the user: {log}",
             host.name()
         );
     }
@@ -118,9 +119,9 @@ fn from_nothing_to_nothing() -> Result<()> {
             .to_owned(),
     );
     for role in ["server", "agent"] {
-        secrets.push(common::ticket(h1, role)?);
+        secrets.push(common::create_join_token(h1, role)?);
     }
-    keeps(
+    check_no_secrets(
         &secrets,
         "the events",
         &(done.stdout.clone() + &done.stderr),
@@ -128,61 +129,65 @@ fn from_nothing_to_nothing() -> Result<()> {
     ensure!(
         seen.iter()
             .any(|a| a.contains("smartup") && a.contains(" node ")),
-        "the arguments of what runs on the hosts were seen"
+        "the arguments of the processes on the hosts must be recorded"
     );
     for arguments in &seen {
-        keeps(&secrets, "arguments", arguments)?;
+        check_no_secrets(&secrets, "arguments", arguments)?;
     }
-    let said = events(&done.stdout)?;
+    let run_events = events(&done.stdout)?;
     ensure!(
-        said.iter().all(|e| e["host"]
+        run_events.iter().all(|e| e["host"]
             .as_str()
             .is_some_and(|h| listed.iter().any(|l| l.starts_with(h)))),
         "{}",
         done.stdout
     );
-    let ends: Vec<&Value> = said.iter().filter(|e| e["event"] == "host_done").collect();
+    let host_results: Vec<&Value> = run_events
+        .iter()
+        .filter(|e| e["event"] == "host_done")
+        .collect();
     ensure!(
-        ends.len() == 4 && ends.iter().all(|e| e["outcome"] == "changed"),
-        "{ends:?}"
+        host_results.len() == 4 && host_results.iter().all(|e| e["outcome"] == "changed"),
+        "{host_results:?}"
     );
-    is_one_cluster(&servers, &[h4])?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     for server in servers {
         let refused = server
             .sh("journalctl --no-pager -o cat -u k3s-server | grep 'too many learner' || true")?;
         ensure!(
             refused.is_empty(),
-            "{}: a server that etcd refused is dialled for ever: {refused}",
+            "{}: etcd refused a joining server, which is then dialed forever: {refused}",
             server.name()
         );
     }
     for host in lab.hosts().iter().filter(|h| h.name() != "h5") {
-        keeps_on_disk(&secrets, host)?;
+        check_no_secrets_on_disk(&secrets, host)?;
     }
 
-    again_changes_nothing(&control, &all)?;
-    is_shown(&control, &secrets)?;
-    flags_change(&lab, &control, top, &listed, &servers)?;
-    is_one_cluster(&servers, &[h4])?;
+    check_idempotent(&control, &all)?;
+    check_status(&control, &secrets)?;
+    check_rolling_flag_change(&lab, &control, top, &listed, &servers)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
 
-    // who is not in the file any more is named and left alone
-    let was = processes(h4)?;
-    control.says(&yaml(top, &listed[..3]))?;
-    let said = control.applied(&[])?;
-    ensure!(said.contains("h4 (agent, 10.79.0.14)"), "{said}");
+    // A host that was removed from the cluster config is reported, but not changed.
+    let old_processes = processes(h4)?;
+    control.write_config(&yaml(top, &listed[..3]))?;
+    let output = control.apply_ok(&[])?;
+    ensure!(output.contains("h4 (agent, 10.79.0.14)"), "{output}");
     ensure!(
-        said.contains("smartup remove -f /root/cluster.yaml h4") && processes(h4)? == was,
-        "{said}"
+        output.contains("smartup remove -f /root/cluster.yaml h4")
+            && processes(h4)? == old_processes,
+        "{output}"
     );
-    is_one_cluster(&servers, &[h4])?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
 
-    // and all is taken down again
-    control.says(&yaml(top, &listed))?;
-    let asks = control.run("reset", &[])?;
+    // `reset` restores the original state of every host.
+    control.write_config(&yaml(top, &listed))?;
+    let unconfirmed = control.run("reset", &[])?;
     ensure!(
-        asks.code == 2 && asks.stderr.contains("--yes"),
+        unconfirmed.code == 2 && unconfirmed.stderr.contains("--yes"),
         "{}",
-        asks.stderr
+        unconfirmed.stderr
     );
     control.run("reset", &["--yes"])?.checked()?;
     for (host, before) in all.iter().zip(&before) {
@@ -191,21 +196,21 @@ fn from_nothing_to_nothing() -> Result<()> {
     Ok(())
 }
 
-/// A plan and another run find nothing to do, and write nothing.
-fn again_changes_nothing(control: &Control<'_>, all: &[&Host]) -> Result<()> {
-    control.is_settled()?;
+/// Checks that `plan` and a second `apply` find no changes, restart nothing and write no files.
+fn check_idempotent(control: &Control<'_>, all: &[&Host]) -> Result<()> {
+    control.ensure_converged()?;
     for host in all {
         host.run(["touch", "/run/mark"])?;
     }
-    let was = all
+    let old_processes = all
         .iter()
         .map(|h| processes(h))
         .collect::<Result<Vec<_>>>()?;
-    let said = control.applied(&[])?;
-    ensure!(said.contains("4 unchanged"), "{said}");
-    for (host, was) in all.iter().zip(was) {
+    let output = control.apply_ok(&[])?;
+    ensure!(output.contains("4 unchanged"), "{output}");
+    for (host, old_processes) in all.iter().zip(old_processes) {
         ensure!(
-            processes(host)? == was,
+            processes(host)? == old_processes,
             "{}: something was restarted",
             host.name()
         );
@@ -216,16 +221,16 @@ fn again_changes_nothing(control: &Control<'_>, all: &[&Host]) -> Result<()> {
             host.name()
         );
     }
-    let said = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
+    let results = outcomes(&control.apply(&["-o", "json"])?.checked()?)?;
     ensure!(
-        said.len() == 4 && said.values().all(|o| o == "unchanged"),
-        "{said:?}"
+        results.len() == 4 && results.values().all(|o| o == "unchanged"),
+        "{results:?}"
     );
     Ok(())
 }
 
-/// The cluster as `status -f` shows it.
-fn is_shown(control: &Control<'_>, secrets: &[String]) -> Result<()> {
+/// Checks that `status -f` shows the cluster in text and JSON, without secrets.
+fn check_status(control: &Control<'_>, secrets: &[String]) -> Result<()> {
     let text = control.run("status", &[])?.checked()?;
     for identifier in ["10.79.0.200:9443", "h4 (agent", "h3"] {
         ensure!(text.contains(identifier), "{identifier} in:\n{text}");
@@ -237,33 +242,39 @@ fn is_shown(control: &Control<'_>, secrets: &[String]) -> Result<()> {
     );
     let json = control.run("status", &["-o", "json"])?.checked()?;
     let hosts: Value = serde_json::from_str(&json)?;
-    let of = |n: usize| &hosts[n]["report"]["host"];
+    let host_report = |n: usize| &hosts[n]["report"]["host"];
     ensure!(
         hosts.as_array().is_some_and(|h| h.len() == 4)
             && hosts[0]["report"]["api"]["reachable"] == true
-            && of(0)["role"] == "server"
-            && of(3)["name"] == "h4",
+            && host_report(0)["role"] == "server"
+            && host_report(3)["name"] == "h4",
         "{json}"
     );
-    keeps(secrets, "the status", &(text + &json))
+    check_no_secrets(secrets, "the status", &(text + &json))
 }
 
-/// A flag of k3s's changes on all hosts: one server after the other is restarted, the holder last.
-fn flags_change(
+/// Changes a k3s flag on all hosts. Checks that the servers restart one at a time, and that the
+/// server with the VIP restarts last.
+fn check_rolling_flag_change(
     lab: &Lab,
     control: &Control<'_>,
     top: &str,
     listed: &[&str],
     servers: &[&Host],
 ) -> Result<()> {
-    let holder = holders(servers)?.pop().context("no server holds the VIP")?;
-    control.says(&yaml(
+    let holder = vip_holders(servers)?
+        .pop()
+        .context("no server holds the VIP")?;
+    control.write_config(&yaml(
         &format!("{top}\nk3sArgs: [--kubelet-arg=max-pods=91]"),
         listed,
     ))?;
-    // one host alone, first
-    let said = outcomes(&control.apply(&["--only", "h4", "-o", "json"])?.checked()?)?;
-    ensure!(said.len() == 1 && said["h4"] == "changed", "{said:?}");
+    // First apply the change to a single host.
+    let results = outcomes(&control.apply(&["--only", "h4", "-o", "json"])?.checked()?)?;
+    ensure!(
+        results.len() == 1 && results["h4"] == "changed",
+        "{results:?}"
+    );
     let unknown = control.apply(&["--only", "h9"])?;
     ensure!(
         unknown.code == 2 && unknown.stderr.contains("h1, h2, h3, h4"),
@@ -271,40 +282,41 @@ fn flags_change(
         unknown.stderr
     );
 
-    let (done, away) = longest_silence(lab, || control.apply(&["--events", "json"])?.checked())?;
-    let said = events(&done)?;
+    let (done, downtime) =
+        longest_api_outage(lab, || control.apply(&["--events", "json"])?.checked())?;
+    let run_events = events(&done)?;
     let mut order: Vec<String> = Vec::new();
-    let mut ended = 0;
-    for event in &said {
+    let mut finished = 0;
+    for event in &run_events {
         if let Some(host) = host_at(event, "step_done", "unit k3s-server.service")
             .filter(|_| event["outcome"] == "changed")
         {
             ensure!(
-                ended == order.len(),
+                finished == order.len(),
                 "{host} was restarted before {order:?} were done"
             );
             order.push(host.to_owned());
         }
         if event["event"] == "host_done" && event["outcome"] == "changed" {
-            ended += 1;
+            finished += 1;
         }
     }
     ensure!(
         order.len() == 3 && order.last() == Some(&holder),
-        "{holder} had the VIP, and they were restarted like this: {order:?}"
+        "{holder} held the VIP, but the restart order was: {order:?}"
     );
     ensure!(
-        away < FAILOVER,
-        "the API was unavailable through {VIP} for {away:?}"
+        downtime < MAX_FAILOVER_DURATION,
+        "the API was unavailable through {VIP} for {downtime:?}"
     );
     for server in servers {
         k3s_arguments(server, "max-pods=91")?;
     }
-    control.is_settled()
+    control.ensure_converged()
 }
 
-/// Hosts that are reached in other ways: as somebody who is not root, through another host, without
-/// k3s, of another processor.
+/// Tests that `apply` grows a cluster from one server to three with hosts that need special
+/// handling: a non-root SSH user, a jump host, a missing k3s binary and another CPU architecture.
 #[test]
 fn one_server_grows_to_three() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
@@ -313,35 +325,35 @@ fn one_server_grows_to_three() -> Result<()> {
     let first = "h1, role: server, ssh: {user: admin}";
     let control = Control::on(&lab, "h5", &yaml("", &[first]))?;
 
-    // not root: sudo, and without a password
+    // A non-root user needs passwordless sudo.
     h1.sh("useradd -m admin; install -D -o admin -m 600 /root/.ssh/authorized_keys ~admin/.ssh/authorized_keys; chown -R admin ~admin")?;
     // Without a terminal, smartup cannot prompt for a sudo password.
     let apply = "setsid -w smartup apply --yes -f /root/cluster.yaml";
-    let said = control.host.exec(apply.split(' '))?;
+    let output = control.host.exec(apply.split(' '))?;
     ensure!(
-        said.code == 1
-            && host_error(&said.stdout, "h1").contains("sudo")
-            && said.stdout.contains("`admin ALL=(ALL) NOPASSWD: ALL`"),
-        "{said:?}"
+        output.code == 1
+            && host_error(&output.stdout, "h1").contains("sudo")
+            && output.stdout.contains("`admin ALL=(ALL) NOPASSWD: ALL`"),
+        "{output:?}"
     );
     h1.write(
         "/etc/sudoers.d/admin",
         0o440,
         "admin ALL=(ALL) NOPASSWD: ALL\n",
     )?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &[])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &[])?;
     ensure!(
         h1.run(["stat", "-c", "%U", "/var/lib/smartup/membership.json"])?
             .trim()
             == "root"
     );
 
-    // two servers and an agent at once. h2 is reached through h1 alone
+    // Add two servers and an agent node in one run. h2 is reachable only through h1.
     control.host.cut(h2)?;
-    // h3 has a second address, which is to be its own
+    // h3 must use its second address as the node IP.
     h3.run(["ip", "addr", "add", "10.79.0.113/24", "dev", "eth0"])?;
-    // h4 has no k3s, and looks like another processor; nothing may be run from its /tmp
+    // h4 has no k3s, reports another CPU architecture, and mounts /tmp with noexec.
     h4.run(["rm", "/usr/local/bin/k3s"])?;
     h4.run(["mount", "-t", "tmpfs", "-o", "noexec", "tmp", "/tmp"])?;
     h4.write("/usr/local/bin/uname", 0o755, "#!/bin/sh\necho aarch64\n")?;
@@ -352,7 +364,7 @@ fn one_server_grows_to_three() -> Result<()> {
             &[first, "h2, role: server, ssh: {jump: h1}", third, agent],
         )
     };
-    control.says(&listed(
+    control.write_config(&listed(
         "h4, role: agent, interface: eth7, k3s: {path: /usr/local/bin/k3s}",
     ))?;
     let foreign = control.plan(&["--only", "h4"])?;
@@ -367,24 +379,24 @@ fn one_server_grows_to_three() -> Result<()> {
         foreign.stdout
     );
     let binary = ["--binary", "aarch64=/usr/local/bin/smartup"];
-    let nowhere = control.plan(&[&["--only", "h4"], binary.as_slice()].concat())?;
+    let missing_interface = control.plan(&[&["--only", "h4"], binary.as_slice()].concat())?;
     ensure!(
-        nowhere.code == 2 && host_error(&nowhere.stdout, "h4").contains("eth7"),
+        missing_interface.code == 2 && host_error(&missing_interface.stdout, "h4").contains("eth7"),
         "{}",
-        nowhere.stdout
+        missing_interface.stdout
     );
 
-    control.says(&listed("h4, role: agent, k3s: {path: /usr/local/bin/k3s}"))?;
-    let said = outcomes(
+    control.write_config(&listed("h4, role: agent, k3s: {path: /usr/local/bin/k3s}"))?;
+    let output = outcomes(
         &control
             .apply(&[binary.as_slice(), &["-o", "json"]].concat())?
             .checked()?,
     )?;
     ensure!(
-        said["h1"] == "unchanged" && ["h2", "h3", "h4"].iter().all(|h| said[*h] == "changed"),
-        "{said:?}"
+        output["h1"] == "unchanged" && ["h2", "h3", "h4"].iter().all(|h| output[*h] == "changed"),
+        "{output:?}"
     );
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     let report = common::status(h1)?;
     let address = |name: &str| {
         report["nodes"]
@@ -396,7 +408,10 @@ fn one_server_grows_to_three() -> Result<()> {
     };
     ensure!(address("h3") == Some("10.79.0.113".into()), "{report:#}");
     let sums = [h1, h4].map(|h| h.run(["sha256sum", "/usr/local/bin/k3s"]));
-    let [ours, sent] = sums;
-    ensure!(ours? == sent?, "k3s was sent as it is");
-    control.is_settled()
+    let [original, uploaded] = sums;
+    ensure!(
+        original? == uploaded?,
+        "the uploaded k3s binary must be identical"
+    );
+    control.ensure_converged()
 }

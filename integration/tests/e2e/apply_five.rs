@@ -1,5 +1,5 @@
-//! Five servers: two at once come to three, one of the five dies, and the cluster changes and goes
-//! on without it.
+//! Tests a cluster that grows from three to five servers in one run. `apply` must still change the
+//! cluster after one server has failed.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 
 use crate::common::{
-    Control, LONG, holders, is_away, is_one_cluster, k3s_arguments, longest_silence, members,
-    outcomes, processes, yaml,
+    Control, WAIT_TIMEOUT, is_unreachable, k3s_arguments, longest_api_outage, members, outcomes,
+    processes, vip_holders, wait_for_healthy_cluster, yaml,
 };
 
 const SERVERS: [&str; 5] = [
@@ -20,19 +20,19 @@ const SERVERS: [&str; 5] = [
 ];
 
 #[test]
-fn five_servers_bear_the_loss_of_one() -> Result<()> {
+fn five_servers_tolerate_one_failure() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(6))?;
     let servers: Vec<&Host> = lab.hosts().iter().take(5).collect();
     let control = Control::on(&lab, "h6", &yaml("", &SERVERS[..3]))?;
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
 
-    // two more at once: who is there already is not touched
-    let was = servers[..3]
+    // Adding two servers in one run must not change the existing servers.
+    let old_processes = servers[..3]
         .iter()
         .map(|h| processes(h))
         .collect::<Result<Vec<_>>>()?;
-    control.says(&yaml("", &SERVERS))?;
-    let (done, away) = longest_silence(&lab, || {
+    control.write_config(&yaml("", &SERVERS))?;
+    let (done, downtime) = longest_api_outage(&lab, || {
         outcomes(&control.apply(&["-o", "json"])?.checked()?)
     })?;
     ensure!(
@@ -42,89 +42,98 @@ fn five_servers_bear_the_loss_of_one() -> Result<()> {
         "{done:?}"
     );
     ensure!(
-        away < Duration::from_secs(3),
-        "the API was unavailable for {away:?}"
+        downtime < Duration::from_secs(3),
+        "the API was unavailable for {downtime:?}"
     );
-    for (host, was) in servers.iter().zip(was) {
+    for (host, old_processes) in servers.iter().zip(old_processes) {
         ensure!(
-            processes(host)? == was,
+            processes(host)? == old_processes,
             "{}: something was restarted",
             host.name()
         );
     }
-    is_one_cluster(&servers, &[])?;
-    control.is_settled()?;
+    wait_for_healthy_cluster(&servers, &[])?;
+    control.ensure_converged()?;
 
-    // one is dead, not the holder: four of five change, one after the other, since three are enough
-    let holder = holders(&servers)?
+    // A server without the VIP fails. The other four restart one at a time, because the quorum is
+    // three.
+    let holder = vip_holders(&servers)?
         .pop()
         .context("no server holds the VIP")?;
     let (dead, alive): (Vec<&Host>, Vec<&Host>) = {
         let dead = servers
             .iter()
             .rposition(|h| h.name() != holder)
-            .context("a server that is not the holder")?;
+            .context("every server holds the VIP")?;
         servers
             .iter()
             .copied()
             .partition(|h| h.name() == servers[dead].name())
     };
     let [dead] = dead.as_slice() else {
-        anyhow::bail!("one is dead")
+        anyhow::bail!("expected exactly one failed server")
     };
     dead.power_cut()?;
-    control.says(&yaml("k3sArgs: [--kubelet-arg=max-pods=91]", &SERVERS))?;
+    control.write_config(&yaml("k3sArgs: [--kubelet-arg=max-pods=91]", &SERVERS))?;
     let first = format!("{}: ", dead.name());
-    let (said, away) = longest_silence(&lab, || control.fails(1, &first))?;
+    let (output, downtime) =
+        longest_api_outage(&lab, || control.apply_expecting_failure(1, &first))?;
     ensure!(
-        is_away(&said, dead.name()) && said.contains("5 hosts: 1 failed, 4 changed"),
-        "{said}"
+        is_unreachable(&output, dead.name()) && output.contains("5 hosts: 1 failed, 4 changed"),
+        "{output}"
     );
     ensure!(
-        away < Duration::from_secs(5),
-        "the API was unavailable for {away:?}"
+        downtime < Duration::from_secs(5),
+        "the API was unavailable for {downtime:?}"
     );
     for server in &alive {
         k3s_arguments(server, "max-pods=91")?;
     }
     ensure!(
-        holders(&alive)?.len() == 1,
-        "one holder: {:?}",
-        holders(&alive)?
+        vip_holders(&alive)?.len() == 1,
+        "expected one VIP holder: {:?}",
+        vip_holders(&alive)?
     );
 
-    // two are dead: no third one may be stopped, however it ends for the two
+    // With two servers down, smartup must not stop a third server.
     let second = alive
         .iter()
-        .find(|h| holders(&alive).is_ok_and(|now| now != [h.name()]))
-        .context("one that is not the holder")?;
+        .find(|h| vip_holders(&alive).is_ok_and(|now| now != [h.name()]))
+        .context("no running server without the VIP")?;
     second.power_cut()?;
     let three: Vec<&Host> = alive
         .iter()
         .copied()
         .filter(|h| h.name() != second.name())
         .collect();
-    let was = three
+    let old_processes = three
         .iter()
         .map(|h| processes(h))
         .collect::<Result<Vec<_>>>()?;
-    let more = "k3sArgs: [--kubelet-arg=max-pods=92]";
-    control.says(&yaml(more, &SERVERS))?;
-    let said = control.fails(4, "h")?;
+    let second_change = "k3sArgs: [--kubelet-arg=max-pods=92]";
+    control.write_config(&yaml(second_change, &SERVERS))?;
+    let output = control.apply_expecting_failure(4, "h")?;
     ensure!(
-        is_away(&said, dead.name()) && is_away(&said, second.name()),
-        "{said}"
+        is_unreachable(&output, dead.name()) && is_unreachable(&output, second.name()),
+        "{output}"
     );
     ensure!(
-        said.contains("quorum (5 members, 3 healthy, 3 required)"),
-        "{said}"
+        output.contains("quorum (5 members, 3 healthy, 3 required)"),
+        "{output}"
     );
-    ensure!(said.contains("5 hosts: 3 failed, 2 not started"), "{said}");
-    for (host, was) in three.iter().zip(was) {
-        ensure!(processes(host)? == was, "{} was restarted", host.name());
+    ensure!(
+        output.contains("5 hosts: 3 failed, 2 not started"),
+        "{output}"
+    );
+    for (host, old_processes) in three.iter().zip(old_processes) {
+        ensure!(
+            processes(host)? == old_processes,
+            "{} was restarted",
+            host.name()
+        );
     }
     second.power_on()?;
-    until("four of five members respond", LONG, || {
+    until("four of five members respond", WAIT_TIMEOUT, || {
         Ok((members(three[0])?
             .iter()
             .filter(|m| m["error"].is_null())
@@ -133,7 +142,8 @@ fn five_servers_bear_the_loss_of_one() -> Result<()> {
             .then_some(()))
     })?;
 
-    // the dead one is taken out, and the rest is a cluster of four that changes as it was to
+    // After the failed server is removed, the pending change is applied to the remaining four
+    // servers.
     let removed = control.run("remove", &["--yes", dead.name()])?.checked()?;
     ensure!(
         removed.contains(&format!("etcd member {}-", dead.name())),
@@ -148,8 +158,8 @@ fn five_servers_bear_the_loss_of_one() -> Result<()> {
         .into_iter()
         .filter(|s| !s.starts_with(dead.name()))
         .collect();
-    control.says(&yaml(more, &rest))?;
-    control.applied(&[])?;
-    is_one_cluster(&alive, &[])?;
-    control.is_settled()
+    control.write_config(&yaml(second_change, &rest))?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&alive, &[])?;
+    control.ensure_converged()
 }

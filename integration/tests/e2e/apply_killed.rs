@@ -1,48 +1,50 @@
-//! kill -9 of the control side at random moments: the next run goes on, and what comes of it is one
-//! cluster.
+//! Kills `apply` on the workstation with SIGKILL at random times. The next run must resume, and the
+//! result must be a single cluster.
 
 use anyhow::{Context as _, Result, bail};
 use integration::{Host, Lab, LabSpec, SeededRng, until};
 
-use crate::common::{Control, HOST_LOCKED, LONG, is_one_cluster, yaml};
+use crate::common::{Control, HOST_LOCKED, WAIT_TIMEOUT, wait_for_healthy_cluster, yaml};
 
-/// The number of kills in each part. Every run of the test uses a different seed.
+/// The number of times that each part of the test kills `smartup apply` at a random point. Every
+/// run of the test uses a different seed.
 const KILLS: usize = 5;
 const PARTS: usize = 3;
-/// A run has about so many events when there is much to do.
+/// The approximate number of events that a `smartup apply` with many changes prints. The test kills
+/// `apply` after a random number of events up to this value.
 const EVENTS: u64 = 420;
 
-enum Fate {
+enum RunResult {
     Killed,
     Done,
-    /// What was killed before is still at work on a host.
+    /// `smartup apply` was refused, because a previously killed run still holds the lock of a host.
     Refused,
 }
 
-/// Runs apply, and kills it after so many events, if it lasts that long.
-fn run(control: &Control<'_>, events: u64) -> Result<Fate> {
+/// Runs `apply`, and kills the process after `events` events unless the run finishes earlier.
+fn run(control: &Control<'_>, events: u64) -> Result<RunResult> {
     let mut run = control.start(&[])?;
-    let mut said = Vec::new();
+    let mut lines = Vec::new();
     for _ in 0..events {
         match run.line()? {
-            Some(line) => said.push(line),
+            Some(line) => lines.push(line),
             None => break,
         }
     }
-    if said.len() as u64 == events {
+    if lines.len() as u64 == events {
         run.kill()?;
-        return Ok(Fate::Killed);
+        return Ok(RunResult::Killed);
     }
     match run.wait()? {
-        0 => Ok(Fate::Done),
-        4 if said.iter().any(|l| l.contains(HOST_LOCKED)) => Ok(Fate::Refused),
-        code => bail!("exit code {code}:\n{}", said.join("\n")),
+        0 => Ok(RunResult::Done),
+        4 if lines.iter().any(|l| l.contains(HOST_LOCKED)) => Ok(RunResult::Refused),
+        code => bail!("exit code {code}:\n{}", lines.join("\n")),
     }
 }
 
-fn all_released(hosts: &[&Host]) -> Result<()> {
+fn wait_for_unlock(hosts: &[&Host]) -> Result<()> {
     for host in hosts {
-        until("the lock is free", LONG, || {
+        until("the lock is free", WAIT_TIMEOUT, || {
             Ok(host
                 .exec(["flock", "-n", "/run/smartup.lock", "true"])?
                 .ok()
@@ -53,12 +55,12 @@ fn all_released(hosts: &[&Host]) -> Result<()> {
 }
 
 #[test]
-fn killed_at_random_moments_it_converges() -> Result<()> {
+fn converges_after_random_kills() -> Result<()> {
     let seed = u64::from(std::process::id());
-    killed(&mut SeededRng::new(seed)).with_context(|| format!("the seed was {seed}"))
+    kill_repeatedly(&mut SeededRng::new(seed)).with_context(|| format!("the seed was {seed}"))
 }
 
-fn killed(rng: &mut SeededRng) -> Result<()> {
+fn kill_repeatedly(rng: &mut SeededRng) -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
@@ -78,33 +80,34 @@ fn killed(rng: &mut SeededRng) -> Result<()> {
     };
     let control = Control::on(&lab, "h5", &file(0))?;
     let mut flags = 0;
-    // the cluster is built up; built up again after a reset; and changed, over and over
+    // The first part creates the cluster, and the second part recreates the cluster after a reset.
+    // The third part changes the cluster repeatedly.
     for part in 0..PARTS {
         let mut kills = 0;
         while kills < KILLS {
             match run(&control, 1 + rng.below(EVENTS))? {
-                Fate::Killed => kills += 1,
-                Fate::Done => {
-                    is_one_cluster(&servers, &[h4])?;
+                RunResult::Killed => kills += 1,
+                RunResult::Done => {
+                    wait_for_healthy_cluster(&servers, &[h4])?;
                     flags += 1;
-                    control.says(&file(flags))?;
+                    control.write_config(&file(flags))?;
                 }
-                Fate::Refused => {}
+                RunResult::Refused => {}
             }
-            // now and then the next one comes while hosts are still ending their step
+            // Sometimes the next run starts while hosts are still finishing a step.
             if rng.below(3) > 0 {
-                all_released(&hosts)?;
+                wait_for_unlock(&hosts)?;
             }
         }
-        all_released(&hosts)?;
-        control.applied(&[])?;
-        is_one_cluster(&servers, &[h4])?;
-        control.is_settled()?;
+        wait_for_unlock(&hosts)?;
+        control.apply_ok(&[])?;
+        wait_for_healthy_cluster(&servers, &[h4])?;
+        control.ensure_converged()?;
         if part == 0 {
             control.run("reset", &["--yes"])?.checked()?;
         }
         flags += 1;
-        control.says(&file(flags))?;
+        control.write_config(&file(flags))?;
     }
     Ok(())
 }

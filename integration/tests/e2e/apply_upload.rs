@@ -1,15 +1,15 @@
-//! smartup on its way to a host, and the way breaks: nothing half is taken for whole, and nothing
-//! of it stays.
+//! Interrupts the upload of the smartup binary to a host. A partial upload must never be used, and
+//! must be removed.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 
-use crate::common::{Control, LONG, is_one_cluster, rest, yaml};
+use crate::common::{Control, WAIT_TIMEOUT, remaining_events, wait_for_healthy_cluster, yaml};
 
 const UPLOAD_DIR: &str = "/var/lib/smartup/bin";
 
-/// What is in the folder for programs.
-fn sent(host: &Host) -> Result<Vec<String>> {
+/// Lists the files in the directory for uploaded binaries.
+fn uploaded_files(host: &Host) -> Result<Vec<String>> {
     Ok(host
         .sh(&format!("ls -A {UPLOAD_DIR} 2> /dev/null || true"))?
         .lines()
@@ -18,7 +18,7 @@ fn sent(host: &Host) -> Result<Vec<String>> {
 }
 
 #[test]
-fn an_upload_that_is_cut_off_leaves_nothing() -> Result<()> {
+fn cleans_up_interrupted_uploads() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4] =
         ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
@@ -29,18 +29,19 @@ fn an_upload_that_is_cut_off_leaves_nothing() -> Result<()> {
         &yaml("", &[&["h1, role: server"], agents.as_slice()].concat()),
     )?;
 
-    // in the middle of it: the connection is gone, the network is cut, the power is off
+    // During the upload, h2 loses the SSH connection, h3 loses the network, and h4 loses power.
     let mut run = control.start(&[])?;
-    let (mut cut, mut said): (Vec<String>, Vec<serde_json::Value>) = (Vec::new(), Vec::new());
+    let (mut cut, mut events): (Vec<String>, Vec<serde_json::Value>) = (Vec::new(), Vec::new());
     while cut.len() < 3 {
         let line = run
             .line()?
-            .context("the run ended before everything was cut")?;
+            .context("the run ended before all uploads were interrupted")?;
         let event: serde_json::Value = serde_json::from_str(&line)?;
         let name = event["host"].as_str().unwrap_or_default().to_owned();
         let percent = event["percent"].as_u64().unwrap_or(0);
-        said.push(event);
-        // what was sent first may still be on its way: ssh's window of 2 MiB is less than a tenth
+        events.push(event);
+        // The first bytes may still be in transit. The SSH window of 2 MiB is less than 10% of the
+        // binary.
         if percent < 10 || name == "h1" || cut.contains(&name) {
             continue;
         }
@@ -54,65 +55,70 @@ fn an_upload_that_is_cut_off_leaves_nothing() -> Result<()> {
         }
         cut.push(name);
     }
-    said.extend(rest(&mut run)?);
-    ensure!(run.wait()? == 1, "{said:?}");
-    let end = |name: &str| {
-        said.iter()
+    events.extend(remaining_events(&mut run)?);
+    ensure!(run.wait()? == 1, "{events:?}");
+    let host_result = |name: &str| {
+        events
+            .iter()
             .find(|e| e["event"] == "host_done" && e["host"] == name)
-            .with_context(|| format!("{name}'s end"))
+            .with_context(|| format!("no host_done event for {name}"))
     };
     ensure!(
-        end("h1")?["outcome"] == "changed",
-        "who was not cut off is done: {}",
-        end("h1")?
+        host_result("h1")?["outcome"] == "changed",
+        "the uninterrupted host must succeed: {}",
+        host_result("h1")?
     );
     for name in ["h2", "h3", "h4"] {
-        let end = end(name)?;
-        let error = end["error"].as_str().unwrap_or_default();
+        let host_result = host_result(name)?;
+        let error = host_result["error"].as_str().unwrap_or_default();
         ensure!(
-            end["outcome"] == "failed"
+            host_result["outcome"] == "failed"
                 && error.contains("/usr/local/bin/smartup")
                 && error.contains("connection was lost"),
-            "{end}"
+            "{host_result}"
         );
         ensure!(
-            end["hint"].as_str().is_some_and(|h| h.contains("again")),
-            "{end}"
+            host_result["hint"]
+                .as_str()
+                .is_some_and(|h| h.contains("again")),
+            "{host_result}"
         );
     }
 
-    // where somebody was there to notice, it is gone; elsewhere there is a part, and nothing that
-    // looks whole
+    // h2 noticed the interruption and removes the partial file. The other hosts may keep a partial
+    // file, but no file that looks complete.
     h4.power_on()?;
-    until("h2 removes the part", LONG, || {
-        Ok(sent(h2)?.is_empty().then_some(()))
+    until("h2 removes the partial file", WAIT_TIMEOUT, || {
+        Ok(uploaded_files(h2)?.is_empty().then_some(()))
     })?;
-    let parts = sent(h4)?;
+    let parts = uploaded_files(h4)?;
     ensure!(
         parts.len() == 1 && parts[0].starts_with(".part."),
         "{parts:?}"
     );
     ensure!(
-        sent(h3)?.iter().all(|name| name.starts_with(".part.")),
+        uploaded_files(h3)?
+            .iter()
+            .all(|name| name.starts_with(".part.")),
         "{:?}",
-        sent(h3)?
+        uploaded_files(h3)?
     );
-    h3.mend(control.host)?;
+    h3.reconnect(control.host)?;
     for host in [h3, h4] {
         host.sh(&format!(
             "find {UPLOAD_DIR} -name '.part.*' -exec touch -d '3 minutes ago' {{}} +"
         ))?;
     }
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &[h2, h3, h4])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &[h2, h3, h4])?;
     for host in [h1, h2, h3, h4] {
-        let programs = sent(host)?;
+        let binaries = uploaded_files(host)?;
         ensure!(
-            programs.len() == 1 && programs[0].starts_with("smartup-"),
-            "{}: {programs:?}",
+            binaries.len() == 1 && binaries[0].starts_with("smartup-"),
+            "{}: {binaries:?}",
             host.name()
         );
         host.sh(&format!("cd {UPLOAD_DIR}; for f in *; do test $(sha256sum < $f | cut -d' ' -f1) = ${{f#smartup-}}; done"))?;
     }
-    control.is_settled()
+    control.ensure_converged()
 }

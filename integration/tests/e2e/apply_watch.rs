@@ -1,5 +1,5 @@
-//! `smartup apply --watch` on a machine that is none of the hosts: what is pushed to a repository
-//! comes to the cluster, one commit after the other.
+//! Tests `smartup apply --watch` on a machine outside the cluster. Commits that are pushed to a Git
+//! repository are applied one at a time.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,13 +12,14 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common;
-use crate::common::{Control, HOST_LOCKED, LONG, VIP, is_one_cluster};
+use crate::common::{Control, HOST_LOCKED, VIP, WAIT_TIMEOUT, wait_for_healthy_cluster};
 
 const FROM_WKP: &str = include_str!("../../../docs/guides/from-wkp.md");
-/// Lock of a run on a host.
+/// The lock file that smartup holds on a host during a run.
 const LOCK: &str = "/run/smartup.lock";
 
-/// The machine, with a home, a repository, its author's clone, and the clone that is followed.
+/// A test fixture for the machine that runs `apply --watch`. The temporary home directory contains
+/// the upstream Git repository, the author's clone, and the clone that smartup watches.
 struct Machine<'a> {
     lab: &'a Lab,
     home: TempDir,
@@ -57,7 +58,8 @@ impl<'a> Machine<'a> {
         self.home.path().join(name)
     }
 
-    /// What runs here, in the lab's network and with the home of its own.
+    /// Returns the command line that runs `words` with the temporary home directory and the ssh
+    /// wrapper.
     fn command(&self, words: &[&str]) -> Vec<String> {
         let home = format!("HOME={}", self.home.path().display());
         let inherited = std::env::var("PATH").unwrap_or_default();
@@ -66,14 +68,15 @@ impl<'a> Machine<'a> {
         own.iter().chain(words).map(ToString::to_string).collect()
     }
 
-    fn git(&self, folder: &str, words: &[&str]) -> Result<String> {
-        let folder = self.path(folder).display().to_string();
-        let git = [&["git", "-C", &folder], words].concat();
-        let said = self.lab.probe().exec(self.command(&git))?.checked()?;
-        Ok(said.trim().to_owned())
+    fn git(&self, directory: &str, words: &[&str]) -> Result<String> {
+        let directory = self.path(directory).display().to_string();
+        let git = [&["git", "-C", &directory], words].concat();
+        let stdout = self.lab.probe().exec(self.command(&git))?.checked()?;
+        Ok(stdout.trim().to_owned())
     }
 
-    /// Commits a cluster.yaml in which the agent has more to it; answers the commit.
+    /// Commits a cluster.yaml with `agent` appended to the entry of the agent node. Returns the
+    /// commit ID.
     fn commit(&self, subject: &str, agent: &str) -> Result<String> {
         let [server, other] = self.lab.hosts() else {
             anyhow::bail!("there are two hosts")
@@ -95,7 +98,8 @@ impl<'a> Machine<'a> {
             .map(drop)
     }
 
-    /// smartup with the file that is followed; the process says in a file which one it is.
+    /// Returns the command line that runs smartup with the watched cluster config. The process
+    /// writes its PID to the file `pid`.
     fn smartup(&self, words: &[&str]) -> Result<Vec<String>> {
         let smartup = integration::smartup()?.display().to_string();
         let file = self.path("followed/cluster.yaml").display().to_string();
@@ -111,10 +115,11 @@ impl<'a> Machine<'a> {
     }
 }
 
-/// Waits until the cluster says this of a commit; answers the error that it has with it.
-fn arrives(server: &Host, commit: &str, state: &str) -> Result<String> {
+/// Waits until the `smartup-apply` `ConfigMap` reports `state` for `commit`. Returns the recorded
+/// error, or an empty string if there is no error.
+fn wait_for_commit(server: &Host, commit: &str, state: &str) -> Result<String> {
     let get = "k3s kubectl -n kube-system get configmap smartup-apply -o json";
-    until(&format!("{commit} is {state}"), LONG, || {
+    until(&format!("{commit} is {state}"), WAIT_TIMEOUT, || {
         let object: Value = serde_json::from_str(&server.sh(get)?)?;
         let data = &object["data"];
         ensure!(
@@ -126,7 +131,7 @@ fn arrives(server: &Host, commit: &str, state: &str) -> Result<String> {
 }
 
 #[test]
-fn what_is_pushed_comes_to_the_cluster() -> Result<()> {
+fn applies_pushed_commits() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     let attributes = || -> Result<String> {
@@ -139,7 +144,8 @@ fn what_is_pushed_comes_to_the_cluster() -> Result<()> {
     machine.push()?;
     machine.git(".", &["clone", "-q", "upstream", "followed"])?;
 
-    // a secret lies beside the file, in no commit, and is in nothing that others read
+    // The token is an uncommitted file next to the cluster config, and must not appear in any
+    // output.
     let secret = "s3cret-t0ken-of-the-lab";
     std::fs::write(machine.path("followed/token"), secret)?;
     let plan = machine.smartup(&["plan", "--exit-code", "-o", "markdown"])?;
@@ -153,69 +159,70 @@ fn what_is_pushed_comes_to_the_cluster() -> Result<()> {
         "{plan:?}"
     );
 
-    // the first run makes the cluster, which can be told of it only then
+    // The first run creates the cluster, and can record the commit in the cluster only afterwards.
     let mut watch = machine.watch()?;
-    arrives(h1, &first, "applied")?;
-    is_one_cluster(&[h1], &[h2])?;
+    wait_for_commit(h1, &first, "applied")?;
+    wait_for_healthy_cluster(&[h1], &[h2])?;
 
-    // two at once: the second one is not valid, and changes nothing
+    // Push two commits together. The second commit is invalid and must change nothing.
     machine.commit("a label", ", labels: {disk: ssd}")?;
     let invalid = machine.commit("no file", ", lables: {disk: hdd}")?;
     machine.push()?;
-    let error = arrives(h1, &invalid, "failed")?;
+    let error = wait_for_commit(h1, &invalid, "failed")?;
     ensure!(error.contains("'lables'"), "{error}");
     ensure!(attributes()? == "\"ssd\" null", "{}", attributes()?);
 
     let taint = ", labels: {disk: ssd}, taints: ['gpu:NoSchedule']";
-    let mended = machine.commit("a taint", taint)?;
+    let fixed = machine.commit("a taint", taint)?;
     machine.push()?;
-    arrives(h1, &mended, "applied")?;
+    wait_for_commit(h1, &fixed, "applied")?;
     let tainted = "\"ssd\" [{\"effect\":\"NoSchedule\",\"key\":\"gpu\"}]";
     ensure!(attributes()? == tainted, "{}", attributes()?);
-    let status = common::done(h1, &["status"])?;
-    let expected = [&mended[..12], "(a taint)", "applied"];
+    let status = common::smartup_ok(h1, &["status"])?;
+    let expected = [&fixed[..12], "(a taint)", "applied"];
     let shows_commit = |line: &str| expected.iter().all(|part| line.contains(part));
     ensure!(status.lines().any(shows_commit), "{status}");
 
-    // killed with all that it runs, and started again, it goes on with what came meanwhile
+    // After the process and its children are killed, a new process applies the commits that it
+    // missed.
     watch.kill()?;
     let last = machine.commit("no taint", ", labels: {disk: hdd}")?;
     machine.push()?;
     let mut watch = machine.watch()?;
-    arrives(h1, &last, "applied")?;
+    wait_for_commit(h1, &last, "applied")?;
     ensure!(attributes()? == "\"hdd\" null", "{}", attributes()?);
-    let moves = machine.git("followed", &["log", "-g", "--format=%s"])?;
+    let reflog = machine.git("followed", &["log", "-g", "--format=%s"])?;
     let all = "no taint\na taint\nno file\na label\ntwo hosts";
-    ensure!(moves == all, "hosts must change one at a time:\n{moves}");
+    ensure!(reflog == all, "hosts must change one at a time:\n{reflog}");
 
-    // a host on which somebody else is at work is tried again
+    // A commit is retried if another process holds the lock of a host.
     let mut other = h2.spawn(["flock", LOCK, "sleep", "infinity"])?;
-    until("another process holds the lock", LONG, || {
+    until("another process holds the lock", WAIT_TIMEOUT, || {
         let free = h2.exec(["flock", "-n", LOCK, "true"])?.ok();
         Ok((!free).then_some(()))
     })?;
     let late = machine.commit("another disk", ", labels: {disk: nvme}")?;
     machine.push()?;
-    let error = arrives(h1, &late, "failed")?;
+    let error = wait_for_commit(h1, &late, "failed")?;
     ensure!(error.contains(HOST_LOCKED), "{error}");
     other.kill()?;
-    arrives(h1, &late, "applied")?;
+    wait_for_commit(h1, &late, "applied")?;
     ensure!(attributes()? == "\"nvme\" null", "{}", attributes()?);
 
     let pid = std::fs::read_to_string(machine.path("pid"))?;
     lab.probe().exec(["kill", pid.trim()])?.checked()?;
-    ensure!(watch.wait()? == 0, "a signal is no failure");
+    ensure!(watch.wait()? == 0, "SIGTERM must cause exit code 0");
     Ok(())
 }
 
-/// Weave's WKP, as its page in the documentation has it. The hosts have no git, so that the file is
-/// followed as it is on the disk.
+/// Follows the guide for migrating from Weave's WKP. The lab hosts have no Git, so smartup watches
+/// the file on disk.
 #[test]
 fn from_wkp() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4))?;
     let laptop = lab.host("h4")?;
     let control = Control::on(&lab, laptop.name(), "")?;
-    control.has_kubectl()?;
+    control.install_kubectl()?;
     let arguments = format!("k3sArgs: [{}]\nhosts:\n", k3s_flags().join(", "));
     let names = [
         ("git clone -q git@git.example.org:ops/cluster.git", "mkdir"),

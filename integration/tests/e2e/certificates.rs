@@ -1,4 +1,5 @@
-//! k3s's certificates: left to end on a whole cluster, and renewed with one command.
+//! Lets the k3s certificates of a whole cluster expire, and renews the certificates with one
+//! command.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, until};
@@ -6,12 +7,13 @@ use serde_json::Value;
 
 use crate::common;
 use crate::common::{
-    CLUSTER, Control, FILE, cluster, create_secret, is_one_cluster, processes, reads_secret,
-    side_by_side, smartup,
+    CLUSTER, Control, FILE, cluster, create_secret, ensure_secret_readable, in_parallel, processes,
+    smartup, wait_for_healthy_cluster,
 };
 
-/// Lifetime in days: 95 s, in which the whole cluster starts once.
-const SHORT: &str = "0.0011";
+/// The lifetime, in days, of the k3s certificates that the test lets expire. The value equals 95 s,
+/// which is enough for the cluster to start once.
+const SHORT_LIFETIME_DAYS: &str = "0.0011";
 
 fn unit(host: &Host) -> &'static str {
     if host.name() == "h4" {
@@ -21,23 +23,25 @@ fn unit(host: &Host) -> &'static str {
     }
 }
 
-/// Has k3s make certificates with a short life; those that it makes at its next start are good for a year.
+/// Makes k3s issue short-lived certificates. Certificates that k3s issues at later starts are valid
+/// for a year.
 fn shorten_certificates(hosts: &[&Host]) -> Result<()> {
     let variable = "CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS";
     let (servers, agents): (Vec<_>, Vec<_>) = hosts.iter().partition(|h| unit(h) == "k3s-server");
     for hosts in [servers, agents] {
-        side_by_side(hosts.into_iter().map(|host: &Host| {
+        in_parallel(hosts.into_iter().map(|host: &Host| {
             move || {
                 let unit = unit(host);
-                host.sh(&format!("systemctl set-environment {variable}={SHORT}; systemctl stop {unit}; k3s certificate rotate; systemctl start {unit}; systemctl unset-environment {variable}"))
+                host.sh(&format!("systemctl set-environment {variable}={SHORT_LIFETIME_DAYS}; systemctl stop {unit}; k3s certificate rotate; systemctl start {unit}; systemctl unset-environment {variable}"))
             }
         }))?;
     }
     Ok(())
 }
 
-/// Whether the one with which a host speaks to the API has ended: others do some seconds before.
-fn has_ended(host: &Host) -> Result<bool> {
+/// Returns whether the kubelet client certificate of the host has expired. The other certificates
+/// expire a few seconds earlier.
+fn has_expired(host: &Host) -> Result<bool> {
     let checked: Value = serde_json::from_str(&host.sh("k3s certificate check -o json")?)?;
     let all = checked["Certificates"].as_array().into_iter().flatten();
     let mut kubelets = all.filter(|c| c["Filename"] == "client-kubelet.crt");
@@ -45,7 +49,7 @@ fn has_ended(host: &Host) -> Result<bool> {
 }
 
 #[test]
-fn a_cluster_whose_certificates_have_ended_comes_back() -> Result<()> {
+fn recovers_from_expired_certificates() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
     let hosts = [h1?, h2?, h3?, h4?];
@@ -70,13 +74,17 @@ fn a_cluster_whose_certificates_have_ended_comes_back() -> Result<()> {
     ensure!(before == after, "nothing was due, and k3s restarted");
 
     shorten_certificates(&hosts)?;
-    until("certificates have ended", common::LONG, || {
-        let ended = hosts
-            .map(has_ended)
-            .into_iter()
-            .collect::<Result<Vec<_>>>()?;
-        Ok(ended.iter().all(|ended| *ended).then_some(()))
-    })?;
+    until(
+        "the certificates have expired",
+        common::WAIT_TIMEOUT,
+        || {
+            let expired = hosts
+                .map(has_expired)
+                .into_iter()
+                .collect::<Result<Vec<_>>>()?;
+            Ok(expired.iter().all(|expired| *expired).then_some(()))
+        },
+    )?;
     let refused = h2.exec(["k3s", "kubectl", "get", "nodes"])?;
     ensure!(
         refused.code != 0,
@@ -85,20 +93,20 @@ fn a_cluster_whose_certificates_have_ended_comes_back() -> Result<()> {
     );
 
     let renewed = smartup(control.host, &renew)?;
-    let said: Value = serde_json::from_str(&renewed.stdout)
+    let renewal_report: Value = serde_json::from_str(&renewed.stdout)
         .with_context(|| format!("{}\n{}", renewed.stdout, renewed.stderr))?;
-    ensure!(renewed.code == 0, "{said}\n{}", renewed.stderr);
+    ensure!(renewed.code == 0, "{renewal_report}\n{}", renewed.stderr);
     ensure!(
         renewed.stderr.contains("h4: certificates expired") && renewed.stderr.contains("same time"),
         "{}",
         renewed.stderr
     );
     for host in hosts {
-        ensure!(!has_ended(host)?, "{}: {said}", host.name());
+        ensure!(!has_expired(host)?, "{}: {renewal_report}", host.name());
     }
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     for server in [h1, h2, h3] {
-        reads_secret(server, "kept")?;
+        ensure_secret_readable(server, "kept")?;
     }
-    control.is_settled()
+    control.ensure_converged()
 }

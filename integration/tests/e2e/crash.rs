@@ -1,34 +1,36 @@
-//! kill -9 at every step: the next run converges, and reset still knows what there is to undo.
+//! Kills `init` with SIGKILL at every step. The next run must converge, and `reset` must still
+//! revert all changes.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, smartup_command};
 use serde_json::Value;
 
-use crate::common::{Before, VIP, done, init, k3s_arguments, smartup, status};
+use crate::common::{Before, VIP, init, k3s_arguments, smartup, smartup_ok, status};
 
-/// Runs init and kills it when `enough` says so of an event; answers whether it came to that.
-fn killed_at(host: &Host, enough: impl Fn(&Value) -> bool) -> Result<bool> {
+/// Runs `init`, and kills the process at the first event that matches `should_kill`. Returns
+/// whether the process was killed.
+fn killed_at(host: &Host, should_kill: impl Fn(&Value) -> bool) -> Result<bool> {
     let mut run = host.spawn(smartup_command(&["init", "--vip", VIP, "--events", "json"]))?;
     while let Some(line) = run.line()? {
         let event: Value =
             serde_json::from_str(&line).with_context(|| format!("not an event: {line}"))?;
-        if enough(&event) {
+        if should_kill(&event) {
             run.kill()?;
             run.wait()?;
             return Ok(true);
         }
     }
     let code = run.wait()?;
-    ensure!(code == 0, "init ended with {code}");
+    ensure!(code == 0, "init exited with {code}");
     Ok(false)
 }
 
 #[test]
-fn killed_at_every_step_it_converges() -> Result<()> {
+fn converges_after_a_kill_at_every_step() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     let before = Before::of(h1)?;
-    let dry = done(h1, &["init", "--vip", VIP, "--dry-run", "--events", "json"])?;
+    let dry = smartup_ok(h1, &["init", "--vip", VIP, "--dry-run", "--events", "json"])?;
     let steps: Vec<String> = dry
         .lines()
         .map(serde_json::from_str::<Value>)
@@ -39,8 +41,8 @@ fn killed_at_every_step_it_converges() -> Result<()> {
         })
         .collect();
     ensure!(steps.len() > 10, "{steps:?}");
-    // each run gets as far as the one before, and one boundary further: it dies as the step begins,
-    // and as it ends
+    // Each run gets one boundary further than the previous run. The boundaries are the start and
+    // the end of each step.
     for step in &steps {
         for boundary in ["step_started", "step_done"] {
             ensure!(
@@ -54,18 +56,18 @@ fn killed_at_every_step_it_converges() -> Result<()> {
     ensure!(report["api"]["reachable"] == true, "{report:#}");
     let dry = smartup(h1, &["init", "--vip", VIP, "--dry-run", "--exit-code"])?;
     ensure!(dry.code == 0, "{}{}", dry.stdout, dry.stderr);
-    done(h1, &["reset", "--yes"])?;
+    smartup_ok(h1, &["reset", "--yes"])?;
     before.unchanged(h1)
 }
 
 #[test]
-fn a_change_to_what_a_unit_reads_reaches_it_also_after_a_kill() -> Result<()> {
+fn pending_restart_survives_a_kill() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     init(h1)?;
     let pid = || h1.run(["systemctl", "show", "k3s-server", "-p", "MainPID"]);
-    let was = pid()?;
-    // killed after the environment was written, before k3s was restarted
+    let old_pid = pid()?;
+    // Kill `init` after the k3s drop-in is written, but before k3s is restarted.
     let mut run = h1.spawn(smartup_command(&[
         "init",
         "--vip",
@@ -83,8 +85,8 @@ fn a_change_to_what_a_unit_reads_reaches_it_also_after_a_kill() -> Result<()> {
         }
     }
     run.wait()?;
-    ensure!(pid()? == was, "k3s still runs as before");
+    ensure!(pid()? == old_pid, "k3s must not have restarted yet");
     init(h1)?;
-    ensure!(pid()? != was, "k3s was restarted");
+    ensure!(pid()? != old_pid, "k3s must have restarted");
     k3s_arguments(h1, "max-pods=99").map(drop)
 }

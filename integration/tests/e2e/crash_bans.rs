@@ -12,7 +12,7 @@ fn a_package_that_crashes_its_host_is_banned_until_the_ban_is_removed() -> Resul
     let lab = small_cluster()?;
     let agent = lab.host("h2")?;
     repository(agent)?;
-    let admin = Admin::enables(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?;
+    let admin = Admin::enable(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?;
     banned(&admin, agent).with_context(|| admin.state())?;
     other_updates_continue(&admin, agent).with_context(|| admin.state())?;
     installed_after_unban(&admin, agent).with_context(|| admin.state())?;
@@ -32,7 +32,7 @@ fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let script = "[ -e /root/risky-may ] || { echo >> /root/crashed; systemctl --no-block start reboot.target; sleep infinity; }";
     release(host, "risky", 2, script)?;
     admin.updates(&["check"])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
 
     // The ban records its author, node, time and reason.
@@ -58,7 +58,7 @@ fn banned(admin: &Admin<'_>, host: &Host) -> Result<()> {
     );
     let events = admin.items("events --field-selector reason=ItemsBanned")?;
     let [event] = &events[..] else {
-        bail!("one event: {events:#?}")
+        bail!("expected one event: {events:#?}")
     };
     let message = text(&event["message"]);
     ensure!(
@@ -100,24 +100,27 @@ fn other_updates_continue(admin: &Admin<'_>, host: &Host) -> Result<()> {
     )?;
     release(host, "other", 2, "echo >> /root/other-began")?;
     admin.updates(&["check"])?;
-    admin.lists(host, &["other=2", "risky=2"])?;
+    admin.wait_for_available(host, &["other=2", "risky=2"])?;
     let before = admin.last_run(host)?;
     admin.updates(&["run", host.name()])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(run["failure"].is_null() && run["packages"] == 1, "{run:#}");
-    ensure!(host.read("/root/other-began")?.lines().count() == 1, "once");
+    ensure!(
+        host.read("/root/other-began")?.lines().count() == 1,
+        "the package script must run exactly once"
+    );
     ensure!(version(host, "other")? == "2 installed" && version(host, "risky")? == "1 installed");
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }
 
 /// Removes the ban, and checks that the package is then installed.
 fn installed_after_unban(admin: &Admin<'_>, host: &Host) -> Result<()> {
-    admin.lists(host, &["risky=2"])?;
+    admin.wait_for_available(host, &["risky=2"])?;
     host.write("/root/risky-may", 0o600, "")?;
     let before = admin.last_run(host)?;
     admin.updates(&["unban", "risky=2"])?;
     admin.updates(&["run", host.name()])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(run["failure"].is_null() && run["packages"] == 1, "{run:#}");
     ensure!(
         version(host, "risky")? == "2 installed",
@@ -126,5 +129,5 @@ fn installed_after_unban(admin: &Admin<'_>, host: &Host) -> Result<()> {
     );
     ensure!(host.read("/root/crashed")?.lines().count() == 2);
     ensure!(listed_bans(admin)? == json!([]));
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }

@@ -1,44 +1,48 @@
-//! What is peculiar to dnf 4 and dnf 5, with real packages: their tables, locks, architectures, and
-//! their word on reboots.
+//! Tests behavior that is specific to dnf 4 and dnf 5 with real packages: table output, locks,
+//! architectures and reboot detection.
 
 use anyhow::{Result, ensure};
 use integration::{Variant, until};
 use serde_json::{Value, json};
 
-use crate::common::LONG;
-use crate::common::manager::{Tried, manager_lab};
+use crate::common::WAIT_TIMEOUT;
+use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::repository::packages;
 
-/// Name that makes dnf's table wider than 80 columns.
+/// A package name that makes the table of dnf wider than 80 columns.
 const LONG_NAME: &str = "lab-with-a-name-that-is-so-long-that-the-table-has-no-room-for-its-head";
 
-/// Runs `test` on a host with the packages of this table for `repository.sh`.
+/// Runs `test` on a host whose repository contains the packages in `table`. The table has the
+/// format that `repository.sh` reads.
 fn with_packages(
     manager: &str,
     variant: Variant,
     table: &str,
-    test: fn(&Tried<'_>) -> Result<()>,
+    test: fn(&ManagerClient<'_>) -> Result<()>,
 ) -> Result<()> {
     let lab = manager_lab(variant)?;
     let (host, kind) = (lab.host("h1")?, "dnf");
     packages(host, kind, table)?;
-    // as Fedora's own repositories have it
+    // Fedora's own repositories use the same setting.
     host.sh("echo skip_if_unavailable=False >> /etc/yum.repos.d/lab.repo")?;
-    test(&Tried {
+    test(&ManagerClient {
         host,
         kind,
         manager,
     })
 }
 
-fn upgrade(tried: &Tried<'_>, name: &str) -> Result<()> {
-    tried.told("install", &tried.transaction(&[name])?)?;
-    ensure!(tried.installed()?.contains(&tried.named(name, 2)), "{name}");
+fn upgrade(tried: &ManagerClient<'_>, name: &str) -> Result<()> {
+    tried.run_json("install", &tried.transaction(&[name])?)?;
+    ensure!(
+        tried.installed()?.contains(&tried.package_id(name, 2)),
+        "{name}"
+    );
     Ok(())
 }
 
-fn is_offered(tried: &Tried<'_>, name: &str) -> Result<bool> {
-    let upgrade = (tried.named(name, 2), tried.named(name, 1));
+fn is_offered(tried: &ManagerClient<'_>, name: &str) -> Result<bool> {
+    let upgrade = (tried.package_id(name, 2), tried.package_id(name, 1));
     Ok(tried.upgrades()?.contains(&upgrade))
 }
 
@@ -54,8 +58,9 @@ fn odd_packages(manager: &str, variant: Variant) -> Result<()> {
     })
 }
 
-/// A table is understood whose head dnf 4 breaks, for a long name and a short repository id.
-fn wide_table(tried: &Tried<'_>) -> Result<()> {
+/// Checks that smartup parses a table whose header dnf 4 wraps, which happens with a long package
+/// name and a short repository ID.
+fn wide_table(tried: &ManagerClient<'_>) -> Result<()> {
     ensure!(is_offered(tried, LONG_NAME)?);
     if tried.manager == "dnf4" {
         let table = tried
@@ -64,24 +69,24 @@ fn wide_table(tried: &Tried<'_>) -> Result<()> {
             .stdout;
         ensure!(
             table.lines().any(|line| line.trim() == "Size"),
-            "its head is whole: {table}"
+            "the header is not wrapped: {table}"
         );
     }
     upgrade(tried, LONG_NAME)
 }
 
-/// A package that is held by versionlock is not offered.
-fn version_lock(tried: &Tried<'_>) -> Result<()> {
+/// Checks that a package that versionlock holds is not offered as an upgrade.
+fn version_lock(tried: &ManagerClient<'_>) -> Result<()> {
     ensure!(is_offered(tried, "lab-held")?);
     if tried.manager == "dnf5" {
         tried.host.run(["dnf5", "versionlock", "add", "lab-held"])?;
-        let resolved = tried.resolved(&["lab-held"], &[])?;
-        let why = resolved["excluded"][0]["reason"]
+        let resolved = tried.resolve(&["lab-held"], &[])?;
+        let reason = resolved["excluded"][0]["reason"]
             .as_str()
             .unwrap_or_default();
-        ensure!(why.contains("versionlock"), "{resolved:#}");
+        ensure!(reason.contains("versionlock"), "{resolved:#}");
     } else {
-        // the hosts do not have dnf 4's plugin, which writes this
+        // The hosts lack the versionlock plugin for dnf 4, which would write this file.
         tried.host.run(["mkdir", "-p", "/etc/dnf/plugins"])?;
         tried.host.write(
             "/etc/dnf/plugins/versionlock.list",
@@ -93,8 +98,9 @@ fn version_lock(tried: &Tried<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The builds of two architectures are upgraded together, also where halving separates them.
-fn two_architectures(tried: &Tried<'_>) -> Result<()> {
+/// Checks that the builds of a package for two architectures are upgraded together, even if
+/// bisecting the transaction separates the builds.
+fn two_architectures(tried: &ManagerClient<'_>) -> Result<()> {
     let table = "lab-both|1|arch=i686|\nlab-both|1|machine|\nlab-both|2|arch=i686|\n\
                  lab-both|2|machine|\nlab-lost|1||\nlab-lost|2|lab-nowhere|\n";
     packages(tried.host, tried.kind, table)?;
@@ -106,46 +112,47 @@ fn two_architectures(tried: &Tried<'_>) -> Result<()> {
             "{offered:?}"
         );
     }
-    let lost = tried.named("lab-lost", 2);
-    let wanted = json!({ "wanted": [builds[0], builds[1], lost], "banned": [] });
-    let resolved = tried.told("resolve", &wanted)?;
+    let lost = tried.package_id("lab-lost", 2);
+    let request = json!({ "wanted": [builds[0], builds[1], lost], "banned": [] });
+    let resolved = tried.run_json("resolve", &request)?;
     let excluded = &resolved["excluded"];
     ensure!(
         excluded[0]["package"] == lost && excluded[1].is_null(),
         "{resolved:#}"
     );
-    tried.told("download", &resolved["transaction"])?;
-    tried.told("install", &resolved["transaction"])?;
-    let mut there = tried.installed()?;
-    there.retain(|build| build.starts_with("lab-both"));
-    ensure!(there.iter().eq(builds), "{there:?}");
+    tried.run_json("download", &resolved["transaction"])?;
+    tried.run_json("install", &resolved["transaction"])?;
+    let mut installed = tried.installed()?;
+    installed.retain(|build| build.starts_with("lab-both"));
+    ensure!(installed.iter().eq(builds), "{installed:?}");
     Ok(())
 }
 
-fn expect_reboot(tried: &Tried<'_>, needed: bool, when: &str) -> Result<()> {
-    let answer = tried.told("needs-reboot", &Value::Null)?;
+fn expect_reboot(tried: &ManagerClient<'_>, needed: bool, when: &str) -> Result<()> {
+    let response = tried.run_json("needs-reboot", &Value::Null)?;
     let is_expected = if needed {
-        let reason = answer["yes"].as_str().unwrap_or_default();
+        let reason = response["yes"].as_str().unwrap_or_default();
         reason.contains("needs-restarting")
     } else {
-        answer == "no"
+        response == "no"
     };
-    ensure!(is_expected, "{when}: {answer}");
+    ensure!(is_expected, "{when}: {response}");
     Ok(())
 }
 
-/// Reboots, and waits for the repository and for the next second: dnf compares whole ones.
-fn reboot(tried: &Tried<'_>) -> Result<()> {
+/// Reboots the host, and waits for the repository. Also waits for the next second, because dnf
+/// compares timestamps in whole seconds.
+fn reboot(tried: &ManagerClient<'_>) -> Result<()> {
     tried.host.reboot()?;
     let booted = tried.host.run(["date", "+%s"])?;
-    until("the repository responds", LONG, || {
-        let answers = tried.host.exec(["curl", "-sf", "127.0.0.1:8079"])?.ok();
-        Ok((answers && tried.host.run(["date", "+%s"])? != booted).then_some(()))
+    until("the repository responds", WAIT_TIMEOUT, || {
+        let responds = tried.host.exec(["curl", "-sf", "127.0.0.1:8079"])?.ok();
+        Ok((responds && tried.host.run(["date", "+%s"])? != booted).then_some(()))
     })
 }
 
 #[test]
-fn dnf5_asks_for_reboots() -> Result<()> {
+fn dnf5_reports_required_reboots() -> Result<()> {
     let table = "systemd|1||\nsystemd|2||\nlab-good|1||\nlab-good|2|fixes=CVE-2026-0001|\n\
                  lab-deep|1||\nlab-deep|2|fixes=CVE-2026-0002 reboot|\n";
     with_packages("dnf5", Variant::Testing, table, |tried| {
@@ -158,7 +165,7 @@ fn dnf5_asks_for_reboots() -> Result<()> {
         expect_reboot(tried, true, "an advisory suggests it")?;
         reboot(tried)?;
         expect_reboot(tried, false, "rebooted")?;
-        tried.told("install", &tried.transaction(&["systemd"])?)?;
+        tried.run_json("install", &tried.transaction(&["systemd"])?)?;
         expect_reboot(tried, true, "a core package")?;
         tried.host.run(["dnf5", "clean", "all"])?;
         expect_reboot(tried, true, "a core package, and nothing is cached")
@@ -166,31 +173,35 @@ fn dnf5_asks_for_reboots() -> Result<()> {
 }
 
 #[test]
-fn dnf5_is_asked_while_another_waits_at_its_prompt() -> Result<()> {
+fn dnf5_queries_work_during_a_prompt() -> Result<()> {
     with_packages(
         "dnf5",
         Variant::Testing,
         "lab-good|1||\nlab-good|2||\n",
         |tried| {
             let host = tried.host;
-            // it gives up at last, so that a query that waits for it fails the test
+            // The prompt times out, so a query that waits for the prompt fails the test instead of
+            // hanging.
             let prompt = "sleep 120 | script -qfc 'dnf5 upgrade' /srv/prompt";
             let _other = host.spawn(["timeout", "120", "sh", "-c", prompt])?;
-            until("dnf5 asks", LONG, || {
+            until("dnf5 prompts", WAIT_TIMEOUT, || {
                 Ok(host
                     .exec(["grep", "Is this ok", "/srv/prompt"])?
                     .ok()
                     .then_some(()))
             })?;
             let plain = host.exec(["timeout", "3", "dnf5", "-C", "repoquery", "--upgrades"])?;
-            ensure!(plain.code == 124, "it holds no lock: {plain:?}");
+            ensure!(
+                plain.code == 124,
+                "the prompting dnf5 holds no lock: {plain:?}"
+            );
             ensure!(is_offered(tried, "lab-good")?);
-            let resolved = tried.resolved(&["lab-good"], &[])?;
+            let resolved = tried.resolve(&["lab-good"], &[])?;
             ensure!(resolved["excluded"] == json!([]), "{resolved:#}");
             expect_reboot(tried, false, "nothing was updated")?;
             ensure!(
                 host.exec(["pgrep", "-x", "dnf5"])?.ok(),
-                "it was waited for"
+                "the queries waited for the prompting dnf5"
             );
             Ok(())
         },

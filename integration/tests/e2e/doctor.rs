@@ -1,5 +1,5 @@
-//! `smartup doctor`: a whole cluster is fine, and each fault is found by the check that is there
-//! for it and by no other.
+//! Tests `smartup doctor`. A healthy cluster passes, and each fault is reported only by the check
+//! for that fault.
 
 use std::collections::BTreeSet;
 
@@ -7,32 +7,36 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, until};
 use serde_json::Value;
 
-use crate::common::{Before, Control, LONG, VIP, answered, done, holders, smartup, yaml};
+use crate::common::{
+    Before, Control, MACHINE_CHECKS, VIP, WAIT_TIMEOUT, smartup, smartup_ok, vip_holders,
+    wait_for_api, yaml,
+};
 
-/// What the lab's hosts are like: nothing keeps their clocks, which are the machine's; they have
-/// little memory, and a disk that they share with others.
-const OF_THE_LAB: [&str; 4] = ["clock", "memory", "disk", "fsync"];
+/// A finding of `smartup doctor` that is not `ok`, as a tuple of the verdict, the check name, the
+/// host (in a multi-host run) and the message.
+type Problem = (String, String, String, String);
 
-/// A finding that is not fine: its verdict, its check, the host of several, and what was found.
-type Found = (String, String, String, String);
-
-/// Whatever is not fine, but for what the lab itself is like; and that the exit code says whether
-/// something failed.
-fn wrong(said: &Outcome) -> Result<Vec<Found>> {
-    let list: Vec<Value> = serde_json::from_str(&said.stdout)
-        .with_context(|| format!("{}{}", said.stdout, said.stderr))?;
-    ensure!(list.len() > 1, "it looked at something: {}", said.stdout);
+/// Returns the findings that are not `ok`, except for those of `MACHINE_CHECKS`. Fails unless the
+/// exit code shows whether a check failed.
+fn problems(output: &Outcome) -> Result<Vec<Problem>> {
+    let list: Vec<Value> = serde_json::from_str(&output.stdout)
+        .with_context(|| format!("{}{}", output.stdout, output.stderr))?;
+    ensure!(
+        list.len() > 1,
+        "expected several findings: {}",
+        output.stdout
+    );
     let failed = list.iter().any(|f| f["verdict"] == "fail");
     ensure!(
-        said.code == i32::from(failed),
+        output.code == i32::from(failed),
         "exit code {}: {}",
-        said.code,
-        said.stdout
+        output.code,
+        output.stdout
     );
     let text = |f: &Value, key: &str| f[key].as_str().unwrap_or_default().to_owned();
     let found = list
         .iter()
-        .filter(|f| f["verdict"] != "ok" && !OF_THE_LAB.contains(&text(f, "check").as_str()));
+        .filter(|f| f["verdict"] != "ok" && !MACHINE_CHECKS.contains(&text(f, "check").as_str()));
     Ok(found
         .map(|f| {
             (
@@ -45,19 +49,20 @@ fn wrong(said: &Outcome) -> Result<Vec<Found>> {
         .collect())
 }
 
-/// The same on one host.
-fn on(host: &Host) -> Result<Vec<Found>> {
-    wrong(&smartup(host, &["doctor", "--local", "-o", "json"])?)
+/// Runs `doctor --local` on the host, and returns the findings that are not `ok`.
+fn local_problems(host: &Host) -> Result<Vec<Problem>> {
+    problems(&smartup(host, &["doctor", "--local", "-o", "json"])?)
 }
 
-/// Of all hosts of the control's file.
-fn of_all(control: &Control<'_>) -> Result<Vec<Found>> {
-    wrong(&control.run("doctor", &["-o", "json"])?)
+/// Runs `doctor` for all hosts in the cluster config, and returns the findings that are not `ok`.
+fn cluster_problems(control: &Control<'_>) -> Result<Vec<Problem>> {
+    problems(&control.run("doctor", &["-o", "json"])?)
 }
 
-/// Fails unless there is a finding, and all findings have this verdict, this check and all terms.
-fn only(found: &[Found], verdict: &str, check: &str, terms: &[&str]) -> Result<()> {
-    let is_expected = |(v, c, _, message): &Found| {
+/// Fails unless `found` is not empty and every finding has the given `verdict`, the given `check`
+/// and all `terms` in its message.
+fn expect_only(found: &[Problem], verdict: &str, check: &str, terms: &[&str]) -> Result<()> {
+    let is_expected = |(v, c, _, message): &Problem| {
         v == verdict && c == check && terms.iter().all(|term| message.contains(term))
     };
     ensure!(
@@ -67,42 +72,54 @@ fn only(found: &[Found], verdict: &str, check: &str, terms: &[&str]) -> Result<(
     Ok(())
 }
 
-/// Waits until a cluster that was made whole again is found to be so.
-fn well_again(what: &str, mut look: impl FnMut() -> Result<Vec<Found>>) -> Result<()> {
+/// Waits until `check` reports no more problems.
+fn wait_until_healthy(goal: &str, mut check: impl FnMut() -> Result<Vec<Problem>>) -> Result<()> {
     let mut last = Vec::new();
-    let done = until(what, LONG, || {
-        last = look()?;
+    let done = until(goal, WAIT_TIMEOUT, || {
+        last = check()?;
         Ok(last.is_empty().then_some(()))
     });
     done.with_context(|| format!("{last:#?}"))
 }
 
-/// A system pod whose image is missing fails the check until the pod is terminating.
+/// Checks that `doctor` fails the `system-pods` check for a `kube-system` pod whose image is
+/// missing, and then deletes the pod.
 fn system_pod_without_image_is_reported(server: &Host) -> Result<()> {
     let kubectl = "k3s kubectl -n kube-system";
     server.sh(&format!(
         "{kubectl} run broken --image=missing --image-pull-policy=Never"
     ))?;
-    until("the pod waits for its image", LONG, || {
+    until("the pod waits for its image", WAIT_TIMEOUT, || {
         let pod = server.sh(&format!("{kubectl} get pod broken"))?;
         Ok(pod.contains("ErrImageNeverPull").then_some(()))
     })?;
-    only(&on(server)?, "fail", "system-pods", &["ErrImageNeverPull"])?;
+    expect_only(
+        &local_problems(server)?,
+        "fail",
+        "system-pods",
+        &["ErrImageNeverPull"],
+    )?;
     server.sh(&format!("{kubectl} delete pod broken --wait=false"))?;
     Ok(())
 }
 
-/// A changed sysctl is reported although the file that smartup wrote is intact.
+/// Checks that `doctor` reports a sysctl that was changed at runtime or is overridden by another
+/// file, although the file that smartup wrote is intact.
 fn kernel_drift_is_reported(host: &Host) -> Result<()> {
     let key = "net.ipv4.ip_forward";
     host.sh("echo 0 > /proc/sys/net/ipv4/ip_forward")?;
-    let found = on(host)?;
+    let found = local_problems(host)?;
     host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward")?;
-    only(&found, "fail", "kernel", &[key])?;
+    expect_only(&found, "fail", "kernel", &[key])?;
 
     let file = "/etc/sysctl.d/99-hardening.conf";
     host.write(file, 0o644, format!("{key} = 0\n"))?;
-    only(&on(host)?, "warn", "boot-settings", &[key, file])?;
+    expect_only(
+        &local_problems(host)?,
+        "warn",
+        "boot-settings",
+        &[key, file],
+    )?;
     host.run(["rm", file])?;
     Ok(())
 }
@@ -121,11 +138,11 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     ];
     let control = Control::on(&lab, "h5", &yaml("", &listed))?;
 
-    // before anything is there: doors of smartup's own on every port, behind firewalls that are
-    // still shut
+    // Before the installation, smartup opens its own listeners on all required ports, but the
+    // firewalls still block the ports.
     let before = Before::of(h1)?;
-    only(
-        &of_all(&control)?,
+    expect_only(
+        &cluster_problems(&control)?,
         "unknown",
         "connectivity",
         &["firewall", "smartup apply"],
@@ -133,11 +150,11 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     h1.sh("firewall-cmd -q --add-port=9443/tcp --add-port=2379-2380/tcp --add-port=10250/tcp --add-port=8472/udp")?;
     h2.run(["systemctl", "stop", "firewalld"])?;
     // firewalld is still enabled on h2, and would close the ports at the next boot.
-    let (stopped, found): (Vec<Found>, Vec<Found>) = of_all(&control)?
+    let (stopped, found): (Vec<Problem>, Vec<Problem>) = cluster_problems(&control)?
         .into_iter()
         .partition(|(_, check, host, _)| check == "firewall" && host == "h2");
-    only(&stopped, "warn", "firewall", &["firewalld"])?;
-    only(
+    expect_only(&stopped, "warn", "firewall", &["firewalld"])?;
+    expect_only(
         &found,
         "unknown",
         "connectivity",
@@ -146,126 +163,131 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     ensure!(
         found
             .iter()
-            .all(|(_, _, _, what)| !what.contains("to h1 ") && !what.contains("to h2 ")),
+            .all(|(_, _, _, message)| !message.contains("to h1 ") && !message.contains("to h2 ")),
         "{found:#?}"
     );
-    // what is between the hosts, not on them
+    // This fault is in the network between the hosts, not on a host.
     h1.cut(h2)?;
-    let found: Vec<Found> = of_all(&control)?
+    let found: Vec<Problem> = cluster_problems(&control)?
         .into_iter()
         .filter(|(v, ..)| v == "fail")
         .collect();
-    only(&found, "fail", "connectivity", &["host is down"])?;
-    let ends: BTreeSet<(&str, bool)> = found
+    expect_only(&found, "fail", "connectivity", &["host is down"])?;
+    let directions: BTreeSet<(&str, bool)> = found
         .iter()
-        .map(|(_, _, host, what)| (host.as_str(), what.contains("to h2 ")))
+        .map(|(_, _, host, message)| (host.as_str(), message.contains("to h2 ")))
         .collect();
     ensure!(
-        ends == BTreeSet::from([("h1", true), ("h2", false)]),
+        directions == BTreeSet::from([("h1", true), ("h2", false)]),
         "{found:#?}"
     );
     for port in ["9443/tcp", "2379/tcp", "2380/tcp", "10250/tcp", "8472/udp"] {
         ensure!(
             found
                 .iter()
-                .filter(|(_, _, _, what)| what.contains(port))
+                .filter(|(_, _, _, message)| message.contains(port))
                 .count()
                 == 2,
             "{port}: {found:#?}"
         );
     }
-    h1.mend(h2)?;
+    h1.reconnect(h2)?;
     h2.run(["systemctl", "start", "firewalld"])?;
     h1.sh("firewall-cmd -q --reload")?;
     ensure!(
         listening(h1)?.is_empty(),
-        "the doors are closed again: {}",
+        "the listeners must be closed: {}",
         listening(h1)?
     );
     before.unchanged(h1)?;
 
-    // also when the control side ends without a word, while somebody is waited for
+    // The listeners also close if the workstation process is killed while a probe is waiting.
     h1.cut(h2)?;
     let mut run = control
         .host
         .spawn(["smartup", "doctor", "-f", "/root/cluster.yaml"])?;
-    until("h1's doors are open", LONG, || {
+    until("the listeners on h1 are open", WAIT_TIMEOUT, || {
         Ok((listening(h1)?.lines().count() == 5).then_some(()))
     })?;
     run.kill()?;
-    until("h1's doors are closed", LONG, || {
+    until("the listeners on h1 are closed", WAIT_TIMEOUT, || {
         Ok(listening(h1)?.is_empty().then_some(()))
     })?;
-    h1.mend(h2)?;
+    h1.reconnect(h2)?;
 
-    // a whole cluster, from one host and from all
-    control.applied(&[])?;
-    answered(&lab)?;
-    well_again("the new cluster is fine", || of_all(&control))?;
-    let told = control.run("doctor", &[])?.checked()?;
+    // A healthy cluster passes, both on a single host and from the workstation.
+    control.apply_ok(&[])?;
+    wait_for_api(&lab)?;
+    wait_until_healthy("the new cluster is healthy", || cluster_problems(&control))?;
+    let summary = control.run("doctor", &[])?.checked()?;
     ensure!(
-        told.contains("4 hosts: ") && told.contains(" 0 failed, 0 unknown."),
-        "{told}"
+        summary.contains("4 hosts: ") && summary.contains(" 0 failed, 0 unknown."),
+        "{summary}"
     );
     for host in [h1, h4] {
-        ensure!(on(host)?.is_empty(), "{}: {:#?}", host.name(), on(host)?);
+        ensure!(
+            local_problems(host)?.is_empty(),
+            "{}: {:#?}",
+            host.name(),
+            local_problems(host)?
+        );
     }
-    let one = done(h1, &["doctor", "--local", "--checks", "vip,etcd-members"])?;
+    let selected = smartup_ok(h1, &["doctor", "--local", "--checks", "vip,etcd-members"])?;
     ensure!(
-        one.lines().filter(|l| l.starts_with("ok ")).count() == 2
-            && one.ends_with("\n2 ok, 0 warn, 0 failed, 0 unknown.\n"),
-        "{one}"
+        selected.lines().filter(|l| l.starts_with("ok ")).count() == 2
+            && selected.ends_with("\n2 ok, 0 warn, 0 failed, 0 unknown.\n"),
+        "{selected}"
     );
 
-    // a rule that is gone at runtime only
+    // Remove a firewall rule from the runtime configuration only.
     h4.run(["firewall-cmd", "-q", "--remove-port=10250/tcp"])?;
-    only(
-        &on(h4)?,
+    expect_only(
+        &local_problems(h4)?,
         "fail",
         "firewall-rules",
         &["10250/tcp", "not at runtime"],
     )?;
-    let found = of_all(&control)?;
-    let reach: Vec<Found> = found
+    let found = cluster_problems(&control)?;
+    let connectivity: Vec<Problem> = found
         .iter()
         .filter(|(_, check, ..)| check == "connectivity")
         .cloned()
         .collect();
-    only(
-        &reach,
+    expect_only(
+        &connectivity,
         "fail",
         "connectivity",
         &["to h4 (10.79.0.14), 10250/tcp: ", "unreachable"],
     )?;
-    // the pods' network ends where the kubelet is, but is let in as a whole
-    ensure!(reach.len() == 3 && found.len() == 4, "{found:#?}");
+    // The pod network probe also targets the kubelet port, but the firewall allows all pod traffic.
+    ensure!(connectivity.len() == 3 && found.len() == 4, "{found:#?}");
     h4.run(["firewall-cmd", "-q", "--add-port=10250/tcp"])?;
 
-    // one path between two hosts
+    // Block the pod network in one direction between two hosts.
     h1.sh("nft add table inet fault; nft add chain inet fault in '{ type filter hook input priority -300; }'
          nft add rule inet fault in ip saddr 10.79.0.14 udp dport 8472 drop")?;
-    let found = of_all(&control)?;
-    only(
+    let found = cluster_problems(&control)?;
+    expect_only(
         &found,
         "fail",
         "connectivity",
         &["pod network: timed out", "8472/udp", "10.42.0.0/16"],
     )?;
-    // no answer comes back either
-    let ends: BTreeSet<(&str, bool)> = found
+    // The other direction also fails, because the replies are dropped.
+    let directions: BTreeSet<(&str, bool)> = found
         .iter()
-        .map(|(_, _, host, what)| (host.as_str(), what.contains("to h4 ")))
+        .map(|(_, _, host, message)| (host.as_str(), message.contains("to h4 ")))
         .collect();
     ensure!(
-        ends == BTreeSet::from([("h1", true), ("h4", false)]),
+        directions == BTreeSet::from([("h1", true), ("h4", false)]),
         "{found:#?}"
     );
     h1.run(["nft", "delete", "table", "inet", "fault"])?;
 
-    // a file that was edited
+    // Edit a file that smartup manages.
     h2.sh("echo '# mine' >> /etc/sysctl.d/90-smartup.conf")?;
-    only(
-        &on(h2)?,
+    expect_only(
+        &local_problems(h2)?,
         "warn",
         "files",
         &["/etc/sysctl.d/90-smartup.conf"],
@@ -275,20 +297,20 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     kernel_drift_is_reported(h4)?;
     system_pod_without_image_is_reported(h1)?;
 
-    // a certificate that has expired, and one that soon will
+    // Install an expired certificate, and then a certificate that expires soon.
     let old = "/var/lib/rancher/k3s/server/tls/client-scheduler.crt";
-    let kept = h2.read(old)?;
-    for (certificate, verdict, words) in [
+    let original = h2.read(old)?;
+    for (certificate, verdict, term) in [
         (EXPIRED.to_owned(), "fail", "expired"),
-        (soon_expired()?, "warn", "expires in 11 days"),
+        (expiring_certificate()?, "warn", "expires in 11 days"),
     ] {
         h2.write(old, 0o644, certificate)?;
-        only(&on(h2)?, verdict, "certificates", &[old, words])?;
+        expect_only(&local_problems(h2)?, verdict, "certificates", &[old, term])?;
     }
-    h2.write(old, 0o644, kept)?;
+    h2.write(old, 0o644, original)?;
 
-    // keepalived is down where the VIP is not
-    let holder = holders(&servers)?
+    // Stop keepalived on a server that does not hold the VIP.
+    let holder = vip_holders(&servers)?
         .pop()
         .context("no server holds the VIP")?;
     let backup = servers
@@ -296,15 +318,15 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
         .find(|h| h.name() != holder)
         .context("no backup server found")?;
     backup.run(["systemctl", "stop", "keepalived"])?;
-    only(
-        &on(backup)?,
+    expect_only(
+        &local_problems(backup)?,
         "fail",
         "units",
         &["keepalived.service", "inactive"],
     )?;
     backup.run(["systemctl", "start", "keepalived"])?;
 
-    // somebody else answers for the VIP
+    // Assign the VIP to a machine outside the cluster as well.
     let probe = lab.probe();
     probe
         .exec([
@@ -316,7 +338,7 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
             &probe_link(&lab)?,
         ])?
         .checked()?;
-    let found = on(lab.host(&holder)?)?;
+    let found = local_problems(lab.host(&holder)?)?;
     probe
         .exec([
             "ip",
@@ -327,16 +349,18 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
             &probe_link(&lab)?,
         ])?
         .checked()?;
-    only(&found, "fail", "vip-duplicate", &[VIP])?;
-    well_again("all is fine again", || of_all(&control))?;
+    expect_only(&found, "fail", "vip-duplicate", &[VIP])?;
+    wait_until_healthy("the cluster is healthy again", || {
+        cluster_problems(&control)
+    })?;
 
-    // a server is down: its own unit, its member, and after a while its node
+    // A stopped server fails the checks for the unit and the etcd member, and later the node check.
     let down = servers
         .into_iter()
         .find(|h| h.name() != holder && h.name() != "h1")
-        .context("there is one")?;
+        .context("no server to stop")?;
     down.run(["systemctl", "stop", "k3s-server"])?;
-    let found = on(lab.host(&holder)?)?;
+    let found = local_problems(lab.host(&holder)?)?;
     let checks: BTreeSet<&str> = found.iter().map(|(_, check, ..)| check.as_str()).collect();
     ensure!(
         checks.contains("etcd-members")
@@ -344,13 +368,11 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
         "{found:#?}"
     );
     ensure!(
-        found
-            .iter()
-            .any(|(v, _, _, what)| v == "fail"
-                && what.contains("3 members, 2 healthy, 2 required")),
+        found.iter().any(|(v, _, _, message)| v == "fail"
+            && message.contains("3 members, 2 healthy, 2 required")),
         "{found:#?}"
     );
-    let found = on(down)?;
+    let found = local_problems(down)?;
     let failed: BTreeSet<&str> = found
         .iter()
         .filter(|(v, ..)| v == "fail")
@@ -364,11 +386,11 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
         "{found:#?}"
     );
     down.run(["systemctl", "start", "k3s-server"])?;
-    well_again("the server is back", || of_all(&control))?;
+    wait_until_healthy("the server is back", || cluster_problems(&control))?;
 
-    // a host that cannot be reached at all
+    // Make a host unreachable.
     h4.power_cut()?;
-    let found = of_all(&control)?;
+    let found = cluster_problems(&control)?;
     ensure!(
         found
             .iter()
@@ -378,18 +400,18 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
     Ok(())
 }
 
-/// Who listens on the ports that smartup opens doors on.
+/// Lists the listening sockets on the ports that the connectivity check probes.
 fn listening(host: &Host) -> Result<String> {
     host.sh("ss -Hltun | awk '{print $5}' | grep -E ':(9443|2379|2380|10250|8472)$' || true")
 }
 
-/// The probe's interface.
+/// Returns the name of the network interface of the lab's probe.
 fn probe_link(lab: &Lab) -> Result<String> {
     let links = lab.probe().exec(["ip", "-br", "-4", "addr"])?.checked()?;
     let line = links
         .lines()
         .find(|l| l.contains("10.79.0.100/"))
-        .context("the probe has an address")?;
+        .context("the probe has no address")?;
     Ok(line
         .split_whitespace()
         .next()
@@ -400,7 +422,7 @@ fn probe_link(lab: &Lab) -> Result<String> {
         .to_owned())
 }
 
-/// A certificate that was good for the first of January 2025.
+/// An expired test certificate in PEM format, which was valid only on January 1, 2025.
 const EXPIRED: &str = "\
 -----BEGIN CERTIFICATE-----
 MIG+MHICAQEwBQYDK2VwMAwxCjAIBgNVBAMMAXgwHhcNMjUwMTAxMDAwMDAwWhcN
@@ -411,8 +433,8 @@ Cw==
 -----END CERTIFICATE-----
 ";
 
-/// A certificate that is good for twelve days.
-fn soon_expired() -> Result<String> {
+/// Generates a certificate that is valid for twelve days.
+fn expiring_certificate() -> Result<String> {
     let args = [
         "req",
         "-x509",
@@ -426,20 +448,20 @@ fn soon_expired() -> Result<String> {
         "-days",
         "12",
     ];
-    let made = std::process::Command::new("openssl").args(args).output()?;
-    Ok(String::from_utf8(made.stdout)?)
+    let output = std::process::Command::new("openssl").args(args).output()?;
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 #[test]
-fn what_an_earlier_k3s_left_is_found() -> Result<()> {
+fn finds_leftovers_of_an_earlier_k3s() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     let before = Before::of(h1)?;
-    ensure!(on(h1)?.is_empty(), "{:#?}", on(h1)?);
+    ensure!(local_problems(h1)?.is_empty(), "{:#?}", local_problems(h1)?);
     // A check that is selected by name has a result even if the check does not apply.
     let checks = "etcd-members,docker,connectivity";
     let args = ["doctor", "--local", "--checks", checks, "-o", "json"];
-    let selected = wrong(&smartup(h1, &args)?)?;
+    let selected = problems(&smartup(h1, &args)?)?;
     ensure!(selected.len() == 3, "{selected:#?}");
     for (check, term) in [
         ("etcd-members", "not set up"),
@@ -455,15 +477,15 @@ fn what_an_earlier_k3s_left_is_found() -> Result<()> {
     }
     before.unchanged(h1)?;
     h1.sh("ip link add cni0 type bridge; touch /var/lib/rancher/k3s/agent/x")?;
-    only(
-        &on(h1)?,
+    expect_only(
+        &local_problems(h1)?,
         "warn",
         "leftovers",
         &["directory /var/lib/rancher;", "interface cni0"],
     )?;
     h1.sh("ip link del cni0; rm /var/lib/rancher/k3s/agent/x")?;
     h1.write("/etc/rancher/k3s/config.yaml", 0o600, "token: x\n")?;
-    let found = on(h1)?;
+    let found = local_problems(h1)?;
     ensure!(
         found
             .iter()

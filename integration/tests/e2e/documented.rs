@@ -1,4 +1,4 @@
-//! The examples of the documentation, word for word.
+//! Runs the examples in the documentation verbatim.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::page::{blocks, follow};
@@ -6,13 +6,13 @@ use integration::{Host, Lab, LabSpec, Variant, k3s_flags, until};
 use serde_json::Value;
 
 use crate::common::repository::packages;
-use crate::common::{Control, LONG, VIP};
+use crate::common::{Control, VIP, WAIT_TIMEOUT};
 
 const CLUSTER_YAML: &str = include_str!("../../../docs/guides/cluster-config.md");
 const FROM_VIRTUOZZO: &str = include_str!("../../../docs/guides/from-virtuozzo.md");
 const FROM_ARCH: &str = include_str!("../../../docs/guides/from-arch.md");
 
-/// Gives a host its place in the examples' network, and the user who is not root.
+/// Gives the host an address in the network of the examples, and creates the non-root user `admin`.
 fn prepare(host: &Host) -> Result<()> {
     let number = host.ipv4().octets()[3];
     host.sh(&format!("ip address add 10.0.0.{number}/24 dev eth0"))?;
@@ -22,12 +22,12 @@ fn prepare(host: &Host) -> Result<()> {
         0o440,
         "admin ALL=(ALL) NOPASSWD: ALL\n",
     )?;
-    // the release that the examples ask for is the one that is there: nothing is downloaded
+    // The installed k3s reports the release that the examples specify, so nothing is downloaded.
     host.sh("printf '\\nlab-k3s-release=v1.31.2+k3s1\\n' >> /usr/local/bin/k3s")
         .map(drop)
 }
 
-/// The nodes with their labels, one a line.
+/// Lists the nodes with their labels, one node per line.
 fn nodes(server: &Host) -> Result<String> {
     server.sh("k3s kubectl get nodes --no-headers --show-labels")
 }
@@ -39,15 +39,15 @@ fn cluster_yaml() -> Result<()> {
     let mut examples =
         blocks(&page).filter_map(|(language, block)| (language == "yaml").then_some(block));
     let (smallest, all) = (
-        examples.next().context("the smallest")?,
-        examples.next().context("the one with settings")?,
+        examples.next().context("the minimal example is missing")?,
+        examples.next().context("the full example is missing")?,
     );
     let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h3, h4] = ["h1", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
     for host in lab.hosts() {
         prepare(host)?;
     }
-    // the third has its addresses on an eth1
+    // In the example, the third host has its addresses on eth1.
     h3.sh("route=$(ip route show default | head -n 1); ip link add eth1 type bridge
          ip link set eth1 address $(cat /sys/class/net/eth0/address) up; ip link set eth0 master eth1
          for a in $(ip -4 -o address show dev eth0 | awk '{print $4}'); do ip address del $a dev eth0; ip address add $a dev eth1; done
@@ -62,7 +62,7 @@ fn cluster_yaml() -> Result<()> {
     control
         .host
         .write("/root/token", 0o600, "s3cret-t0ken-of-the-lab\n")?;
-    control.applied(&["--accept-new-host-keys"])?;
+    control.apply_ok(&["--accept-new-host-keys"])?;
     let now = nodes(h1)?;
     ensure!(
         now.lines().count() == 4
@@ -81,8 +81,9 @@ fn cluster_yaml() -> Result<()> {
     ensure!(crate::common::k3s_drop_in(h1)?.contains("traefik"));
     ensure!(!crate::common::k3s_drop_in(h4)?.contains("disable"));
 
-    // the smallest one is for the same hosts: what it does not have would go away
-    control.says(smallest)?;
+    // The minimal example lists the same hosts, so applying it would remove the additional
+    // settings.
+    control.write_config(smallest)?;
     let plan = control.plan(&[])?;
     ensure!(
         plan.code == 3,
@@ -94,7 +95,8 @@ fn cluster_yaml() -> Result<()> {
     Ok(())
 }
 
-/// Keeps a folder of modules for the kernel that runs, as Arch has it until that kernel is replaced.
+/// A unit that creates the module directory of the running kernel. Arch has this directory until
+/// the kernel is upgraded.
 const MODULES: &str = "\
 [Unit]
 DefaultDependencies=no
@@ -106,14 +108,14 @@ ExecStart=/bin/sh -c 'mkdir -p /usr/lib/modules/$$(uname -r)/kernel'
 WantedBy=sysinit.target
 ";
 
-/// A new kernel takes the place of the one that runs; what `pacman.conf` holds back has a new
-/// version, too.
+/// The `repository.sh` table of the upgrades for the Arch Linux test host: a kernel that replaces
+/// the running kernel, and a package that `pacman.conf` holds back.
 const UPGRADES: &str = "\
 linux|2||rm -r /usr/lib/modules/$(uname -r)/kernel; mkdir -p /usr/lib/modules/next/kernel
 held|2||
 ";
 
-/// Makes a host of Arch out of one that has pacman.
+/// Makes a host that has pacman look like Arch Linux.
 fn prepare_arch(host: &Host) -> Result<()> {
     host.write("/etc/os-release", 0o644, "NAME=Arch\nID=arch\n")?;
     host.write("/etc/systemd/system/modules.service", 0o644, MODULES)?;
@@ -121,14 +123,14 @@ fn prepare_arch(host: &Host) -> Result<()> {
     packages(host, "pacman", "lab-shell|1||\nlinux|1||\nheld|1||\n")
 }
 
-/// Virtuozzo's manual; then, before its last chapter takes all of it away again, what a homelab of
-/// Arch has.
+/// Follows the migration guide for Virtuozzo's manual. Before the last section of that guide
+/// disables smart updates, also follows the guide for Arch Linux.
 #[test]
-fn from_other_ways() -> Result<()> {
+fn from_virtuozzo_and_arch() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4).and(1, Variant::Debian12))?;
     let (laptop, arch) = (lab.host("h4")?, lab.host("h5")?);
     prepare_arch(arch)?;
-    Control::on(&lab, "h4", "")?.has_kubectl()?;
+    Control::on(&lab, "h4", "")?.install_kubectl()?;
     let hosts = format!("k3sArgs: [{}]\nhosts:\n", k3s_flags().join(", "));
     let names = [
         ("10.0.0.10", VIP),
@@ -141,7 +143,7 @@ fn from_other_ways() -> Result<()> {
     let follow = |page| follow(&lab, laptop, page, &names);
     let (manual, disabling) = FROM_VIRTUOZZO
         .split_once("## Disabling")
-        .context("how smart updates are disabled")?;
+        .context("the section about disabling is missing")?;
     follow(manual)?;
 
     for host in lab.hosts().iter().filter(|host| host.name() != "h4") {
@@ -156,18 +158,18 @@ fn from_other_ways() -> Result<()> {
     let before = arch.boot_id()?;
     let (upgrading, afterwards) = FROM_ARCH
         .split_once("## Check the result")
-        .context("what is there afterwards")?;
+        .context("the section about the result is missing")?;
     follow(upgrading)?;
     let mut last = Value::Null;
-    until("the host of Arch is updated", LONG * 2, || {
+    until("the Arch host is updated", WAIT_TIMEOUT * 2, || {
         let get = "kubectl -n vz-maintenance-operator get nodeupdate h5 -o json";
         last = serde_json::from_str(&laptop.sh(get)?)?;
-        let is_over = last["spec"]["transaction"].is_null();
-        Ok((is_over && !last["status"]["history"][0].is_null()).then_some(()))
+        let is_finished = last["spec"]["transaction"].is_null();
+        Ok((is_finished && !last["status"]["history"][0].is_null()).then_some(()))
     })
     .with_context(|| format!("{last:#}"))?;
     follow(afterwards)?;
-    ensure!(arch.boot_id()? != before, "it was not rebooted");
+    ensure!(arch.boot_id()? != before, "the Arch host was not rebooted");
     ensure!(arch.sh("pacman -Q linux held")? == "linux 2-1\nheld 1-1\n");
     ensure!(
         !arch

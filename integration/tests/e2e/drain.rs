@@ -1,5 +1,4 @@
-//! Draining, the operation lease and forgetting a node, against a real API server and real
-//! kubelets.
+//! Tests draining, the cluster lease and node deletion against a real API server and real kubelets.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,10 +13,10 @@ use k3s::{ClusterLease, CordonOwner, DrainOptions, DrainResult, DrainRules, Leas
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{LONG, init, join, ticket};
+use crate::common::{WAIT_TIMEOUT, create_join_token, init, join};
 
-/// Two pods that have to run on h2 and one budget that wants both; a `DaemonSet`; all of the
-/// machine's busybox.
+/// The manifests of two pods that must run on h2, a `PodDisruptionBudget` that requires both pods,
+/// and a `DaemonSet`. All pods use the busybox image of the lab.
 const WORKLOAD: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -52,8 +51,8 @@ spec:
       - {name: net, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sh, -c, 'trap exit TERM; sleep 36000 & wait']}
 ";
 
-/// Runs `work` in the host's network, with a client of the API there.
-fn within<T: Send>(
+/// Runs `work` in the network namespace of the host, with a client for the API server of that host.
+fn with_client<T: Send>(
     host: &Host,
     work: impl AsyncFnOnce(kube::Client) -> Result<T> + Send,
 ) -> Result<T> {
@@ -65,7 +64,7 @@ fn within<T: Send>(
         let thread = scope.spawn(|| {
             let file = File::open(format!("/proc/{pid}/ns/net"))?;
             move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
-            // already there when another of the closures came before
+            // The call fails if an earlier call has already installed the provider.
             let _ = rustls::crypto::ring::default_provider().install_default();
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -82,41 +81,42 @@ fn kubectl(host: &Host, line: &str) -> Result<String> {
     host.sh(&format!("k3s kubectl {line}"))
 }
 
-/// Drains h2 from h1; answers also what was reported. `on` hears each report.
+/// Drains h2 through the API server on h1. Returns the result and the progress messages. Calls
+/// `on_progress` for each message.
 fn drain(
     h1: &Host,
     seconds: u64,
-    on: impl Fn(&str) + Send,
+    on_progress: impl Fn(&str) + Send,
 ) -> Result<(engine::Result<DrainResult>, Vec<String>)> {
     let timeout = Duration::from_secs(seconds);
     let options = DrainOptions {
         timeout,
         rules: DrainRules::default(),
-        why: "test".into(),
+        reason: "test".into(),
         stop: CancellationToken::new(),
     };
-    let said = RefCell::new(Vec::new());
-    within(h1, async move |client| {
+    let messages = RefCell::new(Vec::new());
+    with_client(h1, async move |client| {
         let report = |text: &str| {
-            on(text);
-            said.borrow_mut().push(text.to_owned());
+            on_progress(text);
+            messages.borrow_mut().push(text.to_owned());
         };
         let outcome = k3s::drain_node(&client, "h2", &options, report).await;
-        Ok((outcome, said.into_inner()))
+        Ok((outcome, messages.into_inner()))
     })
 }
 
-/// Whether h2 is cordoned, and what for by us.
+/// Returns whether h2 is cordoned, and the reason in the `smartup/cordoned` annotation.
 fn cordoned(h1: &Host) -> Result<(bool, String)> {
     let text = kubectl(
         h1,
         r"get node h2 -o jsonpath='{.spec.unschedulable},{.metadata.annotations.smartup/cordoned}'",
     )?;
-    let (on, why) = text.split_once(',').context("no comma")?;
-    Ok((on == "true", why.to_owned()))
+    let (unschedulable, reason) = text.split_once(',').context("no comma")?;
+    Ok((unschedulable == "true", reason.to_owned()))
 }
 
-/// Pods on h2 that run, by app.
+/// Returns the number of running pods on h2 for each `app` label.
 fn running(h1: &Host) -> Result<BTreeMap<String, usize>> {
     let text = kubectl(
         h1,
@@ -130,25 +130,26 @@ fn running(h1: &Host) -> Result<BTreeMap<String, usize>> {
 }
 
 #[test]
-fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<()> {
+fn drains_within_pdbs_and_deletes_the_node() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     init(h1)?;
-    join(h2, "agent", &ticket(h1, "agent")?)?.checked()?;
+    join(h2, "agent", &create_join_token(h1, "agent")?)?.checked()?;
     h1.write("/root/workload.yaml", 0o600, WORKLOAD)?;
     kubectl(h1, "apply -f /root/workload.yaml")?;
     let both = BTreeMap::from([("net".to_owned(), 1), ("web".to_owned(), 2)]);
-    until("the pods run", LONG, || {
+    until("the pods run", WAIT_TIMEOUT, || {
         Ok((running(h1)? == both).then_some(()))
     })?;
     let healthy = "get pdb web -o jsonpath='{.status.currentHealthy}'";
-    until("the budget counts them", LONG, || {
+    until("the PDB counts both pods", WAIT_TIMEOUT, || {
         Ok((kubectl(h1, healthy)? == "2").then_some(()))
     })?;
 
-    // the budget keeps both until the time is up, and is named; nothing was changed
+    // The PDB blocks both evictions until the timeout. The error names the PDB, and nothing
+    // changes.
     let (outcome, output) = drain(h1, 5, |_| ())?;
-    let e = outcome.expect_err("it is blocked");
+    let e = outcome.expect_err("the drain must be blocked");
     ensure!(e.kind == engine::ErrorKind::Refused, "{e:?}");
     for term in [
         "h2",
@@ -156,7 +157,11 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
         "default/web-",
         "PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed",
     ] {
-        ensure!(e.what.contains(term), "{term:?} is not in: {}", e.what);
+        ensure!(
+            e.message.contains(term),
+            "{term:?} is not in: {}",
+            e.message
+        );
     }
     ensure!(
         output
@@ -171,7 +176,7 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
         running(h1)?
     );
 
-    // it is relaxed in the middle, and the drain goes on by itself
+    // The drain continues automatically when the PDB is relaxed.
     let relaxed = AtomicBool::new(false);
     let (outcome, output) = drain(h1, 120, |text| {
         if text.contains("PodDisruptionBudget default/web") && !relaxed.load(SeqCst) {
@@ -186,20 +191,23 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
         }
     })?;
     let done = outcome.with_context(|| format!("{output:?}"))?;
-    ensure!(relaxed.load(SeqCst), "it was kept at first: {output:?}");
+    ensure!(
+        relaxed.load(SeqCst),
+        "the PDB must block the drain at first: {output:?}"
+    );
     ensure!(
         done.cordon == CordonOwner::Ours && done.evicted.len() == 2,
         "{done:?}"
     );
     ensure!(
-        done.stay
+        done.skipped
             .iter()
             .any(|(pod, _)| pod.name.starts_with("net-")),
         "{done:?}"
     );
     ensure!(
         running(h1)? == BTreeMap::from([("net".to_owned(), 1)]),
-        "only the DaemonSet's is left: {:?}",
+        "only the DaemonSet pod may remain: {:?}",
         running(h1)?
     );
     ensure!(
@@ -208,16 +216,16 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
         cordoned(h1)?
     );
 
-    // only our own cordon is taken off
+    // smartup removes only its own cordon.
     ensure!(
-        within(h1, async |client| Ok(
+        with_client(h1, async |client| Ok(
             k3s::uncordon_node(&client, "h2").await?
         ))? == Some(CordonOwner::None)
     );
-    until("the pods run again", LONG, || {
+    until("the pods run again", WAIT_TIMEOUT, || {
         Ok((running(h1)? == both).then_some(()))
     })?;
-    a_namesake_is_safe(h1)?;
+    check_uid_precondition(h1)?;
     kubectl(h1, "cordon h2")?;
     // The PDB counts the refused eviction as a disruption for two minutes, which would delay this
     // drain.
@@ -225,7 +233,7 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
     let (outcome, _) = drain(h1, 180, |_| ())?;
     ensure!(outcome?.cordon == CordonOwner::Theirs);
     ensure!(
-        within(h1, async |client| Ok(
+        with_client(h1, async |client| Ok(
             k3s::uncordon_node(&client, "h2").await?
         ))? == Some(CordonOwner::Theirs)
     );
@@ -235,22 +243,25 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
         cordoned(h1)?
     );
 
-    lease(h1)?;
+    check_lease_is_exclusive(h1)?;
 
     h2.run(["systemctl", "stop", "k3s-agent"])?;
     ensure!(kubectl(h1, "get nodes,secrets -A -o name")?.contains("secret/h2.node-password.k3s"));
     let delete = || {
-        within(
+        with_client(
             h1,
             async |client| Ok(k3s::delete_node(&client, "h2").await?),
         )
     };
     ensure!(delete()?.found);
-    until("k3s lets the node go", LONG, || {
-        Ok(delete()?.held_by.is_empty().then_some(()))
+    until("k3s removes its finalizers", WAIT_TIMEOUT, || {
+        Ok(delete()?.finalizers.is_empty().then_some(()))
     })?;
-    ensure!(!delete()?.found, "once more does no harm");
-    // not just h2, which may be in the random end of a token's name
+    ensure!(
+        !delete()?.found,
+        "deleting the node again must find nothing"
+    );
+    // A search for "h2" alone could match the random suffix of a token name.
     let left = kubectl(h1, "get nodes,secrets -A -o name")?;
     ensure!(
         !left.contains("node/h2") && !left.contains("/h2."),
@@ -259,8 +270,9 @@ fn a_node_is_drained_as_far_as_its_budgets_allow_and_then_forgotten() -> Result<
     lab.down()
 }
 
-/// The API keeps to the UID that an eviction is for, as the drain relies upon.
-fn a_namesake_is_safe(h1: &Host) -> Result<()> {
+/// Checks that the API server enforces the UID precondition of an eviction, which the drain relies
+/// on.
+fn check_uid_precondition(h1: &Host) -> Result<()> {
     let name = kubectl(
         h1,
         "get pods -n default -l app=web -o jsonpath='{.items[0].metadata.name}'",
@@ -280,32 +292,33 @@ fn a_namesake_is_safe(h1: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Two operations at once: the second is refused, as long as the first is alive.
-fn lease(h1: &Host) -> Result<()> {
+/// Checks that a second operation is refused while the first operation holds the cluster lease.
+fn check_lease_is_exclusive(h1: &Host) -> Result<()> {
     let holder = |host: &str| LeaseHolder {
         host: host.into(),
         pid: 42,
-        doing: "remove h3".into(),
+        operation: "remove h3".into(),
     };
-    within(h1, async |client| {
+    with_client(h1, async |client| {
         let first = ClusterLease::acquire(&client, &holder("h1"), |_| ()).await?;
         let Err(e) = ClusterLease::acquire(&client, &holder("h2"), |_| ()).await else {
-            bail!("it was taken twice")
+            bail!("the lease was acquired twice")
         };
         ensure!(
-            e.kind == engine::ErrorKind::Refused && e.what.ends_with(": remove h3 on h1 (pid 42)"),
+            e.kind == engine::ErrorKind::Refused
+                && e.message.ends_with(": remove h3 on h1 (pid 42)"),
             "{e:?}"
         );
-        first.still_ours().await?;
+        first.ensure_held().await?;
         first.release().await;
         let second = ClusterLease::acquire(&client, &holder("h2"), |_| ()).await?;
-        second.still_ours().await?;
+        second.ensure_held().await?;
         second.release().await;
         Ok(())
     })?;
     ensure!(
         !kubectl(h1, "get leases -n kube-system -o name")?.contains("smartup"),
-        "nothing is left behind"
+        "the lease must be deleted"
     );
     Ok(())
 }

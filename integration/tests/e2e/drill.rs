@@ -1,5 +1,5 @@
-//! `smartup drill` on a live cluster: what it measures, when it refuses, and that nothing stays
-//! behind, whoever dies in it.
+//! Tests `smartup drill` on a running cluster: the measurements, the refusals, and the cleanup
+//! after any of the processes is killed.
 
 use std::time::{Duration, Instant};
 
@@ -8,112 +8,116 @@ use integration::{Host, Lab, Outcome, Running, until};
 use serde_json::Value;
 
 use crate::common::reader::PageReader;
-use crate::common::{CLUSTER, Control, LONG, cluster, holders, is_one_cluster, yaml};
+use crate::common::{
+    CLUSTER, Control, WAIT_TIMEOUT, cluster, vip_holders, wait_for_healthy_cluster, yaml,
+};
 
-/// Soon after this the host itself has undone what was done to it, whoever is gone.
-const BOUND: Duration = Duration::from_secs(30);
+/// The approximate time within which a host reverts a fault by itself, even if smartup was killed.
+const REVERT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Three servers, an agent, and on a fifth host the control side.
-struct Scene<'a> {
+/// A cluster of three servers and one agent node, with a fifth host as the workstation.
+struct Fixture<'a> {
     servers: [&'a Host; 3],
     agent: &'a Host,
     control: Control<'a>,
 }
 
-impl<'a> Scene<'a> {
+impl<'a> Fixture<'a> {
     fn on(lab: &'a Lab) -> Result<Self> {
         let control = Control::on(lab, "h5", &yaml("", &CLUSTER))?;
-        let scene = Self {
+        let fixture = Self {
             servers: [lab.host("h1")?, lab.host("h2")?, lab.host("h3")?],
             agent: lab.host("h4")?,
             control,
         };
-        scene.is_whole()?;
-        Ok(scene)
+        fixture.wait_until_healthy()?;
+        Ok(fixture)
     }
 
-    /// Waits until all of the cluster is there, each node has said anew that it lives (its
-    /// condition alone may turn when a drill has just begun), and each server could take the VIP.
-    fn is_whole(&self) -> Result<()> {
-        let began: u64 = self.servers[0].sh("date +%s")?.trim().parse()?;
-        until("every node renews its lease", LONG, || {
-            self.renewed_since(began).map(Some)
+    /// Waits until the cluster is healthy, every node has renewed its Lease, and every server can
+    /// take over the VIP. The Ready condition alone is not enough, because the condition may change
+    /// just after the next drill has started.
+    fn wait_until_healthy(&self) -> Result<()> {
+        let started_at: u64 = self.servers[0].sh("date +%s")?.trim().parse()?;
+        until("every node renews its lease", WAIT_TIMEOUT, || {
+            self.renewed_since(started_at).map(Some)
         })?;
-        let could = "systemctl is-active k3s-server keepalived && grep -qx 0 /run/keepalived-smartup/api-down && k3s kubectl get --raw /readyz \
-            && ! grep -qx 2 /run/keepalived-smartup/api-unhealthy";
-        until("the cluster is whole", LONG, || {
+        let failover_check = "systemctl is-active k3s-server keepalived && grep -qx 0 /run/keepalived-smartup/api-down && k3s kubectl get --raw /readyz \
+            && ! grep -qx 1 /run/keepalived-smartup/api-unhealthy";
+        until("the cluster is healthy", WAIT_TIMEOUT, || {
             self.servers
                 .iter()
-                .try_for_each(|h| h.sh(could).map(drop))?;
-            is_one_cluster(&self.servers, &[self.agent]).map(Some)
+                .try_for_each(|h| h.sh(failover_check).map(drop))?;
+            wait_for_healthy_cluster(&self.servers, &[self.agent]).map(Some)
         })
     }
 
-    fn renewed_since(&self, began: u64) -> Result<()> {
+    fn renewed_since(&self, started_at: u64) -> Result<()> {
         for host in self.servers.iter().chain([&self.agent]) {
             let at = self.servers[0].lease_renewed(host.name())?;
             ensure!(
-                at > began,
-                "{} last renewed its Lease at {at}, and not since {began}",
+                at > started_at,
+                "{} last renewed its Lease at {at}, and not since {started_at}",
                 host.name()
             );
         }
         Ok(())
     }
 
-    /// The server that has the VIP.
+    /// Returns the server that holds the VIP.
     fn holder(&self) -> Result<&'a Host> {
-        let found = holders(&self.servers)?;
-        ensure!(found.len() == 1, "one holder: {found:?}");
+        let found = vip_holders(&self.servers)?;
+        ensure!(found.len() == 1, "expected one VIP holder: {found:?}");
         self.servers
             .into_iter()
             .find(|h| h.name() == found[0])
-            .context("it is a server")
+            .context("the VIP holder is not a server")
     }
 
-    /// A whole drill, which must work; what `-o json` prints.
-    fn drilled(&self, faults: &str) -> Result<Vec<Value>> {
-        let said = self.control.run(
+    /// Runs a drill that must succeed, and returns the results from `-o json`.
+    fn run_drill(&self, faults: &str) -> Result<Vec<Value>> {
+        let output = self.control.run(
             "drill",
             &["--yes", "-o", "json", "--timeout", "3m", "--faults", faults],
         )?;
         ensure!(
-            said.code == 0,
+            output.code == 0,
             "exit code {}: {}{}",
-            said.code,
-            said.stdout,
-            said.stderr
+            output.code,
+            output.stdout,
+            output.stderr
         );
         let all: Vec<Value> =
-            serde_json::from_str(&said.stdout).with_context(|| said.stdout.clone())?;
+            serde_json::from_str(&output.stdout).with_context(|| output.stdout.clone())?;
         eprintln!("{}", serde_json::to_string(&all)?);
         Ok(all)
     }
 
-    /// A drill that is refused, and changes nothing.
-    fn refused(&self, words: &str) -> Result<()> {
-        let before = holders(&self.servers)?;
+    /// Checks that a drill is refused with `term` in the error, and that the VIP does not move.
+    fn expect_refusal(&self, term: &str) -> Result<()> {
+        let before = vip_holders(&self.servers)?;
         let Outcome {
             code,
             stdout,
             stderr,
         } = self.control.run("drill", &["--yes"])?;
         ensure!(
-            code == 4 && stdout.is_empty() && stderr.contains(words),
-            "wanted {words:?}, exit code {code}: {stdout}{stderr}"
+            code == 4 && stdout.is_empty() && stderr.contains(term),
+            "expected {term:?}, exit code {code}: {stdout}{stderr}"
         );
-        ensure!(holders(&self.servers)? == before, "the VIP moved");
+        ensure!(vip_holders(&self.servers)? == before, "the VIP moved");
         Ok(())
     }
 
-    /// Begins a drill and goes on.
-    fn begin(&self, fault: &str) -> Result<Running> {
+    /// Starts a drill in the background.
+    fn start_drill(&self, fault: &str) -> Result<Running> {
         let script = "echo $$ > /run/drill.pid; exec smartup drill --yes -f /root/cluster.yaml --faults \"$1\"";
         self.control.host.spawn(["sh", "-c", script, "sh", fault])
     }
 }
 
-/// How a server is that a fault may happen to: what of it must come back.
+/// Returns the state that a fault can change on a server: keepalived, the k3s process, the link,
+/// the IPv6 addresses and the default routes.
 fn state(host: &Host) -> Result<String> {
     host.sh("systemctl is-active keepalived || true
          cut -d' ' -f3 /proc/$(systemctl show -P MainPID k3s-server)/stat
@@ -122,75 +126,76 @@ fn state(host: &Host) -> Result<String> {
          ip route show default; ip -6 route show default")
 }
 
-/// Fails when something of a drill is still on a host.
-fn is_clean(host: &Host) -> Result<()> {
+/// Fails if a unit or a process of a drill remains on the host.
+fn check_clean(host: &Host) -> Result<()> {
     let left = host.sh("systemctl list-units --all --no-legend 'smartup*' | sed /node-filter/d; find /run/systemd/transient -name 'smartup*'; \
          pgrep -af '[s]martup-.* node --' || true")?;
     ensure!(left.trim().is_empty(), "{}: {left}", host.name());
     Ok(())
 }
 
-/// Waits until a host is as it was, with nothing left of a drill.
-fn healed(host: &Host, was: &str, limit: Duration) -> Result<Duration> {
-    let began = Instant::now();
+/// Waits until the host has the `expected` state again and nothing of the drill remains. Returns
+/// the elapsed time.
+fn wait_for_revert(host: &Host, expected: &str, timeout: Duration) -> Result<Duration> {
+    let start = Instant::now();
     let mut last = String::new();
-    let done = until("what was done is undone", limit, || {
-        let (is, clean) = (state(host)?, is_clean(host));
-        last = format!("{is}\n{clean:?}");
-        // k3s sleeps or runs
-        let same = |s: &str| s.replace("\nR\n", "\nS\n");
-        Ok((same(&is) == same(was) && clean.is_ok()).then_some(()))
+    let done = until("the fault is reverted", timeout, || {
+        let (current, clean) = (state(host)?, check_clean(host));
+        last = format!("{current}\n{clean:?}");
+        // The k3s process can be sleeping (S) or running (R).
+        let normalize = |s: &str| s.replace("\nR\n", "\nS\n");
+        Ok((normalize(&current) == normalize(expected) && clean.is_ok()).then_some(()))
     });
-    done.with_context(|| format!("{}: it was\n{was}\nand is\n{last}", host.name()))?;
-    Ok(began.elapsed())
+    done.with_context(|| format!("{}: expected\n{expected}\nbut found\n{last}", host.name()))?;
+    Ok(start.elapsed())
 }
 
 #[test]
 fn faults_are_measured() -> Result<()> {
     let lab = cluster()?;
-    let scene = Scene::on(&lab)?;
+    let fixture = Fixture::on(&lab)?;
 
-    // what is not meant, or not whole, is left alone
-    let said = scene.control.run("drill", &[])?;
+    // A drill is refused without confirmation, or if the cluster is unhealthy.
+    let output = fixture.control.run("drill", &[])?;
     ensure!(
-        said.code == 2 && said.stderr.contains("--yes"),
+        output.code == 2 && output.stderr.contains("--yes"),
         "{}: {}",
-        said.code,
-        said.stderr
+        output.code,
+        output.stderr
     );
-    let holder = scene.holder()?;
-    let backup = scene
+    let holder = fixture.holder()?;
+    let backup = fixture
         .servers
         .into_iter()
         .find(|h| h.name() != holder.name())
-        .context("there is another")?;
+        .context("no backup server")?;
     backup.run(["systemctl", "stop", "keepalived"])?;
-    scene.refused(&format!(
+    fixture.expect_refusal(&format!(
         "{}: keepalived.service is inactive",
         backup.name()
     ))?;
     backup.run(["systemctl", "start", "keepalived"])?;
     backup.run(["systemctl", "stop", "k3s-server"])?;
-    scene.refused("3 members, 2 healthy, 2 required")?;
+    fixture.expect_refusal("3 members, 2 healthy, 2 required")?;
     backup.run(["systemctl", "start", "k3s-server"])?;
-    scene.agent.run(["systemctl", "stop", "k3s-agent"])?;
-    scene.refused(&format!(
+    fixture.agent.run(["systemctl", "stop", "k3s-agent"])?;
+    fixture.expect_refusal(&format!(
         "{}: k3s-agent.service is inactive",
-        scene.agent.name()
+        fixture.agent.name()
     ))?;
-    scene.agent.run(["systemctl", "start", "k3s-agent"])?;
-    scene.is_whole()?;
+    fixture.agent.run(["systemctl", "start", "k3s-agent"])?;
+    fixture.wait_until_healthy()?;
 
-    // the usual ones, from an agent's place
-    let before: Vec<(&Host, String)> = scene
+    // Run the standard faults. The agent node probes the API.
+    let before: Vec<(&Host, String)> = fixture
         .servers
         .iter()
         .map(|h| Ok((*h, state(h)?)))
         .collect::<Result<_>>()?;
-    let first = scene.holder()?.name().to_owned();
+    let first = fixture.holder()?.name().to_owned();
     let all = [
-        scene.drilled("stop-keepalived,kill-k3s,freeze-k3s")?,
-        scene.drilled("link-down,reboot")?,
+        fixture.run_drill("stop-keepalived,kill-k3s,freeze-k3s")?,
+        fixture.run_drill("link-down,reboot")?,
     ]
     .concat();
     ensure!(
@@ -206,47 +211,51 @@ fn faults_are_measured() -> Result<()> {
         "{all:?}"
     );
     for r in &all {
-        let number = |of: &Value| {
-            of.as_i64()
-                .with_context(|| format!("not a number: {of} in {r:#}"))
+        let number = |value: &Value| {
+            value
+                .as_i64()
+                .with_context(|| format!("not a number: {value} in {r:#}"))
         };
-        let holder = r["server"].as_str().context("a name")?;
+        let holder = r["server"].as_str().context("the server name is missing")?;
         ensure!(r["probed_from"] == "h4", "{r:#}");
-        let away = &r["api_downtime"];
+        let downtime = &r["api_downtime"];
         let (longest, total, error) = (
-            number(&away["longest_ms"])?,
-            number(&away["total_ms"])?,
-            number(&away["error_ms"])?,
+            number(&downtime["longest_ms"])?,
+            number(&downtime["total_ms"])?,
+            number(&downtime["error_ms"])?,
         );
         ensure!(
-            away["recovered"] == true
+            downtime["recovered"] == true
                 && r["write_downtime"]["recovered"] == true
                 && longest <= total
                 && error > 0,
             "{r:#}"
         );
-        // a quarter of a minute is much more than any of them takes, on a busy machine too
+        // Every fault causes much less than 15 s of downtime, even on a busy machine.
         ensure!(longest > 0 && longest < 15_000, "{r:#}");
         ensure!(number(&r["recovery_ms"])? > longest, "{r:#}");
-        let moves = r["transitions"].as_array().context("a list")?;
+        let transitions = r["transitions"]
+            .as_array()
+            .context("the transitions are missing")?;
         ensure!(
-            moves
+            transitions
                 .iter()
                 .any(|m| m["holds_vip"] == true && m["host"] != holder),
             "another server must take over the VIP: {r:#}"
         );
         if r["fault"] != "reboot" {
             ensure!(
-                moves
+                transitions
                     .iter()
                     .any(|m| m["holds_vip"] == false && m["host"] == holder),
-                "it let it go: {r:#}"
+                "the server must release the VIP: {r:#}"
             );
             number(&r["split_brain_ms"])?;
         }
     }
     ensure!(all[0]["server"] == first.as_str(), "{first}: {all:?}");
-    // frozen, it hangs until the health check has noticed: seconds, where the others take tenths
+    // Requests to a frozen k3s hang until the health check fails, which takes seconds. The other
+    // faults take tenths of a second.
     let longest = |n: usize| {
         all[n]["api_downtime"]["longest_ms"]
             .as_i64()
@@ -254,63 +263,74 @@ fn faults_are_measured() -> Result<()> {
     };
     ensure!(longest(2) > longest(0) && longest(2) > 1000, "{all:?}");
 
-    for (host, was) in before {
-        healed(host, &was, BOUND)?;
+    for (host, old_state) in before {
+        wait_for_revert(host, &old_state, REVERT_TIMEOUT)?;
     }
 
-    // two at once
-    let holder = scene.holder()?;
-    let mut first = scene.begin("stop-keepalived")?;
-    until("keepalived is stopped", LONG, || {
+    // A second drill is refused while the first drill runs.
+    let holder = fixture.holder()?;
+    let mut first = fixture.start_drill("stop-keepalived")?;
+    until("keepalived is stopped", WAIT_TIMEOUT, || {
         Ok(state(holder)?.contains("inactive").then_some(()))
     })?;
-    let second = scene.control.run("drill", &["--yes"])?;
+    let second = fixture.control.run("drill", &["--yes"])?;
     ensure!(
         second.code == 4 && second.stderr.contains("another smartup"),
         "{}: {}",
         second.code,
         second.stderr
     );
-    ensure!(first.wait()? == 0, "the first one is not disturbed");
-    scene.is_whole()
+    ensure!(first.wait()? == 0, "the first drill must succeed");
+    fixture.wait_until_healthy()
 }
 
 #[test]
-fn what_was_done_is_undone_whoever_dies() -> Result<()> {
+fn faults_are_reverted_after_a_kill() -> Result<()> {
     let lab = cluster()?;
-    let scene = Scene::on(&lab)?;
-    // the control side alone; then, too, what it has started on the host before it, so that only
-    // systemd is left
+    let fixture = Fixture::on(&lab)?;
+    // First kill only the workstation process. In the other cases, first kill the smartup process
+    // on the host as well, so that only systemd can revert the fault.
     let faults = [
         ("freeze-k3s", "\nT\n", false),
         ("freeze-k3s", "\nT\n", true),
         ("stop-keepalived", "inactive", true),
         ("link-down", "state DOWN", true),
     ];
-    for (fault, sign, all) in faults {
-        let holder = scene.holder()?;
-        let was = state(holder)?;
-        let mut drill = scene.begin(fault)?;
-        until(&format!("{fault} happens"), LONG, || {
-            Ok(state(holder)?.contains(sign).then_some(()))
+    for (fault, symptom, kill_remote) in faults {
+        let holder = fixture.holder()?;
+        let old_state = state(holder)?;
+        let mut drill = fixture.start_drill(fault)?;
+        until(&format!("{fault} happens"), WAIT_TIMEOUT, || {
+            Ok(state(holder)?.contains(symptom).then_some(()))
         })?;
-        if all {
+        if kill_remote {
             holder.sh("pkill -KILL -f '[s]martup-.* node --'")?;
         }
-        scene.control.host.sh("kill -KILL $(cat /run/drill.pid)")?;
-        ensure!(drill.wait()? == 137, "it was killed");
-        let took = healed(holder, &was, BOUND + Duration::from_secs(15))?;
+        fixture
+            .control
+            .host
+            .sh("kill -KILL $(cat /run/drill.pid)")?;
+        ensure!(drill.wait()? == 137, "the drill must exit on SIGKILL");
+        let elapsed =
+            wait_for_revert(holder, &old_state, REVERT_TIMEOUT + Duration::from_secs(15))?;
         eprintln!(
             "{fault}, {}: healed after {:.1} s",
-            if all { "all killed" } else { "control killed" },
-            took.as_secs_f32()
+            if kill_remote {
+                "all killed"
+            } else {
+                "control killed"
+            },
+            elapsed.as_secs_f32()
         );
-        scene.is_whole()?;
-        // the others have noticed as well; a lease that was left ends by itself
-        for host in scene.servers.iter().chain([&scene.agent]) {
-            until("nothing is left", LONG, || Ok(is_clean(host).ok()))?;
+        fixture.wait_until_healthy()?;
+        // The other hosts must also clean up. An abandoned lease expires by itself.
+        for host in fixture.servers.iter().chain([&fixture.agent]) {
+            until("nothing is left", WAIT_TIMEOUT, || {
+                Ok(check_clean(host).ok())
+            })?;
         }
     }
     // The commands in the documentation show that the next drill can start.
-    PageReader::on(&lab, scene.control.host).follows(include_str!("../../../docs/guides/drill.md"))
+    PageReader::on(&lab, fixture.control.host)
+        .run_page(include_str!("../../../docs/guides/drill.md"))
 }

@@ -1,19 +1,19 @@
-//! How long writes are unavailable after the etcd leader fails.
+//! Measures how long writes are unavailable after the etcd leader fails.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::clock::now;
 use integration::outage::longest;
-use integration::writes::GAP;
+use integration::writes::WRITE_INTERVAL;
 use integration::{Host, until};
 
-use crate::common::{LONG, cluster, etcd_timing, members, writes};
+use crate::common::{WAIT_TIMEOUT, cluster, etcd_timing, members, writes};
 
-/// etcd takes up to two election times until somebody stands for election (its timer is random),
-/// and the API server a moment to notice.
+/// etcd starts an election after a random time of up to two election timeouts. The API server then
+/// needs a moment to notice the new leader.
 #[test]
-fn writes_wait_for_little_more_than_an_election() -> Result<()> {
+fn writes_resume_soon_after_an_election() -> Result<()> {
     let lab = cluster()?;
     let hosts: Vec<&Host> = ["h1", "h2", "h3"]
         .into_iter()
@@ -23,7 +23,7 @@ fn writes_wait_for_little_more_than_an_election() -> Result<()> {
     let member = members(hosts[0])?
         .into_iter()
         .find(|m| m["leader"] == true)
-        .context("etcd has a leader")?;
+        .context("etcd has no leader")?;
     let (leader, others): (Vec<&Host>, Vec<&Host>) = hosts
         .into_iter()
         .partition(|host| member["address"] == host.ipv4().to_string());
@@ -31,21 +31,26 @@ fn writes_wait_for_little_more_than_an_election() -> Result<()> {
         bail!("none of the three servers has {member:#}")
     };
     let writes = writes(&lab, other)?;
-    until("writes go well", LONG, || {
+    until("writes succeed", WAIT_TIMEOUT, || {
         Ok(writes
-            .go_well_for(Duration::from_secs(2), Duration::ZERO)
+            .succeeded_for(Duration::from_secs(2), Duration::ZERO)
             .then_some(()))
     })?;
     let cut = now();
     leader.power_cut()?;
-    until("writes go well again", LONG, || {
+    until("writes succeed again", WAIT_TIMEOUT, || {
         Ok(writes
-            .go_well_for(Duration::from_secs(2), cut + election)
+            .succeeded_for(Duration::from_secs(2), cut + election)
             .then_some(()))
     })?;
-    let gap = longest(&writes.gets(), GAP, cut.saturating_sub(GAP), now());
+    let gap = longest(
+        &writes.write_requests(),
+        WRITE_INTERVAL,
+        cut.saturating_sub(WRITE_INTERVAL),
+        now(),
+    );
     println!("no writes for {gap:?}, with elections after {election:?}");
-    writes.are_kept(other)?;
+    writes.verify_persisted(other)?;
     ensure!(
         gap < election * 3 + Duration::from_secs(1),
         "no writes for {gap:?}, with elections after {election:?}"

@@ -1,4 +1,4 @@
-//! The firewall: what is let in, that nobody is locked out, and that all of it can be taken back.
+//! Tests that the firewall rules allow the required traffic, never block SSH, and can be reverted.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
@@ -8,31 +8,33 @@ use integration::{Host, Lab, LabSpec, Variant, until};
 use serde_json::Value;
 
 use crate::common::{
-    Before, LONG, VIP, done, enable_ufw, events, holders, init, init_until, install, join, smartup,
-    ticket,
+    Before, VIP, WAIT_TIMEOUT, create_join_token, enable_ufw, events, init, init_until, install,
+    join, smartup, smartup_ok, vip_holders,
 };
 
-/// The port that ssh has been moved to.
+/// The non-default port on which sshd listens after `move_ssh`.
 const SSH: &str = "2222";
 
-/// The arguments of `init` for the default firewall mode.
+/// The arguments for `smartup init` that set the VIP and keep the default firewall mode, `auto`.
 const AUTO: &[&str] = &["--vip", VIP];
-/// The arguments of `init` that install firewalld.
+/// The arguments for `smartup init` that set the VIP and install firewalld.
 const FIREWALLD: &[&str] = &["--vip", VIP, "--firewall", "firewalld"];
 
 /// Returns the events of a dry run of `init`, which must succeed.
 fn dry_run(host: &Host, mode: &str) -> Result<Vec<Value>> {
     let args = ["--firewall", mode, "--dry-run", "--events", "json"];
-    events(&done(host, &[&["init"], AUTO, &args].concat())?)
+    events(&smartup_ok(host, &[&["init"], AUTO, &args].concat())?)
 }
 
-/// Returns the result of a step, if the run had that step.
+/// Returns the `step_done` event of the step `name`, or `None` if the run has no such event.
 fn step<'a>(run: &'a [Value], name: &str) -> Option<&'a Value> {
     run.iter()
         .find(|event| event["event"] == "step_done" && event["step"] == name)
 }
 
-/// A firewall of the host's own, whether it is loaded and what it is called in the refusal.
+/// Test cases for firewalls that smartup does not manage. Each entry has the command that loads the
+/// firewall, the command that removes the firewall, and the name that smartup's refusal must
+/// contain.
 const OWN_FIREWALLS: [(&str, &str, &str); 3] = [
     (
         "nft add table inet mine; nft add chain inet mine in '{ type filter hook input priority 0; policy drop; }'",
@@ -52,24 +54,29 @@ const OWN_FIREWALLS: [(&str, &str, &str); 3] = [
 ];
 
 #[test]
-fn another_firewall_is_refused_and_what_others_made_is_not() -> Result<()> {
+fn refuses_only_real_host_firewalls() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     h1.sh("systemctl -q disable --now firewalld")?;
-    for (make, unmake, name) in OWN_FIREWALLS {
-        h1.sh(make)?;
+    for (load, unload, name) in OWN_FIREWALLS {
+        h1.sh(load)?;
         let before = Before::of(h1)?;
-        let said = smartup(h1, &[&["init"], FIREWALLD].concat())?;
-        ensure!(said.code == 4, "exit code {}: {}", said.code, said.stderr);
+        let output = smartup(h1, &[&["init"], FIREWALLD].concat())?;
+        ensure!(
+            output.code == 4,
+            "exit code {}: {}",
+            output.code,
+            output.stderr
+        );
         for part in [
             name,
             "VRRP, 9443/tcp, 2379-2380/tcp, 10250/tcp, 8472/udp",
             "--firewall auto",
         ] {
             ensure!(
-                said.stderr.contains(part),
+                output.stderr.contains(part),
                 "{part} is not in: {}",
-                said.stderr
+                output.stderr
             );
         }
         before.unchanged(h1)?;
@@ -85,9 +92,9 @@ fn another_firewall_is_refused_and_what_others_made_is_not() -> Result<()> {
                 "{mode}: {run:#?}"
             );
         }
-        h1.sh(unmake)?;
+        h1.sh(unload)?;
     }
-    // what containers, kube-proxy and virtual machines bring along is no firewall of the host's
+    // The rules of container runtimes, kube-proxy and libvirt do not count as a host firewall.
     h1.sh("iptables -N KUBE-FIREWALL; iptables -A KUBE-FIREWALL -m mark --mark 0x8000 -j DROP; iptables -A INPUT -j KUBE-FIREWALL
          iptables -P FORWARD DROP; nft add table ip docker-bridges; nft add table ip libvirt_network
          nft add chain ip libvirt_network in '{ type filter hook input priority 0; policy drop; }'")?;
@@ -112,7 +119,7 @@ fn the_default_mode_installs_no_firewall_and_configures_ufw() -> Result<()> {
     let h1 = lab.host("h1")?;
     install(h1, &["keepalived"])?;
     h1.sh("systemd-run -q socat TCP-LISTEN:2049,fork /dev/null")?;
-    until("socat listens", LONG, || {
+    until("socat listens", WAIT_TIMEOUT, || {
         h1.sh("nc -z 127.0.0.1 2049").map(Some)
     })?;
     let run = dry_run(h1, "auto")?;
@@ -158,7 +165,7 @@ fn the_default_mode_installs_no_firewall_and_configures_ufw() -> Result<()> {
 
     // ufw reports errors while it deletes rules that are not in the kernel.
     h1.sh("nft flush ruleset")?;
-    done(h1, &["reset", "--local", "--yes"])?;
+    smartup_ok(h1, &["reset", "--local", "--yes"])?;
     h1.run(["ufw", "reload"])?;
     before.unchanged(h1)
 }
@@ -181,13 +188,14 @@ fn a_flushed_firewalld_is_restarted() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the record of an unchanged run hides no later change. `zone` must open the API port.
+/// Checks that smartup detects a removed firewalld port even after an unchanged run has recorded
+/// the rules as verified. `zone` must open the API port.
 fn removed_ports_are_found_after_an_unchanged_run(host: &Host, zone: &str) -> Result<()> {
     const RECORD: &str = "/run/smartup-firewalld.verified";
     let rules_step = || init_until(host, &[AUTO, &["--dry-run"]].concat(), "firewall rules");
     for (flag, configuration) in [("", "runtime"), ("--permanent", "permanent")] {
         host.run(["rm", "-f", RECORD])?;
-        until("an unchanged run is recorded", LONG, || {
+        until("an unchanged run is recorded", WAIT_TIMEOUT, || {
             let event = rules_step()?;
             ensure!(event["outcome"] == "unchanged", "{event}");
             Ok(host.exec(["test", "-s", RECORD])?.ok().then_some(()))
@@ -204,8 +212,7 @@ fn removed_ports_are_found_after_an_unchanged_run(host: &Host, zone: &str) -> Re
     Ok(())
 }
 
-/// Moves ssh away from its own port; and lets packages be installed without an fsync for each of
-/// their files.
+/// Moves sshd to a non-default port. Also disables the fsync that dpkg calls for each file.
 fn move_ssh(host: &Host) -> Result<()> {
     host.write("/etc/dpkg/dpkg.cfg.d/lab", 0o644, "force-unsafe-io\n")?;
     host.write(
@@ -217,7 +224,7 @@ fn move_ssh(host: &Host) -> Result<()> {
     host.run(["systemctl", "restart", "ssh"]).map(drop)
 }
 
-/// A connection over ssh that stays open: what goes in comes back.
+/// A long-lived SSH connection that echoes its input.
 struct Session {
     child: Child,
     input: ChildStdin,
@@ -259,39 +266,39 @@ impl Drop for Session {
 }
 
 #[test]
-fn a_new_firewall_shuts_nobody_out() -> Result<()> {
+fn a_new_firewall_never_blocks_ssh() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
     let h1 = lab.host("h1")?;
     move_ssh(h1)?;
     let mut session = Session::open(h1)?;
     session.echoes()?;
 
-    // from the first moment to the last, whoever connects is let in
-    let door = format!("exec 3<>/dev/tcp/{}/{SSH}", h1.ipv4());
-    let knock =
-        format!("while timeout 5 bash -c '{door}'; do echo in; sleep 0.05; done; echo shut out");
-    let mut knocking = lab.probe().spawn(["bash", "-c", &knock])?;
+    // New SSH connections must succeed during the whole setup.
+    let connect = format!("exec 3<>/dev/tcp/{}/{SSH}", h1.ipv4());
+    let connect_loop =
+        format!("while timeout 5 bash -c '{connect}'; do echo in; sleep 0.05; done; echo shut out");
+    let mut client = lab.probe().spawn(["bash", "-c", &connect_loop])?;
     init_until(h1, FIREWALLD, "firewall rules")?;
-    knocking.kill()?;
-    let mut knocks = Vec::new();
-    while let Some(line) = knocking.line()? {
-        knocks.push(line);
+    client.kill()?;
+    let mut attempts = Vec::new();
+    while let Some(line) = client.line()? {
+        attempts.push(line);
     }
     ensure!(
-        knocks.len() > 10 && knocks.iter().all(|k| k == "in"),
-        "{} knocks, the last: {:?}",
-        knocks.len(),
-        knocks.last()
+        attempts.len() > 10 && attempts.iter().all(|k| k == "in"),
+        "{} connection attempts, last result: {:?}",
+        attempts.len(),
+        attempts.last()
     );
     session.echoes()?;
     h1.run(["systemctl", "is-active", "firewalld"])?;
 
-    // it is a firewall, and it lets ssh in after a reload and after a reboot as well
+    // The firewall blocks other ports, and still allows SSH after a reload and after a reboot.
     let blocked = format!("exec 3<>/dev/tcp/{}/7", h1.ipv4());
-    let said = lab.probe().exec(["timeout", "5", "bash", "-c", &blocked])?;
+    let output = lab.probe().exec(["timeout", "5", "bash", "-c", &blocked])?;
     ensure!(
-        !said.ok() && said.stderr.contains("No route to host"),
-        "{said:?}"
+        !output.ok() && output.stderr.contains("No route to host"),
+        "{output:?}"
     );
     h1.run(["firewall-cmd", "--reload"])?;
     ensure!(h1.ssh_command(["-p", SSH, "true"]).status()?.success());
@@ -299,8 +306,8 @@ fn a_new_firewall_shuts_nobody_out() -> Result<()> {
     h1.run(["systemctl", "is-active", "firewalld"])?;
     ensure!(h1.ssh_command(["-p", SSH, "true"]).status()?.success());
 
-    // and it goes as it came
-    let report = done(
+    // `reset --packages` removes firewalld completely.
+    let report = smartup_ok(
         h1,
         &["reset", "--local", "--yes", "--packages", "-o", "json"],
     )?;
@@ -324,22 +331,22 @@ fn a_new_firewall_shuts_nobody_out() -> Result<()> {
 }
 
 #[test]
-fn the_power_may_fail_while_a_new_firewall_is_set_up() -> Result<()> {
+fn ssh_survives_a_power_cut_during_setup() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
     let h1 = lab.host("h1")?;
     move_ssh(h1)?;
-    // the package's own start at installation, and at the next boot, are what would shut the user
-    // out
+    // The package would start firewalld during the installation and at the next boot, which would
+    // lock out the user.
     init_until(h1, FIREWALLD, "package firewalld")?;
     ensure!(
         !h1.exec(["systemctl", "is-active", "firewalld"])?.ok(),
-        "it must wait until ssh is let in"
+        "firewalld must not start before SSH is allowed"
     );
     h1.power_cut()?;
     h1.power_on()?;
     ensure!(
         !h1.exec(["systemctl", "is-active", "firewalld"])?.ok(),
-        "also after the power came back"
+        "firewalld must not start after the power cut either"
     );
     ensure!(h1.ssh_command(["-p", SSH, "true"]).status()?.success());
     init_until(h1, FIREWALLD, "firewall rules")?;
@@ -349,33 +356,33 @@ fn the_power_may_fail_while_a_new_firewall_is_set_up() -> Result<()> {
 }
 
 #[test]
-fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
+fn keeps_existing_rules_and_reverts_its_own() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
-    // the administrator's: a zone for the interface, a wide range, a service, a rule that holds
-    // until the next reload only
+    // The administrator has configured a zone for the interface, a port range, services and a
+    // runtime-only rule.
     h1.sh("for p in '' --permanent; do firewall-cmd -q $p --zone=internal --add-interface=eth0
            firewall-cmd -q $p --zone=internal --add-port=10000-11000/tcp; firewall-cmd -q $p --zone=internal --add-service=etcd-server
            firewall-cmd -q $p --zone=internal --add-service=etcd-client; done
          firewall-cmd -q --zone=internal --add-port=8472/udp")?;
     let before = Before::of(h1)?;
     let changes = init_until(h1, AUTO, "firewall rules")?["changes"].clone();
-    let said: Vec<&str> = changes
+    let descriptions: Vec<&str> = changes
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(|c| c["description"].as_str())
         .collect();
-    let wanted = [
+    let expected = [
         "allow VRRP in zone internal",
         "allow 9443/tcp in zone internal",
         "allow 8472/udp in zone internal (permanent configuration)",
         "allow all traffic from 10.42.0.0/16 in zone trusted",
         "allow all traffic from 10.43.0.0/16 in zone trusted",
     ];
-    ensure!(said == wanted, "{said:#?}");
+    ensure!(descriptions == expected, "{descriptions:#?}");
 
-    // now and after a reload, and none of it in another zone
+    // The rules must exist both before and after a reload, and only in the expected zones.
     for _ in 0..2 {
         let now = h1.run(["firewall-cmd", "--zone=internal", "--list-all"])?;
         for part in [
@@ -400,7 +407,7 @@ fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
     }
     ensure!(
         init_until(h1, AUTO, "firewall rules")?["outcome"] == "unchanged",
-        "the second time nothing is missing"
+        "the second run must change nothing"
     );
     removed_ports_are_found_after_an_unchanged_run(h1, "internal")?;
 
@@ -410,8 +417,8 @@ fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
         "--zone=internal",
         "--add-port=8472/udp",
     ])?;
-    done(h1, &["reset", "--local", "--yes"])?;
-    // what held until the next reload went with the reload
+    smartup_ok(h1, &["reset", "--local", "--yes"])?;
+    // The reload removed the runtime-only rule of the administrator, so add the rule again.
     h1.run([
         "firewall-cmd",
         "-q",
@@ -422,12 +429,12 @@ fn what_is_there_is_left_and_what_was_added_is_taken_back() -> Result<()> {
 }
 
 #[test]
-fn without_the_rule_there_are_two_holders_and_with_it_one() -> Result<()> {
+fn the_vrrp_rule_prevents_split_brain() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     init(h1)?;
-    join(h2, "server", &ticket(h1, "server")?)?.checked()?;
-    ensure!(holders(&[h1, h2])?.len() == 1);
+    join(h2, "server", &create_join_token(h1, "server")?)?.checked()?;
+    ensure!(vip_holders(&[h1, h2])?.len() == 1);
     for host in [h1, h2] {
         host.run([
             "firewall-cmd",
@@ -435,21 +442,21 @@ fn without_the_rule_there_are_two_holders_and_with_it_one() -> Result<()> {
             "--remove-rich-rule=rule protocol value=\"vrrp\" accept",
         ])?;
     }
-    // who hears no adverts takes the VIP for free
-    until("both hold the VIP", LONG, || {
-        Ok((holders(&[h1, h2])?.len() == 2).then_some(()))
+    // A server that receives no VRRP advertisements also claims the VIP.
+    until("both hold the VIP", WAIT_TIMEOUT, || {
+        Ok((vip_holders(&[h1, h2])?.len() == 2).then_some(()))
     })?;
     for host in [h1, h2] {
-        let again = match host.name() {
+        let rerun = match host.name() {
             "h1" => smartup(
                 host,
                 &["init", "--vip", VIP, "--ignore", "vip", "-o", "json"],
             )?,
-            _ => join(host, "server", &ticket(h2, "server")?)?,
+            _ => join(host, "server", &create_join_token(h2, "server")?)?,
         };
-        again.checked()?;
+        rerun.checked()?;
     }
-    until("one holds the VIP", LONG, || {
-        Ok((holders(&[h1, h2])?.len() == 1).then_some(()))
+    until("only one server holds the VIP", WAIT_TIMEOUT, || {
+        Ok((vip_holders(&[h1, h2])?.len() == 1).then_some(()))
     })
 }

@@ -13,13 +13,14 @@ use integration::mirror::Mirror;
 use integration::outage::Change;
 use integration::requests::{self, Requests};
 use integration::watch::Watch;
-use integration::writes::GAP;
+use integration::writes::WRITE_INTERVAL;
 use integration::{Host, Lab, debian_packages, invariant, until};
 use serde_json::Value;
 
 use crate::common::updating::{Admin, name, text};
 use crate::common::{
-    CLUSTER, Control, LONG, VIP, cluster, etcd_timing, is_one_cluster, side_by_side, writes, yaml,
+    CLUSTER, Control, VIP, WAIT_TIMEOUT, cluster, etcd_timing, in_parallel,
+    wait_for_healthy_cluster, writes, yaml,
 };
 
 const APPLICATION: &str = concat!(
@@ -27,11 +28,12 @@ const APPLICATION: &str = concat!(
     "---\n",
     include_str!("../../fixtures/host-port.yaml"),
 );
-/// The port of the Service in `fixtures/web.yaml`.
+/// The `NodePort` of the test application's Service in `fixtures/web.yaml`.
 const NODE_PORT: u16 = 30080;
-/// The port of the DaemonSet in `fixtures/host-port.yaml`.
+/// The `hostPort` of the test `DaemonSet` in `fixtures/host-port.yaml`.
 const HOST_PORT: u16 = 8088;
-/// The time between two requests to the same address.
+/// The interval between two HTTP requests that the test client sends to the same application
+/// address.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after an uncordon within which a node must serve requests again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +52,7 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
         host.reboot()?;
         host.run(["systemctl", "is-active", "--quiet", "nftables"])?;
     }
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
     let admin = Admin::enable_with_workload(control, APPLICATION)?;
     let mirror = Mirror::serve(lab.probe(), &packages, None)?;
@@ -61,8 +63,8 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
     for host in nodes {
         check_host(&admin, host).with_context(|| host.name().to_owned())?;
     }
-    admin.is_at_rest()?;
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    admin.wait_until_idle()?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     admin.control.run("doctor", &[])?.checked()?;
     lab.down()
 }
@@ -70,7 +72,7 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
 /// Suspends updates, and waits until every node lists an upgrade for each installed package.
 fn publish_upgrades(admin: &Admin<'_>, mirror: &Mirror, nodes: [&Host; 4]) -> Result<()> {
     admin.updates(&["suspend"])?;
-    side_by_side(nodes.map(|host| {
+    in_parallel(nodes.map(|host| {
         move || {
             host.sh(include_str!("../../fixtures/age-packages.sh"))?;
             mirror.use_on(host)
@@ -81,7 +83,7 @@ fn publish_upgrades(admin: &Admin<'_>, mirror: &Mirror, nodes: [&Host; 4]) -> Re
         let count = old_packages(host)?.len();
         ensure!(count > 100, "{} has {count} old packages", host.name());
         let goal = format!("{} lists {count} upgrades", host.name());
-        until(&goal, LONG, || {
+        until(&goal, WAIT_TIMEOUT, || {
             let update = admin.update_of(host)?;
             let listing = &update["status"]["packages"];
             let listed = listing["available"].as_array().map_or(0, Vec::len);
@@ -112,11 +114,11 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
         wait_for_application(lab, *address)?;
     }
     // etcd starts an election after a random time between one and two election timeouts.
-    let max_write_gap = etcd_timing(h1)? * 2 + GAP;
+    let max_write_gap = etcd_timing(h1)? * 2 + WRITE_INTERVAL;
     let watch = Watch::start(&[h1, h2, h3].map(Clone::clone), vip);
     let writes = writes(lab, h1)?;
-    until("writes succeed", LONG, || {
-        let succeed = writes.go_well_for(Duration::from_secs(1), Duration::ZERO);
+    until("writes succeed", WAIT_TIMEOUT, || {
+        let succeed = writes.succeeded_for(Duration::from_secs(1), Duration::ZERO);
         Ok(succeed.then_some(()))
     })?;
 
@@ -131,7 +133,7 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
             })?;
             // The clients must also cover the recovery of the last node.
             let finished = now();
-            until("the recovery timeout has passed", LONG, || {
+            until("the recovery timeout has passed", WAIT_TIMEOUT, || {
                 observer.observe(admin, &watch)?;
                 Ok((now() >= finished + RECOVERY_TIMEOUT).then_some(()))
             })
@@ -144,9 +146,9 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
          between acknowledged writes was {write_gap:.1?}, and the limit is {max_write_gap:.1?}",
         failures.len(),
         requests.values().map(Vec::len).sum::<usize>(),
-        all_writes.iter().filter(|w| !w.get.answered).count(),
+        all_writes.iter().filter(|w| !w.request.succeeded).count(),
         all_writes.len(),
-        writes.why_not(Duration::ZERO),
+        writes.failure_reasons(Duration::ZERO),
     );
     eprintln!("{summary}");
     ensure!(
@@ -156,7 +158,7 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
         watch.changes(),
         observer.nodes
     );
-    writes.are_kept(h1)?;
+    writes.verify_persisted(h1)?;
     for (node, record) in &observer.nodes {
         ensure!(
             record.boot_ids.len() == 2,
@@ -169,33 +171,38 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
 /// Waits until the application responds to ten consecutive requests.
 fn wait_for_application(lab: &Lab, address: SocketAddr) -> Result<()> {
     let urls = format!("http://{address}/?[1-10]");
-    until(&format!("{address} responds"), LONG, || {
+    until(&format!("{address} responds"), WAIT_TIMEOUT, || {
         let curl = ["curl", "-fsS", "--fail-early", "--max-time", "2", &urls];
         lab.probe().exec(curl)?.checked().map(|_| Some(()))
     })
 }
 
-/// The observations of one node. All times are those of [`now`].
+/// The test's record of one node during the rollout: the cordon period, the boot IDs and the update
+/// phases. All times come from [`now`].
 #[derive(Debug, Default)]
 struct NodeRecord {
-    /// The last time at which the node was schedulable.
+    /// The last time at which the test observed the node as schedulable.
     schedulable_at: Duration,
-    /// From the last observation before the cordon to the first observation after the uncordon.
+    /// The period from the last observation of the node before the cordon to the first observation
+    /// after the uncordon. `None` until the node has been uncordoned.
     cordon: Option<Range<Duration>>,
     is_cordoned: bool,
     boot_ids: BTreeSet<String>,
-    /// The observed phases with their start times, for the report of a failed test.
+    /// The update phases of the node with the time of their first observation, for the report of a
+    /// failed test.
     phases: Vec<(String, Duration)>,
 }
 
-/// Follows the rollout, and checks its invariants.
+/// A test observer that keeps a [`NodeRecord`] for each node during the rollout and checks the
+/// rollout's invariants.
 #[derive(Default)]
 struct Observer {
     nodes: BTreeMap<String, NodeRecord>,
 }
 
 impl Observer {
-    /// Returns whether all nodes are updated and uncordoned.
+    /// Records the current state of all nodes, and returns whether all nodes are updated and
+    /// uncordoned. Fails if an invariant of the rollout is violated.
     fn observe(&mut self, admin: &Admin<'_>, watch: &Watch) -> Result<bool> {
         let updates = admin.items("nodeupdates")?;
         let holders = watch.holders();
@@ -273,14 +280,14 @@ impl Observer {
                 excused = requests::out_of_service(gets, cordon, RECOVERY_TIMEOUT);
             }
             for get in gets {
-                if get.answered || excused.contains(&get.asked) {
+                if get.succeeded || excused.contains(&get.sent_at) {
                     continue;
                 }
                 // A connection that is open during a move of the VIP is reset.
-                let distances = vip_changes.iter().map(|c| c.at.abs_diff(get.asked));
+                let distances = vip_changes.iter().map(|c| c.at.abs_diff(get.sent_at));
                 failures.push(format!(
                     "{address} failed at {:.3?}, {:.3?} from the nearest VIP change",
-                    get.asked,
+                    get.sent_at,
                     distances.min().unwrap_or_default()
                 ));
             }

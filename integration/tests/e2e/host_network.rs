@@ -1,11 +1,13 @@
-//! The network of a host: overlapping ranges, routed nodes, router advertisements, a second NIC
+//! Tests host network setups: overlapping ranges, routed nodes, router advertisements, a second NIC
 //! and systemd-networkd. These cases need no Kubernetes cluster.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
-use crate::common::{Control, LONG, VIP, done, events, holders, init_until, smartup, yaml};
+use crate::common::{
+    Control, VIP, WAIT_TIMEOUT, events, init_until, smartup, smartup_ok, vip_holders, yaml,
+};
 
 const DRY_RUN: [&str; 4] = ["init", "--vip", VIP, "--dry-run"];
 
@@ -45,7 +47,7 @@ fn an_overlap_is_refused(host: &Host) -> Result<()> {
             refusal.code == 4 && terms.iter().all(|term| refusal.stderr.contains(term)),
             "{refusal:?}"
         );
-        done(host, &other_pod_network)?;
+        smartup_ok(host, &other_pod_network)?;
         host.sh(&format!("ip {object} del {range} {target}"))?;
     }
     Ok(())
@@ -55,7 +57,7 @@ fn only_a_server_needs_the_subnet_of_the_vip(control: &Control<'_>) -> Result<()
     for (role, code) in [("agent", 0), ("witness", 0), ("server", 2)] {
         let routed = format!("h3, role: {role}");
         let hosts = ["h1, role: server", "h2, role: server", routed.as_str()];
-        control.says(&yaml("", &hosts))?;
+        control.write_config(&yaml("", &hosts))?;
         let plan = control.run("plan", &[])?;
         ensure!(plan.code == code, "a routed {role}: {plan:?}");
     }
@@ -66,7 +68,7 @@ fn a_later_sysctl_file_causes_a_warning(host: &Host) -> Result<()> {
     let (earlier, later) = ("/etc/sysctl.d/10-x.conf", "/etc/sysctl.d/99-x.conf");
     host.write(earlier, 0o644, "net.bridge.bridge-nf-call-iptables = 0\n")?;
     host.write(later, 0o644, "net.ipv4.ip_forward = 0\n")?;
-    let output = done(host, &[&DRY_RUN[..], &["--events", "json"]].concat())?;
+    let output = smartup_ok(host, &[&DRY_RUN[..], &["--events", "json"]].concat())?;
     let all = events(&output)?;
     let warnings: Vec<&str> = all
         .iter()
@@ -101,11 +103,11 @@ fn a_second_nic_is_no_address_conflict(
     );
     holder.write("/etc/keepalived/keepalived.conf", 0o644, config)?;
     holder.run(["systemctl", "restart", "keepalived"])?;
-    until("keepalived assigns the VIP", LONG, || {
-        Ok(holders(&[holder])?.pop())
+    until("keepalived assigns the VIP", WAIT_TIMEOUT, || {
+        Ok(vip_holders(&[holder])?.pop())
     })?;
 
-    control.says(&yaml("", &["h2, role: server"]))?;
+    control.write_config(&yaml("", &["h2, role: server"]))?;
     let finding = vip_finding(control)?;
     ensure!(finding["verdict"] == "ok", "{finding}");
 
@@ -139,7 +141,7 @@ fn an_advertised_default_route_survives(host: &Host, router: &Host) -> Result<()
         let defaults = host.sh("ip -6 route show default proto ra")?;
         Ok(!defaults.trim().is_empty())
     };
-    until("the host learns a default route", LONG, || {
+    until("the host learns a default route", WAIT_TIMEOUT, || {
         router.run(["python3", "-c", ADVERTISE_ROUTER])?;
         Ok(has_route()?.then_some(()))
     })?;
@@ -177,13 +179,13 @@ fn networkd_keeps_an_added_address(host: &Host) -> Result<()> {
 
     host.sh(&add)?;
     configure("networkctl reconfigure eth0")?;
-    until("systemd-networkd removes the address", LONG, || {
+    until("systemd-networkd removes the address", WAIT_TIMEOUT, || {
         Ok((!has_address()?).then_some(()))
     })?;
 
     prepare_until(host, VIP, "reload systemd-networkd.service")?;
     let drop_in = "/etc/systemd/network/10-lab.network.d/90-smartup.conf";
-    until("systemd-networkd loads the drop-in", LONG, || {
+    until("systemd-networkd loads the drop-in", WAIT_TIMEOUT, || {
         let status = configure("networkctl status --full --lines=0 eth0")?;
         Ok(status.contains(drop_in).then_some(()))
     })?;

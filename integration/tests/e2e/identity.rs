@@ -5,14 +5,14 @@ use integration::{Host, Lab, LabSpec, Outcome, until};
 use serde_json::Value;
 
 use crate::common::{
-    CLUSTER, Control, FILE, LONG, VIP, done, members, processes, side_by_side, smartup, status,
-    yaml,
+    CLUSTER, Control, FILE, VIP, WAIT_TIMEOUT, in_parallel, members, processes, smartup,
+    smartup_ok, status, yaml,
 };
 
 const OTHER_VIP: &str = "10.79.0.201";
 
-/// Every command that changes hosts through cluster.yaml. `run` is missing because it runs the
-/// user's own shell command on any host.
+/// The arguments of every smartup command that changes hosts through cluster.yaml. `run` is missing
+/// because it runs the user's own shell command on any host.
 const CHANGING_COMMANDS: [&str; 14] = [
     "apply --yes",
     "apply --yes --prune",
@@ -30,8 +30,9 @@ const CHANGING_COMMANDS: [&str; 14] = [
     "drill --yes",
 ];
 
-/// Returns the processes, the configuration and the snapshots of a host. The uploaded binary is
-/// included only if `with_uploads` is true.
+/// Returns a text that describes the service processes, the config files and the etcd snapshot
+/// files of a host, for a later comparison. The uploaded smartup binary is included only if
+/// `with_uploads` is true.
 fn state(host: &Host, with_uploads: bool) -> Result<String> {
     let skipped = if with_uploads {
         ""
@@ -56,8 +57,9 @@ fn no_command_changes_a_host_of_another_cluster() -> Result<()> {
     let [h1, h2, workstation] = lab.hosts() else {
         bail!("the lab has three hosts")
     };
-    side_by_side(
-        [(h1, VIP), (h2, OTHER_VIP)].map(|(host, vip)| move || done(host, &["init", "--vip", vip])),
+    in_parallel(
+        [(h1, VIP), (h2, OTHER_VIP)]
+            .map(|(host, vip)| move || smartup_ok(host, &["init", "--vip", vip])),
     )?;
     // The new flag would restart k3s on h1 if `apply` did not check h2 first.
     let file = yaml("k3sArgs: [--kubelet-arg=max-pods=91]", &CLUSTER[..2]);
@@ -97,7 +99,7 @@ fn a_dry_run_changes_nothing() -> Result<()> {
     let [h1, h2, h3, h4, workstation] = lab.hosts() else {
         bail!("the lab has five hosts")
     };
-    let saved: Value = serde_json::from_str(&done(h1, &["snapshot", "save", "-o", "json"])?)?;
+    let saved: Value = serde_json::from_str(&smartup_ok(h1, &["snapshot", "save", "-o", "json"])?)?;
     let snapshot = saved[0]["name"].as_str().unwrap_or_default();
     // The new flag gives `apply` something to change.
     let file = yaml("k3sArgs: [--kubelet-arg=max-pods=91]", &CLUSTER);
@@ -135,7 +137,7 @@ fn a_dry_run_changes_nothing() -> Result<()> {
         "token create --role agent",
     ] {
         let args: Vec<&str> = command.split(' ').chain(["--dry-run"]).collect();
-        done(h2, &args)?;
+        smartup_ok(h2, &args)?;
     }
     let after = observe()?;
     ensure!(after == before, "{before:#?} became {after:#?}");
@@ -150,7 +152,7 @@ fn members_keep_their_identity_and_reinstalled_hosts_rejoin() -> Result<()> {
     };
     h3.run(["hostname", "Node-C"])?;
     let control = Control::on(&lab, workstation.name(), &yaml("", &CLUSTER))?;
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     wait_for_cluster(h2, &["h1", "h2", "node-c", "h4"], 3)?;
     let plan = control.plan(&["--prune"])?;
     ensure!(plan.code == 0, "node-c is a listed host: {plan:?}");
@@ -172,7 +174,7 @@ fn members_keep_their_identity_and_reinstalled_hosts_rejoin() -> Result<()> {
 
 /// Waits until exactly `nodes` exist and are Ready, and etcd has `voters` healthy members.
 fn wait_for_cluster(server: &Host, nodes: &[&str], voters: usize) -> Result<()> {
-    until("the cluster is healthy", LONG, || {
+    until("the cluster is healthy", WAIT_TIMEOUT, || {
         let report = status(server)?;
         let listed = report["nodes"].as_array().cloned().unwrap_or_default();
         let names: Vec<&str> = listed.iter().filter_map(|n| n["name"].as_str()).collect();
@@ -198,7 +200,7 @@ fn refuses_a_changed_cidr(control: &Control<'_>, hosts: &[&Host]) -> Result<()> 
             .collect::<Result<Vec<_>>>()
     };
     let before = states()?;
-    control.says(&yaml("k3sArgs: [--cluster-cidr=10.52.0.0/16]", &CLUSTER))?;
+    control.write_config(&yaml("k3sArgs: [--cluster-cidr=10.52.0.0/16]", &CLUSTER))?;
     let doctor = control.run("doctor", &["--checks", "cluster-settings"])?;
     for (outcome, code) in [
         (control.plan(&[])?, 4),
@@ -212,7 +214,7 @@ fn refuses_a_changed_cidr(control: &Control<'_>, hosts: &[&Host]) -> Result<()> 
         );
     }
     ensure!(states()? == before, "the refusal changed a host");
-    control.says(&yaml("", &CLUSTER))
+    control.write_config(&yaml("", &CLUSTER))
 }
 
 fn refuses_a_changed_hostname(control: &Control<'_>, host: &Host) -> Result<()> {
@@ -229,7 +231,7 @@ fn refuses_a_changed_hostname(control: &Control<'_>, host: &Host) -> Result<()> 
         );
     }
     host.run(["hostname", host.name()])?;
-    control.is_settled()
+    control.ensure_converged()
 }
 
 fn reinstalled_hosts_rejoin(lab: &Lab, survivor: &Host, hosts: [&Host; 2]) -> Result<()> {
@@ -239,7 +241,7 @@ fn reinstalled_hosts_rejoin(lab: &Lab, survivor: &Host, hosts: [&Host; 2]) -> Re
         host.power_on()?;
     }
     let control = Control::on(lab, "h5", &yaml("", &CLUSTER))?;
-    until("the remaining servers have a leader", LONG, || {
+    until("the remaining servers have a leader", WAIT_TIMEOUT, || {
         survivor.sh("k3s kubectl get nodes").map(Some)
     })?;
     let plan = control.plan(&["-o", "json"])?;
@@ -254,7 +256,7 @@ fn reinstalled_hosts_rejoin(lab: &Lab, survivor: &Host, hosts: [&Host; 2]) -> Re
         .filter_map(|h| h["host"].as_str())
         .collect();
     ensure!(plan.code == 3 && stale == hosts.map(Host::name), "{plan:?}");
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     wait_for_cluster(survivor, &["h1", "h2", "node-c", "h4"], 3)
 }
 

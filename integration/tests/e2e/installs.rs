@@ -12,16 +12,19 @@ use crate::common::installer::{
     wait_for_nodes, wait_for_vip, workstation,
 };
 use crate::common::updating::text;
-use crate::common::{Control, FILE, LONG, VIP, done, holders, is_one_cluster, status};
+use crate::common::{
+    Control, FILE, VIP, WAIT_TIMEOUT, smartup_ok, status, vip_holders, wait_for_healthy_cluster,
+};
 
-/// Identifies the message that smartup prints if its reading of the config files differs from the
-/// arguments of the running k3s.
+/// A fragment of the message that smartup prints if the k3s config files differ from the arguments
+/// of the running k3s.
 const FILES_DIFFER: &str = "changed after k3s started";
-/// Identifies the hint that refers to the migration from another VIP setup.
+/// A fragment of the error hint that links to the guide for migrating from another VIP setup.
 const MIGRATION_GUIDE: &str = "guides/adopt";
 
-/// These files are concatenated, because k3s accepts duplicate keys and uses the last value. The
-/// last `disable` list must contain `local-storage`, so that only the drop-in enables the manifest.
+/// The fixture files that the test concatenates into one k3s `config.yaml`. k3s accepts duplicate
+/// keys and uses the last value. The last `disable` list must contain `local-storage`, so that only
+/// the drop-in enables the manifest.
 const COMBINED_CONFIGS: [&str; 7] = [
     "01-unknown-key/config.yaml",
     "03-s3-hint/config.yaml",
@@ -35,7 +38,8 @@ const COMBINED_CONFIGS: [&str; 7] = [
 const SECRET: &str = "example";
 
 const STORAGE_MANIFEST: &str = "/var/lib/rancher/k3s/server/manifests/local-storage.yaml";
-/// The stand-in has no packaged manifests. A real k3s replaces this manifest with its own.
+/// A manifest of the `local-path` `StorageClass`. The test writes this manifest because the lab's
+/// k3s stand-in has no packaged manifests. A real k3s replaces this manifest with its own.
 const STORAGE_CLASS: &str = "apiVersion: storage.k8s.io/v1\nkind: StorageClass\n\
     metadata: {name: local-path}\nprovisioner: rancher.io/local-path\n";
 
@@ -98,7 +102,7 @@ fn a_customized_cluster_keeps_its_settings_and_grows() -> Result<()> {
     let unit = case("04-agent-unit-name/k3s-node.service")?;
     start_unit(h2, "k3s-node.service", &unit)?;
     wait_for_nodes(h1, 2)?;
-    let storage_class = until("the StorageClass exists", LONG, || {
+    let storage_class = until("the StorageClass exists", WAIT_TIMEOUT, || {
         storage_class_uid(h1).map(Some)
     })?;
     let arguments = node_args(h1, "h1")?;
@@ -111,13 +115,13 @@ fn a_customized_cluster_keeps_its_settings_and_grows() -> Result<()> {
     check_unloaded_edits(&control, h1, h2)?;
 
     ensure!(adopt(&control)? == ["changed"; 2]);
-    is_one_cluster(&[h1], &[h2])?;
+    wait_for_healthy_cluster(&[h1], &[h2])?;
     check_only_vip_added(h1, "h1", &arguments)?;
     ensure!([original_files(h1)?, original_files(h2)?] == files);
     check_agent(h2, "k3s-node.service", agent_pid)?;
 
     // The same agent node now uses the unit name that the install script gives to a server.
-    done(h2, &["reset", "--yes", "--local"])?;
+    smartup_ok(h2, &["reset", "--yes", "--local"])?;
     ensure!(main_pid(h2, "k3s-node.service")? == agent_pid);
     h2.sh("systemctl disable -q --now k3s-node; rm /etc/systemd/system/k3s-node.service")?;
     start_unit(h2, "k3s.service", &case("04-agent-unit-name/k3s.service")?)?;
@@ -126,11 +130,11 @@ fn a_customized_cluster_keeps_its_settings_and_grows() -> Result<()> {
     check_agent(h2, "k3s.service", agent_pid)?;
 
     add_server(&control, h3)?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1, h3], &[h2])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1, h3], &[h2])?;
     wait_for_nodes(h1, 3)?;
     check_new_server(h3)?;
-    control.is_settled()?;
+    control.ensure_converged()?;
     ensure!(main_pid(h2, "k3s.service")? == agent_pid);
     ensure!(original_files(h1)? == files[0]);
     ensure!(storage_class_uid(h1)? == storage_class);
@@ -241,7 +245,7 @@ fn check_not_adopted(host: &Host) -> Result<()> {
 
 /// Checks that the arguments of a restarted server differ from `before` only by `--tls-san VIP`.
 fn check_only_vip_added(server: &Host, name: &str, before: &[String]) -> Result<()> {
-    let after = until("k3s reports the VIP as a SAN", LONG, || {
+    let after = until("k3s reports the VIP as a SAN", WAIT_TIMEOUT, || {
         let mut arguments = node_args(server, name)?;
         let position = arguments
             .windows(2)
@@ -255,7 +259,8 @@ fn check_only_vip_added(server: &Host, name: &str, before: &[String]) -> Result<
     Ok(())
 }
 
-/// Checks that smartup found the agent in `unit`, and neither restarted k3s nor added a unit.
+/// Checks that smartup recorded `unit` as the adopted k3s agent unit of the host, and neither
+/// restarted k3s nor added a unit.
 fn check_agent(host: &Host, unit: &str, pid: u32) -> Result<()> {
     let record: Value = serde_json::from_str(&host.read("/var/lib/smartup/k3s.json")?)?;
     ensure!(
@@ -317,7 +322,7 @@ fn a_dual_stack_server_with_custom_paths_survives_failed_adoptions() -> Result<(
     check_only_vip_added(h1, "other", &arguments)?;
     ensure!(original_files(h1)? == files);
     ensure!(h1.read(drop_in)?.contains(VIP));
-    ensure!(holders(&[h1])? == ["h1"]);
+    ensure!(vip_holders(&[h1])? == ["h1"]);
     let node = node(h1, "other")?;
     let addresses = node["status"]["addresses"].as_array();
     let internal: Vec<&str> = (addresses.into_iter().flatten())
@@ -336,7 +341,7 @@ fn a_dual_stack_server_with_custom_paths_survives_failed_adoptions() -> Result<(
     );
     control.run("doctor", &[])?.checked()?;
     let save = ["snapshot", "save", "-f", FILE, "-o", "json"];
-    let saved: Value = serde_json::from_str(&done(control.host, &save)?)?;
+    let saved: Value = serde_json::from_str(&smartup_ok(control.host, &save)?)?;
     let name = text(&saved[0]["name"]);
     h1.sh(&format!(
         "test -f /srv/k3s/server/db/snapshots/{name}
@@ -371,8 +376,8 @@ fn check_foreign_keepalived(control: &Control<'_>, server: &Host) -> Result<()> 
     check_not_adopted(server)?;
 
     server.sh(&format!("systemctl stop keepalived; rm {path}"))?;
-    until("keepalived releases the VIP", LONG, || {
-        Ok(holders(&[server])?.is_empty().then_some(()))
+    until("keepalived releases the VIP", WAIT_TIMEOUT, || {
+        Ok(vip_holders(&[server])?.is_empty().then_some(()))
     })
 }
 
@@ -384,7 +389,7 @@ fn check_rollback(control: &Control<'_>, server: &Host, drop_in: &str) -> Result
     server.run(["systemctl", "daemon-reload"])?;
     let pid = main_pid(server, SERVER_UNIT)?;
     let config = control.host.read(FILE)?;
-    control.says(&format!("timeout: 60s\n{config}"))?;
+    control.write_config(&format!("timeout: 60s\n{config}"))?;
 
     let failed = control.run("adopt", &["--yes"])?;
     ensure!(failed.code == 1, "{failed:?}");
@@ -393,10 +398,10 @@ fn check_rollback(control: &Control<'_>, server: &Host, drop_in: &str) -> Result
         "k3s must have been restarted before adopt exits: {failed:?}"
     );
     check_not_adopted(server)?;
-    ensure!(!is_active(server, "keepalived")? && holders(&[server])?.is_empty());
+    ensure!(!is_active(server, "keepalived")? && vip_holders(&[server])?.is_empty());
     wait_for_nodes(server, 1)?;
 
-    control.says(&config)?;
+    control.write_config(&config)?;
     server
         .sh(&format!("rm {fault}; systemctl daemon-reload"))
         .map(drop)

@@ -1,5 +1,5 @@
-//! A cluster that Ansible makes, a machine that cloud-init joins to it, and kubectl's plugin: all
-//! with the files of a release.
+//! Tests the integrations with the files of a release: Ansible creates a cluster, cloud-init joins
+//! a machine to the cluster, and kubectl runs the plugin.
 
 use std::fs;
 
@@ -10,12 +10,16 @@ use integration::{Host, Lab, LabSpec, Variant, smartup_command, until};
 use crate::common::reader::PageReader;
 use crate::common::release::pack;
 use crate::common::repository::install;
-use crate::common::{Control, FILE, LONG, done, is_one_cluster, side_by_side, ticket, yaml};
+use crate::common::{
+    Control, FILE, WAIT_TIMEOUT, create_join_token, in_parallel, smartup_ok,
+    wait_for_healthy_cluster, yaml,
+};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Boots a machine with the example as its user data; `laptop` serves the tarball.
-fn boots_as_an_agent(machine: &Host, laptop: &Host, ticket: &str) -> Result<()> {
+/// Boots `machine` with the cloud-init example as user data, and checks that the machine joins as
+/// an agent node. `laptop` serves the release tarball.
+fn join_with_cloud_init(machine: &Host, laptop: &Host, join_token: &str) -> Result<()> {
     let _server = laptop.spawn(["python3", "-m", "http.server", "-d", "/srv", "8000"])?;
     let sum = laptop.sh("sha256sum /srv/smartup.tar.gz")?;
     let user_data = laptop
@@ -27,16 +31,16 @@ fn boots_as_an_agent(machine: &Host, laptop: &Host, ticket: &str) -> Result<()> 
         .replace("TARBALL_SHA256", &sum[..64])
         .replace(" --k3s-version v1.36.3+k3s1", "")
         .replace("smartup join", &smartup_command(&["join"]).join(" "))
-        .replace("JOIN_TOKEN", ticket);
+        .replace("JOIN_TOKEN", join_token);
     let seed = "/var/lib/cloud/seed/nocloud";
     machine.run(["mkdir", "-p", seed])?;
     machine.write(&format!("{seed}/user-data"), 0o600, user_data)?;
     machine.write(&format!("{seed}/meta-data"), 0o600, "instance-id: lab\n")?;
-    let of_the_lab = "datasource_list: [NoCloud]\nnetwork: {config: disabled}\npreserve_hostname: true\nlocale: false\n";
-    machine.write("/etc/cloud/cloud.cfg.d/99-lab.cfg", 0o644, of_the_lab)?;
+    let lab_settings = "datasource_list: [NoCloud]\nnetwork: {config: disabled}\npreserve_hostname: true\nlocale: false\n";
+    machine.write("/etc/cloud/cloud.cfg.d/99-lab.cfg", 0o644, lab_settings)?;
     machine.sh(&format!("cloud-init schema --config-file {seed}/user-data"))?;
     machine.reboot()?;
-    until("cloud-init is through", LONG * 2, || {
+    until("cloud-init has finished", WAIT_TIMEOUT * 2, || {
         machine.read("/run/cloud-init/result.json").map(Some)
     })?;
     machine.sh("grep 'is an agent node' /var/log/cloud-init-output.log || ! cat /var/log/cloud-init-output.log")?;
@@ -52,7 +56,7 @@ fn ansible_cloud_init_and_kubectl() -> Result<()> {
     let [h1, h2, machine, laptop] = lab.hosts() else {
         bail!("there are four hosts")
     };
-    side_by_side(
+    in_parallel(
         [(machine, "cloud-init"), (laptop, "ansible-core")]
             .map(|(host, package)| move || install(host, &[package])),
     )?;
@@ -67,18 +71,18 @@ fn ansible_cloud_init_and_kubectl() -> Result<()> {
     }
     laptop.sh("dpkg --install /srv/smartup.deb")?;
     let control = Control::on(&lab, laptop.name(), &yaml("", &["h1, role: server"]))?;
-    control.has_kubectl()?;
+    control.install_kubectl()?;
     let reader = PageReader::on(&lab, laptop);
 
-    reader.follows_with(&ansible, &[("$ ansible", "$ LC_ALL=C.UTF-8 ansible")])?;
+    reader.run_page_with(&ansible, &[("$ ansible", "$ LC_ALL=C.UTF-8 ansible")])?;
     ensure!(h1.sh("k3s kubectl get nodes -l disk=ssd -o name")? == "node/h2\n");
     laptop.sh("scp /usr/bin/smartup h1:/usr/local/bin/")?;
-    boots_as_an_agent(machine, laptop, &ticket(h1, "agent")?)?;
-    is_one_cluster(&[h1], &[h2, machine])?;
+    join_with_cloud_init(machine, laptop, &create_join_token(h1, "agent")?)?;
+    wait_for_healthy_cluster(&[h1], &[h2, machine])?;
 
-    done(h1, &["enable-updates", "--yes", "--any-time"])?;
+    smartup_ok(h1, &["enable-updates", "--yes", "--any-time"])?;
     control.run("kubeconfig", &["--merge"])?.checked()?;
     // The plugin must use the kubeconfig and ignore this invalid cluster config.
     laptop.write(FILE, 0o644, "invalid")?;
-    reader.follows(&plugin)
+    reader.run_page(&plugin)
 }

@@ -1,4 +1,5 @@
-//! The lab's `k3s` behaves as a real one does: these tests also pass with `SMARTUP_LAB_K3S`.
+//! Checks that the k3s stand-in of the lab behaves like a real k3s. These tests also pass with
+//! `SMARTUP_LAB_K3S`.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, etcdctl, k3s_flags, until, wait_for_readyz};
 
 const SECRET: &str = "a-lab-secret";
-const LONG: Duration = Duration::from_secs(180);
-const ENDS: Duration = Duration::from_secs(150);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(150);
 
 fn lab(hosts: u8) -> Result<Lab> {
     let lab = Lab::up(&LabSpec::hosts(hosts).without_smartup())?;
@@ -18,7 +19,7 @@ fn lab(hosts: u8) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Upstream's unit, with flags and secrets in an environment file.
+/// Installs the upstream systemd unit of k3s, with the flags and secrets in an environment file.
 fn install(host: &Host, role: &str, environment: &str, flags: &str) -> Result<()> {
     let unit = format!(
         "[Unit]\nAfter=network-online.target\n[Service]\nType=notify\nEnvironmentFile=/etc/k3s/k3s-{role}.env\nKillMode=process\n\
@@ -41,7 +42,7 @@ fn install(host: &Host, role: &str, environment: &str, flags: &str) -> Result<()
 
 const SERVER: &str = "--https-listen-port 9443 --tls-san 10.79.0.200";
 
-fn first(host: &Host) -> Result<()> {
+fn start_first_server(host: &Host) -> Result<()> {
     install(
         host,
         "server",
@@ -84,7 +85,7 @@ fn url(server: &Host) -> String {
     format!("https://{}:9443", server.ipv4())
 }
 
-fn joiner(host: &Host, server: &Host, role: &str) -> Result<()> {
+fn install_joining_node(host: &Host, server: &Host, role: &str) -> Result<()> {
     let environment = format!("K3S_TOKEN={}\nK3S_URL={}", token(server)?, url(server));
     install(
         host,
@@ -101,12 +102,13 @@ fn kubectl(host: &Host, line: &str) -> Result<String> {
 fn ready(server: &Host, node: &str) -> Result<()> {
     let path = r"{.status.conditions[?(@.type=='Ready')].status}";
     let line = format!("get node {node} -o jsonpath=\"{path}\"");
-    until(&format!("{node} is Ready"), LONG, || {
+    until(&format!("{node} is Ready"), WAIT_TIMEOUT, || {
         Ok((kubectl(server, &line)? == "True").then_some(()))
     })
 }
 
-/// `name learner?` of each member, as the etcd on this host tells them.
+/// Returns the name of each etcd member and whether the member is a learner, as reported by etcd on
+/// the host.
 fn members(host: &Host) -> Result<Vec<(String, bool)>> {
     let text = etcdctl(host, "member list")?;
     text.lines()
@@ -140,21 +142,27 @@ fn http(lab: &Lab, server: &Host, path: &str, more: &[&str]) -> Result<String> {
     Ok(probe.exec(argv)?.stdout)
 }
 
-/// Runs `k3s` by itself; it must end.
+/// Runs `k3s` without systemd, and returns the outcome and the elapsed time. Kills the process
+/// after `EXIT_TIMEOUT`.
 fn run(host: &Host, environment: &[&str], line: &[&str]) -> Result<(Outcome, Duration)> {
-    let limit = ENDS.as_secs().to_string();
+    let timeout = EXIT_TIMEOUT.as_secs().to_string();
     let argv = [
-        &["timeout", "-s", "KILL", &limit, "env"],
+        &["timeout", "-s", "KILL", &timeout, "env"],
         environment,
         &["k3s"],
         line,
     ]
     .concat();
-    let begin = Instant::now();
-    Ok((host.exec(argv)?, begin.elapsed()))
+    let started_at = Instant::now();
+    Ok((host.exec(argv)?, started_at.elapsed()))
 }
 
-fn refused(host: &Host, environment: &[&str], args: &[&str], message: &str) -> Result<Duration> {
+fn expect_fatal(
+    host: &Host,
+    environment: &[&str],
+    args: &[&str],
+    message: &str,
+) -> Result<Duration> {
     let (outcome, took) = run(host, environment, args)?;
     ensure!(
         outcome.code == 1,
@@ -177,7 +185,7 @@ fn three_servers_and_an_agent() -> Result<()> {
         unreachable!()
     };
 
-    // Nothing listens: a joiner does not wait for the first server.
+    // A joining server exits instead of waiting if the first server does not listen yet.
     let early = format!("K3S_URL={}", url(h1));
     let flags = [
         "server",
@@ -186,14 +194,14 @@ fn three_servers_and_an_agent() -> Result<()> {
         "--node-ip",
         "10.79.0.12",
     ];
-    refused(
+    expect_fatal(
         h2,
         &["K3S_TOKEN=x", &early],
         &flags,
         "failed to get CA certs: ",
     )?;
 
-    first(h1)?;
+    start_first_server(h1)?;
     wait_for_readyz(h1)?;
     assert_eq!(http(&lab, h1, "/ping", &[])?, "200");
     assert_eq!(http(&lab, h1, "/cacerts", &[])?, "200");
@@ -242,7 +250,7 @@ fn three_servers_and_an_agent() -> Result<()> {
         .to_lowercase();
     assert!(head.contains("\ndate: "), "{head}");
 
-    // Files, modes and the token that pins the CA.
+    // Check the token that pins the CA, the file modes and the SANs.
     let hash = h1.sh("curl -sk https://127.0.0.1:9443/cacerts | sha256sum | cut -d' ' -f1")?;
     assert_eq!(token(h1)?, format!("K10{}::server:{SECRET}", hash.trim()));
     assert_eq!(
@@ -260,10 +268,10 @@ fn three_servers_and_an_agent() -> Result<()> {
         assert!(sans.contains(san), "{san} not in {sans}");
     }
 
-    // Refusals leave the way free for a proper join.
+    // A refused join must not prevent a later valid join.
     let wrong = token(h1)?.replace(SECRET, "wrong");
     let url_variable = format!("K3S_URL={}", url(h1));
-    let took = refused(
+    let took = expect_fatal(
         h2,
         &[&format!("K3S_TOKEN={wrong}"), &url_variable],
         &flags,
@@ -271,7 +279,7 @@ fn three_servers_and_an_agent() -> Result<()> {
     )?;
     assert!(took < Duration::from_secs(5), "{took:?}");
     let foreign = format!("K3S_TOKEN=K10{}::server:{SECRET}", "0".repeat(64));
-    refused(
+    expect_fatal(
         h2,
         &[&foreign, &url_variable],
         &flags,
@@ -288,20 +296,20 @@ fn three_servers_and_an_agent() -> Result<()> {
     );
 
     let good = format!("K3S_TOKEN={}", token(h1)?);
-    let twin = [&flags[..], &["--node-name", "h1"]].concat();
-    refused(
+    let duplicate_name = [&flags[..], &["--node-name", "h1"]].concat();
+    expect_fatal(
         h2,
         &[&good, &url_variable],
-        &twin,
+        &duplicate_name,
         "duplicate node name found, please use a unique name for this node",
     )?;
 
-    // Two at once: one of them is refused by etcd, and comes back by itself.
+    // If two servers join at the same time, etcd refuses one server, which retries automatically.
     for host in [h2, h3] {
-        joiner(host, h1, "server")?;
+        install_joining_node(host, h1, "server")?;
         host.run(["systemctl", "start", "--no-block", "k3s-server"])?;
     }
-    // An agent asks again and again, and says why it waits.
+    // An agent retries indefinitely, and logs the reason.
     for (environment, level, message) in [
         (
             format!("K3S_TOKEN={wrong}"),
@@ -334,12 +342,12 @@ fn three_servers_and_an_agent() -> Result<()> {
             outcome.stderr
         );
     }
-    joiner(h4, h1, "agent")?;
+    install_joining_node(h4, h1, "agent")?;
     start(h4, "agent")?;
     let imported = "journalctl -o cat -u k3s-agent | grep 'Imported images from /var/lib/rancher/k3s/agent/images/lab.tar'";
     h4.sh(imported)?;
     for host in [h2, h3] {
-        until("active", LONG, || {
+        until("active", WAIT_TIMEOUT, || {
             Ok((host
                 .exec(["systemctl", "is-active", "-q", "k3s-server"])?
                 .ok())
@@ -347,14 +355,17 @@ fn three_servers_and_an_agent() -> Result<()> {
         })?;
         wait_for_readyz(host)?;
     }
-    // those that come at the same time wait for each other
+    // Servers that join at the same time wait for each other.
     let waited = "journalctl --no-pager -o cat -u k3s-server | grep 'Waiting for other members to finish joining' || true";
     let logs = format!("{}{}", h2.sh(waited)?, h3.sh(waited)?);
-    let said = [
+    let refusals = [
         "etcdserver: too many learner members in cluster",
         "etcdserver: unhealthy cluster",
     ];
-    assert!(said.iter().any(|message| logs.contains(message)), "{logs}");
+    assert!(
+        refusals.iter().any(|message| logs.contains(message)),
+        "{logs}"
+    );
     let found = members(h1)?;
     assert_eq!(found.len(), 3);
     assert!(found.iter().all(|(_, learner)| !learner), "{found:?}");
@@ -366,20 +377,21 @@ fn three_servers_and_an_agent() -> Result<()> {
         "get nodes -l node-role.kubernetes.io/etcd=true,node-role.kubernetes.io/control-plane=true -o name",
     )?;
     assert_eq!(roles, "node/h1\nnode/h2\nnode/h3\n");
-    until("three endpoints", LONG, || {
+    until("three endpoints", WAIT_TIMEOUT, || {
         let text = kubectl(
             h1,
             "get endpoints kubernetes -o jsonpath='{.subsets[*].addresses[*].ip}:{.subsets[*].ports[*].port}'",
         )?;
         Ok((text == "10.79.0.11 10.79.0.12 10.79.0.13:9443").then_some(()))
     })?;
-    pods(h1, h4)?;
-    faults(h1, h3, h4)?;
+    check_pods(h1, h4)?;
+    check_faults(h1, h3, h4)?;
     lab.down()
 }
 
-/// A manifest becomes pods on all nodes, that reach each other, also through a service.
-fn pods(h1: &Host, h4: &Host) -> Result<()> {
+/// Checks that a manifest in the auto-deploy directory creates pods on all nodes. The pods must be
+/// reachable from other nodes and through a Service.
+fn check_pods(h1: &Host, h4: &Host) -> Result<()> {
     let manifest = r#"
 apiVersion: apps/v1
 kind: DaemonSet
@@ -406,7 +418,7 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
         0o600,
         manifest,
     )?;
-    until("four pods run", LONG, || {
+    until("four pods run", WAIT_TIMEOUT, || {
         let ready = kubectl(h1, "get daemonset web -o jsonpath='{.status.numberReady}'")?;
         Ok((ready == "4").then_some(()))
     })?;
@@ -415,7 +427,7 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
         "get pods -l app=web -o jsonpath='{.items[*].status.podIP}'",
     )?;
     for address in addresses.split_whitespace() {
-        let answer = |host: &Host| {
+        let responds = |host: &Host| {
             Ok(host
                 .exec([
                     "curl",
@@ -427,26 +439,30 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
                 .ok()
                 .then_some(()))
         };
-        until(&format!("{address} responds to h1"), LONG, || answer(h1))?;
-        until(&format!("{address} responds to h4"), LONG, || answer(h4))?;
+        until(&format!("{address} responds to h1"), WAIT_TIMEOUT, || {
+            responds(h1)
+        })?;
+        until(&format!("{address} responds to h4"), WAIT_TIMEOUT, || {
+            responds(h4)
+        })?;
     }
     let service = kubectl(h1, "get service web -o jsonpath='{.spec.clusterIP}'")?;
     let pod = kubectl(
         h1,
         "get pods -l app=web --field-selector spec.nodeName=h4 -o name",
     )?;
-    // A static busybox's wget may crash where it would look up a name.
+    // The wget of a static busybox can crash on a name lookup.
     let line = format!(
         r#"exec {} -- sh -c "printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 2 {service} 80""#,
         pod.trim()
     );
-    until("the service responds to a pod", LONG, || {
+    until("the service responds to a pod", WAIT_TIMEOUT, || {
         Ok(kubectl(h1, &line)?.contains("200 OK").then_some(()))
     })
 }
 
-fn faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
-    // Stopping k3s leaves its pods; a killed one takes all but those along.
+fn check_faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
+    // Pods keep running if k3s is stopped. If k3s is killed, all components except the pods exit.
     let shims = || h4.sh("pgrep -fc [c]ontainerd-shim-runc-v2");
     let before = shims()?;
     h4.run(["systemctl", "stop", "k3s-agent"])?;
@@ -461,11 +477,11 @@ fn faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
         "k3s-server",
     ])?;
     h3.run(["kill", "-9", id.trim()])?;
-    until("its components end", Duration::from_secs(2), || {
+    until("the k3s components exit", Duration::from_secs(2), || {
         Ok((!h3.exec(["sh", "-c", "ps -eo stat,comm | grep -E '^[^Z].*(etcd|kube-apiserver|kubelet|kube-proxy|containerd$)'"])?.ok())
             .then_some(()))
     })?;
-    until("k3s comes back", LONG, || {
+    until("k3s is active again", WAIT_TIMEOUT, || {
         Ok(h3
             .exec(["systemctl", "is-active", "-q", "k3s-server"])?
             .ok()
@@ -473,14 +489,14 @@ fn faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
     })?;
     wait_for_readyz(h3)?;
 
-    // A restart needs no other server's address, and a dead one does no harm.
+    // A restart does not need another server, so an unreachable `K3S_URL` does no harm.
     h3.sh("sed -i 's#^K3S_URL=.*#K3S_URL=https://10.79.0.99:9443#' /etc/k3s/k3s-server.env; systemctl stop k3s-server")?;
     start(h3, "server")?;
     wait_for_readyz(h3)?;
     assert_eq!(members(h3)?.len(), 3);
 
-    // A snapshot, and a node that is deleted.
-    refused(
+    // Save a snapshot, and then delete a node.
+    expect_fatal(
         h3,
         &[],
         &["etcd-snapshot", "save"],
@@ -499,13 +515,14 @@ fn faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
     );
     h3.run(["systemctl", "stop", "k3s-server"])?;
     kubectl(h1, "delete node h3")?;
-    until("its member is gone", LONG, || {
+    until("the etcd member of h3 is removed", WAIT_TIMEOUT, || {
         Ok((members(h1)?.len() == 2).then_some(()))
     })?;
     h3.sh("rm -rf /var/lib/rancher/k3s/server/db; sed -i 's#^K3S_URL=.*#K3S_URL=https://10.79.0.11:9443#' /etc/k3s/k3s-server.env")?;
-    // etcd takes a member only when all others have been connected for 5 s: systemd tries again.
+    // etcd accepts a new member only after all other members have been connected for 5 s. systemd
+    // retries the start.
     h3.run(["systemctl", "start", "--no-block", "k3s-server"])?;
-    until("it is back", LONG, || {
+    until("h3 has rejoined", WAIT_TIMEOUT, || {
         Ok((h3
             .exec(["systemctl", "is-active", "-q", "k3s-server"])?
             .ok())
@@ -516,10 +533,10 @@ fn faults(h1: &Host, h3: &Host, h4: &Host) -> Result<()> {
 }
 
 #[test]
-fn a_url_without_a_token_makes_a_cluster_of_its_own() -> Result<()> {
+fn a_url_without_a_token_creates_a_new_cluster() -> Result<()> {
     let lab = lab(2)?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    first(h2)?;
+    start_first_server(h2)?;
     install(h1, "server", &format!("K3S_URL={}", url(h2)), SERVER)?;
     start(h1, "server")?;
     wait_for_readyz(h1)?;
@@ -528,7 +545,7 @@ fn a_url_without_a_token_makes_a_cluster_of_its_own() -> Result<()> {
         !h1.exec(["test", "-e", "/var/lib/rancher/k3s/server/db/etcd"])?
             .ok()
     );
-    // What it left there is another cluster's: a proper join does not work any more.
+    // The leftover data belongs to another cluster, so a valid join now fails.
     h1.run(["systemctl", "stop", "k3s-server"])?;
     let (good, url) = (
         format!("K3S_TOKEN={}", token(h2)?),
@@ -555,18 +572,19 @@ fn a_url_without_a_token_makes_a_cluster_of_its_own() -> Result<()> {
     lab.down()
 }
 
-/// Where the server's own commands ask it.
-const ASK: [&str; 2] = ["--server", "https://127.0.0.1:9443"];
+/// The flags that point `k3s` subcommands at the local server.
+const LOCAL_SERVER_FLAGS: [&str; 2] = ["--server", "https://127.0.0.1:9443"];
 
 #[test]
-fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
+fn token_deletion_rotation_and_restore() -> Result<()> {
     let lab = lab(2)?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    first(h1)?;
+    start_first_server(h1)?;
     wait_for_readyz(h1)?;
 
-    // A ticket lets an agent in, no server, and an agent that is in needs it no more.
-    let ticket = h1
+    // A join token admits an agent node, but not a server. An agent node that has joined no longer
+    // needs the token.
+    let join_token = h1
         .run([
             "k3s",
             "token",
@@ -581,7 +599,7 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
     let list = h1.run(["k3s", "token", "list"])?;
     assert!(list.contains("for-h2"), "{list}");
     let environment = [
-        format!("K3S_TOKEN={ticket}"),
+        format!("K3S_TOKEN={join_token}"),
         format!("K3S_URL={}", url(h1)),
     ];
     let flags = [
@@ -591,7 +609,7 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
         "--node-ip",
         "10.79.0.12",
     ];
-    refused(
+    expect_fatal(
         h2,
         &[&environment[0], &environment[1]],
         &flags,
@@ -601,7 +619,7 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
     install(h2, "agent", &environment.join("\n"), "")?;
     start(h2, "agent")?;
     ready(h1, "h2")?;
-    let id = ticket
+    let id = join_token
         .rsplit("::")
         .next()
         .and_then(|token| token.split('.').next())
@@ -622,11 +640,12 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
     ])?;
     kubectl(h1, "create namespace after")?;
 
-    // Another secret counts at once, and the old one no more; not even for a server that had it.
+    // After a rotation, the new server token is valid immediately. The old token is rejected, even
+    // on a server that used the old token.
     h1.run(
         [
             &["k3s", "token", "rotate", "--new-token", "another"][..],
-            &ASK,
+            &LOCAL_SERVER_FLAGS,
         ]
         .concat(),
     )?;
@@ -660,14 +679,14 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
         "eth0",
     ];
     let old = format!("K3S_TOKEN={SECRET}");
-    refused(
+    expect_fatal(
         h1,
         &[&old],
         &own,
         "bootstrap data already found and encrypted with different token",
     )?;
 
-    // A snapshot holds the keys of its time.
+    // Restoring a snapshot requires the token that was valid when the snapshot was saved.
     let snapshot = h1.sh("ls /var/lib/rancher/k3s/server/db/snapshots/keep-h1-*")?;
     let restore = format!("--cluster-reset-restore-path={}", snapshot.trim());
     let (outcome, _) = run(
@@ -693,7 +712,7 @@ fn tokens_end_and_change_and_a_snapshot_wants_its_own() -> Result<()> {
 }
 
 #[test]
-fn the_command_line_is_k3ss() -> Result<()> {
+fn command_line_matches_k3s() -> Result<()> {
     let lab = lab(1)?;
     let h1 = lab.host("h1")?;
     let (version, _) = run(h1, &[], &["--version"])?;
@@ -708,37 +727,37 @@ fn the_command_line_is_k3ss() -> Result<()> {
         lines.next().is_some_and(|l| l.starts_with("go version go")),
         "{version:?}"
     );
-    refused(
+    expect_fatal(
         h1,
         &[],
         &["server", "--no-such-flag"],
         "flag provided but not defined: -no-such-flag",
     )?;
-    refused(
+    expect_fatal(
         h1,
         &[],
         &["agent", "--disable=traefik"],
         "flag provided but not defined: -disable",
     )?;
-    for (command, takes) in [("server", true), ("agent", false)] {
+    for (command, accepts_disable) in [("server", true), ("agent", false)] {
         let (help, _) = run(h1, &[], &[command, "--help"])?;
         ensure!(
             help.ok()
-                && help.stdout.contains("--disable value") == takes
+                && help.stdout.contains("--disable value") == accepts_disable
                 && help.stdout.contains("--node-ip value"),
             "{help:?}"
         );
     }
-    refused(h1, &[], &["agent"], "--token is required")?;
-    refused(h1, &["K3S_TOKEN=x"], &["agent"], "--server is required")?;
+    expect_fatal(h1, &[], &["agent"], "--token is required")?;
+    expect_fatal(h1, &["K3S_TOKEN=x"], &["agent"], "--server is required")?;
     h1.write(
         "/etc/rancher/k3s/config.yaml",
         0o600,
         "flannel-iface: none9\n",
     )?;
-    refused(h1, &[], &["server"], "no such network interface")?;
+    expect_fatal(h1, &[], &["server"], "no such network interface")?;
     h1.sh("rm -r /etc/rancher; ip route del default; ip -6 route del default || true")?;
-    refused(h1, &[], &["server"], "no default routes found")?;
+    expect_fatal(h1, &[], &["server"], "no default routes found")?;
     let taken = [
         "python3",
         "-c",
@@ -756,14 +775,14 @@ fn the_command_line_is_k3ss() -> Result<()> {
         "--flannel-iface",
         "eth0",
     ];
-    refused(
+    expect_fatal(
         h1,
         &[],
         &args,
         "listen tcp :9443: bind: address already in use",
     )?;
     drop(holder);
-    refused(
+    expect_fatal(
         h1,
         &[],
         &[&args[..], &["--docker"]].concat(),

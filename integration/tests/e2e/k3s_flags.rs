@@ -1,14 +1,14 @@
-//! The k3s settings in cluster.yaml: each role gets the settings that k3s accepts, an unknown
+//! Tests the k3s settings in cluster.yaml. Each role gets the settings that k3s accepts, an unknown
 //! setting changes nothing, and a removed setting is removed from the hosts.
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
-use crate::common::driven::kubectl;
+use crate::common::agent_driver::kubectl;
 use crate::common::{
-    Control, K3S_DROP_IN, LONG, SMALL_CLUSTER, VIP, done, is_one_cluster, k3s_arguments,
-    k3s_drop_in, processes, small_cluster, smartup, yaml,
+    Control, K3S_DROP_IN, SMALL_CLUSTER, VIP, WAIT_TIMEOUT, k3s_arguments, k3s_drop_in, processes,
+    small_cluster, smartup, smartup_ok, wait_for_healthy_cluster, yaml,
 };
 
 /// Returns the environment file and the drop-in of a node.
@@ -22,7 +22,7 @@ fn flags_belong_to_roles() -> Result<()> {
     let hosts = ["h1", "h2"].map(|h| lab.host(h).expect("the lab has three hosts"));
     let [h1, h2] = hosts;
 
-    // no k3s has the agent's: the servers do not get theirs either
+    // The agent node has a misspelled flag, so the servers must not be changed either.
     let file = yaml("k3sArgs: [--disable=traefik]", &SMALL_CLUSTER);
     let control = Control::on(
         &lab,
@@ -32,38 +32,43 @@ fn flags_belong_to_roles() -> Result<()> {
             "role: agent, k3sArgs: [--disabel=traefik, ",
         ),
     )?;
-    let was = [configuration(h1)?, configuration(h2)?];
+    let original = [configuration(h1)?, configuration(h2)?];
     let running = hosts.map(processes);
-    let said = control.apply(&[])?;
+    let output = control.apply(&[])?;
     ensure!(
-        said.code == 2 && said.stdout.contains("--disabel"),
+        output.code == 2 && output.stdout.contains("--disabel"),
         "{}: {}{}",
-        said.code,
-        said.stdout,
-        said.stderr
+        output.code,
+        output.stdout,
+        output.stderr
     );
     ensure!(
-        said.stdout.contains("--disable?"),
+        output.stdout.contains("--disable?"),
         "the hint must suggest the correct flag: {}",
-        said.stdout
+        output.stdout
     );
     ensure!(
-        [configuration(h1)?, configuration(h2)?] == was,
-        "nothing is changed"
+        [configuration(h1)?, configuration(h2)?] == original,
+        "the refused run changed a host"
     );
-    for (host, was) in hosts.into_iter().zip(running) {
-        ensure!(processes(host)? == was?, "{} was restarted", host.name());
+    for (host, original) in hosts.into_iter().zip(running) {
+        ensure!(
+            processes(host)? == original?,
+            "{} was restarted",
+            host.name()
+        );
     }
 
-    // an agent has no traefik to disable; a value arrives as it was written
+    // An agent node does not get server-only flags such as `--disable`. Values with special
+    // characters arrive unchanged.
     let value = "external-hostname=it's 100% \"here\"";
     let quoted = format!("'--kube-apiserver-arg={}'", value.replace('\'', "''"));
-    control.says(&yaml(
+    control.write_config(&yaml(
         &format!("k3sArgs: [--disable=traefik, {quoted}, --kubelet-arg=max-pods=90]"),
         &SMALL_CLUSTER,
     ))?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &[h2])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &[h2])?;
     let arguments: Vec<String> = serde_json::from_str(&k3s_arguments(h1, "external-hostname")?)?;
     ensure!(
         arguments.iter().any(|a| a.ends_with(value)),
@@ -78,19 +83,19 @@ fn flags_belong_to_roles() -> Result<()> {
         agent.contains("max-pods=90") && !agent.contains("traefik") && !agent.contains("apiserver"),
         "{agent}"
     );
-    control.is_settled()?;
+    control.ensure_converged()?;
 
-    // and all of it goes with the file's
-    control.says(&yaml("", &SMALL_CLUSTER))?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &[h2])?;
+    // Flags that are removed from the cluster config are removed from the hosts.
+    control.write_config(&yaml("", &SMALL_CLUSTER))?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &[h2])?;
     ensure!(
-        [configuration(h1)?, configuration(h2)?] == was,
-        "as before:\n{}{}",
+        [configuration(h1)?, configuration(h2)?] == original,
+        "expected the original configuration:\n{}{}",
         configuration(h1)?,
         configuration(h2)?
     );
-    control.is_settled()
+    control.ensure_converged()
 }
 
 #[test]
@@ -115,7 +120,7 @@ fn labels_and_taints_follow_the_file() -> Result<()> {
         "role: agent",
         "role: agent, labels: {disk: ssd}, taints: ['gpu:NoSchedule']",
     );
-    control.says(&file)?;
+    control.write_config(&file)?;
     let plan = control.plan(&[])?;
     ensure!(
         plan.code == 3
@@ -124,37 +129,41 @@ fn labels_and_taints_follow_the_file() -> Result<()> {
         "{}",
         plan.stdout
     );
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     ensure!(
         attributes()? == r#""ssd" "a" [{"effect":"NoSchedule","key":"gpu"}]"#,
         "{}",
         attributes()?
     );
-    control.is_settled()?;
+    control.ensure_converged()?;
 
-    control.says(&yaml("", &SMALL_CLUSTER))?;
-    control.applied(&[])?;
+    control.write_config(&yaml("", &SMALL_CLUSTER))?;
+    control.apply_ok(&[])?;
     ensure!(
         attributes()? == r#"null "a" null"#,
         "removed labels and taints must be gone: {}",
         attributes()?
     );
-    for (host, was) in hosts.into_iter().zip(running) {
-        ensure!(processes(host)? == was?, "{} was restarted", host.name());
+    for (host, original) in hosts.into_iter().zip(running) {
+        ensure!(
+            processes(host)? == original?,
+            "{} was restarted",
+            host.name()
+        );
     }
 
     // k3s applies `node-label` at every start, but `node-taint` only when the node registers.
     let settings = "k3sArgs: [--node-label=disk=nvme, '--node-taint=late=1:NoSchedule']";
-    control.says(&yaml(settings, &SMALL_CLUSTER))?;
-    let said = control.apply(&[])?;
+    control.write_config(&yaml(settings, &SMALL_CLUSTER))?;
+    let output = control.apply(&[])?;
     let is_warning = |line: &str| line.starts_with("warning: ") && line.contains("node-taint");
     ensure!(
-        said.code == 0 && said.stderr.lines().any(is_warning),
+        output.code == 0 && output.stderr.lines().any(is_warning),
         "{}{}",
-        said.stdout,
-        said.stderr
+        output.stdout,
+        output.stderr
     );
-    until("k3s has applied the label", LONG, || {
+    until("k3s has applied the label", WAIT_TIMEOUT, || {
         Ok((attributes()? == r#""nvme" "a" null"#).then_some(()))
     })
 }
@@ -191,8 +200,8 @@ fn commands_follow_the_node_name_and_the_data_directory() -> Result<()> {
         plan.stderr
     );
     h2.run(["rm", CONFIG])?;
-    control.applied(&[])?;
-    control.is_settled()?;
+    control.apply_ok(&[])?;
+    control.ensure_converged()?;
 
     ensure!(h1.read(CONFIG)? == OWN_SETTINGS);
     let (server, agent) = (k3s_drop_in(h1)?, k3s_drop_in(h2)?);
@@ -206,18 +215,18 @@ fn commands_follow_the_node_name_and_the_data_directory() -> Result<()> {
     );
     let nodes = h1.run(["kubectl", "get", "nodes", "-o", "name"])?;
     ensure!(nodes.lines().eq(["node/cp", "node/worker"]), "{nodes}");
-    done(h1, &["status"])?;
-    done(h1, &["snapshot", "save"])?;
+    smartup_ok(h1, &["status"])?;
+    smartup_ok(h1, &["snapshot", "save"])?;
     h1.sh("ls /srv/k3s/server/db/snapshots/*")?;
     control.run("doctor", &[])?.checked()?;
 
     for (old, new) in [("/srv/k3s", "/srv/other"), ("worker", "renamed")] {
-        control.says(&file.replace(old, new))?;
+        control.write_config(&file.replace(old, new))?;
         let plan = control.plan(&[])?;
         ensure!(plan.code == 4, "{new}: {}{}", plan.stdout, plan.stderr);
     }
 
-    control.says(&file)?;
+    control.write_config(&file)?;
     control.run("reset", &["--yes"])?.checked()?;
     for host in [h1, h2] {
         host.sh(&format!(
@@ -229,9 +238,9 @@ fn commands_follow_the_node_name_and_the_data_directory() -> Result<()> {
 }
 
 #[test]
-fn a_value_that_k3s_ends_for_is_not_waited_for() -> Result<()> {
+fn fails_fast_if_k3s_rejects_a_value() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
-    let said = smartup(
+    let output = smartup(
         lab.host("h1")?,
         &[
             "init",
@@ -241,15 +250,15 @@ fn a_value_that_k3s_ends_for_is_not_waited_for() -> Result<()> {
         ],
     )?;
     ensure!(
-        said.code == 1 && said.stderr.contains("exited 3 times"),
+        output.code == 1 && output.stderr.contains("exited 3 times"),
         "{}: {}",
-        said.code,
-        said.stderr
+        output.code,
+        output.stderr
     );
     ensure!(
-        said.stderr.contains("kubelet exited"),
-        "the words are k3s's: {}",
-        said.stderr
+        output.stderr.contains("kubelet exited"),
+        "the error must quote the k3s log: {}",
+        output.stderr
     );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! k3s itself, updated by the operator beside the hosts' packages, from what lies on the servers.
+//! Tests that the operator upgrades k3s together with the host packages. The servers provide the
+//! k3s releases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,27 +7,30 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::clock::now;
 use integration::outage::longest;
-use integration::writes::GAP;
+use integration::writes::WRITE_INTERVAL;
 use integration::{Host, Lab, LabSpec, invariant, until};
 use serde_json::{Value, json};
 
-use crate::common::updating::{Admin, name, put_command, release, repository, text, version};
+use crate::common::updating::{Admin, install_command, name, release, repository, text, version};
 use crate::common::{
-    CLUSTER, Control, LONG, cluster, holders, is_one_cluster, side_by_side, writes, yaml,
+    CLUSTER, Control, WAIT_TIMEOUT, cluster, in_parallel, vip_holders, wait_for_healthy_cluster,
+    writes, yaml,
 };
 
-/// A real Kubernetes 1.36, with etcd 3.6.
-const BEFORE: &str = "v1.36.3+k3s1";
+/// The k3s release from which the minor version upgrade test starts. For this release, the lab runs
+/// a real Kubernetes 1.36 with etcd 3.6.
+const PREVIOUS_MINOR: &str = "v1.36.3+k3s1";
 const OLD: &str = "v1.37.2+k3s1";
 const NEW: &str = "v1.37.3+k3s1";
 const BROKEN: &str = "v1.37.4+k3s1";
-/// The servers' own, through the floating address.
+/// The URL of the k3s release mirror that the servers provide through the VIP, as the content of
+/// `/etc/smartup/k3s-mirror`.
 const MIRROR: &str = "https://10.79.0.200:9443/static/k3s\n";
-/// Four nodes, one after the other, on a busy machine.
-const ROLLING: Duration = Duration::from_secs(900);
+/// The timeout for updating four nodes one at a time on a busy machine.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// A certificate of a scheduler that was good in January 2026.
-const ENDED: &str = "-----BEGIN CERTIFICATE-----
+/// An expired scheduler certificate that was valid in January 2026.
+const EXPIRED_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
 MIIBUjCCAQSgAwIBAgIUIa7dVXNv/E72wb0mCSwEVXw3vckwBQYDK2VwMCAxHjAc
 BgNVBAMMFXN5c3RlbTprdWJlLXNjaGVkdWxlcjAeFw0yNjAxMDEwMDAwMDBaFw0y
 NjAxMzEwMDAwMDBaMCAxHjAcBgNVBAMMFXN5c3RlbTprdWJlLXNjaGVkdWxlcjAq
@@ -39,7 +43,7 @@ Gu13mu8J
 ";
 const SCHEDULER: &str = "/var/lib/rancher/k3s/server/tls/client-scheduler.crt";
 
-/// Puts a release where a server serves it to all nodes.
+/// Stores a k3s release in the directory that the server serves to all nodes.
 fn publish(server: &Host, release: &str) -> Result<()> {
     let directory = format!("/var/lib/rancher/k3s/server/static/k3s/{release}");
     server.sh(&format!(
@@ -48,19 +52,20 @@ fn publish(server: &Host, release: &str) -> Result<()> {
     Ok(())
 }
 
-/// Puts what says that it is a release, and ends when it is started, into a folder of the host's,
-/// and says that releases are there.
-fn put_broken(host: &Host) -> Result<()> {
-    let program = format!(
+/// Stores a fake k3s release that reports its version but exits when started. Configures the local
+/// directory with that release as the k3s mirror of the host.
+fn install_broken_release(host: &Host) -> Result<()> {
+    let script = format!(
         "#!/bin/sh\ncase $* in\n--version) echo 'k3s version {BROKEN} (00000000)' ;;\n*--help) ;;\n*) exit 1 ;;\nesac\n"
     );
-    let folder = format!("/srv/k3s/{BROKEN}");
-    host.run(["mkdir", "-p", &folder, "/etc/smartup"])?;
-    host.write(&format!("{folder}/k3s"), 0o755, program)?;
+    let directory = format!("/srv/k3s/{BROKEN}");
+    host.run(["mkdir", "-p", &directory, "/etc/smartup"])?;
+    host.write(&format!("{directory}/k3s"), 0o755, script)?;
     host.write("/etc/smartup/k3s-mirror", 0o644, "/srv/k3s\n")
 }
 
-/// `CronJob`s for before a drain and after an update, and the controller's right to them.
+/// Creates the `CronJob`s for `preDrainJob` and `postUpdateJob`, and grants the controller
+/// permission to run Jobs from them.
 fn allow_jobs(admin: &Admin<'_>) -> Result<()> {
     let job = |name: &str| {
         let container = json!({
@@ -82,7 +87,7 @@ fn allow_jobs(admin: &Admin<'_>) -> Result<()> {
         .host
         .write("/root/jobs.json", 0o600, jobs.to_string())?;
     admin.kubectl("apply -f /root/jobs.json")?;
-    // nothing starts before the controller may make them
+    // Updates stay suspended until the controller has permission to create the Jobs.
     admin.spec(&json!({ "suspend": true, "preDrainJob": "pause", "postUpdateJob": "go-on" }))?;
     control
         .run(
@@ -93,23 +98,23 @@ fn allow_jobs(admin: &Admin<'_>) -> Result<()> {
         .map(drop)
 }
 
-/// The node's Jobs came to a good end.
-fn jobs_are_done(jobs: &[Value], host: &Host) -> Result<()> {
+/// Checks that the pre-drain Job and the post-update Job of the node succeeded.
+fn check_jobs_succeeded(jobs: &[Value], host: &Host) -> Result<()> {
     for when in ["drain", "release"] {
-        let is_it = |job: &&Value| {
+        let is_match = |job: &&Value| {
             let annotations = &job["metadata"]["annotations"];
             annotations["maintenance.virtuozzo.io/node"] == host.name()
                 && name(job).starts_with(&format!("smartup-{when}-"))
         };
-        let job = jobs.iter().find(is_it);
-        let job = job.with_context(|| format!("{}: no Job for its {when}", host.name()))?;
+        let job = jobs.iter().find(is_match);
+        let job = job.with_context(|| format!("{}: no {when} Job", host.name()))?;
         ensure!(job["status"]["succeeded"] == 1, "{job:#}");
     }
     Ok(())
 }
 
-/// The node was in maintenance, as its conditions said, and is no more.
-fn conditions_are_over(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Checks that the node has the maintenance conditions, and that all are `False` again.
+fn check_conditions_cleared(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let node = admin.get(&format!("node {}", host.name()))?;
     let conditions = node["status"]["conditions"].as_array();
     for name in ["MaintenanceInProgress", "DrainInProgress", "Drained"] {
@@ -125,7 +130,7 @@ fn conditions_are_over(admin: &Admin<'_>, host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// What each node runs.
+/// Returns the kubelet version of each node, by node name.
 fn versions(admin: &Admin<'_>) -> Result<BTreeMap<String, String>> {
     let nodes = admin.items("nodes")?;
     let version = |node: &Value| {
@@ -142,7 +147,7 @@ fn certificate_renewal_rolling_upgrade_and_rollback() -> Result<()> {
         bail!("there are five hosts")
     };
     let all = [h1, h2, h3, h4];
-    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    let admin = Admin::enable(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
     renews_certificates_without_a_drain(&admin, all).context("certificate renewal")?;
     upgrades_servers_before_agents(&lab, &admin, all).context("rolling upgrade")?;
     rolls_back_and_bans_a_broken_release(&admin, all).context("rollback")
@@ -155,51 +160,51 @@ fn upgrades_servers_before_agents(lab: &Lab, admin: &Admin<'_>, all: [&Host; 4])
     for server in servers {
         publish(server, NEW)?;
     }
-    side_by_side(all.map(|host| {
+    in_parallel(all.map(|host| {
         move || {
             host.run(["mkdir", "-p", "/etc/smartup"])?;
             host.write("/etc/smartup/k3s-mirror", 0o644, MIRROR)?;
-            put_command(host, "before", "echo before >> /root/hook-log")?;
-            put_command(host, "after", "echo after >> /root/hook-log")?;
+            install_command(host, "before", "echo before >> /root/hook-log")?;
+            install_command(host, "after", "echo after >> /root/hook-log")?;
             repository(host)?;
             release(host, "other", 2, "true")
         }
     }))?;
     admin.updates(&["check"])?;
     for host in all {
-        admin.lists(host, &["other=2"])?;
+        admin.wait_for_available(host, &["other=2"])?;
     }
     let writes = writes(lab, h1)?;
-    let began = now();
+    let start = now();
     let host = json!({ "preDrainCommand": "before", "postUpdateCommand": "after" });
     admin.spec(&json!({ "k3sVersion": NEW, "host": host, "suspend": false }))?;
-    until("all run the new k3s", ROLLING, || {
+    until("all nodes run the new k3s", ROLLOUT_TIMEOUT, || {
         let now = versions(admin)?;
         invariant!(
             now["h4"] == OLD || servers.iter().all(|server| now[server.name()] == NEW),
-            "an agent came before a server: {now:?}"
+            "an agent node was upgraded before a server: {now:?}"
         );
         Ok(now.values().all(|v| v == NEW).then_some(()))
     })
     .with_context(|| admin.state())?;
-    admin.is_at_rest()?;
-    let gone = longest(&writes.gets(), GAP, began, now());
-    println!("the longest time without a write: {gone:?}");
-    writes.are_kept(h1)?;
-    is_one_cluster(&servers, &[h4])?;
+    admin.wait_until_idle()?;
+    let write_gap = longest(&writes.write_requests(), WRITE_INTERVAL, start, now());
+    println!("the longest time without a write: {write_gap:?}");
+    writes.verify_persisted(h1)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     let jobs = admin.items("jobs")?;
     for host in all {
-        jobs_are_done(&jobs, host)?;
+        check_jobs_succeeded(&jobs, host)?;
         ensure!(version(host, "other")? == "2 installed", "{}", host.name());
         let run = admin.last_run(host)?;
         ensure!(run["failure"].is_null(), "{run:#}");
-        let told = host.read("/root/hook-log")?;
-        // what needs no drain has only an end
+        let hook_log = host.read("/root/hook-log")?;
+        // An update without a drain runs only the post-update command.
         ensure!(
-            told.contains("before\nafter\n") && told.ends_with("after\n"),
-            "{told}"
+            hook_log.contains("before\nafter\n") && hook_log.ends_with("after\n"),
+            "{hook_log}"
         );
-        conditions_are_over(admin, host)?;
+        check_conditions_cleared(admin, host)?;
     }
     let status = admin.get("updatemanager default")?["status"]["k3s"].clone();
     ensure!(
@@ -213,10 +218,10 @@ fn rolls_back_and_bans_a_broken_release(admin: &Admin<'_>, all: [&Host; 4]) -> R
     let [h1, h2, h3, h4] = all;
     let servers = [h1, h2, h3];
     for host in all {
-        put_broken(host)?;
+        install_broken_release(host)?;
     }
     admin.spec(&json!({ "k3sVersion": BROKEN }))?;
-    let banned = until("it is banned", ROLLING, || {
+    let banned = until("the broken release is banned", ROLLOUT_TIMEOUT, || {
         let spec = admin.get("updatemanager default")?["spec"].clone();
         Ok(spec["bannedPackages"]
             .as_array()
@@ -224,10 +229,10 @@ fn rolls_back_and_bans_a_broken_release(admin: &Admin<'_>, all: [&Host; 4]) -> R
     })
     .with_context(|| admin.state())?;
     ensure!(banned == "k3s=1.37.4+k3s1", "{banned}");
-    admin.is_free()?;
+    admin.wait_until_unlocked()?;
     ensure!(versions(admin)?.values().all(|v| v == NEW));
-    is_one_cluster(&servers, &[h4])?;
-    ensure!(holders(&servers)?.len() == 1);
+    wait_for_healthy_cluster(&servers, &[h4])?;
+    ensure!(vip_holders(&servers)?.len() == 1);
     Ok(())
 }
 
@@ -239,7 +244,7 @@ fn renews_certificates_without_a_drain(admin: &Admin<'_>, all: [&Host; 4]) -> Re
         server.sh("k3s kubectl get nodeupdates -A")?;
     }
     let (phases, run) = admin.record_phases(h1, || {
-        h1.write(SCHEDULER, 0o644, ENDED)?;
+        h1.write(SCHEDULER, 0o644, EXPIRED_CERTIFICATE)?;
         admin.updates(&["check"]).map(drop)
     })?;
     ensure!(
@@ -247,38 +252,39 @@ fn renews_certificates_without_a_drain(admin: &Admin<'_>, all: [&Host; 4]) -> Re
         "{phases:?} {run:#}"
     );
     ensure!(
-        h1.run(["cat", SCHEDULER])? != ENDED,
-        "k3s has made a new one"
+        h1.run(["cat", SCHEDULER])? != EXPIRED_CERTIFICATE,
+        "k3s must have renewed the certificate"
     );
-    admin.is_at_rest()?;
-    admin.lists(h1, &[])?;
+    admin.wait_until_idle()?;
+    admin.wait_for_available(h1, &[])?;
     for host in [h2, h3, h4] {
         ensure!(
             admin.last_run(host)?.is_null(),
-            "{} was left alone",
+            "{} must not be updated",
             host.name()
         );
     }
-    is_one_cluster(&[h1, h2, h3], &[h4])
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])
 }
 
-/// Another Kubernetes and another etcd, in a window, on hosts that get packages as well.
+/// Tests that the operator upgrades Kubernetes and etcd to the next minor version during a
+/// maintenance window, together with host packages.
 #[test]
-fn the_minor_version_too_where_it_is_asked_for() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(5).with_kubernetes_before())?;
+fn upgrades_the_minor_version_on_request() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(5).with_previous_kubernetes())?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
     let before = "/root/k3s-before";
     h5.sh(&format!(
-        "cp /usr/local/bin/k3s {before}; printf '\\nlab-k3s-release={BEFORE}\\n' >> {before}"
+        "cp /usr/local/bin/k3s {before}; printf '\\nlab-k3s-release={PREVIOUS_MINOR}\\n' >> {before}"
     ))?;
     let top = format!("k3s: {{path: {before}}}");
     let control = Control::on(&lab, "h5", &yaml(&top, &CLUSTER))?;
-    control.applied(&[])?;
-    is_one_cluster(&servers, &[h4])?;
-    side_by_side(all.map(|host| {
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
+    in_parallel(all.map(|host| {
         move || {
             host.run(["mkdir", "-p", "/etc/smartup"])?;
             host.write("/etc/smartup/k3s-mirror", 0o644, MIRROR)?;
@@ -289,29 +295,33 @@ fn the_minor_version_too_where_it_is_asked_for() -> Result<()> {
     for server in servers {
         publish(server, OLD)?;
     }
-    let admin = Admin::enables(control)?;
+    let admin = Admin::enable(control)?;
     let writes = writes(&lab, h1)?;
     let window = |schedule| json!([{ "schedule": schedule, "duration": "24h" }]);
     admin.spec(&json!({ "k3sVersion": OLD, "maintenanceWindows": window("0 3 29 2 *") }))?;
-    until("they wait for their window", LONG, || {
-        let status = admin.get("updatemanager default")?["status"].clone();
-        let mut nodes = status["nodes"].as_array().into_iter().flatten();
-        let waits = nodes.all(|node| node["rpmPackages"]["reason"] == "WindowClosed");
-        Ok((waits && status["k3s"]["release"] == OLD).then_some(()))
-    })?;
-    ensure!(versions(&admin)?.values().all(|v| v == BEFORE));
+    until(
+        "all nodes wait for the maintenance window",
+        WAIT_TIMEOUT,
+        || {
+            let status = admin.get("updatemanager default")?["status"].clone();
+            let mut nodes = status["nodes"].as_array().into_iter().flatten();
+            let waits = nodes.all(|node| node["rpmPackages"]["reason"] == "WindowClosed");
+            Ok((waits && status["k3s"]["release"] == OLD).then_some(()))
+        },
+    )?;
+    ensure!(versions(&admin)?.values().all(|v| v == PREVIOUS_MINOR));
 
-    let began = now();
+    let start = now();
     admin.spec(&json!({ "maintenanceWindows": window("0 0 * * *") }))?;
-    until("all run the new Kubernetes", ROLLING, || {
+    until("all nodes run the new Kubernetes", ROLLOUT_TIMEOUT, || {
         Ok(versions(&admin)?.values().all(|v| v == OLD).then_some(()))
     })
     .with_context(|| admin.state())?;
-    admin.is_at_rest()?;
-    let gone = longest(&writes.gets(), GAP, began, now());
-    println!("the longest time without a write: {gone:?}");
-    writes.are_kept(h1)?;
-    is_one_cluster(&servers, &[h4])?;
+    admin.wait_until_idle()?;
+    let write_gap = longest(&writes.write_requests(), WRITE_INTERVAL, start, now());
+    println!("the longest time without a write: {write_gap:?}");
+    writes.verify_persisted(h1)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     for host in all {
         ensure!(version(host, "other")? == "2 installed", "{}", host.name());
         let run = admin.last_run(host)?;

@@ -1,4 +1,5 @@
-//! The lab itself: hosts are real, faults are real, and nothing is left behind.
+//! Tests the lab itself: hosts boot and run commands, injected faults take effect, and a lab leaves
+//! nothing behind.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::Ipv4Addr;
@@ -11,35 +12,39 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::{Host, Lab, LabSpec, Variant, until};
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn bare(hosts: u8) -> LabSpec {
     LabSpec::hosts(hosts).without_k3s().without_smartup()
 }
 
-/// Whether `from` gets an answer to one ping within a second.
+/// Returns whether `from` gets a reply to one ping within a second.
 fn reaches(from: &Host, to: &Host) -> Result<bool> {
     Ok(from
         .exec(["ping", "-c1", "-W1", &to.ipv4().to_string()])?
         .ok())
 }
 
-/// Waits for an answer: hosts ask anew only now and then who has an address that did not answer.
-fn reached(from: &Host, to: &Host) -> Result<()> {
-    until("an answer", SOON, || Ok(reaches(from, to)?.then_some(())))
+/// Waits until `from` can ping `to`. After a failed ARP request, a host retries only occasionally.
+fn wait_for_ping(from: &Host, to: &Host) -> Result<()> {
+    until("a ping succeeds", WAIT_TIMEOUT, || {
+        Ok(reaches(from, to)?.then_some(()))
+    })
 }
 
-/// Whether anybody on the wire answers `from`'s ARP question for the address within a second.
-fn answers_for(from: &Host, address: Ipv4Addr) -> Result<bool> {
+/// Returns whether any host on the layer 2 network replies within a second to an ARP request from
+/// `from` for the address.
+fn gets_arp_reply(from: &Host, address: Ipv4Addr) -> Result<bool> {
     Ok(from
         .exec(["arping", "-c1", "-w1", "-I", "eth0", &address.to_string()])?
         .ok())
 }
 
-/// All that the machine still has of a lab.
-fn leftovers(id: &str, folder: &Path) -> Vec<String> {
-    let names = |folder: &str| -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+/// Lists the cgroups, network namespaces, mounts, processes and directories that remain of a lab on
+/// the machine.
+fn leftovers(id: &str, directory: &Path) -> Vec<String> {
+    let names = |directory: &str| -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).collect()
     };
     let lines = |file: &Path| std::fs::read_to_string(file).unwrap_or_default();
@@ -58,11 +63,11 @@ fn leftovers(id: &str, folder: &Path) -> Vec<String> {
             .map(|name| name.display().to_string())
             .filter(|name| name.contains(&format!("/lab.{id}."))),
     );
-    let folder_name = folder.display().to_string();
+    let directory_name = directory.display().to_string();
     left.extend(
         lines(Path::new("/proc/self/mountinfo"))
             .lines()
-            .filter(|line| line.contains(&folder_name))
+            .filter(|line| line.contains(&directory_name))
             .map(str::to_owned),
     );
     let shared = names("/run/systemd/nspawn/propagate");
@@ -74,7 +79,7 @@ fn leftovers(id: &str, folder: &Path) -> Vec<String> {
     );
     for process in names("/proc") {
         let command = lines(&process.join("cmdline"));
-        if command.contains(&folder_name) || lines(&process.join("cgroup")).contains(&group) {
+        if command.contains(&directory_name) || lines(&process.join("cgroup")).contains(&group) {
             left.push(format!(
                 "{}: {}",
                 process.display(),
@@ -82,21 +87,23 @@ fn leftovers(id: &str, folder: &Path) -> Vec<String> {
             ));
         }
     }
-    left.extend(folder.exists().then_some(folder_name));
+    left.extend(directory.exists().then_some(directory_name));
     left
 }
 
-fn nothing_left(id: &str, folder: &Path) -> Result<()> {
-    until("nothing left of the lab", SOON, || {
-        match leftovers(id, folder) {
+fn wait_for_cleanup(id: &str, directory: &Path) -> Result<()> {
+    until(
+        "nothing left of the lab",
+        WAIT_TIMEOUT,
+        || match leftovers(id, directory) {
             left if left.is_empty() => Ok(Some(())),
-            left => bail!("still there:\n{}", left.join("\n")),
-        }
-    })
+            left => bail!("leftovers:\n{}", left.join("\n")),
+        },
+    )
 }
 
 #[test]
-fn hosts_boot_and_run_what_they_are_told() -> Result<()> {
+fn hosts_boot_and_run_commands() -> Result<()> {
     let lab = Lab::up(&bare(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
 
@@ -130,7 +137,7 @@ fn hosts_boot_and_run_what_they_are_told() -> Result<()> {
     assert_eq!(
         h1.run(["ssh", "h2", "hostname"])?,
         "h2\n",
-        "hosts know each other"
+        "hosts must trust each other for SSH"
     );
     assert!(
         h1.run(["ping", "-6", "-c1", "-W2", &h2.ipv6().to_string()])
@@ -173,13 +180,13 @@ fn built_in_modules_count_as_loaded_and_others_fail() -> Result<()> {
 }
 
 #[test]
-fn a_spawned_command_is_followed_and_killed_with_its_children() -> Result<()> {
+fn spawned_commands_stream_and_can_be_killed() -> Result<()> {
     let lab = Lab::up(&bare(1))?;
     let h1 = lab.host("h1")?;
     let mut running = h1.spawn(["sh", "-c", "echo one; echo two; sleep 4242 & sleep 4242"])?;
     assert_eq!(running.line()?.as_deref(), Some("one"));
     assert_eq!(running.line()?.as_deref(), Some("two"));
-    until("it sleeps", SOON, || {
+    until("sleep is running", WAIT_TIMEOUT, || {
         Ok((h1.exec(["pgrep", "-fc", "^sleep 4242"])?.stdout == "2\n").then_some(()))
     })?;
     running.kill()?;
@@ -189,30 +196,33 @@ fn a_spawned_command_is_followed_and_killed_with_its_children() -> Result<()> {
 }
 
 #[test]
-fn a_power_cut_takes_every_address_off_the_wire() -> Result<()> {
+fn a_power_cut_removes_all_addresses() -> Result<()> {
     let lab = Lab::up(&bare(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    let floating = Ipv4Addr::new(10, 79, 0, 200);
+    let vip = Ipv4Addr::new(10, 79, 0, 200);
     h1.run(["ip", "addr", "add", "10.79.0.200/24", "dev", "eth0"])?;
     h1.write("/root/kept", 0o600, "")?;
-    assert!(answers_for(h2, h1.ipv4())? && answers_for(h2, floating)?);
+    assert!(gets_arp_reply(h2, h1.ipv4())? && gets_arp_reply(h2, vip)?);
 
     h1.power_cut()?;
     assert!(!h1.is_up());
-    assert!(!answers_for(h2, h1.ipv4())? && !answers_for(h2, floating)?);
+    assert!(!gets_arp_reply(h2, h1.ipv4())? && !gets_arp_reply(h2, vip)?);
     assert!(h1.exec(["true"]).is_err());
 
     h1.power_on()?;
-    until("it answers", SOON, || {
-        Ok(answers_for(h2, h1.ipv4())?.then_some(()))
+    until("h1 replies to ARP", WAIT_TIMEOUT, || {
+        Ok(gets_arp_reply(h2, h1.ipv4())?.then_some(()))
     })?;
-    assert!(!answers_for(h2, floating)?, "an address of the last boot");
-    assert_eq!(h1.read("/root/kept")?, "", "its disk is the same");
+    assert!(
+        !gets_arp_reply(h2, vip)?,
+        "an address from the previous boot must be gone"
+    );
+    assert_eq!(h1.read("/root/kept")?, "", "the disk must be preserved");
 
     h1.power_cut()?;
     h1.wipe()?;
     h1.power_on()?;
-    assert!(h1.read("/root/kept").is_err(), "its disk is empty");
+    assert!(h1.read("/root/kept").is_err(), "the disk must be wiped");
     Ok(())
 }
 
@@ -229,25 +239,28 @@ fn a_reboot_is_a_new_boot_with_the_same_disk() -> Result<()> {
     assert!(!h1.addresses()?.contains(&"10.79.0.200/24".to_owned()));
 
     h1.run(["systemctl", "poweroff"])?;
-    until("it is down", SOON, || Ok((!h1.is_up()).then_some(())))?;
+    until("h1 is powered off", WAIT_TIMEOUT, || {
+        Ok((!h1.is_up()).then_some(()))
+    })?;
     h1.power_on()
 }
 
 #[test]
-fn a_command_ends_with_its_host() -> Result<()> {
+fn a_command_fails_if_its_host_stops() -> Result<()> {
     let lab = Lab::up(&bare(1))?;
     let h1 = lab.host("h1")?;
     std::thread::scope(|scope| {
         let sleeping = || {
-            until("it sleeps", SOON, || {
+            until("sleep is running", WAIT_TIMEOUT, || {
                 Ok((h1.exec(["pgrep", "-fc", "^sleep 4244"])?.stdout == "1\n").then_some(()))
             })
         };
-        // A shutdown stops (SIGSTOP) all processes before it kills them; a power cut just kills.
-        for end in [Host::reboot, |host: &Host| host.power_cut()] {
+        // A shutdown stops all processes with SIGSTOP before killing them. A power cut kills the
+        // processes immediately.
+        for shut_down in [Host::reboot, |host: &Host| host.power_cut()] {
             let command = scope.spawn(|| h1.exec(["sleep", "4244"]));
             sleeping()?;
-            end(h1)?;
+            shut_down(h1)?;
             let outcome = command.join().expect("no panic")?;
             assert!(!outcome.ok(), "{outcome:?}");
         }
@@ -256,7 +269,7 @@ fn a_command_ends_with_its_host() -> Result<()> {
 }
 
 #[test]
-fn a_frozen_host_says_nothing_until_it_thaws() -> Result<()> {
+fn a_frozen_host_does_not_respond() -> Result<()> {
     let lab = Lab::up(&bare(1))?;
     let h1 = lab.host("h1")?;
     let banner = || {
@@ -273,55 +286,61 @@ fn a_frozen_host_says_nothing_until_it_thaws() -> Result<()> {
     assert_eq!(
         banner()?.code,
         124,
-        "sshd is stopped, the kernel still takes connections"
+        "sshd is stopped, but the kernel still accepts connections"
     );
-    assert_eq!(h1.run(["hostname"])?, "h1\n", "the lab can still look");
+    assert_eq!(
+        h1.run(["hostname"])?,
+        "h1\n",
+        "the lab must still run commands"
+    );
     h1.thaw()?;
     assert!(banner()?.ok());
     Ok(())
 }
 
 #[test]
-fn a_pulled_cable_is_seen_and_a_partition_is_not() -> Result<()> {
+fn only_a_pulled_cable_drops_the_carrier() -> Result<()> {
     let lab = Lab::up(&bare(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     let carrier =
         || Ok::<_, anyhow::Error>(h1.read("/sys/class/net/eth0/carrier")?.trim().to_owned());
 
     h1.cable_pull()?;
-    until("no carrier", SOON, || Ok((carrier()? == "0").then_some(())))?;
+    until("no carrier", WAIT_TIMEOUT, || {
+        Ok((carrier()? == "0").then_some(()))
+    })?;
     assert!(!reaches(h2, h1)?);
     h1.reboot()?;
-    assert_eq!(carrier()?, "0", "a reboot does not plug it in");
+    assert_eq!(carrier()?, "0", "a reboot must not reconnect the cable");
     h1.cable_plug()?;
-    reached(h2, h1)?;
+    wait_for_ping(h2, h1)?;
 
     h1.partition()?;
     assert_eq!(carrier()?, "1");
     assert!(!reaches(h2, h1)? && !reaches(h1, h2)?);
     assert!(
         !h1.exec(["ping", "-c1", "-W1", "10.79.0.1"])?.ok(),
-        "nor the gateway"
+        "the gateway must be unreachable too"
     );
     h1.heal()?;
-    reached(h2, h1)?;
-    h1.heal().context("what is whole can be healed")
+    wait_for_ping(h2, h1)?;
+    h1.heal().context("healing a connected host must succeed")
 }
 
 #[test]
-fn a_cut_divides_two_hosts_only() -> Result<()> {
+fn a_cut_separates_only_two_hosts() -> Result<()> {
     let lab = Lab::up(&bare(3))?;
     let (h1, h2, h3) = (lab.host("h1")?, lab.host("h2")?, lab.host("h3")?);
     h1.cut(h2)?;
     assert!(!reaches(h1, h2)? && !reaches(h2, h1)?);
     assert!(reaches(h1, h3)? && reaches(h3, h2)?);
-    h2.mend(h1)?;
-    reached(h1, h2)?;
+    h2.reconnect(h1)?;
+    wait_for_ping(h1, h2)?;
 
     h1.lose(100)?;
     assert!(!reaches(h2, h1)?);
     h1.lose(0)?;
-    reached(h2, h1)?;
+    wait_for_ping(h2, h1)?;
     h1.lose(30)?;
     let pings = h2.exec(["ping", "-i0.005", "-c200", "-W1", "h1"])?.stdout;
     let received: u32 = pings
@@ -330,10 +349,10 @@ fn a_cut_divides_two_hosts_only() -> Result<()> {
         .and_then(|front| front.rsplit(' ').next())
         .unwrap()
         .parse()?;
-    // 0.7 * 0.7 of 200, less where neighbours' questions for each other are lost as well
+    // About 0.7 * 0.7 of the 200 pings succeed, or fewer if ARP packets are lost as well.
     assert!((20..140).contains(&received), "{pings}");
     h1.lose(0)?;
-    reached(h2, h1)
+    wait_for_ping(h2, h1)
 }
 
 #[test]
@@ -342,28 +361,28 @@ fn labs_do_not_see_each_other() -> Result<()> {
     one.host("h2")?.power_cut()?;
     other.host("h1")?.run(["touch", "/root/other"])?;
     assert!(one.host("h1")?.read("/root/other").is_err());
-    assert!(!answers_for(other.host("h1")?, one.host("h2")?.ipv4())?);
+    assert!(!gets_arp_reply(other.host("h1")?, one.host("h2")?.ipv4())?);
     let id = one.id().to_owned();
     one.down()?;
-    nothing_left(&id, &integration::paths::state().join(&id))?;
+    wait_for_cleanup(&id, &integration::paths::state().join(&id))?;
     assert!(other.host("h1")?.is_up());
     Ok(())
 }
 
 #[test]
-fn a_panic_ends_the_lab() -> Result<()> {
-    let (tell, told) = std::sync::mpsc::channel();
+fn a_panic_removes_the_lab() -> Result<()> {
+    let (sender, receiver) = std::sync::mpsc::channel();
     let test = std::thread::spawn(move || {
         let lab = Lab::up(&bare(1)).unwrap();
-        tell.send(lab.id().to_owned()).unwrap();
+        sender.send(lab.id().to_owned()).unwrap();
         panic!("on purpose");
     });
     assert!(test.join().is_err());
-    let id = told.recv()?;
-    nothing_left(&id, &integration::paths::state().join(&id))
+    let id = receiver.recv()?;
+    wait_for_cleanup(&id, &integration::paths::state().join(&id))
 }
 
-/// Another process that owns a lab, in a state folder of its own.
+/// A separate process that owns a lab and uses a separate state directory.
 struct Owner {
     process: Child,
     id: String,
@@ -381,7 +400,7 @@ impl Owner {
             std::process::id(),
             COUNT.fetch_add(1, Ordering::Relaxed)
         );
-        // What runs in the background of a shell ignores SIGINT.
+        // A background process of a shell ignores SIGINT, so restore the default handlers.
         let mut process = Command::new("env")
             .args(["--default-signal=INT,TERM", env!("CARGO_BIN_EXE_lab")])
             .args([
@@ -400,17 +419,18 @@ impl Owner {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()?;
-        let mut said = String::new();
-        BufReader::new(process.stdout.take().context("no pipe")?).read_line(&mut said)?;
-        ensure!(said == "up\n", "the lab did not come up");
+        let mut line = String::new();
+        BufReader::new(process.stdout.take().context("no pipe")?).read_line(&mut line)?;
+        ensure!(line == "up\n", "the lab did not come up");
         Ok(Self { process, id, state })
     }
 
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         self.state.path().join(&self.id)
     }
 
-    /// To it and to the command that it runs, as from a terminal.
+    /// Sends a signal to the process group of the owner, as a terminal does, and waits for the
+    /// owner to exit.
     fn signal(&mut self, name: &str) -> Result<()> {
         let sent = Command::new("kill")
             .args([
@@ -426,24 +446,24 @@ impl Owner {
 }
 
 #[test]
-fn the_end_of_the_owner_ends_the_lab() -> Result<()> {
+fn killing_the_owner_removes_the_lab() -> Result<()> {
     for signal in ["KILL", "TERM", "INT"] {
         let mut owner = Owner::start()?;
         assert!(
-            leftovers(&owner.id, &owner.folder()).len() > 5,
-            "it is there before"
+            leftovers(&owner.id, &owner.directory()).len() > 5,
+            "the lab must exist before the signal"
         );
         owner.signal(signal)?;
-        nothing_left(&owner.id, &owner.folder()).context(signal)?;
+        wait_for_cleanup(&owner.id, &owner.directory()).context(signal)?;
     }
     Ok(())
 }
 
 #[test]
-fn the_next_lab_removes_what_nobody_could() -> Result<()> {
+fn gc_removes_an_orphaned_lab() -> Result<()> {
     let mut owner = Owner::start()?;
-    let folder = owner.folder();
-    let reapers = leftovers(&owner.id, &folder);
+    let directory = owner.directory();
+    let reapers = leftovers(&owner.id, &directory);
     let reaper = reapers
         .iter()
         .find(|line| line.contains(" reap "))
@@ -459,14 +479,14 @@ fn the_next_lab_removes_what_nobody_could() -> Result<()> {
             .status()?
             .success()
     );
-    until("the reaper is gone", SOON, || {
-        Ok((!leftovers(&owner.id, &folder).join("").contains(" reap ")).then_some(()))
+    until("the reaper is gone", WAIT_TIMEOUT, || {
+        Ok((!leftovers(&owner.id, &directory).join("").contains(" reap ")).then_some(()))
     })?;
     owner.signal("KILL")?;
     let host = format!("lab.{}.h1", owner.id);
     assert!(
-        leftovers(&owner.id, &folder).join("").contains(&host),
-        "there is something to remove"
+        leftovers(&owner.id, &directory).join("").contains(&host),
+        "the lab must have left something to remove"
     );
 
     let state = owner.state.path();
@@ -475,11 +495,11 @@ fn the_next_lab_removes_what_nobody_could() -> Result<()> {
         .env("SMARTUP_LAB_STATE", state)
         .output()?;
     assert_eq!(String::from_utf8(gc.stdout)?.trim(), owner.id);
-    nothing_left(&owner.id, &folder)
+    wait_for_cleanup(&owner.id, &directory)
 }
 
 #[test]
-fn a_lab_made_by_hand_stays_until_it_is_taken_down() -> Result<()> {
+fn a_manual_lab_persists_until_down() -> Result<()> {
     let state = tempfile::Builder::new()
         .prefix("lab-test-")
         .tempdir_in("/var/tmp")?;
@@ -504,7 +524,7 @@ fn a_lab_made_by_hand_stays_until_it_is_taken_down() -> Result<()> {
         code == Some(1) && error.contains("already is a lab"),
         "{error}"
     );
-    assert_eq!(lab(&["gc"])?.1, "", "it is not for the collector");
+    assert_eq!(lab(&["gc"])?.1, "", "gc must keep a manual lab");
     let (code, shown, _) = lab(&["exec", "h1", "--", "sh", "-c", "hostname; exit 3"])?;
     assert_eq!((code, shown.as_str()), (Some(3), "h1\n"));
     let itself = env!("CARGO_BIN_EXE_lab");
@@ -515,25 +535,25 @@ fn a_lab_made_by_hand_stays_until_it_is_taken_down() -> Result<()> {
     assert!(lab(&["status"])?.1.starts_with("h1  down"));
     assert!(lab(&["exec", "h1", "true"])?.2.contains("h1 is down"));
     assert_eq!(lab(&["down"])?.0, Some(0));
-    nothing_left(&name, &state.path().join(&name))?;
+    wait_for_cleanup(&name, &state.path().join(&name))?;
     assert!(lab(&["status"])?.2.contains("there is no lab"));
     Ok(())
 }
 
 #[test]
-fn hosts_run_what_they_are_given() -> Result<()> {
+fn hosts_use_the_configured_binaries() -> Result<()> {
     let state = tempfile::Builder::new()
         .prefix("lab-test-")
         .tempdir_in("/var/tmp")?;
     let given = tempfile::Builder::new()
         .prefix("lab-test-")
         .tempdir_in("/var/tmp")?;
-    let program = |name: &str, says: &str| {
+    let write_binary = |name: &str, message: &str| {
         let file = given.path().join(name);
-        std::fs::write(&file, format!("#!/bin/sh\necho {says}\n"))?;
+        std::fs::write(&file, format!("#!/bin/sh\necho {message}\n"))?;
         std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o755))
     };
-    let with = |line: &str| {
+    let run_in_lab = |line: &str| {
         let output = Command::new(env!("CARGO_BIN_EXE_lab"))
             .args([
                 "--name",
@@ -562,28 +582,28 @@ fn hosts_run_what_they_are_given() -> Result<()> {
             String::from_utf8(output.stderr)?,
         ))
     };
-    program("beside", "we are smartup")?;
-    assert!(with("true")?.1.contains("there is no k3s in"));
-    // a k3s that brings Kubernetes along needs none of the lab's
-    program("k3s", "we are k3s")?;
+    write_binary("beside", "we are smartup")?;
+    assert!(run_in_lab("true")?.1.contains("there is no k3s in"));
+    // A k3s binary that includes Kubernetes does not need the Kubernetes binaries of the lab.
+    write_binary("k3s", "we are k3s")?;
     assert_eq!(
-        with("k3s; ls /usr/libexec/lab-kubernetes")?.0,
+        run_in_lab("k3s; ls /usr/libexec/lab-kubernetes")?.0,
         "we are k3s\n"
     );
-    program("k3s", "we are k3s # with /usr/libexec/lab-kubernetes")?;
+    write_binary("k3s", "we are k3s # with /usr/libexec/lab-kubernetes")?;
     let list_binaries =
         "for p in /usr/libexec/lab-kubernetes/kube*; do $p --help > /dev/null && basename $p; done";
-    let (said, errors) = with(&format!(
+    let (stdout, errors) = run_in_lab(&format!(
         "k3s; beside; smartup; {list_binaries}; /usr/libexec/lab-kubernetes/runc --version | head -n1"
     ))?;
     let expected = "we are k3s\nwe are smartup\nwe are smartup\n\
         kube-apiserver\nkube-controller-manager\nkube-proxy\nkube-scheduler\nkubectl\nkubelet\nrunc version 1.4.3\n";
-    assert_eq!(said, expected, "{errors}");
+    assert_eq!(stdout, expected, "{errors}");
     Ok(())
 }
 
 #[test]
-fn an_idle_host_changes_nothing_and_every_change_is_seen() -> Result<()> {
+fn snapshots_detect_only_real_changes() -> Result<()> {
     let lab = Lab::up(&bare(1))?;
     let h1 = lab.host("h1")?;
     let (tree, units, firewall) = (
@@ -608,7 +628,7 @@ fn an_idle_host_changes_nothing_and_every_change_is_seen() -> Result<()> {
             .is_some_and(|zone| zone.contains("ssh"))
     );
 
-    // Reading, a login, and writing what was there already are no changes.
+    // Reads, logins and rewrites with identical content do not count as changes.
     h1.ssh(
         "cat /etc/hosts; cp -a /etc/services /etc/services.new; mv /etc/services.new /etc/services",
     )?;
@@ -663,26 +683,28 @@ fn routed_hosts_and_second_interfaces_are_reachable() -> Result<()> {
     };
     assert_eq!(h2.ipv4(), Ipv4Addr::new(10, 80, 0, 12));
     for family in ["-4", "-6"] {
-        until("h1 reaches h2 by name", SOON, || {
+        until("h1 reaches h2 by name", WAIT_TIMEOUT, || {
             h1.run(["ping", family, "-c1", "-W1", "h2"]).map(Some)
         })?;
     }
     h2.ssh("true")?.checked()?;
     assert!(
-        !answers_for(h1, h2.ipv4())?,
+        !gets_arp_reply(h1, h2.ipv4())?,
         "ARP must not cross the router"
     );
     assert!(h1.cut(h2).is_err());
     h2.partition()?;
     assert!(!reaches(h1, h2)?);
     h2.heal()?;
-    reached(h1, h2)?;
+    wait_for_ping(h1, h2)?;
 
     for _ in 0..2 {
         h2.add_nic("10.80.0.62/24")?;
-        until("h1 reaches the second interface of h2", SOON, || {
-            h1.run(["ping", "-c1", "-W1", "10.80.0.62"]).map(Some)
-        })?;
+        until(
+            "h1 reaches the second interface of h2",
+            WAIT_TIMEOUT,
+            || h1.run(["ping", "-c1", "-W1", "10.80.0.62"]).map(Some),
+        )?;
         h2.reboot()?;
         assert!(!h2.exec(["ip", "link", "show", "eth1"])?.ok());
     }
@@ -711,7 +733,7 @@ fn a_plain_host_installs_keepalived_and_firewalld_without_a_network() -> Result<
 }
 
 #[test]
-fn the_time_of_day_and_a_disk_of_a_hosts_own() -> Result<()> {
+fn hosts_have_separate_clocks_and_disks() -> Result<()> {
     let lab = Lab::up(&bare(2).k3s_disk(16))?;
     let [h1, h2] = lab.hosts() else {
         bail!("there are two hosts")
@@ -729,7 +751,8 @@ fn the_time_of_day_and_a_disk_of_a_hosts_own() -> Result<()> {
             ticker,
         ])?;
     }
-    // by how much the program's clock is ahead of ours
+    // Returns the number of seconds by which the clock of the ticker is ahead of the clock of the
+    // test.
     let ahead = |host: &Host| -> Result<i64> {
         let now = i64::try_from(
             std::time::SystemTime::now()
@@ -742,16 +765,16 @@ fn the_time_of_day_and_a_disk_of_a_hosts_own() -> Result<()> {
             .parse::<i64>()?
             - now)
     };
-    let becomes = |wanted: i64| {
-        until("the other time", SOON, || {
-            Ok((ahead(h1)?.abs_diff(wanted) <= 2).then_some(()))
+    let wait_for_offset = |expected: i64| {
+        until("the clock has the expected offset", WAIT_TIMEOUT, || {
+            Ok((ahead(h1)?.abs_diff(expected) <= 2).then_some(()))
         })
     };
-    becomes(0)?;
+    wait_for_offset(0)?;
     for seconds in [3600, -90, 0] {
         h1.shift_clock(seconds)?;
-        becomes(seconds)?;
-        ensure!(ahead(h2)?.abs() <= 2, "the other host's time");
+        wait_for_offset(seconds)?;
+        ensure!(ahead(h2)?.abs() <= 2, "the clock of h2 must not change");
     }
     ensure!(h1.run(["systemctl", "is-active", "ticker"])?.trim() == "active");
 
@@ -767,7 +790,7 @@ fn the_time_of_day_and_a_disk_of_a_hosts_own() -> Result<()> {
         h1.run(["stat", "-c", "%s", "/var/lib/rancher/filler"])?
             .trim()
             == (16 << 20).to_string(),
-        "it outlasts a power cut"
+        "the disk must survive a power cut"
     );
     h1.run(["rm", "/var/lib/rancher/filler"])?;
     h1.write("/var/lib/rancher/room", 0o600, "here")

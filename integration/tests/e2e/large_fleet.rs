@@ -10,16 +10,17 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use crate::common::updating::{
-    Admin, KERNEL, WANTS_REBOOT, is_ready, name, release, release_that_waits_for, repository, text,
+    Admin, KERNEL, REQUEST_REBOOT, is_ready, name, release, release_with_preinst, repository, text,
     version,
 };
-use crate::common::{Control, is_one_cluster, side_by_side, yaml};
+use crate::common::{Control, in_parallel, wait_for_healthy_cluster, yaml};
 
 const NODES: u8 = 10;
 /// The timeout for updating all nodes on a busy machine.
-const ROLLING: Duration = Duration::from_secs(900);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Three that two of them have to be there of, on nodes of their own; and one whose image nobody has.
+/// The manifests of a database with three replicas on separate nodes, of which a PDB requires two.
+/// A second Deployment, which also has a PDB, uses an image that does not exist.
 const WORKLOAD: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -62,34 +63,34 @@ spec: {minAvailable: 1, selector: {matchLabels: {app: stuck}}}
 ";
 
 #[test]
-fn ten_nodes_with_a_budget_a_pod_that_never_starts_and_a_dead_repository() -> Result<()> {
+fn ten_nodes_with_a_stuck_pod_and_a_dead_repo() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(NODES + 1))?;
-    let (control_host, hosts) = lab.hosts().split_last().context("there are hosts")?;
-    side_by_side(hosts.iter().map(|host| move || published(host)))?;
+    let (control_host, hosts) = lab.hosts().split_last().context("the lab has no hosts")?;
+    in_parallel(hosts.iter().map(|host| move || add_repositories(host)))?;
     let role = |host: &Host| {
         let role = if host.name() == "h1" {
             "server"
         } else {
             "agent"
         };
-        let (group, rack) = place(host);
+        let (group, rack) = group_and_rack(host);
         let labels = format!("labels: {{tier: {group}, rack: {rack}}}");
         format!("{}, role: {role}, {labels}", host.name())
     };
     let roles: Vec<String> = hosts.iter().map(role).collect();
     let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
     let control = Control::on(&lab, control_host.name(), &yaml("", &roles))?;
-    control.applied(&[])?;
-    let (h1, agents) = hosts.split_first().context("there are hosts")?;
-    is_one_cluster(&[h1], &agents.iter().collect::<Vec<_>>())?;
-    let admin = Admin::enables(control)?;
-    rolled_out(&admin, hosts).with_context(|| admin.state())?;
-    rolled_out_in_groups(&admin, hosts).with_context(|| admin.state())?;
+    control.apply_ok(&[])?;
+    let (h1, agents) = hosts.split_first().context("the lab has no hosts")?;
+    wait_for_healthy_cluster(&[h1], &agents.iter().collect::<Vec<_>>())?;
+    let admin = Admin::enable(control)?;
+    roll_out(&admin, hosts).with_context(|| admin.state())?;
+    roll_out_in_groups(&admin, hosts).with_context(|| admin.state())?;
     lab.down()
 }
 
-/// Group and rack of a host, by its number.
-fn place(host: &Host) -> (&'static str, &'static str) {
+/// Returns the update group and the rack of a host, derived from the host number.
+fn group_and_rack(host: &Host) -> (&'static str, &'static str) {
     let number = host.name().trim_start_matches('h').parse().unwrap_or(0);
     let group = match number {
         2..=4 => "dev",
@@ -99,14 +100,14 @@ fn place(host: &Host) -> (&'static str, &'static str) {
     (group, if number % 2 == 0 { "r0" } else { "r1" })
 }
 
-/// The host's own repository, and one that was switched off.
-fn published(host: &Host) -> Result<()> {
+/// Configures a local package repository and an unreachable repository on the host.
+fn add_repositories(host: &Host) -> Result<()> {
     repository(host)?;
     host.sh("echo 'deb [trusted=yes] http://127.0.0.1:9/ gone main' > /etc/apt/sources.list.d/gone.list")
         .map(drop)
 }
 
-fn rolled_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
+fn roll_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     admin
         .control
         .host
@@ -114,38 +115,41 @@ fn rolled_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     admin.kubectl("apply -n default -f /root/fleet.yaml")?;
     admin.kubectl("rollout status -n default deployment db --timeout=180s")?;
     admin.spec(&json!({ "maxUnavailable": "20%" }))?;
-    let begun = now();
+    let start = now();
     for host in hosts {
-        release(host, KERNEL, 2, WANTS_REBOOT)?;
+        release(host, KERNEL, 2, REQUEST_REBOOT)?;
     }
     admin.updates(&["check"])?;
-    let mut most = 0;
-    until("all nodes are updated", ROLLING, || {
+    let mut max_concurrent = 0;
+    until("all nodes are updated", ROLLOUT_TIMEOUT, || {
         let budgets = admin.items("pdb -n default")?;
         for budget in budgets.iter().filter(|budget| name(budget) == "db") {
             let status = &budget["status"];
             invariant!(
                 status["currentHealthy"].as_u64() >= status["desiredHealthy"].as_u64(),
-                "the budget is broken: {status:#}"
+                "the PDB is violated: {status:#}"
             );
         }
         let updates = admin.items("nodeupdates")?;
         let busy = updates
             .iter()
             .filter(|update| !update["spec"]["transaction"].is_null());
-        most = most.max(busy.count());
-        invariant!(most <= usize::from(NODES / 5), "{most} at once");
+        max_concurrent = max_concurrent.max(busy.count());
+        invariant!(
+            max_concurrent <= usize::from(NODES / 5),
+            "{max_concurrent} at once"
+        );
         let done = updates
             .iter()
             .filter(|update| !update["status"]["lastUpdate"].is_null());
         Ok((done.count() == hosts.len()).then_some(()))
     })?;
     eprintln!(
-        "{} nodes in {:.0?}, up to {most} at once",
+        "{} nodes in {:.0?}, up to {max_concurrent} at once",
         hosts.len(),
-        now().saturating_sub(begun)
+        now().saturating_sub(start)
     );
-    admin.is_free()?;
+    admin.wait_until_unlocked()?;
     for node in admin.items("nodes")? {
         ensure!(is_ready(&node), "{node:#}");
     }
@@ -160,41 +164,48 @@ fn rolled_out(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     let shown = admin.updates(&["status"])?;
     ensure!(
         shown.contains("127.0.0.1:9"),
-        "the dead repository is named: {shown}"
+        "the status must name the unreachable repository: {shown}"
     );
     let stuck = admin.kubectl("get pods -n default -l app=stuck -o name")?;
     ensure!(stuck.lines().count() == 1, "{stuck}");
     Ok(())
 }
 
-/// Later groups wait for a node on which the update fails, until it is mended; and of a rack there is
-/// never more than one node under way.
-fn rolled_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
+/// Checks that later groups wait until a node with a failed update is repaired. Also checks that at
+/// most one node per rack is updated at a time.
+fn roll_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     let group = |name: &str| json!({ "name": name, "nodeSelector": { "tier": name } });
     admin.spec(&json!({
         "groups": [group("dev"), group("test"), group("prod")], "topologyKeys": ["rack"],
-        // one that fails would hold later stages of its own group, too
+        // Otherwise, the failing node would also block the later stages of its own group.
         "stageFailureThreshold": "100%",
         // The limit is high enough that only the rack rule separates the nodes.
         "maxUnavailable": 4,
     }))?;
-    let failing = hosts.get(2).context("there is a third host")?;
+    let failing = hosts.get(2).context("the lab has no third host")?;
     for host in hosts.iter().filter(|host| host.name() != failing.name()) {
-        release(host, KERNEL, 3, WANTS_REBOOT)?;
+        release(host, KERNEL, 3, REQUEST_REBOOT)?;
     }
-    release_that_waits_for(failing, KERNEL, 3, "test -e /root/repaired")?;
+    release_with_preinst(failing, KERNEL, 3, "test -e /root/repaired")?;
     admin.updates(&["check"])?;
-    let in_group = |host: &&Host, name: &str| place(host).0 == name;
-    until("the first group has tried it", ROLLING, || {
-        let dev = hosts.iter().filter(|host| in_group(host, "dev"));
-        let is_over = |host: &Host| -> Result<bool> {
-            let new = version(host, KERNEL)? == "3 installed";
-            Ok(new || !admin.update_of(host)?["spec"]["retry"].is_null())
-        };
-        let over = dev.map(is_over).collect::<Result<Vec<_>>>()?;
-        Ok(over.into_iter().all(|is_over| is_over).then_some(()))
-    })?;
-    admin.is_free()?;
+    let in_group = |host: &&Host, name: &str| group_and_rack(host).0 == name;
+    until(
+        "the first group has attempted the update",
+        ROLLOUT_TIMEOUT,
+        || {
+            let dev = hosts.iter().filter(|host| in_group(host, "dev"));
+            let is_finished = |host: &Host| -> Result<bool> {
+                let new = version(host, KERNEL)? == "3 installed";
+                Ok(new || !admin.update_of(host)?["spec"]["retry"].is_null())
+            };
+            let attempted = dev.map(is_finished).collect::<Result<Vec<_>>>()?;
+            Ok(attempted
+                .into_iter()
+                .all(|is_finished| is_finished)
+                .then_some(()))
+        },
+    )?;
+    admin.wait_until_unlocked()?;
     let status = admin.get("updatemanager default")?;
     let nodes = status["status"]["nodes"].as_array().cloned();
     for node in nodes.unwrap_or_default() {
@@ -207,28 +218,32 @@ fn rolled_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
 
     failing.run(["touch", "/root/repaired"])?;
     admin.updates(&["run", failing.name()])?;
-    until("all nodes are updated", ROLLING, || {
+    until("all nodes are updated", ROLLOUT_TIMEOUT, || {
         let versions = hosts.iter().map(|host| version(host, KERNEL));
         let versions = versions.collect::<Result<Vec<_>>>().unwrap_or_default();
         let new = versions.iter().filter(|version| *version == "3 installed");
         Ok((new.count() == hosts.len()).then_some(()))
     })?;
-    admin.is_free()?;
+    admin.wait_until_unlocked()?;
     let mut runs = Vec::new();
     for host in hosts {
         let run = admin.last_run(host)?;
         let time = |key: &str| text(&run[key]).parse::<Timestamp>();
-        runs.push((place(host), time("startedAt")?, time("finishedAt")?));
+        runs.push((
+            group_and_rack(host),
+            time("startedAt")?,
+            time("finishedAt")?,
+        ));
     }
     runs.sort_by_key(|(_, started, _)| *started);
     for (nth, ((group, rack), started, _)) in runs.iter().enumerate() {
         for ((before, other_rack), _, finished) in runs.iter().take(nth) {
-            let is_alone = finished <= started;
+            let is_sequential = finished <= started;
             ensure!(
-                is_alone || group == before,
+                is_sequential || group == before,
                 "{group} started concurrently with {before}"
             );
-            ensure!(is_alone || rack != other_rack, "two of {rack} at once");
+            ensure!(is_sequential || rack != other_rack, "two of {rack} at once");
         }
     }
     let order: Vec<_> = runs.iter().map(|((group, _), ..)| *group).collect();

@@ -1,13 +1,16 @@
-//! Hosts go out of a cluster: alive, dead, and one too many.
+//! Tests the removal of running and failed hosts from a cluster, and the refusal of a removal that
+//! would lose the etcd quorum.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Outcome, until};
 use serde_json::Value;
 
 use crate::common;
-use crate::common::{Control, answered, cluster, done, holders, smartup, status, yaml};
+use crate::common::{
+    Control, cluster, smartup, smartup_ok, status, vip_holders, wait_for_api, yaml,
+};
 
-/// The names of the nodes, and of etcd's members without their digits.
+/// Returns the sorted node names, and the sorted etcd member names without their random suffixes.
 fn members(server: &Host) -> Result<(Vec<String>, Vec<String>)> {
     let all = status(server)?;
     let names = |list: &str| -> Result<Vec<String>> {
@@ -25,7 +28,7 @@ fn members(server: &Host) -> Result<(Vec<String>, Vec<String>)> {
 }
 
 #[test]
-fn out_of_the_cluster_and_in_again() -> Result<()> {
+fn hosts_leave_and_rejoin() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
     let (h1, h2, h3, h4) = (h1?, h2?, h3?, h4?);
@@ -39,16 +42,17 @@ fn out_of_the_cluster_and_in_again() -> Result<()> {
         ],
     );
     let control = Control::on(&lab, h5?.name(), &yaml)?;
-    // a name that its node does not have
+    // The cluster config refers to h4 by a name that differs from the node name.
     control.host.sh(
         "echo 10.79.0.14 worker >> /etc/hosts; sed -i 's/^h4,/worker,h4,/' /root/.ssh/known_hosts",
     )?;
 
-    // an agent that lives: its node goes, what smartup did there is undone, and it may join again
-    let said = control.run("remove", &["--yes", "worker"])?.checked()?;
+    // Removing a running agent node deletes the Node and reverts the host. The host can then join
+    // again.
+    let output = control.run("remove", &["--yes", "worker"])?.checked()?;
     ensure!(
-        said.contains("drained h4") && said.contains("deleted node h4"),
-        "{said}"
+        output.contains("drained h4") && output.contains("deleted node h4"),
+        "{output}"
     );
     ensure!(
         members(h1)?
@@ -61,28 +65,36 @@ fn out_of_the_cluster_and_in_again() -> Result<()> {
         !h4.sh("ls /var/lib/smartup 2>/dev/null || true")?
             .contains("journal")
     );
-    until("it is let in no more", common::LONG, || {
-        let table = h1.sh("nft list set inet smartup_nodes nodes4")?;
-        Ok((!table.contains("10.79.0.14")).then_some(()))
-    })?;
-    let again = control.run("remove", &["--yes", "worker"])?.checked()?;
-    ensure!(again.contains("not a member"), "{again}");
-    control.applied(&[])?;
+    until(
+        "the node filter no longer allows h4",
+        common::WAIT_TIMEOUT,
+        || {
+            let table = h1.sh("nft list set inet smartup_nodes nodes4")?;
+            Ok((!table.contains("10.79.0.14")).then_some(()))
+        },
+    )?;
+    let repeated = control.run("remove", &["--yes", "worker"])?.checked()?;
+    ensure!(repeated.contains("not a member"), "{repeated}");
+    control.apply_ok(&[])?;
 
-    // an agent cannot remove its own node
+    // An agent node cannot delete its own Node.
     let Outcome { code, stderr, .. } = smartup(h4, &["leave", "--yes"])?;
     ensure!(
         code == 4 && stderr.contains("smartup remove --local h4"),
         "{code}: {stderr}"
     );
 
-    // one is dead: no healthy one may go, with the sum; the dead one may, and its successor joins
-    // under its name
+    // While one server is down, removing a healthy server is refused with the quorum numbers. The
+    // failed server can be removed, and a replacement can join under the same name.
     h3.power_cut()?;
-    until("etcd misses h3", common::LONG, || {
-        let etcd = common::members(h1)?;
-        Ok(etcd.iter().any(|m| m["status"].is_null()).then_some(()))
-    })?;
+    until(
+        "etcd reports h3 as unreachable",
+        common::WAIT_TIMEOUT,
+        || {
+            let etcd = common::members(h1)?;
+            Ok(etcd.iter().any(|m| m["status"].is_null()).then_some(()))
+        },
+    )?;
     for (command, action) in [("leave", "remove h2"), ("reset", "stop h2")] {
         let Outcome { code, stderr, .. } = smartup(h2, &[command, "--yes"])?;
         let terms = [action, "quorum", "3 members, 2 healthy"];
@@ -96,10 +108,10 @@ fn out_of_the_cluster_and_in_again() -> Result<()> {
             .lines()
             .all(|l| l == "active")
     );
-    let said = done(h1, &["remove", "--yes", "h3", "--force"])?;
+    let output = smartup_ok(h1, &["remove", "--yes", "h3", "--force"])?;
     ensure!(
-        said.contains("etcd member h3-") && said.contains("deleted node h3"),
-        "{said}"
+        output.contains("etcd member h3-") && output.contains("deleted node h3"),
+        "{output}"
     );
     ensure!(members(h1)?.1 == ["h1", "h2"]);
     h3.wipe()?;
@@ -111,27 +123,29 @@ fn out_of_the_cluster_and_in_again() -> Result<()> {
         "echo 'h3,10.79.0.13 {}' >> /root/.ssh/known_hosts",
         key.trim()
     ))?;
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     ensure!(members(h1)?.1 == ["h1", "h2", "h3"]);
 
-    // the holder of the VIP leaves: another one has it, and the API answers
-    let holder = holders(&[h1, h2, h3])?;
+    // If the server that holds the VIP leaves, another server takes over the VIP and the API
+    // responds.
+    let holder = vip_holders(&[h1, h2, h3])?;
     let [holder] = holder.as_slice() else {
         anyhow::bail!("holders: {holder:?}")
     };
-    let gone = lab.host(holder)?;
-    let report: Value = serde_json::from_str(&done(gone, &["leave", "--yes", "-o", "json"])?)?;
+    let leaving = lab.host(holder)?;
+    let report: Value =
+        serde_json::from_str(&smartup_ok(leaving, &["leave", "--yes", "-o", "json"])?)?;
     let member = format!("etcd member {holder}-");
-    let mut undone = report["reverted"].as_array().into_iter().flatten();
+    let mut reverted = report["reverted"].as_array().into_iter().flatten();
     ensure!(
         report["changes"].to_string().contains(&member)
-            && undone.any(|change| change["outcome"] == "reverted"),
+            && reverted.any(|change| change["outcome"] == "reverted"),
         "{report}"
     );
-    answered(&lab)?;
+    wait_for_api(&lab)?;
     let rest: Vec<&Host> = [h1, h2, h3]
         .into_iter()
-        .filter(|h| h.name() != gone.name())
+        .filter(|h| h.name() != leaving.name())
         .collect();
     let (nodes, members) = self::members(rest[0])?;
     ensure!(
@@ -141,13 +155,13 @@ fn out_of_the_cluster_and_in_again() -> Result<()> {
             && !nodes.contains(holder),
         "{nodes:?} {members:?}"
     );
-    ensure!(gone.exec(["systemctl", "is-active", "k3s-server"])?.code != 0);
+    ensure!(leaving.exec(["systemctl", "is-active", "k3s-server"])?.code != 0);
 
-    // no key, token or data of the cluster is left, though there were images in k3s's folder before
-    // it; and it may come back at once
-    let left = gone.sh("find /var/lib/rancher /etc/rancher -type f ! -path '*/agent/images/*' 2> /dev/null || true")?;
+    // No key, token or data of the cluster remains, although the k3s directory existed before with
+    // preloaded images. The host can rejoin immediately.
+    let left = leaving.sh("find /var/lib/rancher /etc/rancher -type f ! -path '*/agent/images/*' 2> /dev/null || true")?;
     ensure!(left.is_empty(), "{left}");
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     let (nodes, members) = self::members(rest[0])?;
     ensure!(
         members == ["h1", "h2", "h3"] && nodes.len() == 4,

@@ -1,16 +1,17 @@
-//! Agents on hosts whose packages are dnf's, zypper's and pacman's: what apt's show in
-//! `node_updates`, and where the others differ. Each is driven by itself, all at the same time.
+//! Tests update agents on hosts that use dnf, zypper and pacman. Covers the cases that
+//! `node_updates` covers for apt, and the differences between the package managers. The test drives
+//! all agents independently and concurrently.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Variant};
 use serde_json::{Value, json};
 
-use crate::common::driven::{Node, controller_goes};
+use crate::common::agent_driver::{Node, stop_controller};
 use crate::common::repository::packages;
-use crate::common::{Control, is_one_cluster, side_by_side, yaml};
+use crate::common::{Control, in_parallel, wait_for_healthy_cluster, yaml};
 
-/// What is installed, and two upgrades. `lab-good` has an epoch from now on, needs a package that
-/// is new, and starts a daemon.
+/// The `repository.sh` table of the initially installed test packages and two upgrades. The new
+/// version of `lab-good` introduces an epoch, depends on a new package, and starts a daemon.
 const PACKAGES: &str = "\
 lab-shell|1||
 lab-good|1||
@@ -24,15 +25,16 @@ lab-rebooting|1||
 lab-refusing|1||
 ";
 
-/// A node, and the package manager that is its host's own.
+/// A node whose update agent the test drives, together with the name of the package manager of the
+/// node's host.
 struct Managed<'a> {
     node: Node<'a>,
     manager: &'static str,
 }
 
 impl Managed<'_> {
-    /// How the manager names this version of a package.
-    fn named(&self, name: &str, version: &str) -> String {
+    /// Returns the name that the package manager uses for a version of a package.
+    fn build_name(&self, name: &str, version: &str) -> String {
         let arch = if self.manager == "pacman" {
             "any"
         } else {
@@ -41,61 +43,74 @@ impl Managed<'_> {
         format!("{name}-{version}-1.{arch}")
     }
 
-    /// Version 2 of these.
-    fn second(&self, names: &[&str]) -> Vec<String> {
-        names.iter().map(|name| self.named(name, "2")).collect()
+    /// Returns the build names of version 2 of the packages.
+    fn second_versions(&self, names: &[&str]) -> Vec<String> {
+        names
+            .iter()
+            .map(|name| self.build_name(name, "2"))
+            .collect()
     }
 
-    /// That just this version of a package is installed.
-    fn has(&self, name: &str, version: &str) -> Result<()> {
-        let mut there = (self.node.installed)(self.node.host)?;
-        there.retain(|build| build.starts_with(&format!("{name}-")));
+    /// Checks that `version` is the only installed version of the package.
+    fn check_installed(&self, name: &str, version: &str) -> Result<()> {
+        let mut builds = (self.node.installed)(self.node.host)?;
+        builds.retain(|build| build.starts_with(&format!("{name}-")));
         ensure!(
-            there == [self.named(name, version)],
-            "{version} is not what is installed: {there:?}"
+            builds == [self.build_name(name, version)],
+            "expected only version {version}, but found: {builds:?}"
         );
         Ok(())
     }
 
-    /// New packages come into the repository, the node looks for them, and lists these of version
-    /// 2.
-    fn released(&self, table: &str, names: &[&str]) -> Result<()> {
+    /// Adds the packages in `table` to the repository and requests a check for updates. Waits until
+    /// the node lists version 2 of `names`.
+    fn publish(&self, table: &str, names: &[&str]) -> Result<()> {
         packages(self.node.host, self.manager, table)?;
         self.node
             .patch(&json!({ "check": format!("before {}", self.node.transaction) }))?;
-        self.lists(&self.second(names))
+        self.wait_for_available(&self.second_versions(names))
     }
 
-    fn lists(&self, names: &[String]) -> Result<()> {
-        self.node.available(&words(names))
+    fn wait_for_available(&self, names: &[String]) -> Result<()> {
+        self.node.wait_for_available(&as_strs(names))
     }
 
-    /// Downloads these, of which some are left out.
-    fn downloads(&self, names: &[String], left_out: &Value) -> Result<Value> {
-        let found = self.node.phase("Downloading", &words(names), 300, "Done")?;
-        ensure!(found["skippedPackages"] == *left_out, "{found:#}");
+    /// Runs the `Downloading` phase for the packages, and checks that exactly `skipped` are
+    /// skipped. Returns the progress that the agent reports.
+    fn download(&self, names: &[String], skipped: &Value) -> Result<Value> {
+        let found = self
+            .node
+            .phase("Downloading", &as_strs(names), 300, "Done")?;
+        ensure!(found["skippedPackages"] == *skipped, "{found:#}");
         Ok(found)
     }
 
-    /// Installs these, with an outcome that is told in these words.
-    fn installs(&self, names: &[String], patience: u32, outcome: &str, told: &str) -> Result<()> {
+    /// Runs the `Installing` phase for the packages. Checks that the phase ends with `outcome` and
+    /// a message that contains `term`.
+    fn install(
+        &self,
+        names: &[String],
+        timeout_seconds: u32,
+        outcome: &str,
+        term: &str,
+    ) -> Result<()> {
         let installed = self
             .node
-            .phase("Installing", &words(names), patience, outcome)?;
+            .phase("Installing", &as_strs(names), timeout_seconds, outcome)?;
         let message = installed["message"].as_str().unwrap_or_default();
         ensure!(
-            installed["part"] == "packages" && message.contains(told),
+            installed["part"] == "packages" && message.contains(term),
             "{installed:#}"
         );
         Ok(())
     }
 
-    fn ends(&mut self, names: &[String]) -> Result<Value> {
-        self.node.ends(&words(names))
+    fn finish_update(&mut self, names: &[String]) -> Result<Value> {
+        self.node.finish_update(&as_strs(names))
     }
 }
 
-fn with_rpm(host: &Host) -> Result<Vec<String>> {
+fn installed_with_rpm(host: &Host) -> Result<Vec<String>> {
     Ok(host
         .sh("rpm -qa --qf '%{NAME}-%{EVR}.%{ARCH}\\n'")?
         .lines()
@@ -103,8 +118,8 @@ fn with_rpm(host: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
-/// All of the lab's packages are for any architecture.
-fn with_pacman(host: &Host) -> Result<Vec<String>> {
+/// Returns the installed builds that pacman lists. All lab packages have the architecture `any`.
+fn installed_with_pacman(host: &Host) -> Result<Vec<String>> {
     Ok(host
         .sh("pacman -Q")?
         .lines()
@@ -112,7 +127,7 @@ fn with_pacman(host: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
-fn words(names: &[String]) -> Vec<&str> {
+fn as_strs(names: &[String]) -> Vec<&str> {
     names.iter().map(String::as_str).collect()
 }
 
@@ -134,14 +149,14 @@ fn agents_install_with_dnf_zypper_and_pacman() -> Result<()> {
         ),
         ("pacman", "NAME=Arch\nID=arch\n"),
     ];
-    let made = hosts
+    let setups = hosts
         .iter()
         .zip(managers)
         .map(|(host, (manager, os_release))| {
             move || {
                 host.write("/etc/os-release", 0o644, os_release)?;
-                // pacman itself reads what scripts print to the end, which does not come before the
-                // daemon's
+                // pacman reads the output of a script until EOF, which would come only when the
+                // daemon exits.
                 let table = if manager == "pacman" {
                     PACKAGES.replace("86399", "86399 > /dev/null 2>&1")
                 } else {
@@ -150,7 +165,7 @@ fn agents_install_with_dnf_zypper_and_pacman() -> Result<()> {
                 packages(host, manager, &table)
             }
         });
-    side_by_side(made)?;
+    in_parallel(setups)?;
     let control = Control::on(
         &lab,
         "h2",
@@ -164,30 +179,30 @@ fn agents_install_with_dnf_zypper_and_pacman() -> Result<()> {
             ],
         ),
     )?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &hosts)?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &hosts)?;
     control
         .run(
             "enable-updates",
             &["--yes", "--any-time", "--timeout", "5m"],
         )?
         .checked()?;
-    controller_goes(h1)?;
-    side_by_side(hosts.iter().zip(managers).map(|(host, (manager, _))| {
+    stop_controller(h1)?;
+    in_parallel(hosts.iter().zip(managers).map(|(host, (manager, _))| {
         let installed = if manager == "pacman" {
-            with_pacman
+            installed_with_pacman
         } else {
-            with_rpm
+            installed_with_rpm
         };
         move || {
-            course(&mut Managed {
+            run_cases(&mut Managed {
                 node: Node::of(host, h1, installed),
                 manager,
             })
             .with_context(|| format!("{manager} on {}", host.name()))
         }
     }))?;
-    let others = Node::of(h1, h1, with_rpm).status()?;
+    let others = Node::of(h1, h1, installed_with_rpm).status()?;
     ensure!(
         others["packages"]["error"].is_null(),
         "the untouched node must also be checked: {others:#}"
@@ -195,32 +210,35 @@ fn agents_install_with_dnf_zypper_and_pacman() -> Result<()> {
     lab.down()
 }
 
-fn course(host: &mut Managed<'_>) -> Result<()> {
-    cleanly(host)?;
-    what_it_needs(host)?;
-    failing(host)?;
-    hanging(host)?;
-    rebooting(host)?;
-    refusing(host)
+fn run_cases(host: &mut Managed<'_>) -> Result<()> {
+    clean_upgrade(host)?;
+    partial_upgrade(host)?;
+    failing_script(host)?;
+    hanging_script(host)?;
+    rebooting_script(host)?;
+    failing_preinstall_script(host)
 }
 
-/// What needs more than it was given is left out; with that, it is installed, and not listed any
-/// more.
-fn cleanly(host: &mut Managed<'_>) -> Result<()> {
-    let good = [host.named("lab-good", "1:2")];
-    let both = [host.named("lab-extra", "2"), host.named("lab-good", "1:2")];
-    host.lists(&both)?;
-    host.downloads(&good, &json!(good))?;
-    host.installs(&good, 300, "Done", "")?;
-    host.has("lab-good", "1")?;
-    host.ends(&good)?;
+/// Checks that a package is skipped if the transaction lacks one of its dependencies. With the
+/// dependency, the package is installed and is no longer listed.
+fn clean_upgrade(host: &mut Managed<'_>) -> Result<()> {
+    let good = [host.build_name("lab-good", "1:2")];
+    let both = [
+        host.build_name("lab-extra", "2"),
+        host.build_name("lab-good", "1:2"),
+    ];
+    host.wait_for_available(&both)?;
+    host.download(&good, &json!(good))?;
+    host.install(&good, 300, "Done", "")?;
+    host.check_installed("lab-good", "1")?;
+    host.finish_update(&good)?;
 
-    let found = host.downloads(&both, &Value::Null)?;
+    let found = host.download(&both, &Value::Null)?;
     ensure!(found["drainFirst"] == false, "{found:#}");
-    host.installs(&both, 300, "Done", "")?;
-    host.has("lab-good", "1:2")?;
-    host.has("lab-extra", "2")?;
-    host.ends(&both)?;
+    host.install(&both, 300, "Done", "")?;
+    host.check_installed("lab-good", "1:2")?;
+    host.check_installed("lab-extra", "2")?;
+    host.finish_update(&both)?;
     let status = host.node.status()?;
     ensure!(
         status["history"].as_array().map(Vec::len) == Some(2) && !status["lastUpdate"].is_null(),
@@ -231,95 +249,119 @@ fn cleanly(host: &mut Managed<'_>) -> Result<()> {
         host.node.host.exec(["pgrep", "-f", "^sleep 86399"])?.ok(),
         "a process started by a package must keep running"
     );
-    host.lists(&[])
+    host.wait_for_available(&[])
 }
 
-/// A part of what is available is installed by itself, if it can be; with Arch, all or nothing.
-fn what_it_needs(host: &mut Managed<'_>) -> Result<()> {
-    let (base, needy) = (host.second(&["lab-base"]), host.second(&["lab-needy"]));
-    host.released(
+/// Checks that a subset of the available upgrades is installed if the dependencies allow that.
+/// pacman installs either all upgrades or none.
+fn partial_upgrade(host: &mut Managed<'_>) -> Result<()> {
+    let (base, needy) = (
+        host.second_versions(&["lab-base"]),
+        host.second_versions(&["lab-needy"]),
+    );
+    host.publish(
         "lab-base|2||\nlab-needy|2|lab-base:2|\n",
         &["lab-base", "lab-needy"],
     )?;
-    host.downloads(&needy, &json!(needy))?;
-    host.ends(&needy)?;
+    host.download(&needy, &json!(needy))?;
+    host.finish_update(&needy)?;
 
-    let whole = host.manager == "pacman";
-    host.downloads(&base, &if whole { json!(base) } else { Value::Null })?;
-    host.installs(&base, 300, "Done", "")?;
-    host.has("lab-base", if whole { "1" } else { "2" })?;
-    host.has("lab-needy", "1")?;
-    host.ends(&base)?;
+    let all_or_nothing = host.manager == "pacman";
+    host.download(
+        &base,
+        &if all_or_nothing {
+            json!(base)
+        } else {
+            Value::Null
+        },
+    )?;
+    host.install(&base, 300, "Done", "")?;
+    host.check_installed("lab-base", if all_or_nothing { "1" } else { "2" })?;
+    host.check_installed("lab-needy", "1")?;
+    host.finish_update(&base)?;
 
-    let rest = if whole {
-        host.second(&["lab-base", "lab-needy"])
+    let rest = if all_or_nothing {
+        host.second_versions(&["lab-base", "lab-needy"])
     } else {
         needy
     };
-    host.lists(&rest)?;
-    host.downloads(&rest, &Value::Null)?;
-    host.installs(&rest, 300, "Done", "")?;
-    host.has("lab-base", "2")?;
-    host.has("lab-needy", "2")?;
-    host.ends(&rest)?;
-    host.lists(&[])
+    host.wait_for_available(&rest)?;
+    host.download(&rest, &Value::Null)?;
+    host.install(&rest, 300, "Done", "")?;
+    host.check_installed("lab-base", "2")?;
+    host.check_installed("lab-needy", "2")?;
+    host.finish_update(&rest)?;
+    host.wait_for_available(&[])
 }
 
-/// A script that fails after the upgrade is told; the package is installed.
-fn failing(host: &mut Managed<'_>) -> Result<()> {
-    let names = host.second(&["lab-failing"]);
-    host.released("lab-failing|2||exit 3\n", &["lab-failing"])?;
-    host.downloads(&names, &Value::Null)?;
-    host.installs(&names, 300, "Failed", "package script")?;
-    host.has("lab-failing", "2")?;
-    let verified = host.ends(&names)?;
+/// Checks that a failing post-install script is reported, and that the package is still installed.
+fn failing_script(host: &mut Managed<'_>) -> Result<()> {
+    let names = host.second_versions(&["lab-failing"]);
+    host.publish("lab-failing|2||exit 3\n", &["lab-failing"])?;
+    host.download(&names, &Value::Null)?;
+    host.install(&names, 300, "Failed", "package script")?;
+    host.check_installed("lab-failing", "2")?;
+    let verified = host.finish_update(&names)?;
     ensure!(
         verified["message"].is_null(),
         "no repair should be needed: {verified:#}"
     );
-    host.lists(&[])
+    host.wait_for_available(&[])
 }
 
-/// What makes no progress is ended with all that it has started, was a crash, and is mended.
-fn hanging(host: &mut Managed<'_>) -> Result<()> {
-    let names = host.second(&["lab-hanging"]);
+/// Checks that an installation without progress is killed with all its child processes, is reported
+/// as a crash, and is repaired.
+fn hanging_script(host: &mut Managed<'_>) -> Result<()> {
+    let names = host.second_versions(&["lab-hanging"]);
     let script =
         "[ -e /srv/hung ] || { touch /srv/hung; sleep 86398; exit 1; }; touch /srv/hung-no-more";
-    host.released(&format!("lab-hanging|2||{script}\n"), &["lab-hanging"])?;
-    host.downloads(&names, &Value::Null)?;
-    host.installs(&names, 20, "Crashed", "progress")?;
+    host.publish(&format!("lab-hanging|2||{script}\n"), &["lab-hanging"])?;
+    host.download(&names, &Value::Null)?;
+    host.install(&names, 20, "Crashed", "progress")?;
     ensure!(
         !host.node.host.exec(["pgrep", "-f", "^sleep 86398"])?.ok(),
-        "nothing is left"
+        "the hanging script must be killed"
     );
-    mended(host, &names, "lab-hanging", "/srv/hung-no-more")
+    check_repaired(host, &names, "lab-hanging", "/srv/hung-no-more")
 }
 
-/// A host that reboots in the middle is told as well.
-fn rebooting(host: &mut Managed<'_>) -> Result<()> {
-    let names = host.second(&["lab-rebooting"]);
+/// Checks that a reboot during the installation is reported as a crash, and that the package is
+/// repaired.
+fn rebooting_script(host: &mut Managed<'_>) -> Result<()> {
+    let names = host.second_versions(&["lab-rebooting"]);
     let script = "[ -e /srv/rebooted ] || { touch /srv/rebooted; systemctl --no-block reboot; sleep 86397; exit 1; }; touch /srv/rebooted-once";
-    host.released(&format!("lab-rebooting|2||{script}\n"), &["lab-rebooting"])?;
+    host.publish(&format!("lab-rebooting|2||{script}\n"), &["lab-rebooting"])?;
     let before = host.node.host.boot_id()?;
-    host.downloads(&names, &Value::Null)?;
-    host.installs(&names, 300, "Crashed", "rebooted")?;
+    host.download(&names, &Value::Null)?;
+    host.install(&names, 300, "Crashed", "rebooted")?;
     let after = host.node.host.boot_id()?;
     ensure!(after != before);
-    mended(host, &names, "lab-rebooting", "/srv/rebooted-once")?;
-    ensure!(host.node.host.boot_id()? == after, "once");
+    check_repaired(host, &names, "lab-rebooting", "/srv/rebooted-once")?;
+    ensure!(
+        host.node.host.boot_id()? == after,
+        "the host must reboot only once"
+    );
     Ok(())
 }
 
-/// A package whose script was killed is there once and whole, and another update may come. Where
-/// systemd ends the script before rpm, rpm goes on, and what is installed then is not told from
-/// what is well; pacman is seen to have been killed, and runs the script once more.
-fn mended(host: &mut Managed<'_>, names: &[String], name: &str, sign: &str) -> Result<()> {
-    let verified = host.ends(names)?;
+/// Checks that a package whose script was killed is installed completely and in one version only,
+/// and that the node is ready for another update.
+///
+/// If systemd kills the script before rpm, rpm continues, and the result cannot be distinguished
+/// from a successful installation. A killed pacman is detected, so the script runs again and
+/// creates the file `marker`.
+fn check_repaired(
+    host: &mut Managed<'_>,
+    names: &[String],
+    name: &str,
+    marker: &str,
+) -> Result<()> {
+    let verified = host.finish_update(names)?;
     ensure!(
         verified["message"].is_null(),
         "the repair must succeed: {verified:#}"
     );
-    host.has(name, "2")?;
+    host.check_installed(name, "2")?;
     ensure!(
         host.node
             .host
@@ -328,21 +370,21 @@ fn mended(host: &mut Managed<'_>, names: &[String], name: &str, sign: &str) -> R
             == "2"
     );
     ensure!(
-        host.manager != "pacman" || host.node.host.exec(["test", "-e", sign])?.ok(),
-        "its script has run once more"
+        host.manager != "pacman" || host.node.host.exec(["test", "-e", marker])?.ok(),
+        "the package script must run again"
     );
-    host.lists(&[])
+    host.wait_for_available(&[])
 }
 
-/// A script that fails before the upgrade: rpm keeps the old package, which is listed again, and
-/// pacman does not care.
-fn refusing(host: &mut Managed<'_>) -> Result<()> {
-    let names = host.second(&["lab-refusing"]);
-    host.released("lab-refusing|2||before:exit 3\n", &["lab-refusing"])?;
-    host.downloads(&names, &Value::Null)?;
-    host.installs(&names, 300, "Failed", "")?;
+/// Checks the handling of a failing pre-install script. rpm keeps the old package, so the upgrade
+/// is listed again. pacman installs the package anyway.
+fn failing_preinstall_script(host: &mut Managed<'_>) -> Result<()> {
+    let names = host.second_versions(&["lab-refusing"]);
+    host.publish("lab-refusing|2||before:exit 3\n", &["lab-refusing"])?;
+    host.download(&names, &Value::Null)?;
+    host.install(&names, 300, "Failed", "")?;
     let kept = host.manager != "pacman";
-    host.has("lab-refusing", if kept { "1" } else { "2" })?;
-    host.ends(&names)?;
-    host.lists(if kept { &names } else { &[] })
+    host.check_installed("lab-refusing", if kept { "1" } else { "2" })?;
+    host.finish_update(&names)?;
+    host.wait_for_available(if kept { &names } else { &[] })
 }

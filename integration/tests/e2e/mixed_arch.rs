@@ -1,5 +1,6 @@
-//! The operator on a cluster with two CPU architectures. The lab cannot run arm64 hosts, so one host
-//! only reports that architecture, and gets a binary with other bytes from the same sources.
+//! Tests the operator on a cluster with two CPU architectures. The lab cannot run arm64 hosts, so
+//! one host only reports that architecture. That host gets a different binary that is built from
+//! the same sources.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The node filter, the hostPorts and `firewall.allow`, compared with the state of the kernel.
+//! Compares the node filter, the hostPorts and `firewall.allow` with the state of the kernel.
 
 use std::time::Duration;
 
@@ -7,9 +7,10 @@ use integration::{Host, Lab, until};
 use serde_json::Value;
 
 use crate::common::installer::{case, kubectl};
-use crate::common::{Control, LONG, SMALL_CLUSTER, small_cluster, yaml};
+use crate::common::{Control, SMALL_CLUSTER, WAIT_TIMEOUT, small_cluster, yaml};
 
-/// The time within which the daemon must restore a flushed table.
+/// The time within which the node filter daemon must restore its nftables table after a flush or a
+/// reboot.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 const KUBELET: u16 = 10250;
 const ALLOW: &str = "firewall: {allow: [{port: 9100/tcp}, {port: 9195-9205/tcp, from: anywhere}]}";
@@ -57,7 +58,7 @@ fn allowed_ports_open_and_close(control: &Control<'_>, server: &Host, agent: &Ho
            systemd-run -q socat TCP-LISTEN:$port,fork,reuseaddr /dev/null
          done")?;
     let wait_for = |expected: [bool; 4]| {
-        until("the ports have the expected state", LONG, || {
+        until("the ports have the expected state", WAIT_TIMEOUT, || {
             let actual = [
                 connects(server, agent, 9100)?,
                 connects(outsider, agent, 9100)?,
@@ -70,15 +71,15 @@ fn allowed_ports_open_and_close(control: &Control<'_>, server: &Host, agent: &Ho
     };
     wait_for([false, false, false, true])?;
 
-    control.says(&yaml(ALLOW, &SMALL_CLUSTER))?;
-    control.applied(&[])?;
+    control.write_config(&yaml(ALLOW, &SMALL_CLUSTER))?;
+    control.apply_ok(&[])?;
     wait_for([true, false, true, true])?;
-    control.is_settled()?;
+    control.ensure_converged()?;
 
-    control.says(&yaml("", &SMALL_CLUSTER))?;
-    control.applied(&[])?;
+    control.write_config(&yaml("", &SMALL_CLUSTER))?;
+    control.apply_ok(&[])?;
     wait_for([false, false, false, true])?;
-    control.is_settled()
+    control.ensure_converged()
 }
 
 fn doctor_names_an_untrusted_pod_network(control: &Control<'_>, agent: &Host) -> Result<()> {
@@ -115,11 +116,11 @@ fn apply_repairs_a_flush(lab: &Lab, control: &Control<'_>, agent: &Host) -> Resu
     let plan = control.plan(&[])?;
     ensure!(plan.code == 3, "{plan:?}");
 
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     filter_rules(agent)?;
     ensure!(!connects(control.host, agent, KUBELET)?);
     wait_for_host_port(lab, agent)?;
-    control.is_settled()
+    control.ensure_converged()
 }
 
 /// Returns the table of the node filter. Fails if the table has no drop rule for the kubelet.
@@ -136,13 +137,13 @@ fn connects(from: &Host, to: &Host, port: u16) -> Result<bool> {
 
 fn wait_for_host_port(lab: &Lab, host: &Host) -> Result<()> {
     let url = format!("http://{}/", host.ipv4());
-    until("the hostPort responds", LONG, || {
+    until("the hostPort responds", WAIT_TIMEOUT, || {
         let curl = ["curl", "-fsS", "--max-time", "2", &url];
         lab.probe().exec(curl)?.checked().map(|_| Some(()))
     })
 }
 
-/// Runs these checks of `doctor`, which must fail. Returns the failed findings.
+/// Runs the given `doctor` checks, of which at least one must fail. Returns the failed findings.
 fn doctor_failures(control: &Control<'_>, checks: &str) -> Result<Vec<Value>> {
     let outcome = control.run("doctor", &["--checks", checks, "-o", "json"])?;
     ensure!(outcome.code == 1, "{outcome:?}");

@@ -1,4 +1,5 @@
-//! Commands, drains and reboots of nodes by hand, with the care of an update.
+//! Tests commands, drains and reboots that a user requests for nodes. The requests have the same
+//! safeguards as an update.
 
 use std::collections::BTreeSet;
 
@@ -6,20 +7,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use integration::{Lab, Outcome, smartup_command, until};
 use serde_json::Value;
 
-use crate::common::updating::{Admin, name, put_command, text};
-use crate::common::{CLUSTER, Control, FILE, LONG, VIP, cluster, smartup, yaml};
+use crate::common::updating::{Admin, install_command, name, text};
+use crate::common::{CLUSTER, Control, FILE, VIP, WAIT_TIMEOUT, cluster, smartup, yaml};
 
 fn json(outcome: &Outcome) -> Result<Value> {
     serde_json::from_str(&outcome.stdout).with_context(|| format!("{outcome:?}"))
 }
 
-/// The node of each pod of the workload, by the pod's name.
+/// Returns the pod name and the node name of each workload pod that is not terminating.
 fn pods(admin: &Admin<'_>) -> Result<BTreeSet<(String, String)>> {
     let pods = admin.items("pods -n default -l app=web")?;
-    let there = pods
+    let running = pods
         .iter()
         .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-    Ok(there
+    Ok(running
         .map(|pod| {
             (
                 name(pod).to_owned(),
@@ -30,33 +31,34 @@ fn pods(admin: &Admin<'_>) -> Result<BTreeSet<(String, String)>> {
 }
 
 #[test]
-fn nodes_are_worked_on_one_after_the_other() -> Result<()> {
+fn runs_node_requests_one_at_a_time() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
-    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    let admin = Admin::enable(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
     let run = |args: &[&str]| smartup(h5, args);
 
-    // on all at once; each exit code counts
+    // The command runs on all hosts concurrently, and each exit code is reported.
     let script = "hostname; test $(hostname) != h3";
     let outcome = run(&["run", "-f", FILE, "-o", "json", "--", script])?;
     let hosts = json(&outcome)?;
     ensure!(outcome.code == 1, "{outcome:?}");
-    for (at, (host, code)) in [("h1", 0), ("h2", 0), ("h3", 1), ("h4", 0)]
+    for (position, (host, code)) in [("h1", 0), ("h2", 0), ("h3", 1), ("h4", 0)]
         .iter()
         .enumerate()
     {
-        let said = &hosts[at];
+        let result = &hosts[position];
         ensure!(
-            said["host"] == *host && said["output"] == *host && said["exit_code"] == *code,
+            result["host"] == *host && result["output"] == *host && result["exit_code"] == *code,
             "{hosts:#}"
         );
     }
 
-    // a command of the hosts' own; after it no pod is where it was
+    // Run a command that is installed on the hosts. Each node is drained first, so every pod is
+    // replaced.
     for host in [h1, h2, h3, h4] {
-        put_command(host, "tidy", "cat /proc/uptime >> /root/tidy")?;
+        install_command(host, "tidy", "cat /proc/uptime >> /root/tidy")?;
     }
     let before = pods(&admin)?;
     run(&["run", "-f", FILE, "--rolling", "tidy", "--drain"])?.checked()?;
@@ -75,15 +77,16 @@ fn nodes_are_worked_on_one_after_the_other() -> Result<()> {
         ));
     }
     times.sort();
-    let in_turn = times.windows(2).all(|pair| pair[0].1 <= pair[1].0);
-    ensure!(in_turn, "{times:?}");
+    let is_sequential = times.windows(2).all(|pair| pair[0].1 <= pair[1].0);
+    ensure!(is_sequential, "{times:?}");
     let after = pods(&admin)?;
     ensure!(before.is_disjoint(&after), "{before:?}\n{after:?}");
-    admin.is_at_rest()?;
+    admin.wait_until_idle()?;
 
-    // where it fails, no other node is touched; whose turn is first depends on the last time
+    // After a failure, no other node is changed. The order of the nodes depends on the previous
+    // run.
     for host in [h1, h2] {
-        put_command(host, "tidy", "exit 7")?;
+        install_command(host, "tidy", "exit 7")?;
     }
     let rolling = ["run", "-f", FILE, "--rolling", "tidy", "--only", "h1,h2"];
     let outcome = run(&[&rolling[..], &["-o", "json"]].concat())?;
@@ -96,23 +99,23 @@ fn nodes_are_worked_on_one_after_the_other() -> Result<()> {
         "{results:#}"
     );
 
-    // by hand
+    // Drain and uncordon a node manually.
     run(&["drain", "h4", "-f", FILE])?.checked()?;
     let on_h4 = |pods: &BTreeSet<(String, String)>| pods.iter().any(|(_, node)| node == "h4");
     ensure!(!on_h4(&pods(&admin)?));
     ensure!(admin.get("node h4")?["spec"]["unschedulable"] == true);
     run(&["uncordon", "h4", "-f", FILE])?.checked()?;
     admin.kubectl("rollout restart -n default deployment web")?;
-    until("pods come back to h4", LONG, || {
+    until("pods run on h4 again", WAIT_TIMEOUT, || {
         Ok(on_h4(&pods(&admin)?).then_some(()))
     })?;
 
-    // a server, and the agent after it
+    // Reboot a server, and then the agent node.
     let boots = [h1.boot_id()?, h4.boot_id()?];
     run(&["reboot", "h1", "h4", "-f", FILE, "--yes"])?.checked()?;
     ensure!(h1.boot_id()? != boots[0] && h4.boot_id()? != boots[1]);
     ensure!(admin.last_run(h4)?["rebooted"] == true);
-    admin.is_at_rest()?;
+    admin.wait_until_idle()?;
     let history: Value = serde_json::from_str(&admin.updates(&["history", "h4", "-o", "json"])?)?;
     ensure!(
         history[0]["operation"] == "requested reboot" && history[0]["failure"].is_null(),
@@ -121,8 +124,9 @@ fn nodes_are_worked_on_one_after_the_other() -> Result<()> {
     through_a_bastion(&lab, &admin.control)
 }
 
-/// Where the agent alone leads to the servers, the API is spoken to through them, also while the one
-/// that was asked for access reboots.
+/// Checks that smartup tunnels API requests through the servers if the servers are reachable only
+/// through the agent node. The tunnel must also work while the server that provided the credentials
+/// reboots.
 fn through_a_bastion(lab: &Lab, control: &Control<'_>) -> Result<()> {
     let [h1, h2, h3, _, h5] = lab.hosts() else {
         bail!("there are five hosts")
@@ -135,23 +139,23 @@ fn through_a_bastion(lab: &Lab, control: &Control<'_>) -> Result<()> {
     ensure!(!direct.ok(), "the API is reached directly: {direct:?}");
     let servers = ["h1", "h2", "h3"].map(|h| format!("{h}, role: server, ssh: {{jump: h4}}"));
     let hosts = servers.iter().map(String::as_str).chain([CLUSTER[3]]);
-    control.says(&yaml("", &hosts.collect::<Vec<_>>()))?;
+    control.write_config(&yaml("", &hosts.collect::<Vec<_>>()))?;
 
     let mut watch = h5.spawn(smartup_command(&[
         "updates", "status", "--watch", "-o", "json", "-f", FILE,
     ]))?;
-    let mut until_it_shows = |words: &str| -> Result<()> {
+    let mut wait_for_output = |term: &str| -> Result<()> {
         while let Some(line) = watch.line()? {
-            if line.contains(words) {
+            if line.contains(term) {
                 return Ok(());
             }
         }
-        bail!("the watch ended before it showed {words}")
+        bail!("the watch ended before it showed {term}")
     };
-    until_it_shows("\"kind\"")?;
+    wait_for_output("\"kind\"")?;
     let boot = h1.boot_id()?;
     smartup(h5, &["reboot", "h1", "-f", FILE, "--yes"])?.checked()?;
     ensure!(h1.boot_id()? != boot);
     smartup(h5, &["updates", "suspend", "--abort", "-f", FILE])?.checked()?;
-    until_it_shows("\"abortOnSuspend\": true")
+    wait_for_output("\"abortOnSuspend\": true")
 }

@@ -1,18 +1,18 @@
-//! What an agent does to its host: packages that upgrade cleanly, fail, hang, and reboot the host;
-//! agents that are killed in the middle. The controller is away: the test writes transactions as it
-//! would, and reads the answers.
+//! Tests the update agent with packages that upgrade cleanly, fail, hang or reboot the host, and
+//! with an agent that is killed during an update. The controller is stopped. The test writes the
+//! transactions instead, and reads the status that the agent reports.
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::{Value, json};
 
-use crate::common::driven::{Node, controller_goes, kubectl};
-use crate::common::updating::{put_command, text, version};
-use crate::common::{Control, LONG, is_one_cluster, yaml};
+use crate::common::agent_driver::{Node, kubectl, stop_controller};
+use crate::common::updating::{install_command, text, version};
+use crate::common::{Control, WAIT_TIMEOUT, wait_for_healthy_cluster, yaml};
 
-/// Packages of version 1 that are installed, and of version 2 that are not, in a repository on the
-/// host. `clean` needs one that is new, and starts a daemon that keeps what it prints to open;
-/// `slow` says that it is at work until it may end.
+/// A script that installs version 1 of the test packages, and publishes version 2 in a local
+/// repository. `clean` depends on a new package, and starts a daemon that keeps the output stream
+/// open. `slow` prints progress until `/root/slow-may-end` exists.
 const REPOSITORY: &str = r#"set -e
 mkdir -p /srv/repo /tmp/make
 cd /tmp/make
@@ -45,8 +45,9 @@ done > Packages
 echo 'deb [trusted=yes] file:/srv/repo ./' > /etc/apt/sources.list
 "#;
 
-/// A service that runs from the first connection on, and has had one. It takes a while to stop.
-const WOKEN: &str = r"set -e
+/// A script that installs and starts a socket-activated service. The service takes a second to
+/// stop.
+const SOCKET_ACTIVATED_SERVICE: &str = r"set -e
 cat > /etc/systemd/system/woken.socket <<END
 [Socket]
 ListenStream=/run/woken
@@ -63,7 +64,7 @@ systemctl enable --now woken.socket
 systemctl start woken.service
 ";
 
-/// The builds that are installed, and configured, as apt names them.
+/// Returns the packages that are fully installed on the host, in apt's `NAME=VERSION` format.
 fn installed(host: &Host) -> Result<Vec<String>> {
     let all = host.run([
         "dpkg-query",
@@ -79,7 +80,7 @@ fn installed(host: &Host) -> Result<Vec<String>> {
 }
 
 #[test]
-fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
+fn reports_failures_hangs_and_crashes() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let (h1, h3) = (lab.host("h1")?, lab.host("h3")?);
     let control = Control::on(
@@ -87,8 +88,8 @@ fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
         "h2",
         &yaml("", &["h1, role: server", "h3, role: agent"]),
     )?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &[h3])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &[h3])?;
     h3.sh(REPOSITORY)?;
     control
         .run(
@@ -96,10 +97,10 @@ fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
             &["--yes", "--any-time", "--timeout", "5m"],
         )?
         .checked()?;
-    controller_goes(h1)?;
+    stop_controller(h1)?;
 
     let mut node = Node::of(h3, h1, installed);
-    node.available(&[
+    node.wait_for_available(&[
         "brandnew=1",
         "clean=2",
         "failing=2",
@@ -117,12 +118,12 @@ fn an_agent_installs_and_tells_what_fails_hangs_and_crashes() -> Result<()> {
 
     replaced_services(&mut node)?;
     disabled_restarts(&mut node)?;
-    cleanly(&mut node)?;
-    a_killed_agent(&mut node)?;
-    failing(&mut node)?;
-    hanging(&mut node)?;
-    rebooting(&mut node)?;
-    asked_to_reboot(&mut node)?;
+    clean_upgrade(&mut node)?;
+    killed_agent(&mut node)?;
+    failing_script(&mut node)?;
+    hanging_script(&mut node)?;
+    rebooting_script(&mut node)?;
+    requested_reboot(&mut node)?;
     lab.down()
 }
 
@@ -141,7 +142,7 @@ fn upgrade_running<'s>(
         let unit = format!("[Service]\nType={kind}\nExecStart={binary} infinity\n");
         host.write(&format!("/run/systemd/system/{service}"), 0o644, unit)?;
         host.run(["systemctl", "start", "--no-block", service])?;
-        let id = until(&format!("{service} runs"), LONG, || {
+        let id = until(&format!("{service} runs"), WAIT_TIMEOUT, || {
             let id = process(service)?;
             let running = host.run(["readlink", &format!("/proc/{}/exe", id.trim())])?;
             Ok((running.trim() == binary).then_some(id))
@@ -161,12 +162,13 @@ fn upgrade_running<'s>(
         }
         host.run(["systemctl", "stop", service])?;
     }
-    node.ends(&packages)?;
+    node.finish_update(&packages)?;
     Ok((restarted, reboot))
 }
 
-/// An ordinary service is restarted. A container runtime and a network service require a reboot
-/// instead. An excluded service stays outdated, and a running oneshot service is ignored.
+/// Checks how the update agent handles services whose binary an upgrade has replaced. An ordinary
+/// service is restarted. A container runtime and a network service require a reboot instead. An
+/// excluded service stays outdated, and a running oneshot service is ignored.
 fn replaced_services(node: &mut Node<'_>) -> Result<()> {
     node.patch(&json!({ "host": { "excludedServices": ["kept-*"] } }))?;
     let services = [
@@ -193,8 +195,8 @@ fn replaced_services(node: &mut Node<'_>) -> Result<()> {
     Ok(())
 }
 
-/// With `serviceRestarts: never`, an ordinary service stays outdated. Neither that service nor an
-/// excluded network service requires a reboot.
+/// Checks that an ordinary service stays outdated after an upgrade with `serviceRestarts: never`.
+/// Neither that service nor an excluded network service may require a reboot.
 fn disabled_restarts(node: &mut Node<'_>) -> Result<()> {
     let rules = json!({ "serviceRestarts": "never", "excludedServices": ["frr-steady"] });
     node.patch(&json!({ "host": rules }))?;
@@ -212,9 +214,9 @@ fn disabled_restarts(node: &mut Node<'_>) -> Result<()> {
     node.patch(&json!({ "host": { "serviceRestarts": null, "excludedServices": null } }))
 }
 
-/// What needs more than it was given is left out; with that, it is installed, and not available any
-/// more.
-fn cleanly(node: &mut Node<'_>) -> Result<()> {
+/// Checks that a package is skipped if the transaction lacks one of its dependencies. With the
+/// dependency, the package is installed and is no longer listed.
+fn clean_upgrade(node: &mut Node<'_>) -> Result<()> {
     let found = node.phase("Downloading", &["clean=2"], 300, "Done")?;
     ensure!(found["skippedPackages"] == json!(["clean=2"]), "{found:#}");
     node.phase("Installing", &["clean=2"], 300, "Done")?;
@@ -223,7 +225,7 @@ fn cleanly(node: &mut Node<'_>) -> Result<()> {
         "{}",
         version(node.host, "clean")?
     );
-    node.ends(&["clean=2"])?;
+    node.finish_update(&["clean=2"])?;
 
     let packages = ["brandnew=1", "clean=2"];
     let found = node.phase("Downloading", &packages, 300, "Done")?;
@@ -236,7 +238,7 @@ fn cleanly(node: &mut Node<'_>) -> Result<()> {
         version(node.host, "clean")? == "2 installed"
             && version(node.host, "brandnew")? == "1 installed"
     );
-    node.ends(&packages)?;
+    node.finish_update(&packages)?;
     let status = node.status()?;
     ensure!(
         status["history"].as_array().map(Vec::len) == Some(4) && !status["lastUpdate"].is_null(),
@@ -247,22 +249,23 @@ fn cleanly(node: &mut Node<'_>) -> Result<()> {
         node.host.exec(["pgrep", "-f", "^sleep 86399"])?.ok(),
         "a process started by a package must keep running"
     );
-    node.available(&["failing=2", "hanging=2", "rebooting=2", "slow=2"])?;
+    node.wait_for_available(&["failing=2", "hanging=2", "rebooting=2", "slow=2"])?;
 
-    // once more, as an old list would have it
+    // A stale list can request the same packages again. The packages must not be reinstalled.
     let found = node.phase("Downloading", &packages, 300, "Done")?;
     ensure!(found["skippedPackages"].is_null(), "{found:#}");
     node.phase("Installing", &packages, 300, "Done")?;
     ensure!(node.host.read("/root/clean-installed")?.lines().count() == 1);
-    node.ends(&packages).map(drop)
+    node.finish_update(&packages).map(drop)
 }
 
-/// What is being installed goes on without it, is followed by the next one, and is not begun again.
-fn a_killed_agent(node: &mut Node<'_>) -> Result<()> {
+/// Checks that an installation continues if the agent pod is killed. The new agent must follow the
+/// running installation instead of restarting it.
+fn killed_agent(node: &mut Node<'_>) -> Result<()> {
     let packages = ["slow=2"];
     node.phase("Downloading", &packages, 300, "Done")?;
-    node.enters("Installing", &packages, 300)?;
-    until("it is being installed", LONG, || {
+    node.enter_phase("Installing", &packages, 300)?;
+    until("the installation has started", WAIT_TIMEOUT, || {
         Ok(node
             .host
             .exec(["test", "-e", "/root/slow-began"])?
@@ -286,17 +289,18 @@ fn a_killed_agent(node: &mut Node<'_>) -> Result<()> {
         "{progress:#}"
     );
     node.host.write("/root/slow-may-end", 0o600, "")?;
-    let installed = node.answer("Installing")?;
+    let installed = node.wait_for_progress("Installing")?;
     ensure!(installed["outcome"] == "Done", "{installed:#}");
     ensure!(
         node.host.read("/root/slow-began")?.lines().count() == 1,
-        "once"
+        "the package script must run exactly once"
     );
-    node.ends(&packages).map(drop)
+    node.finish_update(&packages).map(drop)
 }
 
-/// A script that fails is told, and nothing more is installed until somebody has mended it.
-fn failing(node: &mut Node<'_>) -> Result<()> {
+/// Checks that a failing package script is reported, and that nothing else is installed until an
+/// administrator repairs the package.
+fn failing_script(node: &mut Node<'_>) -> Result<()> {
     let packages = ["failing=2"];
     node.phase("Downloading", &packages, 300, "Done")?;
     let failed = node.phase("Installing", &packages, 300, "Failed")?;
@@ -306,12 +310,16 @@ fn failing(node: &mut Node<'_>) -> Result<()> {
             .is_some_and(|m| m.contains("failing")),
         "{failed:#}"
     );
-    node.ends(&packages)?;
-    until("the unclean package database blocks reboots", LONG, || {
-        let reboot = node.status()?["reboot"].clone();
-        ensure!(text(&reboot["blockedBy"]).contains("failing"), "{reboot:#}");
-        Ok(Some(()))
-    })?;
+    node.finish_update(&packages)?;
+    until(
+        "the unclean package database blocks reboots",
+        WAIT_TIMEOUT,
+        || {
+            let reboot = node.status()?["reboot"].clone();
+            ensure!(text(&reboot["blockedBy"]).contains("failing"), "{reboot:#}");
+            Ok(Some(()))
+        },
+    )?;
     let refused = node.phase("Downloading", &["rebooting=2"], 300, "Failed")?;
     ensure!(
         refused["message"]
@@ -319,12 +327,12 @@ fn failing(node: &mut Node<'_>) -> Result<()> {
             .is_some_and(|m| m.contains("partially installed") && m.contains("failing")),
         "{refused:#}"
     );
-    node.ends(&["rebooting=2"])?;
+    node.finish_update(&["rebooting=2"])?;
     node.host.run(["dpkg", "--purge", "failing"]).map(drop)
 }
 
-/// What makes no progress is ended, and was a crash.
-fn hanging(node: &mut Node<'_>) -> Result<()> {
+/// Checks that an installation without progress is killed and reported as a crash.
+fn hanging_script(node: &mut Node<'_>) -> Result<()> {
     let packages = ["hanging=2"];
     node.phase("Downloading", &packages, 300, "Done")?;
     let crashed = node.phase("Installing", &packages, 20, "Crashed")?;
@@ -335,20 +343,23 @@ fn hanging(node: &mut Node<'_>) -> Result<()> {
                 .is_some_and(|m| m.contains("progress")),
         "{crashed:#}"
     );
-    // mending it hangs as well
-    let verified = node.ends(&packages)?;
+    // The repair hangs as well.
+    let verified = node.finish_update(&packages)?;
     ensure!(
         verified["message"]
             .as_str()
             .is_some_and(|m| m.contains("cannot repair")),
         "{verified:#}"
     );
-    ensure!(!node.host.exec(["pgrep", "dpkg"])?.ok(), "nothing is left");
+    ensure!(
+        !node.host.exec(["pgrep", "dpkg"])?.ok(),
+        "dpkg must be killed"
+    );
     node.host.run(["dpkg", "--purge", "hanging"]).map(drop)
 }
 
-/// A host that reboots in the middle is told as well.
-fn rebooting(node: &mut Node<'_>) -> Result<()> {
+/// Checks that a reboot during the installation is reported as a crash.
+fn rebooting_script(node: &mut Node<'_>) -> Result<()> {
     let packages = ["rebooting=2"];
     let before = node.host.boot_id()?;
     node.phase("Downloading", &packages, 300, "Done")?;
@@ -360,8 +371,8 @@ fn rebooting(node: &mut Node<'_>) -> Result<()> {
         "{crashed:#}"
     );
     ensure!(node.host.boot_id()? != before);
-    // mending it reboots the host once more, and no more than that
-    node.ends(&packages)?;
+    // The repair reboots the host exactly once more.
+    node.finish_update(&packages)?;
     ensure!(
         node.host.read("/root/rebooted")?.lines().count() == 2,
         "{}",
@@ -370,21 +381,22 @@ fn rebooting(node: &mut Node<'_>) -> Result<()> {
     node.host.run(["dpkg", "--purge", "rebooting"]).map(drop)
 }
 
-/// Somebody's sentinel says that a reboot is needed; the host reboots once it is asked to, and only
-/// then. Services are stopped before, and one whose socket listens is well after it.
-fn asked_to_reboot(node: &mut Node<'_>) -> Result<()> {
+/// Checks that a custom sentinel file marks the host as needing a reboot, and that the host reboots
+/// only on request. Services must be stopped before the reboot. A socket-activated service counts
+/// as healthy if its socket listens.
+fn requested_reboot(node: &mut Node<'_>) -> Result<()> {
     node.patch(
         &json!({ "host": { "sentinelFile": "/root/reboot-please", "healthCheckCommand": "gate", "criticalServices": ["woken.service"] } }),
     )?;
-    put_command(node.host, "gate", "test -e /root/gate-is-open")?;
-    node.host.sh(WOKEN)?;
+    install_command(node.host, "gate", "test -e /root/gate-is-open")?;
+    node.host.sh(SOCKET_ACTIVATED_SERVICE)?;
     node.host.write("/root/reboot-please", 0o600, "")?;
-    until("the sentinel is seen", LONG, || {
+    until("the sentinel is seen", WAIT_TIMEOUT, || {
         Ok((node.status()?["reboot"]["needed"] == "yes").then_some(()))
     })?;
     let before = node.host.boot_id()?;
-    node.enters("Rebooting", &[], 300)?;
-    let rebooted = node.answer("Rebooting")?;
+    node.enter_phase("Rebooting", &[], 300)?;
+    let rebooted = node.wait_for_progress("Rebooting")?;
     ensure!(
         rebooted["outcome"] == "Done" && node.host.boot_id()? != before,
         "{rebooted:#}"
@@ -392,13 +404,13 @@ fn asked_to_reboot(node: &mut Node<'_>) -> Result<()> {
     node.host.run(["rm", "/root/reboot-please"])?;
     ensure!(
         node.host.read("/root/stopped")?.lines().count() == 1,
-        "its service was stopped in order"
+        "the service must be stopped gracefully"
     );
     let active = |unit| node.host.exec(["systemctl", "is-active", "--quiet", unit]);
     ensure!(active("woken.socket")?.ok() && !active("woken.service")?.ok());
-    // the gate is closed until it is open
-    node.enters("Verifying", &[], 300)?;
-    until("the gate is checked", LONG, || {
+    // The verification waits until the health check command succeeds.
+    node.enter_phase("Verifying", &[], 300)?;
+    until("the health check command runs", WAIT_TIMEOUT, || {
         let progress = node.status()?["progress"].clone();
         Ok(progress["message"]
             .as_str()
@@ -406,10 +418,10 @@ fn asked_to_reboot(node: &mut Node<'_>) -> Result<()> {
             .then_some(()))
     })?;
     node.host.write("/root/gate-is-open", 0o600, "")?;
-    let verified = node.answer("Verifying")?;
+    let verified = node.wait_for_progress("Verifying")?;
     ensure!(verified["outcome"] == "Done", "{verified:#}");
-    node.ends(&[])?;
-    until("no reboot is needed any more", LONG, || {
+    node.finish_update(&[])?;
+    until("no reboot is needed any more", WAIT_TIMEOUT, || {
         Ok((node.status()?["reboot"]["needed"] != "yes").then_some(()))
     })
 }

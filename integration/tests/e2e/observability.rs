@@ -1,4 +1,5 @@
-//! A cluster in the middle of its updates, seen in a browser, by Prometheus and by Alertmanager.
+//! Tests the status page in a browser, the Prometheus metrics, and the Alertmanager alerts of a
+//! cluster during a rollout.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,18 +13,21 @@ use serde_json::{Value, json};
 
 use crate::common::reader::PageReader;
 use crate::common::release::root;
-use crate::common::snapshot_store::{RECIPIENT, make_store, run_schedule};
-use crate::common::updating::{Admin, KUBECONFIG, put_command, repository, text};
-use crate::common::{CLUSTER, Control, FILE, LONG, cluster, holders, side_by_side, smartup, yaml};
+use crate::common::snapshot_store::{RECIPIENT, create_backup_target, run_schedule};
+use crate::common::updating::{Admin, KUBECONFIG, install_command, repository, text};
+use crate::common::{
+    CLUSTER, Control, FILE, WAIT_TIMEOUT, cluster, in_parallel, smartup, vip_holders, yaml,
+};
 
 const ALERTS: &str = include_str!("../../../deploy/monitoring/alerts.yaml");
 const DASHBOARD: &str = include_str!("../../../deploy/monitoring/dashboard.json");
 
-/// Makes a host's repository one of security fixes.
+/// A shell script that labels the package repository of a host as a Debian security archive.
 const MARK_AS_SECURITY: &str = r#"cd /srv/repo
 printf 'Label: Debian-Security\nDate: %s\nSHA256:\n %.64s %s Packages\n' "$(date -Ru)" "$(sha256sum Packages)" $(stat -c %s Packages) > Release"#;
 
-/// A command line of the machine's own programs, in a host's network.
+/// Returns a command that runs `line` in the network namespace of `host`, with the binaries of the
+/// machine that runs the lab.
 fn in_network_of(host: &Host, line: &str) -> Result<[String; 3]> {
     let process = host.leader().context("the host is down")?;
     Ok([
@@ -36,8 +40,9 @@ fn in_network_of(host: &Host, line: &str) -> Result<[String; 3]> {
 /// The name and version of a dummy package that contains a security fix.
 const FIX: [&str; 2] = ["postgresql-17", "17.6-0+deb13u1"];
 
-/// Starts a rollout. h3 is updated, h4 waits for its health check, and the other nodes wait for their stage.
-fn begin_updates(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
+/// Starts a rollout of a security fix, and leaves the rollout unfinished: h3 is updated, h4 waits
+/// for its health check, and the other nodes wait for their stage.
+fn start_rollout(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
     let [.., h3, h4] = nodes;
     let [package, version] = FIX;
     let hour = (Timestamp::now() + 3.hours()).strftime("%-H");
@@ -45,9 +50,9 @@ fn begin_updates(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
         "maintenanceWindows": [{ "schedule": format!("0 {hour} * * 1-5"), "duration": "4h" }],
         "host": { "healthCheckCommand": "database-ready" },
     }))?;
-    side_by_side(nodes.map(|host| {
+    in_parallel(nodes.map(|host| {
         move || {
-            put_command(host, "database-ready", "! cat /run/unhealthy")?;
+            install_command(host, "database-ready", "! cat /run/unhealthy")?;
             let script = if host.name() == "h4" {
                 "echo the database system is starting up > /run/unhealthy"
             } else {
@@ -65,21 +70,21 @@ fn begin_updates(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
     admin.updates(&["set-stage", "h1", "h2", "slow"])?;
     admin.updates(&["check"])?;
     for host in nodes {
-        admin.lists(host, &[&FIX.join("=")])?;
+        admin.wait_for_available(host, &[&FIX.join("=")])?;
     }
     admin.updates(&["run", "h3"])?;
-    admin.ended(h3, &Value::Null)?;
+    admin.wait_for_update(h3, &Value::Null)?;
     admin.updates(&["run", "h4"])?;
     wait_for_phase(admin, h4, "Verifying")
 }
 
 fn wait_for_phase(admin: &Admin<'_>, node: &Host, phase: &str) -> Result<()> {
-    until(&format!("{} is {phase}", node.name()), LONG, || {
+    until(&format!("{} is {phase}", node.name()), WAIT_TIMEOUT, || {
         Ok((admin.update_of(node)?["spec"]["transaction"]["phase"] == phase).then_some(()))
     })
 }
 
-/// `smartup ui` while it runs.
+/// A running `smartup ui` process and the URL of the status page that the process serves.
 struct OpenPage<'a> {
     host: &'a Host,
     url: String,
@@ -87,7 +92,7 @@ struct OpenPage<'a> {
 }
 
 impl<'a> OpenPage<'a> {
-    fn by(host: &'a Host, command: &str) -> Result<Self> {
+    fn open(host: &'a Host, command: &str) -> Result<Self> {
         let mut process = host.spawn(["sh", "-c", &format!("cd; exec {command} 2>&1")])?;
         let url = process.line()?.unwrap_or_default();
         ensure!(url.starts_with("http://127.0.0.1:"), "{url}");
@@ -99,7 +104,7 @@ impl<'a> OpenPage<'a> {
     }
 
     fn shows(&self, words: &[&str]) -> Result<()> {
-        until(&format!("the page shows {words:?}"), LONG, || {
+        until(&format!("the page shows {words:?}"), WAIT_TIMEOUT, || {
             let html = self.host.run(["curl", "-sS", &self.url])?;
             ensure!(words.iter().all(|word| html.contains(word)), "{html}");
             Ok(Some(()))
@@ -107,21 +112,26 @@ impl<'a> OpenPage<'a> {
     }
 }
 
-/// Opens the page in a browser, saves screenshots in `pictures`, and checks that a screen reader finds every text in `expected`.
-fn browser_shows(lab: &Lab, page: &OpenPage<'_>, pictures: &Path, expected: &[&str]) -> Result<()> {
+/// Opens the page in a browser, saves screenshots in `screenshots`, and checks that a screen reader finds every text in `expected`.
+fn browser_shows(
+    lab: &Lab,
+    page: &OpenPage<'_>,
+    screenshots: &Path,
+    expected: &[&str],
+) -> Result<()> {
     let script = root().join("integration/browser/status-page.js");
     let line = format!(
         "node '{}' {} '{}'",
         script.display(),
         page.url,
-        pictures.display()
+        screenshots.display()
     );
-    let heard = lab
+    let announced = lab
         .probe()
         .exec(in_network_of(page.host, &line)?)?
         .checked()?;
     for text in expected {
-        ensure!(heard.contains(text), "no {text} in\n{heard}");
+        ensure!(announced.contains(text), "no {text} in\n{announced}");
     }
     Ok(())
 }
@@ -136,8 +146,14 @@ fn pod_addresses(admin: &Admin<'_>) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Nobody gets the page but whom the cluster lets; `grant` is how the documentation lets somebody.
-fn is_private(lab: &Lab, admin: &Admin<'_>, page: &OpenPage<'_>, grant: &str) -> Result<()> {
+/// Checks that only users whom RBAC authorizes can open the status page. `grant` contains the
+/// commands from the documentation that authorize a user.
+fn check_access_control(
+    lab: &Lab,
+    admin: &Admin<'_>,
+    page: &OpenPage<'_>,
+    grant: &str,
+) -> Result<()> {
     let (laptop, node) = (page.host, lab.host("h1")?);
     for pod in pod_addresses(admin)? {
         node.sh(&format!(
@@ -150,29 +166,29 @@ fn is_private(lab: &Lab, admin: &Admin<'_>, page: &OpenPage<'_>, grant: &str) ->
         "{response}"
     );
     laptop.sh(&format!("kubectl --kubeconfig {KUBECONFIG} config view --raw -o json | jq '.users[0].user.as = \"alice\"' > /root/alice"))?;
-    let refused = OpenPage::by(laptop, "smartup ui --kubeconfig alice")
+    let refused = OpenPage::open(laptop, "smartup ui --kubeconfig alice")
         .err()
-        .context("a stranger got the page")?;
+        .context("an unauthorized user could open the page")?;
     ensure!(refused.to_string().contains("forbidden"), "{refused}");
-    PageReader::on(lab, laptop).follows(grant)?;
-    until("she is let in", LONG, || {
-        OpenPage::by(laptop, "smartup ui --kubeconfig alice").map(Some)
+    PageReader::on(lab, laptop).run_page(grant)?;
+    until("alice is authorized", WAIT_TIMEOUT, || {
+        OpenPage::open(laptop, "smartup ui --kubeconfig alice").map(Some)
     })?
     .shows(&["4 of 4 ready"])
 }
 
-/// Starts Prometheus and Alertmanager in a node's network. The alerts fire without their usual
-/// delay, which `deploy/monitoring/alerts-test.yaml` tests.
+/// Starts Prometheus and Alertmanager in the network namespace of `node`. The alerts fire without
+/// their usual delay, which `deploy/monitoring/alerts-test.yaml` tests.
 fn start_monitoring(
     lab: &Lab,
     node: &Host,
     pods: &[String],
-    folder: &Path,
+    directory: &Path,
 ) -> Result<[Running; 2]> {
     let rules = ALERTS
         .split_inclusive('\n')
         .filter(|line| !line.trim_start().starts_with("for:"));
-    fs::write(folder.join("alerts.yaml"), rules.collect::<String>())?;
+    fs::write(directory.join("alerts.yaml"), rules.collect::<String>())?;
     let targets: Vec<_> = pods.iter().map(|pod| format!("{pod}:8080")).collect();
     let prometheus = json!({
         "global": { "scrape_interval": "3s", "evaluation_interval": "3s" },
@@ -180,22 +196,22 @@ fn start_monitoring(
         "scrape_configs": [{ "job_name": "pods", "static_configs": [{ "targets": targets }] }],
         "alerting": { "alertmanagers": [{ "static_configs": [{ "targets": ["127.0.0.1:9093"] }] }] },
     });
-    fs::write(folder.join("prometheus.yaml"), prometheus.to_string())?;
+    fs::write(directory.join("prometheus.yaml"), prometheus.to_string())?;
     fs::write(
-        folder.join("alertmanager.yaml"),
+        directory.join("alertmanager.yaml"),
         "route: {receiver: discard}\nreceivers: [{name: discard}]\n",
     )?;
     let [prometheus, alertmanager] = [
         "prometheus --config.file=prometheus.yaml --storage.tsdb.path=series",
         "prometheus-alertmanager --config.file=alertmanager.yaml --storage.path=alerts --cluster.listen-address=",
     ]
-    .map(|line| lab.probe().spawn(in_network_of(node, &format!("--wd='{}' {line} --log.level=error", folder.display()))?));
+    .map(|line| lab.probe().spawn(in_network_of(node, &format!("--wd='{}' {line} --log.level=error", directory.display()))?));
     Ok([prometheus?, alertmanager?])
 }
 
-fn has_data(node: &Host, query: &str) -> Result<()> {
-    until(query, LONG, || {
-        let answer = node.run([
+fn wait_for_data(node: &Host, query: &str) -> Result<()> {
+    until(query, WAIT_TIMEOUT, || {
+        let response = node.run([
             "curl",
             "-sS",
             "127.0.0.1:9090/api/v1/query",
@@ -203,34 +219,35 @@ fn has_data(node: &Host, query: &str) -> Result<()> {
             &format!("query={query}"),
         ])?;
         ensure!(
-            serde_json::from_str::<Value>(&answer)?["data"]["result"][0].is_object(),
-            "{answer}"
+            serde_json::from_str::<Value>(&response)?["data"]["result"][0].is_object(),
+            "{response}"
         );
         Ok(Some(()))
     })
 }
 
-/// Each query of the dashboard has an answer, and each metric of the rules is there.
-fn queries_have_data(node: &Host) -> Result<()> {
+/// Waits until Prometheus returns data for every query of the dashboard and for every metric that
+/// the alerting rules use.
+fn check_queries(node: &Host) -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     for panel in dashboard["panels"].as_array().context("no panels")? {
         for target in panel["targets"].as_array().context("no queries")? {
-            has_data(node, text(&target["expr"]))?;
+            wait_for_data(node, text(&target["expr"]))?;
         }
     }
     let words = ALERTS.split(|c: char| !c.is_ascii_lowercase() && c != '_');
     words
         .filter(|word| word.starts_with("smartup_"))
-        .try_for_each(|metric| has_data(node, metric))
+        .try_for_each(|metric| wait_for_data(node, metric))
 }
 
-/// Waits until Alertmanager has these alerts, and no others.
-fn are_firing(node: &Host, wanted: &[&str]) -> Result<()> {
-    until(&format!("{wanted:?} fire"), LONG, || {
+/// Waits until Alertmanager lists exactly the `expected` alerts.
+fn wait_for_alerts(node: &Host, expected: &[&str]) -> Result<()> {
+    until(&format!("{expected:?} fire"), WAIT_TIMEOUT, || {
         let names =
             node.sh("curl -sS 127.0.0.1:9093/api/v2/alerts | jq -r '.[].labels.alertname'")?;
         ensure!(
-            names.lines().collect::<BTreeSet<_>>() == wanted.iter().copied().collect(),
+            names.lines().collect::<BTreeSet<_>>() == expected.iter().copied().collect(),
             "{names}"
         );
         Ok(Some(()))
@@ -238,7 +255,7 @@ fn are_firing(node: &Host, wanted: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn in_a_browser_and_in_prometheus() -> Result<()> {
+fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
     let [open, grant] = steps(include_str!("../../../docs/guides/status-page.md"))?;
     let scratch = tempfile::tempdir()?;
     let lab = cluster()?;
@@ -247,25 +264,25 @@ fn in_a_browser_and_in_prometheus() -> Result<()> {
     };
     let schedule = format!(
         "snapshots: {{recipients: [{RECIPIENT}], targets: [{}]}}",
-        make_store(laptop)?
+        create_backup_target(laptop)?
     );
     let control = Control::on(&lab, "h5", &yaml(&schedule, &CLUSTER))?;
-    control.applied(&[])?;
-    control.has_kubectl()?;
+    control.apply_ok(&[])?;
+    control.install_kubectl()?;
     run_schedule(&[h1, h2, h3])?;
     let too_early = smartup(laptop, &["ui", "-f", FILE])?;
     ensure!(
         too_early.code == 1 && too_early.stderr.contains("smartup enable-updates"),
         "{too_early:?}"
     );
-    let admin = Admin::enables(control)?;
-    begin_updates(&admin, [h1, h2, h3, h4])?;
+    let admin = Admin::enable(control)?;
+    start_rollout(&admin, [h1, h2, h3, h4])?;
     let _monitoring = start_monitoring(&lab, h4, &pod_addresses(&admin)?, scratch.path())?;
 
-    let page = OpenPage::by(laptop, open.trim_matches(['`', '$', '\n']))?;
-    let holder = format!("Held by {}<", holders(&[h1, h2, h3])?.concat());
+    let page = OpenPage::open(laptop, open.trim_matches(['`', '$', '\n']))?;
+    let holder = format!("Held by {}<", vip_holders(&[h1, h2, h3])?.concat());
     page.shows(&[&holder, "3 of 3 members healthy", "Last backup "])?;
-    let pictures = match std::env::var_os("SMARTUP_UPDATE_DOCS") {
+    let screenshots = match std::env::var_os("SMARTUP_UPDATE_DOCS") {
         Some(_) => root().join("docs/images"),
         None => scratch.path().into(),
     };
@@ -278,7 +295,7 @@ fn in_a_browser_and_in_prometheus() -> Result<()> {
         "row \"fast v1.",
         "1 package Succeeded\"",
     ];
-    browser_shows(&lab, &page, &pictures, &healthy)?;
+    browser_shows(&lab, &page, &screenshots, &healthy)?;
 
     // The health check on h4 never passes. The earlier deadline avoids the wait for the default timeout of 20 minutes.
     let deadline = Timestamp::now().strftime("%FT%TZ").to_string();
@@ -288,16 +305,17 @@ fn in_a_browser_and_in_prometheus() -> Result<()> {
     page.shows(&["Broken"])?;
     let broken = ["heading \"Updates critical\"", "row \"h4 Broken"];
     browser_shows(&lab, &page, scratch.path(), &broken)?;
-    is_private(&lab, &admin, &page, &grant)?;
-    are_firing(h4, &["SmartupNodeBroken"])?;
+    check_access_control(&lab, &admin, &page, &grant)?;
+    wait_for_alerts(h4, &["SmartupNodeBroken"])?;
 
-    // the store has been away for a week, and a host wants a reboot
+    // Simulate a backup target that has been unreachable for a week, and a host that requires a
+    // reboot.
     for server in [h1, h2, h3] {
         server.sh("systemctl stop smartup-snapshot.timer smartup-snapshot; printf $(date -u -d '-7 days' +%FT%TZ) > /run/smartup-snapshot.newest")?;
     }
     h1.sh("touch /run/reboot-required")?;
     admin.updates(&["check"])?;
-    are_firing(
+    wait_for_alerts(
         h4,
         &[
             "SmartupNodeBroken",
@@ -306,9 +324,9 @@ fn in_a_browser_and_in_prometheus() -> Result<()> {
         ],
     )?;
     page.shows(&["Last backup 7 d ago"])?;
-    queries_have_data(h4)?;
+    check_queries(h4)?;
 
-    // the page outlives the server of the controller that makes it
+    // The status page stays available if the server that runs the leading controller fails.
     let lease = admin.get("lease smartup-controller")?;
     let leader = admin.get(&format!("pod {}", text(&lease["spec"]["holderIdentity"])))?;
     lab.host(text(&leader["spec"]["nodeName"]))?.power_cut()?;

@@ -1,5 +1,5 @@
-//! The maintenance operator's frame in a cluster that `smartup apply` made: its image, its pods,
-//! what they write and may not.
+//! Tests the operator's image, pods, status updates and RBAC permissions in a cluster that
+//! `smartup apply` created.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::{Value, json};
 
-use crate::common::{CLUSTER, Control, LONG, Updater, cluster, done, yaml};
+use crate::common::{CLUSTER, Control, Updater, WAIT_TIMEOUT, cluster, smartup_ok, yaml};
 
 const NAMESPACE: &str = "vz-maintenance-operator";
 
@@ -22,15 +22,15 @@ fn kubectl(host: &Host, args: &str) -> Result<String> {
     host.sh(&format!("k3s kubectl -n {NAMESPACE} {args}"))
 }
 
-fn get(host: &Host, what: &str) -> Result<Value> {
+fn get(host: &Host, resource: &str) -> Result<Value> {
     Ok(serde_json::from_str(&kubectl(
         host,
-        &format!("get {what} -o json"),
+        &format!("get {resource} -o json"),
     )?)?)
 }
 
-fn items(host: &Host, what: &str) -> Result<Vec<Value>> {
-    Ok(get(host, what)?["items"]
+fn items(host: &Host, resource: &str) -> Result<Vec<Value>> {
+    Ok(get(host, resource)?["items"]
         .as_array()
         .cloned()
         .unwrap_or_default())
@@ -40,13 +40,13 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The pod that leads.
+/// Returns the name of the controller pod that holds the leader Lease.
 fn leader(host: &Host) -> Result<String> {
     Ok(text(&get(host, "lease smartup-controller")?["spec"]["holderIdentity"]).to_owned())
 }
 
-/// How a node stands, as the `UpdateManager` has it.
-fn standing(host: &Host, node: &str) -> Result<Value> {
+/// Returns the entry for `node` in the status of the `UpdateManager`, or null if there is no entry.
+fn node_status(host: &Host, node: &str) -> Result<Value> {
     let manager = get(host, "updatemanager default")?;
     let nodes = manager["status"]["nodes"]
         .as_array()
@@ -59,7 +59,7 @@ fn standing(host: &Host, node: &str) -> Result<Value> {
 }
 
 #[test]
-fn its_pods_run_from_its_own_image_on_every_node_and_outlive_the_leader() -> Result<()> {
+fn runs_on_every_node_and_survives_leader_failure() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4] =
         ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
@@ -74,9 +74,9 @@ fn its_pods_run_from_its_own_image_on_every_node_and_outlive_the_leader() -> Res
         linked.stderr
     );
 
-    the_image_is_everywhere(&control, &all)?;
+    check_image_on_all_nodes(&control, &all)?;
     let updater = Updater::on(h4)?;
-    // 7.4.1, steps 3 and 4, as the reference has them
+    // Follow steps 3 and 4 in section 7.4.1 of Virtuozzo's manual.
     h1.sh("rm -f /usr/local/bin/kubectl; printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
     h1.sh("mkdir -p /usr/share/smart-updates; smartup operator manifest > /usr/share/smart-updates/maintenance-operator.yaml")?;
     h1.write(
@@ -89,66 +89,69 @@ fn its_pods_run_from_its_own_image_on_every_node_and_outlive_the_leader() -> Res
     let job = job.trim().strip_prefix("name: ").context(job.clone())?;
     let waited = h1.sh(&format!("kubectl wait --namespace=vz-maintenance-operator --for=condition=Complete job {job} --timeout=1h"));
     if waited.is_err() {
-        let seen = h1.sh(&format!("k3s kubectl -n {NAMESPACE} get pods,nodeupdates -o wide; k3s kubectl -n {NAMESPACE} describe pods; for p in $(k3s kubectl -n {NAMESPACE} get pods -o name); do k3s kubectl -n {NAMESPACE} logs --tail 30 $p; done 2>&1"))?;
-        waited.context(seen)?;
+        let diagnostics = h1.sh(&format!("k3s kubectl -n {NAMESPACE} get pods,nodeupdates -o wide; k3s kubectl -n {NAMESPACE} describe pods; for p in $(k3s kubectl -n {NAMESPACE} get pods -o name); do k3s kubectl -n {NAMESPACE} logs --tail 30 $p; done 2>&1"))?;
+        waited.context(diagnostics)?;
     }
-    pods_are_where_they_belong(h1, &all)?;
+    check_pod_placement(h1, &all)?;
     nodes_are_reported(h1, &all)?;
-    as_the_reference_says(h1)?;
-    updater.held()?;
-    // beside the host's own updater, which goes on
-    let installs = |who: &str| {
-        let patch = json!({ "spec": { "host": { "installer": who } } });
+    follow_the_manual(h1)?;
+    updater.wait_until_blocked()?;
+    // With `installer: host`, the host's own automatic updater runs again.
+    let set_installer = |installer: &str| {
+        let patch = json!({ "spec": { "host": { "installer": installer } } });
         h1.sh(&format!(
             "k3s kubectl -n {NAMESPACE} patch updatemanager default --type=merge -p '{patch}'"
         ))
     };
-    installs("host")?;
-    until("h4 updates itself", LONG, || Ok(updater.as_before().ok()))?;
-    installs("smartup")?;
-    let held = updater.held()?;
+    set_installer("host")?;
+    until("h4 updates itself", WAIT_TIMEOUT, || {
+        Ok(updater.ensure_restored().ok())
+    })?;
+    set_installer("smartup")?;
+    let held = updater.wait_until_blocked()?;
     let again = h1.sh("kubectl apply -f /usr/share/smart-updates/maintenance-operator.yaml")?;
     ensure!(
         again.lines().all(|l| l.ends_with("unchanged")),
         "applied twice: {again}"
     );
-    an_agent_may_not(h1)?;
-    the_next_leads_at_once(h1, &all)?;
-    another_leads_when_it_is_killed(h1, &all)?;
-    an_outage_is_outlived(&[h1, h2, h3])?;
+    check_permissions(h1)?;
+    check_graceful_handover(h1, &all)?;
+    check_takeover_after_kill(h1, &all)?;
+    check_recovery_from_outage(&[h1, h2, h3])?;
 
-    // the holder of the lead loses its power: another server's controller goes on
-    let was = leader(h1)?;
-    let node = text(&get(h1, &format!("pod {was}"))?["spec"]["nodeName"]).to_owned();
-    shows_metrics(h1, &was)?;
-    let left = all
+    // If the leader's server loses power, the controller on another server takes over.
+    let old_leader = leader(h1)?;
+    let node = text(&get(h1, &format!("pod {old_leader}"))?["spec"]["nodeName"]).to_owned();
+    shows_metrics(h1, &old_leader)?;
+    let survivor = all
         .into_iter()
         .find(|h| h.name() != node)
-        .context("all hosts are one")?;
+        .context("no other host is left")?;
     lab.host(&node)?.power_cut()?;
-    until("another leads", LONG, || {
-        Ok(leader(left)
-            .is_ok_and(|now| !now.is_empty() && now != was)
+    until("another controller is the leader", WAIT_TIMEOUT, || {
+        Ok(leader(survivor)
+            .is_ok_and(|now| !now.is_empty() && now != old_leader)
             .then_some(()))
     })?;
-    kubectl(left, "label node h4 maintenance.virtuozzo.io/suspend-")?;
+    kubectl(survivor, "label node h4 maintenance.virtuozzo.io/suspend-")?;
     let resumed = || {
-        Ok(standing(left, "h4")
+        Ok(node_status(survivor, "h4")
             .is_ok_and(|n| n["rpmPackages"]["status"] != "Suspended")
             .then_some(()))
     };
-    until("the new leader sees a label", LONG, resumed)?;
-    updater.still_held(held)?;
-    // a host that is given back updates itself again
+    until("the new leader sees a label", WAIT_TIMEOUT, resumed)?;
+    updater.ensure_still_blocked(held)?;
+    // A reset re-enables the host's own automatic updater.
     if node != "h4" {
-        done(h4, &["reset", "--local", "--yes"])?;
-        updater.as_before()?;
+        smartup_ok(h4, &["reset", "--local", "--yes"])?;
+        updater.ensure_restored()?;
     }
     lab.down()
 }
 
-/// Put there by `apply`, and taken by containerd; a second run has nothing to do.
-fn the_image_is_everywhere(control: &Control<'_>, all: &[&Host]) -> Result<()> {
+/// Checks that `apply` copies the operator image to every node, that containerd imports the image,
+/// and that a second run changes nothing.
+fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> {
     let name = |host: &Host| -> Result<String> {
         Ok(host
             .sh("ls /var/lib/rancher/k3s/agent/images/ | grep smartup-operator")?
@@ -171,7 +174,7 @@ fn the_image_is_everywhere(control: &Control<'_>, all: &[&Host]) -> Result<()> {
             host.name()
         );
     }
-    // the archives are the same bytes everywhere, also where a user has one written
+    // The archive is identical on every node, and equals the output of `smartup image save`.
     let mut sums = BTreeSet::new();
     for (host, file) in all
         .iter()
@@ -181,8 +184,9 @@ fn the_image_is_everywhere(control: &Control<'_>, all: &[&Host]) -> Result<()> {
     }
     sums.insert(control.host.sh("sha256sum < /root/operator.tar")?);
     ensure!(sums.len() == 1, "{sums:?}");
-    control.is_settled()?;
-    // one that somebody removed comes back while k3s runs, and one that only has the name goes
+    control.ensure_converged()?;
+    // While k3s runs, `apply` restores a deleted image and replaces a different image with the same
+    // name.
     let image = format!("smartup.local/operator:{tag}");
     all[2].run(["k3s", "ctr", "images", "rm", &image])?;
     let other = "docker.io/library/busybox:test";
@@ -192,15 +196,15 @@ fn the_image_is_everywhere(control: &Control<'_>, all: &[&Host]) -> Result<()> {
         plan.code == 3
             && plan.stdout.contains(&format!("import image {image}"))
             && plan.stdout.contains(&format!("replace image {image}")),
-        "both are seen: {}",
+        "the plan must list both images: {}",
         plan.stdout
     );
-    control.applied(&[])?;
-    control.is_settled()
+    control.apply_ok(&[])?;
+    control.ensure_converged()
 }
 
-fn pods_are_where_they_belong(h1: &Host, all: &[&Host]) -> Result<()> {
-    let on = |component: &str| -> Result<Vec<String>> {
+fn check_pod_placement(h1: &Host, all: &[&Host]) -> Result<()> {
+    let nodes_of = |component: &str| -> Result<Vec<String>> {
         let pods = items(
             h1,
             &format!("pods -l app.kubernetes.io/component={component}"),
@@ -213,12 +217,12 @@ fn pods_are_where_they_belong(h1: &Host, all: &[&Host]) -> Result<()> {
             .map(|p| text(&p["spec"]["nodeName"]).to_owned())
             .collect())
     };
-    let agents: BTreeSet<String> = on("agent")?.into_iter().collect();
+    let agents: BTreeSet<String> = nodes_of("agent")?.into_iter().collect();
     ensure!(
         agents == all.iter().map(|h| h.name().to_owned()).collect(),
         "{agents:?}"
     );
-    let controllers: BTreeSet<String> = on("controller")?.into_iter().collect();
+    let controllers: BTreeSet<String> = nodes_of("controller")?.into_iter().collect();
     ensure!(
         controllers.len() == 2 && !controllers.contains("h4"),
         "two controllers on two servers: {controllers:?}"
@@ -226,8 +230,8 @@ fn pods_are_where_they_belong(h1: &Host, all: &[&Host]) -> Result<()> {
     Ok(())
 }
 
-/// A `NodeUpdate` for each node, with what its agent says; and in the `UpdateManager`, once there
-/// is one, all of them.
+/// Checks that every node has a `NodeUpdate` with the status from its update agent. Then creates
+/// the `UpdateManager` and checks that its status lists every node.
 fn nodes_are_reported(h1: &Host, all: &[&Host]) -> Result<()> {
     let kernel = h1.run(["uname", "-r"])?;
     let updates = items(h1, "nodeupdates")?;
@@ -240,14 +244,14 @@ fn nodes_are_reported(h1: &Host, all: &[&Host]) -> Result<()> {
         );
     }
     h1.sh("kubectl apply -f /usr/share/smart-updates/update-manager.yaml")?;
-    until("all nodes are in the status", LONG, || {
+    until("all nodes are in the status", WAIT_TIMEOUT, || {
         let nodes = get(h1, "updatemanager default")?["status"]["nodes"]
             .as_array()
             .map(Vec::len);
         Ok((nodes == Some(all.len())).then_some(()))
     })?;
     for update in &updates {
-        let node = standing(h1, text(&update["metadata"]["name"]))?;
+        let node = node_status(h1, text(&update["metadata"]["name"]))?;
         ensure!(
             node["stageName"] == update["spec"]["stage"] && node["kernel"] == kernel.trim(),
             "{node:#} {update:#}"
@@ -265,33 +269,33 @@ fn nodes_are_reported(h1: &Host, all: &[&Host]) -> Result<()> {
     Ok(())
 }
 
-/// `kubectl edit`, whose editor is this script of sed's.
-fn edited(h1: &Host, script: &str) -> Result<()> {
+/// Runs `kubectl edit` on the `UpdateManager`, with the sed `script` as the editor.
+fn edit_update_manager(h1: &Host, script: &str) -> Result<()> {
     h1.write("/root/script", 0o644, script)?;
     h1.write(
         "/root/editor",
         0o755,
         "#!/bin/sh\nexec sed -i -f /root/script \"$1\"\n",
     )?;
-    let said = h1
+    let output = h1
         .sh("EDITOR=/root/editor kubectl -n vz-maintenance-operator edit updatemanagers default")?;
     ensure!(
-        said.trim() == "updatemanager.maintenance.virtuozzo.io/default edited",
-        "{said}"
+        output.trim() == "updatemanager.maintenance.virtuozzo.io/default edited",
+        "{output}"
     );
     Ok(())
 }
 
-/// The lines of 7.4.2 to 7.4.6 word for word, and our own commands beside them: what one says, the
-/// other sees.
-fn as_the_reference_says(h1: &Host) -> Result<()> {
-    let ours = |args: &[&str]| done(h1, &[&["updates"], args].concat());
-    // 7.4.2
+/// Runs the commands from sections 7.4.2 to 7.4.6 of Virtuozzo's manual verbatim, mixed with the
+/// equivalent `smartup updates` commands. Each interface must see the changes of the other.
+fn follow_the_manual(h1: &Host) -> Result<()> {
+    let smartup_updates = |args: &[&str]| smartup_ok(h1, &[&["updates"], args].concat());
+    // Section 7.4.2: show the update status.
     let yaml = h1.sh("kubectl -n vz-maintenance-operator get updatemanager -o yaml")?;
     let json: Value = serde_json::from_str(
         &h1.sh("kubectl -n vz-maintenance-operator get updatemanager -o json")?,
     )?;
-    let own: Value = serde_json::from_str(&ours(&["status", "-o", "json"])?)?;
+    let smartup_status: Value = serde_json::from_str(&smartup_updates(&["status", "-o", "json"])?)?;
     let ids = |nodes: &Value| {
         nodes.as_array().map(|n| {
             n.iter()
@@ -299,9 +303,10 @@ fn as_the_reference_says(h1: &Host) -> Result<()> {
                 .collect::<Vec<_>>()
         })
     };
-    let theirs = &json["items"][0]["status"]["nodes"];
+    let kubectl_nodes = &json["items"][0]["status"]["nodes"];
     ensure!(
-        ids(theirs) == ids(&own["status"]["nodes"]) && ids(theirs).is_some_and(|n| n.len() == 4),
+        ids(kubectl_nodes) == ids(&smartup_status["status"]["nodes"])
+            && ids(kubectl_nodes).is_some_and(|n| n.len() == 4),
         "{json:#}"
     );
     ensure!(
@@ -309,60 +314,67 @@ fn as_the_reference_says(h1: &Host) -> Result<()> {
         "{yaml}"
     );
 
-    // 7.4.3
-    edited(
+    // Section 7.4.3: add a maintenance window.
+    edit_update_manager(
         h1,
         r"s/^  maintenanceWindows: \[\]/  maintenanceWindows:\n  - duration: 1h30m\n    schedule: 0 1 * * 1-5/",
     )?;
     // An equivalent window is not added again.
-    ours(&["window", "add", "0 1 * * mon-fri", "90m"])?;
+    smartup_updates(&["window", "add", "0 1 * * mon-fri", "90m"])?;
     let spec = get(h1, "updatemanager default")?["spec"].clone();
     ensure!(
         spec["maintenanceWindows"] == json!([{ "schedule": "0 1 * * 1-5", "duration": "1h30m" }]),
         "{spec:#}"
     );
-    ours(&["window", "remove", "0 1 * * 1-5"])?;
+    smartup_updates(&["window", "remove", "0 1 * * 1-5"])?;
 
-    // 7.4.4
-    edited(
+    // Section 7.4.4: ban packages and patches.
+    edit_update_manager(
         h1,
         r"s/^  bannedPackages: \[\]/  bannedPackages:\n  - bash-4.2.46-34.vl7.x86_64/; s/^  bannedPatches: \[\]/  bannedPatches:\n  - 123-4-r5/",
     )?;
     // `unban` fails unless both items are banned.
-    ours(&["unban", "bash-4.2.46-34.vl7.x86_64", "123-4-r5"])?;
-    let bans: Value = serde_json::from_str(&ours(&["bans", "-o", "json"])?)?;
+    smartup_updates(&["unban", "bash-4.2.46-34.vl7.x86_64", "123-4-r5"])?;
+    let bans: Value = serde_json::from_str(&smartup_updates(&["bans", "-o", "json"])?)?;
     ensure!(bans == json!([]), "{bans:#}");
 
-    // 7.4.5
+    // Section 7.4.5: change the stage of a node.
     h1.sh("kubectl label node h4 maintenance.virtuozzo.io/auto-updates-policy=fast --overwrite")?;
-    let said = ours(&["set-stage", "h4", "fast"])?;
-    ensure!(said.contains("unchanged"), "{said}");
-    until("h4 is of another stage", LONG, || {
-        Ok((standing(h1, "h4")?["stageName"] == "fast").then_some(()))
+    let output = smartup_updates(&["set-stage", "h4", "fast"])?;
+    ensure!(output.contains("unchanged"), "{output}");
+    until("h4 is in the fast stage", WAIT_TIMEOUT, || {
+        Ok((node_status(h1, "h4")?["stageName"] == "fast").then_some(()))
     })?;
 
-    // 7.4.6
+    // Section 7.4.6: suspend and resume updates.
     let suspended = |reason: Option<&str>| {
-        until(&format!("h4 is suspended: {reason:?}"), LONG, || {
-            let node = standing(h1, "h4")?;
-            let of = |item: &Value| match reason {
-                Some(reason) => item["status"] == "Suspended" && item["reason"] == reason,
-                None => item["status"] != "Suspended",
-            };
-            Ok((of(&node["rpmPackages"]) && of(&node["readyKernel"])).then_some(()))
-        })
+        until(
+            &format!("h4 is suspended: {reason:?}"),
+            WAIT_TIMEOUT,
+            || {
+                let node = node_status(h1, "h4")?;
+                let is_expected = |item: &Value| match reason {
+                    Some(reason) => item["status"] == "Suspended" && item["reason"] == reason,
+                    None => item["status"] != "Suspended",
+                };
+                Ok(
+                    (is_expected(&node["rpmPackages"]) && is_expected(&node["readyKernel"]))
+                        .then_some(()),
+                )
+            },
+        )
     };
-    edited(h1, "s/^  suspend: false/  suspend: true/")?;
+    edit_update_manager(h1, "s/^  suspend: false/  suspend: true/")?;
     suspended(Some("ClusterSuspended"))?;
-    ours(&["resume"])?;
+    smartup_updates(&["resume"])?;
     suspended(None)?;
     h1.sh(r#"kubectl label nodes h4 maintenance.virtuozzo.io/suspend="""#)?;
     suspended(Some("ManuallySuspended"))?;
     h1.sh("kubectl label nodes h4 maintenance.virtuozzo.io/suspend-")?;
     suspended(None)?;
-    ours(&["suspend", "h4"])?;
+    smartup_updates(&["suspend", "h4"])?;
     suspended(Some("ManuallySuspended"))?;
-    until("an Event is recorded", LONG, || {
+    until("an Event is recorded", WAIT_TIMEOUT, || {
         Ok(h1
             .sh("kubectl describe node h4")?
             .contains("UpdatesSuspended")
@@ -370,10 +382,10 @@ fn as_the_reference_says(h1: &Host) -> Result<()> {
     })
 }
 
-/// As `enable-updates -f` has it done on a host of docker's: it is given the image, and asked to
-/// forget it by a reset.
+/// Tests the job that `enable-updates -f` sends to a host whose container runtime is Docker. The
+/// job must load the operator image into Docker, and a reset must remove the image.
 #[test]
-fn docker_is_given_the_image() -> Result<()> {
+fn loads_the_image_into_docker() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     let docker = "#!/bin/sh
@@ -389,60 +401,64 @@ esac
 ";
     h1.write("/usr/local/bin/docker", 0o755, docker)?;
     let image = h1.sh("smartup image save - 2>/root/called | sha256sum")?;
-    let called = h1.sh("cut -d' ' -f1 /root/called")?.trim().to_owned();
-    let (_, build) = called.rsplit_once('-').context("the tag has no build ID")?;
+    let image_name = h1.sh("cut -d' ' -f1 /root/called")?.trim().to_owned();
+    let (_, build) = image_name
+        .rsplit_once('-')
+        .context("the tag has no build ID")?;
     let job = json!({
         "type": "job",
         "job": "install-operator-image",
         "cluster": {"api": "10.79.0.200"},
         "input": {"runtime": "docker", "build": build},
     });
-    let put = || {
-        let said = h1.sh(&format!(
+    let run_job = || {
+        let output = h1.sh(&format!(
             "rm -f /run/over; (echo '{job}'; until [ -e /run/over ]; do sleep 0.1; done) | (smartup node; touch /run/over)"
         ))?;
-        Ok::<_, anyhow::Error>((said, h1.sh("cat /root/calls; rm /root/calls")?))
+        Ok::<_, anyhow::Error>((output, h1.sh("cat /root/calls; rm /root/calls")?))
     };
-    let (said, asked) = put()?;
-    let inspected = format!("image inspect --format {{{{.Id}}}} {called}\n");
+    let (output, calls) = run_job()?;
+    let inspected = format!("image inspect --format {{{{.Id}}}} {image_name}\n");
     ensure!(
-        asked == format!("{inspected}load --input /var/lib/smartup/operator.tar\n{inspected}"),
-        "{asked}\n{said}"
+        calls == format!("{inspected}load --input /var/lib/smartup/operator.tar\n{inspected}"),
+        "{calls}\n{output}"
     );
     ensure!(
-        said.contains(r#"{"type":"done","result":true}"#)
+        output.contains(r#"{"type":"done","result":true}"#)
             && h1.sh("sha256sum < /root/loaded")? == image,
-        "{said}"
+        "{output}"
     );
     ensure!(
         !h1.exec(["test", "-e", "/var/lib/smartup/operator.tar"])?
             .ok(),
-        "what was loaded is not kept"
+        "the archive must be deleted after loading"
     );
-    let (said, asked) = put()?;
+    let (output, calls) = run_job()?;
     ensure!(
-        asked == inspected && said.contains(r#"{"type":"done","result":false}"#),
-        "{asked}\n{said}"
+        calls == inspected && output.contains(r#"{"type":"done","result":false}"#),
+        "{calls}\n{output}"
     );
-    // another image under its name
+    // A different image with the same name is replaced.
     h1.sh("echo sha256:00ff >/root/id")?;
-    let (said, asked) = put()?;
+    let (output, calls) = run_job()?;
     ensure!(
-        asked.contains("load --input") && said.contains(r#"{"type":"done","result":true}"#),
-        "{asked}\n{said}"
+        calls.contains("load --input") && output.contains(r#"{"type":"done","result":true}"#),
+        "{calls}\n{output}"
     );
-    let said = done(h1, &["reset", "--local", "--yes"])?;
+    let output = smartup_ok(h1, &["reset", "--local", "--yes"])?;
     ensure!(
-        said.contains(&called) && h1.sh("cat /root/calls")? == format!("image rm {called}\n"),
-        "{said}"
+        output.contains(&image_name)
+            && h1.sh("cat /root/calls")? == format!("image rm {image_name}\n"),
+        "{output}"
     );
     lab.down()
 }
 
-/// What the agent's token is refused, request by request; and the two things that it is for.
-fn an_agent_may_not(h1: &Host) -> Result<()> {
+/// Checks that the update agent's service account can read `NodeUpdate` objects and patch their
+/// status, and that other requests are forbidden.
+fn check_permissions(h1: &Host) -> Result<()> {
     let token = kubectl(h1, "create token smartup-agent")?;
-    let ask = |args: &str| {
+    let as_agent = |args: &str| {
         let login = format!(
             "--kubeconfig=/dev/null --server=https://127.0.0.1:9443 --insecure-skip-tls-verify --token={}",
             token.trim()
@@ -453,10 +469,10 @@ fn an_agent_may_not(h1: &Host) -> Result<()> {
             &format!("k3s kubectl {login} -n {NAMESPACE} {args}"),
         ])
     };
-    let listed = ask("get nodeupdates -o name")?.checked()?;
+    let listed = as_agent("get nodeupdates -o name")?.checked()?;
     ensure!(listed.lines().count() == 4, "{listed}");
     ensure!(
-        ask("auth can-i patch nodeupdates --subresource=status")?
+        as_agent("auth can-i patch nodeupdates --subresource=status")?
             .stdout
             .trim()
             == "yes"
@@ -478,21 +494,22 @@ fn an_agent_may_not(h1: &Host) -> Result<()> {
         "create namespace mine",
         "run mine --image=docker.io/library/pause:test",
     ] {
-        let outcome = ask(request)?;
+        let outcome = as_agent(request)?;
         ensure!(
             outcome.code != 0 && outcome.stderr.contains("orbidden"),
             "{request}: {outcome:?}"
         );
     }
-    // nor may the controller do what is not its own
-    let able = kubectl(
+    // The controller also has only the permissions that it needs.
+    let permissions = kubectl(
         h1,
         &format!(
             "auth can-i --list --as=system:serviceaccount:{NAMESPACE}:smartup-controller --no-headers"
         ),
     )?;
-    let of = |kind: &str| {
-        able.lines()
+    let rules_for = |kind: &str| {
+        permissions
+            .lines()
             .filter(|l| l.split_whitespace().next() == Some(kind))
             .map(str::to_owned)
             .collect::<Vec<_>>()
@@ -501,19 +518,19 @@ fn an_agent_may_not(h1: &Host) -> Result<()> {
         let names = ["[smartup-notify]", "[smartup-upstream-clusters]"];
         names.iter().any(|name| line.contains(name)) && line.ends_with("[get]")
     };
-    ensure!(of("secrets").iter().all(is_known), "{able}");
+    ensure!(rules_for("secrets").iter().all(is_known), "{permissions}");
     ensure!(
-        of("pods")
+        rules_for("pods")
             .iter()
             .all(|l| !l.contains("create") && !l.contains("get"))
-            && of("pods/exec").is_empty(),
-        "{able}"
+            && rules_for("pods/exec").is_empty(),
+        "{permissions}"
     );
-    ensure!(!able.contains("*.*"), "{able}");
+    ensure!(!permissions.contains("*.*"), "{permissions}");
     Ok(())
 }
 
-/// What Prometheus and the kubelet ask, and structured logs.
+/// Checks that the leading controller serves Prometheus metrics and writes JSON logs.
 fn shows_metrics(h1: &Host, pod: &str) -> Result<()> {
     let address = text(&get(h1, &format!("pod {pod}"))?["status"]["podIP"]).to_owned();
     let metrics = h1.sh(&format!(
@@ -543,7 +560,7 @@ fn shows_metrics(h1: &Host, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// The host of the pod that leads, and its process there.
+/// Returns the host that runs the leading controller, and the PID of the controller on that host.
 fn leading_process<'a>(h1: &Host, all: &[&'a Host]) -> Result<(&'a Host, String)> {
     let node = text(&get(h1, &format!("pod {}", leader(h1)?))?["spec"]["nodeName"]).to_owned();
     let host = *all
@@ -553,16 +570,16 @@ fn leading_process<'a>(h1: &Host, all: &[&'a Host]) -> Result<(&'a Host, String)
     let processes = host.sh("pgrep -f '[o]perator controller'")?;
     let mut processes = processes.split_whitespace();
     match (processes.next(), processes.next()) {
-        (Some(one), None) => Ok((host, one.to_owned())),
-        more => anyhow::bail!("{node}: one controller is wanted: {more:?}"),
+        (Some(pid), None) => Ok((host, pid.to_owned())),
+        more => anyhow::bail!("{node}: expected one controller: {more:?}"),
     }
 }
 
-/// Waits until another process holds the lead than the one that acquired it then; answers how long
-/// after `since`, seconds of 1970, that was, and how often the lease has changed hands without
-/// being given back.
+/// Waits until the `acquireTime` of the leader Lease differs from `acquired`. Returns the seconds
+/// from `since`, a Unix timestamp, to the new `acquireTime`, and the `leaseTransitions` count,
+/// which excludes handovers of a released Lease.
 fn next_leader(h1: &Host, acquired: &Value, since: f64) -> Result<(f64, i64)> {
-    let lease = until("another leads", LONG, || {
+    let lease = until("another controller is the leader", WAIT_TIMEOUT, || {
         let spec = get(h1, "lease smartup-controller").unwrap_or_default()["spec"].clone();
         Ok((spec["acquireTime"].is_string() && spec["acquireTime"] != *acquired).then_some(spec))
     })?;
@@ -573,8 +590,9 @@ fn next_leader(h1: &Host, acquired: &Value, since: f64) -> Result<(f64, i64)> {
     ))
 }
 
-/// Whoever is told to stop gives the lead back, and the other does not wait for it to expire.
-fn the_next_leads_at_once(h1: &Host, all: &[&Host]) -> Result<()> {
+/// Checks that the leader releases the Lease on SIGTERM, so that the standby controller does not
+/// wait for the Lease to expire.
+fn check_graceful_handover(h1: &Host, all: &[&Host]) -> Result<()> {
     let acquired = get(h1, "lease smartup-controller")?["spec"]["acquireTime"].clone();
     let (host, process) = leading_process(h1, all)?;
     let since: f64 = host
@@ -584,18 +602,19 @@ fn the_next_leads_at_once(h1: &Host, all: &[&Host]) -> Result<()> {
     let (took, _) = next_leader(h1, &acquired, since)?;
     ensure!(
         (0.0..2.0).contains(&took),
-        "the next one leads after {took} s"
+        "the standby took over after {took} s"
     );
     Ok(())
 }
 
-/// kill -9: the other leads when the lease has expired, and what was changed meanwhile is seen.
-fn another_leads_when_it_is_killed(h1: &Host, all: &[&Host]) -> Result<()> {
-    until("two controllers are ready", LONG, || {
+/// Kills the leader with SIGKILL. Checks that the standby controller takes over when the Lease
+/// expires, and reconciles a change made in the meantime.
+fn check_takeover_after_kill(h1: &Host, all: &[&Host]) -> Result<()> {
+    until("two controllers are ready", WAIT_TIMEOUT, || {
         let ready = get(h1, "deployment smartup-controller")?["status"]["readyReplicas"].clone();
         Ok((ready == 2).then_some(()))
     })?;
-    let (was, before) = (
+    let (old_leader, before) = (
         leader(h1)?,
         get(h1, "lease smartup-controller")?["spec"].clone(),
     );
@@ -610,21 +629,22 @@ fn another_leads_when_it_is_killed(h1: &Host, all: &[&Host]) -> Result<()> {
     )?;
     let (took, transitions) = next_leader(h1, &before["acquireTime"], since)?;
     ensure!(
-        took < 20.0 && leader(h1)? != was,
-        "after {took} s, {was} no more: {}",
+        took < 20.0 && leader(h1)? != old_leader,
+        "expected a leader other than {old_leader} after {took} s: {}",
         leader(h1)?
     );
     ensure!(
         Some(transitions - 1) == before["leaseTransitions"].as_i64(),
         "{transitions}: {before}"
     );
-    until("the label is seen", LONG, || {
-        Ok((standing(h1, "h3")?["stageName"] == "slow").then_some(()))
+    until("the new leader reconciles the label", WAIT_TIMEOUT, || {
+        Ok((node_status(h1, "h3")?["stageName"] == "slow").then_some(()))
     })
 }
 
-/// No server is there for longer than the lead lasts: controller and agents go on when one is.
-fn an_outage_is_outlived(servers: &[&Host]) -> Result<()> {
+/// Stops k3s on all servers until the leader loses its Lease and exits. Checks that the controller
+/// and the update agents resume their work when the API is available again.
+fn check_recovery_from_outage(servers: &[&Host]) -> Result<()> {
     let h1 = servers[0];
     let restarts = || -> Result<Vec<(String, Value)>> {
         let pods = items(h1, "pods -l app.kubernetes.io/component=agent")?;
@@ -644,7 +664,7 @@ fn an_outage_is_outlived(servers: &[&Host]) -> Result<()> {
     for server in servers {
         server.run(["systemctl", "stop", "--no-block", "k3s-server"])?;
     }
-    until("the leader gives up", LONG, || {
+    until("the leader exits", WAIT_TIMEOUT, || {
         Ok((!host.exec(["test", "-e", &format!("/proc/{process}")])?.ok()).then_some(()))
     })?;
     for server in servers {
@@ -652,16 +672,22 @@ fn an_outage_is_outlived(servers: &[&Host]) -> Result<()> {
     }
     let ban =
         r#"patch updatemanager default --type merge -p '{"spec":{"bannedPatches":["1-2-r3"]}}'"#;
-    until("the API is back", LONG, || Ok(kubectl(h1, ban).ok()))?;
-    until("all agents have completed their tasks", LONG, || {
-        let Ok(updates) = items(h1, "nodeupdates") else {
-            return Ok(None);
-        };
-        let done = updates
-            .iter()
-            .all(|u| u["spec"]["check"] != check && u["status"]["check"] == u["spec"]["check"]);
-        Ok((done && updates.len() == 4).then_some(()))
+    until("the API is available again", WAIT_TIMEOUT, || {
+        Ok(kubectl(h1, ban).ok())
     })?;
+    until(
+        "all agents have completed their tasks",
+        WAIT_TIMEOUT,
+        || {
+            let Ok(updates) = items(h1, "nodeupdates") else {
+                return Ok(None);
+            };
+            let done = updates
+                .iter()
+                .all(|u| u["spec"]["check"] != check && u["status"]["check"] == u["spec"]["check"]);
+            Ok((done && updates.len() == 4).then_some(()))
+        },
+    )?;
     ensure!(
         restarts()? == before,
         "agents were restarted: {before:?}, {:?}",

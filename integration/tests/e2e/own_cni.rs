@@ -1,23 +1,25 @@
-//! A cluster without flannel (the case `12-own-cni`): `apply` finishes before a CNI plugin exists,
-//! and a plugin from `manifests` makes the nodes Ready.
+//! Tests a cluster without flannel (the case `12-own-cni`). `apply` finishes before a CNI plugin
+//! exists, and a plugin from `manifests` makes the nodes Ready.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
-use crate::common::driven::kubectl;
-use crate::common::{Control, LONG, SMALL_CLUSTER, events, is_one_cluster, status, yaml};
+use crate::common::agent_driver::kubectl;
+use crate::common::{
+    Control, MACHINE_CHECKS, SMALL_CLUSTER, WAIT_TIMEOUT, events, status, wait_for_healthy_cluster,
+    yaml,
+};
 
 const BRIDGE_CNI: &str = include_str!("../../fixtures/bridge-cni.yaml");
-/// The lab has no images for the packaged components of a real k3s.
+/// The settings that every cluster config of this test shares. The packaged components of k3s are
+/// disabled, because the lab has no images for them.
 const COMMON_SETTINGS: &str = "\
 updates: {suspend: true, anyTime: true}
 roles:
   server:
     k3s: {config: {disable: [coredns, local-storage, metrics-server, servicelb, traefik]}}";
 const CASE_12: &str = "k3sArgs: [--flannel-backend=none, --disable-network-policy]";
-/// The checks whose results depend on the machine that runs the lab.
-const MACHINE_CHECKS: [&str; 4] = ["clock", "memory", "disk", "fsync"];
 
 fn config(settings: &str) -> String {
     yaml(&format!("{COMMON_SETTINGS}\n{settings}"), &SMALL_CLUSTER)
@@ -33,7 +35,7 @@ fn doctor(control: &Control<'_>) -> Result<(i32, Vec<Value>)> {
 
 /// Checks that the node filter runs, and that no firewall rule mentions flannel's port.
 fn has_no_flannel_rules(host: &Host) -> Result<()> {
-    let filter = until("the node filter is loaded", LONG, || {
+    let filter = until("the node filter is loaded", WAIT_TIMEOUT, || {
         host.sh("nft list table inet smartup_nodes").map(Some)
     })?;
     for rules in [filter, host.sh("firewall-cmd --list-ports")?] {
@@ -71,8 +73,8 @@ fn a_cni_from_a_manifest_makes_the_nodes_ready() -> Result<()> {
     kubectl(server, "get updatemanager default")?;
 
     // The explicit flag equals the setting that smartup has added.
-    control.says(&config(CASE_12))?;
-    control.is_settled()?;
+    control.write_config(&config(CASE_12))?;
+    control.ensure_converged()?;
 
     let (code, findings) = doctor(&control)?;
     let failures = || findings.iter().filter(|f| f["verdict"] == "fail");
@@ -87,15 +89,19 @@ fn a_cni_from_a_manifest_makes_the_nodes_ready() -> Result<()> {
     control
         .host
         .write("/root/bridge-cni.yaml", 0o644, BRIDGE_CNI)?;
-    control.says(&config(&format!("{CASE_12}\nmanifests: [bridge-cni.yaml]")))?;
-    control.applied(&[])?;
-    is_one_cluster(&[server], &[agent])?;
-    until("the operator's pods start on the pod network", LONG, || {
-        let json = kubectl(server, "get daemonset smartup-agent -o json")?;
-        let daemon_set: Value = serde_json::from_str(&json)?;
-        Ok((daemon_set["status"]["numberReady"] == 2).then_some(()))
-    })?;
-    until("doctor finds no problem", LONG, || {
+    control.write_config(&config(&format!("{CASE_12}\nmanifests: [bridge-cni.yaml]")))?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[server], &[agent])?;
+    until(
+        "the operator's pods start on the pod network",
+        WAIT_TIMEOUT,
+        || {
+            let json = kubectl(server, "get daemonset smartup-agent -o json")?;
+            let daemon_set: Value = serde_json::from_str(&json)?;
+            Ok((daemon_set["status"]["numberReady"] == 2).then_some(()))
+        },
+    )?;
+    until("doctor finds no problem", WAIT_TIMEOUT, || {
         let (code, findings) = doctor(&control)?;
         ensure!(
             code == 0 && findings.is_empty(),
@@ -103,5 +109,5 @@ fn a_cni_from_a_manifest_makes_the_nodes_ready() -> Result<()> {
         );
         Ok(Some(()))
     })?;
-    control.is_settled()
+    control.ensure_converged()
 }

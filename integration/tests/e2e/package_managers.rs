@@ -1,6 +1,6 @@
-//! Crate `packages` with real package managers: each on a host that has its repository made in the
-//! lab. Packages that upgrade, fail, hang or are banned; exact transactions; a power cut in the
-//! middle.
+//! Tests the `packages` crate with real package managers and a repository that is built in the lab.
+//! The tests cover packages that upgrade, fail, hang or are banned, exact transactions, and a power
+//! loss during an installation.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Outcome, Variant, until};
 use serde_json::{Value, json};
 
-use crate::common::LONG;
-use crate::common::manager::{Tried, manager_lab};
+use crate::common::WAIT_TIMEOUT;
+use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::repository::packages;
 
-/// Of `repository.sh`. What hangs does so while there is a file `/srv/hang`.
+/// The test packages, in the input format of `repository.sh`. Some package scripts hang if the file
+/// `/srv/hang` exists.
 const PACKAGES: &str = "\
 lab-shell|1||
 lab-good|1||
@@ -41,83 +42,87 @@ lab-left|1||removal:exit 3
 lab-left|2||
 ";
 
-fn course(kind: &str, manager: &str, variant: Variant) -> Result<()> {
+fn run_all_checks(kind: &str, manager: &str, variant: Variant) -> Result<()> {
     let lab = manager_lab(variant)?;
     let host = lab.host("h1")?;
     packages(host, kind, PACKAGES)?;
-    let tried = Tried {
+    let tried = ManagerClient {
         host,
         kind,
         manager,
     };
     ensure!(
         host.run(["manager", manager, "detect"])?.trim() == "\"apt\"",
-        "the host is a Debian, whatever else it has"
+        "a Debian host must use apt, even if other package managers are installed"
     );
 
-    available(&tried)?;
-    dead_repository(&tried)?;
-    bans(&tried)?;
-    exactly(&tried)?;
-    replaced(&tried)?;
-    hang(&tried)?;
-    repository_moves_on(&tried)?;
-    power_cut(&tried)?;
-    fails(&tried)?;
+    check_available(&tried)?;
+    check_unreachable_repository(&tried)?;
+    check_bans(&tried)?;
+    check_exact_transaction(&tried)?;
+    check_replacement(&tried)?;
+    check_hang(&tried)?;
+    check_recovery_with_newer_build(&tried)?;
+    check_power_cut(&tried)?;
+    check_failing_scripts(&tried)?;
 
     if manager == "apt" {
-        old_kernels(&tried)?;
-        room_in_boot(&tried)?;
+        check_kernel_cleanup(&tried)?;
+        check_boot_space(&tried)?;
     }
-    reboot_need(&tried)?;
-    // nothing of the lab's own packages is left to do but what cannot be, and what came since
+    check_reboot_required(&tried)?;
+    // The only remaining upgrades are those that cannot be installed or that were published later.
     let left: BTreeSet<_> = tried.upgrades()?.into_iter().map(|(to, _)| to).collect();
-    let mut expected = BTreeSet::from([tried.named("lab-moved", 3)]);
+    let mut expected = BTreeSet::from([tried.package_id("lab-moved", 3)]);
     if ["dnf", "pacman"].contains(&kind) {
-        expected.insert(tried.named("lab-lost", 2));
+        expected.insert(tried.package_id("lab-lost", 2));
     }
     if !tried.has_rpm() {
-        expected.insert(tried.named("lab-left", 2));
+        expected.insert(tried.package_id("lab-left", 2));
     }
     ensure!(left.is_subset(&expected), "{left:?}");
     Ok(())
 }
 
-/// Kernels that apt marks as no longer needed go with the next installation; others stay.
-fn old_kernels(tried: &Tried<'_>) -> Result<()> {
+/// Checks that the next installation removes the kernels that apt marks as no longer needed, and
+/// keeps other unneeded packages.
+fn check_kernel_cleanup(tried: &ManagerClient<'_>) -> Result<()> {
     let kernels = [1, 2, 3, 4].map(|number| format!("linux-image-5.1.0-{number}-lab"));
     let mut table = vec![
         "lab-last|1||".to_owned(),
         "lab-last|2||".into(),
         "lab-unneeded|1||".into(),
     ];
-    // apt counts versions, not packages
+    // apt counts kernel versions, not packages, so each kernel needs a different version.
     for (epoch, kernel) in kernels.iter().enumerate() {
         table.push(format!("{kernel}|{epoch}:1||"));
     }
     packages(tried.host, tried.kind, &(table.join("\n") + "\n"))?;
-    // whose script always fails
+    // Purge lab-broken, because its script always fails.
     tried.host.run(["dpkg", "--purge", "lab-broken"])?;
     tried
         .host
         .sh(&format!("apt-mark auto lab-unneeded {}", kernels.join(" ")))?;
     tried.upgrades()?;
     let transaction = tried.transaction(&["lab-last"])?;
-    tried.told("install", &transaction)?;
+    tried.run_json("install", &transaction)?;
     let list = ["dpkg-query", "-W", "-f", "${db:Status-Status} ${Package}\n"];
-    let there = tried.host.run(list)?;
-    let is_there = |name: &str| {
-        there
+    let installed = tried.host.run(list)?;
+    let is_installed = |name: &str| {
+        installed
             .lines()
             .any(|line| line == format!("installed {name}"))
     };
-    ensure!(!is_there(&kernels[0]), "{there}");
-    ensure!(is_there(&kernels[3]) && is_there("lab-unneeded"), "{there}");
+    ensure!(!is_installed(&kernels[0]), "{installed}");
+    ensure!(
+        is_installed(&kernels[3]) && is_installed("lab-unneeded"),
+        "{installed}"
+    );
     Ok(())
 }
 
-/// A kernel for which `/boot` has no room is not even downloaded.
-fn room_in_boot(tried: &Tried<'_>) -> Result<()> {
+/// Checks that a kernel is refused before the download if `/boot` has too little free space.
+fn check_boot_space(tried: &ManagerClient<'_>) -> Result<()> {
     let kernel = "linux-image-5.2-lab";
     tried.host.sh(
         "mount -t tmpfs -o size=1M none /boot; head -c 700000 /dev/zero > /boot/vmlinuz-$(uname -r)",
@@ -126,38 +131,42 @@ fn room_in_boot(tried: &Tried<'_>) -> Result<()> {
     packages(tried.host, tried.kind, &table)?;
     tried.upgrades()?;
     let refused = tried.transaction(&[kernel]).err();
-    let why = refused.map(|e| format!("{e:#}")).unwrap_or_default();
-    ensure!(why.contains("/boot") && why.contains("MiB"), "{why}");
+    let message = refused.map(|e| format!("{e:#}")).unwrap_or_default();
+    ensure!(
+        message.contains("/boot") && message.contains("MiB"),
+        "{message}"
+    );
     tried.host.run(["umount", "/boot"])?;
     let transaction = tried.transaction(&[kernel])?;
-    tried.told("install", &transaction).map(drop)
+    tried.run_json("install", &transaction).map(drop)
 }
 
-/// The kernels of a host say whether it needs a reboot, whatever its package manager knows of them.
-fn reboot_need(tried: &Tried<'_>) -> Result<()> {
+/// Checks that a newer installed kernel or `/run/reboot-required` makes the host require a reboot,
+/// even if the package manager does not know the kernel.
+fn check_reboot_required(tried: &ManagerClient<'_>) -> Result<()> {
     let host = tried.host;
-    let needs = || tried.told("needs-reboot", &Value::Null);
-    let asks_for = |reason: &str| -> Result<()> {
-        let answer = needs()?;
-        let because = answer["yes"].as_str().unwrap_or_default();
-        ensure!(because.contains(reason), "{answer}");
+    let query = || tried.run_json("needs-reboot", &Value::Null);
+    let requires_reboot = |reason: &str| -> Result<()> {
+        let response = query()?;
+        let actual = response["yes"].as_str().unwrap_or_default();
+        ensure!(actual.contains(reason), "{response}");
         Ok(())
     };
     host.sh("mkdir -p /lib/modules/$(uname -r)/kernel")?;
-    let answer = needs()?;
-    ensure!(answer == json!("no"), "{answer}");
+    let response = query()?;
+    ensure!(response == json!("no"), "{response}");
     host.run(["mkdir", "-p", "/lib/modules/99.0-lab/kernel"])?;
-    asks_for("99.0-lab")?;
+    requires_reboot("99.0-lab")?;
     host.run(["rm", "-r", "/lib/modules/99.0-lab"])?;
     host.run(["touch", "/run/reboot-required"])?;
-    asks_for("/run/reboot-required")
+    requires_reboot("/run/reboot-required")
 }
 
-fn available(tried: &Tried<'_>) -> Result<()> {
-    let all = tried.told("available", &Value::Null)?;
+fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
+    let all = tried.run_json("available", &Value::Null)?;
     ensure!(all["unreachable"] == json!([]), "{all:#}");
     let all: Vec<Value> = serde_json::from_value(all["upgrades"].clone())?;
-    let upgraded = |name: &str| (tried.named(name, 2), tried.named(name, 1));
+    let upgraded = |name: &str| (tried.package_id(name, 2), tried.package_id(name, 1));
     let mut expected: BTreeSet<_> = [
         "lab-arch",
         "lab-base",
@@ -172,30 +181,34 @@ fn available(tried: &Tried<'_>) -> Result<()> {
     ]
     .map(upgraded)
     .into();
-    expected.insert((tried.named("lab-new", 2), tried.named("lab-old", 1)));
-    // they hold back what they cannot install
+    expected.insert((
+        tried.package_id("lab-new", 2),
+        tried.package_id("lab-old", 1),
+    ));
+    // apt and zypper hold back upgrades that cannot be installed.
     if ["apt", "zypper"].contains(&tried.kind) {
         expected.remove(&upgraded("lab-lost"));
     }
-    // which includes what would remove another
+    // apt also holds back upgrades that would remove another package.
     if tried.kind == "apt" {
         expected.retain(|(to, _)| !to.starts_with("lab-heir") && !to.starts_with("lab-new"));
     }
     if tried.has_rpm() {
         expected.remove(&upgraded("lab-arch"));
         let older = format!("lab-arch-1-1.{}", std::env::consts::ARCH);
-        expected.insert((tried.named("lab-arch", 2), older));
+        expected.insert((tried.package_id("lab-arch", 2), older));
     }
     let found = tried.upgrades()?;
     ensure!(found == expected, "{found:#?}");
     let fixes = |name: &str| {
-        let named = tried.named(name, 2);
+        let named = tried.package_id(name, 2);
         let upgrade = all
             .iter()
             .find(|upgrade| upgrade["package"] == named.as_str());
         upgrade.map_or(Value::Null, |upgrade| upgrade["security"].clone())
     };
-    // an archive of apt's is marked as a whole, and says nothing more; pacman's not at all
+    // apt marks a whole archive as a security archive and provides no CVE names. pacman provides no
+    // security metadata.
     let (good, base) = match tried.kind {
         "apt" => (json!({}), json!({})),
         "pacman" => (Value::Null, Value::Null),
@@ -218,8 +231,9 @@ fn available(tried: &Tried<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A repository that was switched off keeps nothing back, and is named.
-fn dead_repository(tried: &Tried<'_>) -> Result<()> {
+/// Checks that an unreachable repository is reported and, except with pacman, does not block
+/// upgrades from other repositories.
+fn check_unreachable_repository(tried: &ManagerClient<'_>) -> Result<()> {
     let (path, text) = match tried.kind {
         "apt" => (
             "/etc/apt/sources.list.d/gone.list",
@@ -239,15 +253,15 @@ fn dead_repository(tried: &Tried<'_>) -> Result<()> {
     let before = host.exec(["cat", path])?.stdout;
     host.write(path, 0o644, format!("{before}{text}\n"))?;
     if tried.kind == "pacman" {
-        // a part of a host must not be upgraded there
-        let refused = tried.ask("available", &Value::Null)?;
+        // pacman does not support partial upgrades.
+        let refused = tried.run_command("available", &Value::Null)?;
         ensure!(
             refused.code == 1 && refused.stderr.contains("gone"),
             "{refused:?}"
         );
         return host.write(path, 0o644, before);
     }
-    let all = tried.told("available", &Value::Null)?;
+    let all = tried.run_json("available", &Value::Null)?;
     let named = all["unreachable"].as_array().context("no list")?;
     ensure!(
         named.len() == 1
@@ -260,36 +274,42 @@ fn dead_repository(tried: &Tried<'_>) -> Result<()> {
         !tried.upgrades()?.is_empty(),
         "the other repositories must still be queried"
     );
-    let resolved = tried.resolved(&["lab-stuck"], &[])?;
+    let resolved = tried.resolve(&["lab-stuck"], &[])?;
     ensure!(resolved["excluded"] == json!([]), "{resolved:#}");
-    tried.told("download", &resolved["transaction"])?;
+    tried.run_json("download", &resolved["transaction"])?;
     host.run(["rm", path]).map(drop)
 }
 
-fn bans(tried: &Tried<'_>) -> Result<()> {
-    let resolved = tried.resolved(
+fn check_bans(tried: &ManagerClient<'_>) -> Result<()> {
+    let resolved = tried.resolve(
         &["lab-base", "lab-good", "lab-lost", "lab-needy", "lab-stuck"],
         &["lab-base"],
     )?;
-    let why = |name: &str| {
+    let reason_for = |name: &str| {
         let all = resolved["excluded"].as_array().into_iter().flatten();
         let found: Vec<_> = all
-            .filter(|e| e["package"] == tried.named(name, 2))
+            .filter(|e| e["package"] == tried.package_id(name, 2))
             .filter_map(|e| e["reason"].as_str())
             .collect();
         found.join(" ")
     };
-    ensure!(why("lab-base").contains("banned"), "{resolved:#}");
+    ensure!(reason_for("lab-base").contains("banned"), "{resolved:#}");
     ensure!(
-        why("lab-needy").contains("lab-base"),
-        "it depends on what is banned: {resolved:#}"
+        reason_for("lab-needy").contains("lab-base"),
+        "lab-needy depends on a banned package: {resolved:#}"
     );
     ensure!(
-        why("lab-lost").contains("lab-nowhere"),
-        "nothing provides what it needs: {resolved:#}"
+        reason_for("lab-lost").contains("lab-nowhere"),
+        "no package provides the dependency of lab-lost: {resolved:#}"
     );
-    let wanted = json!([tried.named("lab-good", 2), tried.named("lab-stuck", 2)]);
-    ensure!(resolved["transaction"]["wanted"] == wanted, "{resolved:#}");
+    let selected = json!([
+        tried.package_id("lab-good", 2),
+        tried.package_id("lab-stuck", 2)
+    ]);
+    ensure!(
+        resolved["transaction"]["wanted"] == selected,
+        "{resolved:#}"
+    );
     let changes = resolved["transaction"]["changes"]
         .as_array()
         .context("no changes")?;
@@ -297,13 +317,14 @@ fn bans(tried: &Tried<'_>) -> Result<()> {
         .iter()
         .filter_map(|c| c["to"].as_str().map(str::to_owned))
         .collect();
-    let expected =
-        BTreeSet::from(["lab-extra", "lab-good", "lab-stuck"].map(|name| tried.named(name, 2)));
+    let expected = BTreeSet::from(
+        ["lab-extra", "lab-good", "lab-stuck"].map(|name| tried.package_id(name, 2)),
+    );
     ensure!(to == expected, "{resolved:#}");
     Ok(())
 }
 
-fn exactly(tried: &Tried<'_>) -> Result<()> {
+fn check_exact_transaction(tried: &ManagerClient<'_>) -> Result<()> {
     let before = tried.installed()?;
     let transaction = tried.transaction(&["lab-good"])?;
     tried.host.sh("echo edited >> /etc/lab-good.conf")?;
@@ -312,83 +333,93 @@ fn exactly(tried: &Tried<'_>) -> Result<()> {
         .as_array_mut()
         .context("no changes")?
         .remove(0);
-    let refused = tried.ask("install", &other)?;
+    let refused = tried.run_command("install", &other)?;
     ensure!(
         refused.code == 4 && refused.stderr.contains("lab-"),
         "{refused:?}"
     );
     ensure!(tried.installed()? == before, "a refusal changes nothing");
-    tried.told("install", &transaction)?;
+    tried.run_json("install", &transaction)?;
     let mut after = before;
-    after.remove(&tried.named("lab-good", 1));
-    after.extend([tried.named("lab-good", 2), tried.named("lab-extra", 2)]);
+    after.remove(&tried.package_id("lab-good", 1));
+    after.extend([
+        tried.package_id("lab-good", 2),
+        tried.package_id("lab-extra", 2),
+    ]);
     ensure!(tried.installed()? == after, "{:?}", tried.installed()?);
     ensure!(
         tried.host.read("/etc/lab-good.conf")?.contains("edited"),
         "an edited configuration is kept"
     );
-    let again = tried.ask("install", &transaction)?;
+    let again = tried.run_command("install", &transaction)?;
     ensure!(
         again.code == 4,
-        "it is not what would be done by now: {again:?}"
+        "an outdated transaction must be refused: {again:?}"
     );
-    tried.told("recover", &transaction)?;
+    tried.run_json("recover", &transaction)?;
     ensure!(tried.installed()? == after, "no repair should be needed");
     Ok(())
 }
 
-/// A package that takes the place of another one goes with what needs it; another architecture is
-/// no hindrance.
-fn replaced(tried: &Tried<'_>) -> Result<()> {
-    let both = tried.resolved(&["lab-arch", "lab-heir"], &[])?;
+/// Checks that a replacement package is installed together with the package that depends on it,
+/// except with apt, which excludes the upgrade. A change of architecture must not prevent an
+/// upgrade.
+fn check_replacement(tried: &ManagerClient<'_>) -> Result<()> {
+    let both = tried.resolve(&["lab-arch", "lab-heir"], &[])?;
     if tried.kind == "apt" {
-        let why = both["excluded"][0]["reason"].as_str().unwrap_or_default();
+        let reason = both["excluded"][0]["reason"].as_str().unwrap_or_default();
         ensure!(
-            why.contains("lab-old"),
+            reason.contains("lab-old"),
             "the reason must name the package to be removed: {both:#}"
         );
     } else {
         ensure!(both["excluded"] == json!([]), "{both:#}");
-        let gone = json!([tried.named("lab-old", 1)]);
-        ensure!(both["transaction"]["removed"] == gone, "{both:#}");
+        let removed = json!([tried.package_id("lab-old", 1)]);
+        ensure!(both["transaction"]["removed"] == removed, "{both:#}");
     }
-    tried.told("download", &both["transaction"])?;
-    tried.told("install", &both["transaction"])?;
-    let there = tried.installed()?;
-    let is_there = |name: &str, version| there.contains(&tried.named(name, version));
-    let follows = tried.kind != "apt";
+    tried.run_json("download", &both["transaction"])?;
+    tried.run_json("install", &both["transaction"])?;
+    let installed = tried.installed()?;
+    let is_installed = |name: &str, version| installed.contains(&tried.package_id(name, version));
+    let is_replaced = tried.kind != "apt";
     ensure!(
-        is_there("lab-arch", 2)
-            && is_there("lab-new", 2) == follows
-            && is_there("lab-old", 1) != follows,
-        "{there:?}"
+        is_installed("lab-arch", 2)
+            && is_installed("lab-new", 2) == is_replaced
+            && is_installed("lab-old", 1) != is_replaced,
+        "{installed:?}"
     );
     Ok(())
 }
 
-/// Mends what is there, and installs what is left: each package is then there once, as version 2.
-fn mended(tried: &Tried<'_>, transaction: &Value, names: &[&str]) -> Result<()> {
+/// Recovers the interrupted `transaction` and installs the remaining packages. Then checks that
+/// only version 2 of each package in `names` is installed.
+fn recover_and_finish(
+    tried: &ManagerClient<'_>,
+    transaction: &Value,
+    names: &[&str],
+) -> Result<()> {
     tried.host.run(["rm", "/srv/hang"])?;
-    tried.told("recover", transaction)?;
-    let there = tried.installed()?;
+    tried.run_json("recover", transaction)?;
+    let installed = tried.installed()?;
     let left: Vec<_> = names
         .iter()
         .copied()
-        .filter(|name| !there.contains(&tried.named(name, 2)))
+        .filter(|name| !installed.contains(&tried.package_id(name, 2)))
         .collect();
     if !left.is_empty() {
         let rest = tried.transaction(&left)?;
-        tried.told("install", &rest)?;
+        tried.run_json("install", &rest)?;
     }
-    let there = tried.installed()?;
+    let installed = tried.installed()?;
     ensure!(
         tried.host.exec(["test", "-e", "/srv/done"])?.ok(),
-        "the script that was killed has run once more"
+        "the killed script must run again"
     );
     for name in names {
         ensure!(
-            there.contains(&tried.named(name, 2)) && !there.contains(&tried.named(name, 1)),
-            "{name}: {there:?}"
+            installed.contains(&tried.package_id(name, 2))
+                && !installed.contains(&tried.package_id(name, 1)),
+            "{name}: {installed:?}"
         );
         ensure!(
             tried
@@ -399,11 +430,11 @@ fn mended(tried: &Tried<'_>, transaction: &Value, names: &[&str]) -> Result<()> 
             "{name}"
         );
     }
-    tried.told("recover", &Value::Null)?;
+    tried.run_json("recover", &Value::Null)?;
     Ok(())
 }
 
-fn install_until_it_hangs(tried: &Tried<'_>, transaction: &Value) -> Result<Outcome> {
+fn install_until_it_hangs(tried: &ManagerClient<'_>, transaction: &Value) -> Result<Outcome> {
     let command = [
         "env",
         "MANAGER_HANG_SECONDS=5",
@@ -416,7 +447,7 @@ fn install_until_it_hangs(tried: &Tried<'_>, transaction: &Value) -> Result<Outc
         .exec_with(command, transaction.to_string().as_bytes())
 }
 
-fn hang(tried: &Tried<'_>) -> Result<()> {
+fn check_hang(tried: &ManagerClient<'_>) -> Result<()> {
     let transaction = tried.transaction(&["lab-stuck"])?;
     tried.host.sh("touch /srv/hang; rm -f /srv/done")?;
     let hung = install_until_it_hangs(tried, &transaction)?;
@@ -424,14 +455,15 @@ fn hang(tried: &Tried<'_>) -> Result<()> {
         hung.code == 1 && hung.stderr.contains("it hangs"),
         "{hung:?}"
     );
-    until("all that it had started is killed", LONG, || {
+    until("all child processes are killed", WAIT_TIMEOUT, || {
         Ok((!tried.host.exec(["pgrep", "-x", "sleep"])?.ok()).then_some(()))
     })?;
-    mended(tried, &transaction, &["lab-stuck"])
+    recover_and_finish(tried, &transaction, &["lab-stuck"])
 }
 
-/// Killed in a package's script; and when it is mended, the repository has another build.
-fn repository_moves_on(tried: &Tried<'_>) -> Result<()> {
+/// Kills an installation during a package script, and checks that recovery succeeds although the
+/// repository now contains only a newer build.
+fn check_recovery_with_newer_build(tried: &ManagerClient<'_>) -> Result<()> {
     let transaction = tried.transaction(&["lab-moved"])?;
     tried.host.sh("touch /srv/hang; rm -f /srv/done")?;
     let hung = install_until_it_hangs(tried, &transaction)?;
@@ -442,24 +474,24 @@ fn repository_moves_on(tried: &Tried<'_>) -> Result<()> {
     ensure!(
         found
             .iter()
-            .any(|(to, _)| *to == tried.named("lab-moved", 3)),
+            .any(|(to, _)| *to == tried.package_id("lab-moved", 3)),
         "{found:?}"
     );
-    tried.told("recover", &transaction)?;
-    let there = tried.installed()?;
-    let builds: Vec<_> = there
+    tried.run_json("recover", &transaction)?;
+    let installed = tried.installed()?;
+    let builds: Vec<_> = installed
         .iter()
         .filter(|build| build.starts_with("lab-moved"))
         .collect();
-    ensure!(builds == [&tried.named("lab-moved", 2)], "{builds:?}");
+    ensure!(builds == [&tried.package_id("lab-moved", 2)], "{builds:?}");
     ensure!(
         tried.host.exec(["test", "-e", "/srv/done"])?.ok(),
-        "the script that was killed has run once more"
+        "the killed script must run again"
     );
     Ok(())
 }
 
-fn power_cut(tried: &Tried<'_>) -> Result<()> {
+fn check_power_cut(tried: &ManagerClient<'_>) -> Result<()> {
     let transaction = tried.transaction(&["lab-needy"])?;
     tried.host.sh("touch /srv/hang; rm -f /srv/done")?;
     tried
@@ -474,39 +506,39 @@ fn power_cut(tried: &Tried<'_>) -> Result<()> {
         "-c",
         &install,
     ])?;
-    tried.hangs()?;
+    tried.wait_for_hang()?;
     if tried.kind == "pacman" {
-        let busy = tried.ask("recover", &transaction)?;
+        let busy = tried.run_command("recover", &transaction)?;
         ensure!(
             busy.code == 1 && busy.stderr.contains("/var/lib/pacman/db.lck"),
-            "its lock is held: {busy:?}"
+            "the pacman lock must be held: {busy:?}"
         );
     }
     tried.host.power_cut()?;
     tried.host.power_on()?;
-    mended(tried, &transaction, &["lab-needy", "lab-base"])
+    recover_and_finish(tried, &transaction, &["lab-needy", "lab-base"])
 }
 
-fn fails(tried: &Tried<'_>) -> Result<()> {
-    let fails = |name: &str| -> Result<Value> {
+fn check_failing_scripts(tried: &ManagerClient<'_>) -> Result<()> {
+    let install_fails = |name: &str| -> Result<Value> {
         let transaction = tried.transaction(&[name])?;
-        let failed = tried.ask("install", &transaction)?;
+        let failed = tried.run_command("install", &transaction)?;
         ensure!(
             failed.code == 1 && failed.stderr.contains(name) && !failed.stderr.contains("</"),
             "{failed:?}"
         );
         Ok(transaction)
     };
-    fails("lab-broken")?;
+    install_fails("lab-broken")?;
     if tried.has_rpm() {
-        // the script of the older build fails, which stays because of that
-        let transaction = fails("lab-left")?;
-        tried.told("recover", &transaction)?;
-        let there = tried.installed()?;
+        // The removal script of the older build fails, so rpm leaves that build installed.
+        let transaction = install_fails("lab-left")?;
+        tried.run_json("recover", &transaction)?;
+        let installed = tried.installed()?;
         ensure!(
-            there.contains(&tried.named("lab-left", 2))
-                && !there.contains(&tried.named("lab-left", 1)),
-            "{there:?}"
+            installed.contains(&tried.package_id("lab-left", 2))
+                && !installed.contains(&tried.package_id("lab-left", 1)),
+            "{installed:?}"
         );
     }
     Ok(())
@@ -514,50 +546,50 @@ fn fails(tried: &Tried<'_>) -> Result<()> {
 
 #[test]
 fn apt() -> Result<()> {
-    course("apt", "apt", Variant::Debian12)
+    run_all_checks("apt", "apt", Variant::Debian12)
 }
 
 #[test]
 fn debian13_apt() -> Result<()> {
-    course("apt", "apt", Variant::Debian13)
+    run_all_checks("apt", "apt", Variant::Debian13)
 }
 
 #[test]
 fn dnf() -> Result<()> {
-    course("dnf", "dnf4", Variant::Debian12)
+    run_all_checks("dnf", "dnf4", Variant::Debian12)
 }
 
 #[test]
 fn zypper() -> Result<()> {
-    course("zypper", "zypper", Variant::Debian12)
+    run_all_checks("zypper", "zypper", Variant::Debian12)
 }
 
 #[test]
 fn pacman() -> Result<()> {
-    course("pacman", "pacman", Variant::Debian12)
+    run_all_checks("pacman", "pacman", Variant::Debian12)
 }
 
 #[test]
 fn newest_apt() -> Result<()> {
-    course("apt", "apt", Variant::Testing)
+    run_all_checks("apt", "apt", Variant::Testing)
 }
 
 #[test]
 fn newest_dnf4() -> Result<()> {
-    course("dnf", "dnf4", Variant::Testing)
+    run_all_checks("dnf", "dnf4", Variant::Testing)
 }
 
 #[test]
 fn newest_dnf5() -> Result<()> {
-    course("dnf", "dnf5", Variant::Testing)
+    run_all_checks("dnf", "dnf5", Variant::Testing)
 }
 
 #[test]
 fn newest_zypper() -> Result<()> {
-    course("zypper", "zypper", Variant::Testing)
+    run_all_checks("zypper", "zypper", Variant::Testing)
 }
 
 #[test]
 fn newest_pacman() -> Result<()> {
-    course("pacman", "pacman", Variant::Testing)
+    run_all_checks("pacman", "pacman", Variant::Testing)
 }

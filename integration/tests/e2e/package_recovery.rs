@@ -1,21 +1,23 @@
-//! Recovery with real package managers: each is killed in every phase of an upgrade, and its
-//! repository has moved on before the package database is mended.
+//! Tests recovery with real package managers. Each package manager is killed in every phase of an
+//! upgrade, and the repository gets newer builds before the package database is repaired.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::Running;
 use integration::Variant;
 use serde_json::{Value, json};
 
-use crate::common::manager::{Tried, manager_lab};
+use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::repository::packages;
 
-/// Script that hangs while there is a file `/srv/hang`.
+/// A package script that hangs if the file `/srv/hang` exists.
 const HANG: &str = "[ ! -e /srv/hang ] || sleep infinity";
 
-/// Bytes of a file that takes long enough to unpack for a kill in the middle.
+/// The size in bytes of a file that takes long enough to unpack that a test can kill the package
+/// manager during the unpacking.
 const LARGE: u64 = 300_000_000;
 
-/// Server of the repository that hangs in the middle of each package.
+/// A Python HTTP server for the package repository that hangs after the first 300 bytes of each
+/// package.
 const STALLING_SERVER: &str = "
 import http.server, os
 class Handler(http.server.SimpleHTTPRequestHandler):
@@ -30,7 +32,8 @@ print('listening', flush=True)
 server.serve_forever()
 ";
 
-/// Phases of an upgrade; those of scripts as `repository.sh` calls them.
+/// The phases of a package upgrade in which the test kills the package manager. The phases that run
+/// a package script have the names that `repository.sh` uses.
 const PHASES: [&str; 7] = [
     "before", "unpack", "after", "removal", "removed", "last", "download",
 ];
@@ -38,7 +41,7 @@ const PHASES: [&str; 7] = [
 fn killed_in_each_phase(kind: &str, manager: &str, variant: Variant) -> Result<()> {
     let lab = manager_lab(variant)?;
     let host = lab.host("h1")?;
-    let tried = Tried {
+    let tried = ManagerClient {
         host,
         kind,
         manager,
@@ -48,22 +51,23 @@ fn killed_in_each_phase(kind: &str, manager: &str, variant: Variant) -> Result<(
         killed_in_replacement(&tried).context("killed in a replacement")?;
     }
     for phase in PHASES {
-        // pacman runs no script of the old build in an upgrade
+        // pacman runs no script of the old build during an upgrade.
         if kind != "pacman" || !["removal", "removed"].contains(&phase) {
             killed_in(&tried, phase).with_context(|| format!("killed in phase '{phase}'"))?;
         }
     }
-    culprit_is_named(&tried)
+    check_error_names_package(&tried)
 }
 
-/// The error for a script that fails names its package, though others are installed after it.
-fn culprit_is_named(tried: &Tried<'_>) -> Result<()> {
+/// Checks that the error for a failing script names the script's package, although another package
+/// is installed afterwards.
+fn check_error_names_package(tried: &ManagerClient<'_>) -> Result<()> {
     publish(
         tried,
         "lab-broken|1||\nlab-broken|2||exit 3\nlab-good|1||\nlab-good|2||\n",
     )?;
     let transaction = tried.transaction(&["lab-broken", "lab-good"])?;
-    let failed = tried.ask("install", &transaction)?;
+    let failed = tried.run_command("install", &transaction)?;
     ensure!(
         failed.code == 1
             && failed.stderr.contains("lab-broken")
@@ -73,10 +77,11 @@ fn culprit_is_named(tried: &Tried<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Kills the upgrade of a program and its library, which only go together in the same version.
-fn killed_in(tried: &Tried<'_>, phase: &str) -> Result<()> {
-    let (program, library) = (format!("lab-{phase}"), format!("lab-{phase}-lib"));
-    let names = [program.as_str(), library.as_str()];
+/// Kills the upgrade of an application and its library in `phase`, and checks the recovery. The two
+/// packages must always have the same version.
+fn killed_in(tried: &ManagerClient<'_>, phase: &str) -> Result<()> {
+    let (app, library) = (format!("lab-{phase}"), format!("lab-{phase}-lib"));
+    let names = [app.as_str(), library.as_str()];
     let (old_script, new_script) = match phase {
         "download" | "unpack" => (String::new(), String::new()),
         "after" => (String::new(), HANG.to_owned()),
@@ -97,30 +102,32 @@ fn killed_in(tried: &Tried<'_>, phase: &str) -> Result<()> {
     } else if phase == "unpack" {
         kill_unpacking(tried, &transaction)?;
     } else {
-        tried.told("download", &transaction)?;
+        tried.run_json("download", &transaction)?;
         kill_when_hanging(tried, "install", &transaction)?;
     }
 
-    tried.host.sh(&format!("rm /srv/repo/{program}*"))?;
+    tried.host.sh(&format!("rm /srv/repo/{app}*"))?;
     packages(tried.host, tried.kind, &builds(names, 3, ""))?;
-    // this asks the repository anew, though apt lists nothing while dependencies are broken
-    tried.ask("available", &Value::Null)?;
-    tried.told("recover", &transaction)?;
-    let version = whole_version(tried, names)?;
+    // Refresh the repository metadata. The result is ignored, because apt lists nothing while
+    // dependencies are broken.
+    tried.run_command("available", &Value::Null)?;
+    tried.run_json("recover", &transaction)?;
+    let version = verified_version(tried, names)?;
     ensure!(
         version < 3,
         "version {version} was not selected for installation"
     );
 
     let newer = resolve_version(tried, names, 3)?;
-    tried.told("download", &newer)?;
-    tried.told("install", &newer)?;
-    ensure!(whole_version(tried, names)? == 3);
+    tried.run_json("download", &newer)?;
+    tried.run_json("install", &newer)?;
+    ensure!(verified_version(tried, names)? == 3);
     Ok(())
 }
 
-/// Kills rpm when a package is installed, and the one that it replaces is not yet removed.
-fn killed_in_replacement(tried: &Tried<'_>) -> Result<()> {
+/// Kills rpm after a new package is installed and before the replaced package is removed, and
+/// checks the recovery.
+fn killed_in_replacement(tried: &ManagerClient<'_>) -> Result<()> {
     publish(
         tried,
         &format!("lab-old|1||\nlab-new|2|replaces=lab-old|{HANG}\n"),
@@ -129,79 +136,84 @@ fn killed_in_replacement(tried: &Tried<'_>) -> Result<()> {
     kill_when_hanging(tried, "install", &transaction)?;
     tried.host.sh("rm /srv/repo/lab-new*")?;
     publish(tried, "lab-new|3|replaces=lab-old|\n")?;
-    tried.told("recover", &transaction)?;
-    let there = tried.installed()?;
+    tried.run_json("recover", &transaction)?;
+    let installed = tried.installed()?;
     ensure!(
-        there.contains(&tried.named("lab-new", 2)) && !there.contains(&tried.named("lab-old", 1)),
-        "{there:?}"
+        installed.contains(&tried.package_id("lab-new", 2))
+            && !installed.contains(&tried.package_id("lab-old", 1)),
+        "{installed:?}"
     );
     Ok(())
 }
 
-/// Lines for `repository.sh` with one version of a program and its library.
-fn builds([program, library]: [&str; 2], version: u8, script: &str) -> String {
-    format!("{library}|{version}||\n{program}|{version}|with={library}|{script}\n")
+/// Returns the input lines for `repository.sh` that describe `version` of an application and its
+/// library.
+fn builds([app, library]: [&str; 2], version: u8, script: &str) -> String {
+    format!("{library}|{version}||\n{app}|{version}|with={library}|{script}\n")
 }
 
-/// Makes packages, and has the package manager learn of them.
-fn publish(tried: &Tried<'_>, table: &str) -> Result<()> {
+/// Builds the packages in `table` and refreshes the metadata of the package manager.
+fn publish(tried: &ManagerClient<'_>, table: &str) -> Result<()> {
     packages(tried.host, tried.kind, table)?;
     tried.upgrades().map(drop)
 }
 
-/// Transaction that upgrades the program, and with it the library, to this version.
-fn resolve_version(tried: &Tried<'_>, [program, _]: [&str; 2], version: u8) -> Result<Value> {
-    let wanted = json!({ "wanted": [tried.named(program, version)], "banned": [] });
-    let resolved = tried.told("resolve", &wanted)?;
+/// Returns the transaction that upgrades the application and its library to `version`.
+fn resolve_version(tried: &ManagerClient<'_>, [app, _]: [&str; 2], version: u8) -> Result<Value> {
+    let request = json!({ "wanted": [tried.package_id(app, version)], "banned": [] });
+    let resolved = tried.run_json("resolve", &request)?;
     ensure!(resolved["excluded"] == json!([]), "{resolved:#}");
     Ok(resolved["transaction"].clone())
 }
 
-fn kill_download(tried: &Tried<'_>, transaction: &Value) -> Result<()> {
+fn kill_download(tried: &ManagerClient<'_>, transaction: &Value) -> Result<()> {
     tried.host.run(["systemctl", "stop", "repository"])?;
     let mut server = tried.host.spawn(["python3", "-c", STALLING_SERVER])?;
     server.line()?.context("the server does not listen")?;
     kill_when_hanging(tried, "download", transaction)
 }
 
-/// Kills an installation that has written a part of the large file.
-fn kill_unpacking(tried: &Tried<'_>, transaction: &Value) -> Result<()> {
+/// Starts an installation, and kills the package manager while the package manager unpacks the test
+/// file of size [`LARGE`].
+fn kill_unpacking(tried: &ManagerClient<'_>, transaction: &Value) -> Result<()> {
     let file = "/usr/share/lab-unpack/large*";
-    let begun = format!("until [ -s {file} ]; do sleep 0.01; done");
-    tried.told("download", transaction)?;
+    let wait_for_start = format!("until [ -s {file} ]; do sleep 0.01; done");
+    tried.run_json("download", transaction)?;
     let host = tried.host;
     let mut running = spawn_manager(tried, "install", transaction)?;
-    host.run(["timeout", "120", "sh", "-c", &begun])?;
+    host.run(["timeout", "120", "sh", "-c", &wait_for_start])?;
     running.kill()?;
     let written: u64 = host.sh(&format!("stat -c %s {file}"))?.trim().parse()?;
     ensure!(written < LARGE, "the kill came too late");
     Ok(())
 }
 
-/// Starts a command of `manager`.
-fn spawn_manager(tried: &Tried<'_>, command: &str, transaction: &Value) -> Result<Running> {
+/// Starts a subcommand of the `manager` test binary with `transaction` on stdin.
+fn spawn_manager(tried: &ManagerClient<'_>, command: &str, transaction: &Value) -> Result<Running> {
     let host = tried.host;
     host.write("/srv/transaction", 0o644, transaction.to_string())?;
     let line = format!("manager {} {command} < /srv/transaction", tried.manager);
     host.spawn(["sh", "-c", &line])
 }
 
-/// Runs a command of `manager` until it hangs, and kills it with all that it has started.
-fn kill_when_hanging(tried: &Tried<'_>, command: &str, transaction: &Value) -> Result<()> {
+/// Runs a subcommand of the `manager` test binary until the subcommand hangs, and then kills the
+/// whole process tree.
+fn kill_when_hanging(tried: &ManagerClient<'_>, command: &str, transaction: &Value) -> Result<()> {
     let host = tried.host;
     host.run(["touch", "/srv/hang"])?;
     let mut running = spawn_manager(tried, command, transaction)?;
-    tried.hangs()?;
+    tried.wait_for_hang()?;
     running.kill()?;
     host.run(["rm", "/srv/hang"]).map(drop)
 }
 
-/// Version that both packages have; an error unless each is there once, in a whole database.
-fn whole_version(tried: &Tried<'_>, names: [&str; 2]) -> Result<u8> {
-    let [program, library] = names;
+/// Returns the installed version of the application and its library. Fails unless the package
+/// database is consistent and each package is installed once, in the same version.
+fn verified_version(tried: &ManagerClient<'_>, names: [&str; 2]) -> Result<u8> {
+    let [app, library] = names;
     let audit = match tried.kind {
         "apt" => format!(
-            "dpkg --audit && apt-get -qq check && dpkg -V {program} {library} && \
+            "dpkg --audit && apt-get -qq check && dpkg -V {app} {library} && \
              apt-mark showmanual {library}"
         ),
         "pacman" => "pacman -Dkq && pacman -Qkq".to_owned(),
@@ -209,13 +221,13 @@ fn whole_version(tried: &Tried<'_>, names: [&str; 2]) -> Result<u8> {
     };
     let audit = tried.host.exec(["sh", "-c", &audit])?;
     ensure!(audit.ok() && audit.stdout.trim().is_empty(), "{audit:?}");
-    let version = tried.host.read(&format!("/usr/share/{program}/version"))?;
+    let version = tried.host.read(&format!("/usr/share/{app}/version"))?;
     let version = version.trim().parse()?;
-    let mut there = tried.installed()?;
-    there.retain(|build| build.starts_with(program));
+    let mut installed = tried.installed()?;
+    installed.retain(|build| build.starts_with(app));
     ensure!(
-        there == names.map(|name| tried.named(name, version)).into(),
-        "{there:?}"
+        installed == names.map(|name| tried.package_id(name, version)).into(),
+        "{installed:?}"
     );
     Ok(version)
 }

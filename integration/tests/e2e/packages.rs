@@ -1,10 +1,10 @@
-//! A host that has neither keepalived nor firewalld gets them, from a package repository inside the
-//! lab.
+//! Tests the installation of keepalived, firewalld and k3s on hosts that lack them, from sources
+//! inside the lab.
 
 use anyhow::{Result, ensure};
 use integration::{Lab, LabSpec, Variant, until};
 
-use crate::common::{LONG, VIP, done, install, smartup, status};
+use crate::common::{VIP, WAIT_TIMEOUT, install, smartup, smartup_ok, status};
 
 /// The command that installs both keepalived and firewalld.
 const INIT: &[&str] = &["init", "--vip", VIP, "--firewall", "firewalld"];
@@ -41,15 +41,15 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
     let h1 = lab.host("h1")?;
     ensure!(
         !h1.exec(["which", "keepalived"])?.ok() && !h1.exec(["which", "firewalld"])?.ok(),
-        "the host is plain"
+        "the host must have neither keepalived nor firewalld"
     );
-    done(h1, INIT)?;
+    smartup_ok(h1, INIT)?;
     let report = status(h1)?;
     ensure!(
         report["api"]["reachable"] == true && report["vip"]["local"] == true,
         "{report:#}"
     );
-    // the firewall that was started with it does not shut anybody out
+    // The newly started firewall must not block SSH.
     ensure!(h1.ssh("true")?.ok(), "ssh still works");
     let zones = h1.run(["firewall-cmd", "--list-all"])?;
     ensure!(
@@ -57,11 +57,12 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
         "{zones}"
     );
 
-    let said = done(h1, &["reset", "--yes"])?;
+    let output = smartup_ok(h1, &["reset", "--yes"])?;
     ensure!(
-        said.lines()
+        output
+            .lines()
             .any(|line| line.contains("keepalived") && line.contains("--packages")),
-        "{said}"
+        "{output}"
     );
     for unit in ["keepalived", "firewalld"] {
         let state = h1.exec(["systemctl", "is-active", unit])?.stdout;
@@ -75,7 +76,7 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
         );
     }
 
-    done(h1, INIT)?;
+    smartup_ok(h1, INIT)?;
     ensure!(status(h1)?["api"]["reachable"] == true);
     ensure!(!h1.addresses()?.is_empty() && h1.addresses()?.iter().any(|a| a.starts_with(VIP)));
     Ok(())
@@ -85,11 +86,11 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
 fn a_reset_with_packages_removes_them() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
     let h1 = lab.host("h1")?;
-    done(h1, INIT)?;
-    done(h1, &["reset", "--yes", "--packages"])?;
+    smartup_ok(h1, INIT)?;
+    smartup_ok(h1, &["reset", "--yes", "--packages"])?;
     ensure!(
         !h1.exec(["which", "keepalived"])?.ok() && !h1.exec(["which", "firewalld"])?.ok(),
-        "both are gone"
+        "keepalived and firewalld must be removed"
     );
     ensure!(h1.ssh("true")?.ok(), "ssh still works");
     Ok(())
@@ -106,7 +107,7 @@ fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
         .unwrap_or_default()
         .to_owned();
     ensure!(version.starts_with('v'), "{version}");
-    // h2 is the mirror; h1 has no k3s yet
+    // h2 is the mirror, and h1 has no k3s yet.
     h2.sh(&format!("mkdir -p /srv/{version} && ln /usr/local/bin/k3s /srv/{version}/k3s || cp /usr/local/bin/k3s /srv/{version}/k3s"))?;
     let sum = h2.sh(&format!("sha256sum /srv/{version}/k3s | cut -d ' ' -f 1"))?;
     let pinned = format!("{version}@sha256:{}", sum.trim());
@@ -122,7 +123,7 @@ fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
         "8000",
     ])?;
     h1.run(["rm", "/usr/local/bin/k3s"])?;
-    until("the mirror responds", LONG, || {
+    until("the mirror responds", WAIT_TIMEOUT, || {
         Ok(h1
             .exec(["curl", "-sf", "http://10.79.0.12:8000/"])?
             .ok()
@@ -138,20 +139,23 @@ fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
         "http://10.79.0.12:8000",
     ];
 
-    let nowhere = smartup(h1, &["init", "--vip", VIP])?;
+    let no_version = smartup(h1, &["init", "--vip", VIP])?;
     ensure!(
-        nowhere.code == 2 && nowhere.stderr.contains("--k3s-version"),
+        no_version.code == 2 && no_version.stderr.contains("--k3s-version"),
         "{}",
-        nowhere.stderr
+        no_version.stderr
     );
-    let another = format!("{version}@sha256:{}", "0".repeat(64));
+    let wrong_pin = format!("{version}@sha256:{}", "0".repeat(64));
     // The first error shows how to pin a checksum. The second error names the actual checksum.
-    for (asked, code, why) in [(&version, 4, "@sha256:"), (&another, 1, sum.trim())] {
-        let said = smartup(h1, &args.map(|arg| if arg == pinned { asked } else { arg }))?;
+    for (requested, code, message) in [(&version, 4, "@sha256:"), (&wrong_pin, 1, sum.trim())] {
+        let output = smartup(
+            h1,
+            &args.map(|arg| if arg == pinned { requested } else { arg }),
+        )?;
         ensure!(
-            said.code == code && said.stderr.contains(why),
-            "{asked}: {}",
-            said.stderr
+            output.code == code && output.stderr.contains(message),
+            "{requested}: {}",
+            output.stderr
         );
     }
     let nothing_is_left = || -> Result<()> {
@@ -170,16 +174,17 @@ fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
         unknown.stderr
     );
     nothing_is_left()?;
-    done(h1, &args)?;
+    smartup_ok(h1, &args)?;
     ensure!(status(h1)?["api"]["reachable"] == true);
-    // the version is there: nothing is downloaded again, also when the mirror is gone
+    // The version is installed, so nothing is downloaded again, even if the mirror is down.
     h2.run(["systemctl", "stop", "mirror"])?;
     let again = smartup(
         h1,
         &[args.as_slice(), &["--dry-run", "--exit-code"]].concat(),
     )?;
     ensure!(again.code == 0, "{}{}", again.stdout, again.stderr);
-    // one that was replaced is noticed without a pin, too, whatever it says of itself
+    // A replaced binary is detected without a pinned checksum, even if the binary reports the right
+    // version.
     let k3s = "/usr/local/bin/k3s";
     h1.sh(&format!(
         "cp -p {k3s} /root/k3s && echo >> /root/k3s && mv {k3s} /root/right && mv /root/k3s {k3s}"
@@ -191,10 +196,10 @@ fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
     )?;
     ensure!(replaced.code == 3, "{}{}", replaced.stdout, replaced.stderr);
     h1.run(["mv", "/root/right", k3s])?;
-    done(h1, &["reset", "--yes"])?;
+    smartup_ok(h1, &["reset", "--yes"])?;
     ensure!(
         !h1.exec(["test", "-e", "/usr/local/bin/k3s"])?.ok(),
-        "reset removes what was installed"
+        "reset must remove the downloaded k3s"
     );
     Ok(())
 }

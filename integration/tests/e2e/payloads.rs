@@ -1,9 +1,9 @@
-//! `env`, `files` and `manifests` in cluster.yaml.
+//! Tests the `env`, `files` and `manifests` settings of the cluster config.
 
 use anyhow::{Result, ensure};
 use integration::{Host, until};
 
-use crate::common::{Control, LONG, SMALL_CLUSTER, VIP, outcomes, small_cluster, yaml};
+use crate::common::{Control, SMALL_CLUSTER, VIP, WAIT_TIMEOUT, outcomes, small_cluster, yaml};
 
 const ENV_FILE: &str = "/etc/k3s/smartup.env";
 const POLICY: &str = "/etc/example/policy.yaml";
@@ -63,10 +63,10 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
 
     // An unknown owner stops the run before any change.
     let valid = config("My_App.v1.yaml, credentials.yaml");
-    control.says(&valid.replace("daemon:", "no-such-user:"))?;
+    control.write_config(&valid.replace("daemon:", "no-such-user:"))?;
     let refused = control.apply(&[])?;
     ensure!(refused.code == 2 && !has_file(h1, ENV_FILE)?, "{refused:?}");
-    control.says(&valid)?;
+    control.write_config(&valid)?;
 
     // The plan has diffs, but no secret.
     let plan = control.plan(&["-o", "json"])?;
@@ -81,7 +81,7 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
     ensure!(!format!("{plan:?}").contains(SECRET), "{plan:?}");
 
     // `apply` returns only after k3s has applied the manifests.
-    let output = control.applied(&["-v"])?;
+    let output = control.apply_ok(&["-v"])?;
     ensure!(!output.contains(SECRET), "{output}");
     ensure!(has_object(h1, "configmap/app")? && has_object(h1, "secret/login")?);
     ensure!(has_file(h1, MANIFEST)? && !has_file(h2, MANIFEST)?);
@@ -99,11 +99,11 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
             "k3s kubectl get node {} -o 'jsonpath={{.metadata.annotations}}'",
             host.name()
         );
-        until("k3s reports the variable", LONG, || {
+        until("k3s reports the variable", WAIT_TIMEOUT, || {
             Ok(h1.sh(&annotations)?.contains("K3S_EXAMPLE").then_some(()))
         })?;
     }
-    control.is_settled()?;
+    control.ensure_converged()?;
 
     // A failing manifest is reported with the message of k3s. Manifests restart nothing.
     let pid = || h1.sh("systemctl show -p MainPID k3s-server");
@@ -121,20 +121,20 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
     // During the failed attempt, a real k3s deletes the ConfigMap. The earlier content recreates it.
     h1.sh("k3s kubectl delete configmap app --ignore-not-found")?;
     write("My_App.v1.yaml", &config_map("app"))?;
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     ensure!(has_object(h1, "configmap/app")?);
 
     // Without --prune, only the file is removed.
-    control.says(&config("credentials.yaml"))?;
-    let output = control.applied(&[])?;
+    control.write_config(&config("credentials.yaml"))?;
+    let output = control.apply_ok(&[])?;
     ensure!(output.contains("smartup-my-app-v1"), "{output}");
     ensure!(!has_file(h1, MANIFEST)? && has_object(h1, "configmap/app")?);
-    control.is_settled()?;
+    control.ensure_converged()?;
 
     let plan = control.plan(&["--prune"])?;
     ensure!(plan.code == 3, "{plan:?}");
     ensure!(has_object(h1, "configmap/app")?);
-    control.applied(&["--prune"])?;
+    control.apply_ok(&["--prune"])?;
     ensure!(!has_object(h1, "configmap/app")? && has_object(h1, "secret/login")?);
     ensure!(!has_object(h1, "-n kube-system addon/smartup-my-app-v1")?);
     ensure!(!has_file(h1, MANIFEST)?);

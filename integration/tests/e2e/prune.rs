@@ -1,13 +1,15 @@
-//! Nodes that the file does not list leave the cluster with `apply --prune`.
+//! Tests that `apply --prune` removes the nodes that the cluster config does not list.
 
 use anyhow::{Result, bail, ensure};
 use integration::{Host, until};
 use serde_json::{Value, json};
 
 use crate::common;
-use crate::common::{CLUSTER, Control, LONG, cluster, is_one_cluster, outcomes, processes, yaml};
+use crate::common::{
+    CLUSTER, Control, WAIT_TIMEOUT, cluster, outcomes, processes, wait_for_healthy_cluster, yaml,
+};
 
-/// Pods that want to be on h4, and may be elsewhere.
+/// A Deployment whose pods prefer h4, but can run on other nodes.
 const WORKLOAD: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -27,8 +29,8 @@ spec:
       - {name: web, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sh, -c, 'trap exit TERM; sleep 36000 & wait']}
 ";
 
-/// The nodes on which the workload runs.
-fn places(server: &Host) -> Result<Vec<String>> {
+/// Returns the node name of each running pod of the workload.
+fn workload_nodes(server: &Host) -> Result<Vec<String>> {
     let pods = server.sh(
         r#"k3s kubectl get pods -l app=web --field-selector status.phase=Running -o jsonpath='{range .items[*]}{.spec.nodeName}{"\n"}{end}'"#,
     )?;
@@ -36,7 +38,7 @@ fn places(server: &Host) -> Result<Vec<String>> {
 }
 
 #[test]
-fn who_is_not_in_the_file_leaves() -> Result<()> {
+fn removes_unlisted_nodes() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
@@ -44,14 +46,14 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER[..1]))?;
     h1.write("/root/workload.yaml", 0o600, WORKLOAD)?;
     h1.sh("k3s kubectl apply -f /root/workload.yaml")?;
-    until("the pods run on h4", LONG, || {
-        Ok((places(h1)? == ["h4", "h4"]).then_some(()))
+    until("the pods run on h4", WAIT_TIMEOUT, || {
+        Ok((workload_nodes(h1)? == ["h4", "h4"]).then_some(()))
     })?;
 
-    // half a file: nothing is changed, not even on the host that it still lists
+    // A truncated cluster config changes nothing, not even on the host that is still listed.
     let top = "k3sArgs: [--kubelet-arg=max-pods=91]";
-    control.says(&yaml(top, &CLUSTER[..1]))?;
-    let was = processes(h1)?;
+    control.write_config(&yaml(top, &CLUSTER[..1]))?;
+    let before = processes(h1)?;
     let refused = control.apply(&["--prune"])?;
     ensure!(
         refused.code == 4
@@ -59,11 +61,12 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
             && refused.stdout.contains("smartup remove -f FILE NODE"),
         "{refused:?}"
     );
-    ensure!(processes(h1)? == was, "k3s was restarted");
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    ensure!(processes(h1)? == before, "k3s was restarted");
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
 
-    // a plan names who would go, servers with etcd's sum
-    control.says(&yaml("", &[CLUSTER[0], CLUSTER[1], CLUSTER[3]]))?;
+    // The plan names the nodes to remove. For a server, the plan also shows the remaining etcd
+    // members.
+    control.write_config(&yaml("", &[CLUSTER[0], CLUSTER[1], CLUSTER[3]]))?;
     let plan = control.plan(&["--prune"])?;
     ensure!(
         plan.code == 3
@@ -71,7 +74,7 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
             && plan.stdout.contains("2 members, 2 healthy"),
         "{plan:?}"
     );
-    control.says(&yaml("", &CLUSTER[..3]))?;
+    control.write_config(&yaml("", &CLUSTER[..3]))?;
     let plan = outcomes(&control.plan(&["--prune", "-o", "json"])?.stdout)?;
     ensure!(
         plan["h4"] == "would_change" && plan["h1"] == "unchanged",
@@ -79,13 +82,13 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
     );
 
     let report = control.apply(&["--prune", "-o", "json"])?.checked()?;
-    let said = outcomes(&report)?;
+    let results = outcomes(&report)?;
     ensure!(
-        said["h4"] == "removed" && said["h1"] == "unchanged",
-        "{said:?}"
+        results["h4"] == "removed" && results["h1"] == "unchanged",
+        "{results:?}"
     );
-    is_one_cluster(&[h1, h2, h3], &[])?;
-    let moved = places(h1)?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
+    let moved = workload_nodes(h1)?;
     ensure!(
         moved.len() == 2 && !moved.contains(&"h4".into()),
         "{moved:?}"
@@ -98,12 +101,13 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
         "{again:?}"
     );
 
-    control.says(&yaml("", &CLUSTER))?;
-    control.applied(&["--prune"])?;
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    control.write_config(&yaml("", &CLUSTER))?;
+    control.apply_ok(&["--prune"])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
 
-    // one that cannot be reached: its node goes, comes back with its k3s, and goes again
-    control.says(&yaml("", &CLUSTER[..3]))?;
+    // The node of an unreachable host is removed. The node registers again when k3s restarts, and
+    // is pruned again.
+    control.write_config(&yaml("", &CLUSTER[..3]))?;
     h4.run(["systemctl", "stop", "ssh"])?;
     let refused = control.apply(&["--prune", "-o", "json"])?;
     ensure!(
@@ -112,9 +116,9 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
             && refused.stdout.contains("is Ready"),
         "{refused:?}"
     );
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     h4.power_cut()?;
-    until("h4 is missed", LONG, || {
+    until("h4 is not Ready", WAIT_TIMEOUT, || {
         let ready = r#"{.status.conditions[?(@.type=="Ready")].status}"#;
         let ready = h1.sh(&format!("k3s kubectl get node h4 -o jsonpath='{ready}'"))?;
         Ok((ready != "True").then_some(()))
@@ -124,29 +128,29 @@ fn who_is_not_in_the_file_leaves() -> Result<()> {
         outcomes(&report)?["h4"] == "removed" && report.contains("smartup reset --local --removed"),
         "{report}"
     );
-    is_one_cluster(&[h1, h2, h3], &[])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
     h4.power_on()?;
-    until("h4 is a node again", LONG, || {
+    until("h4 is a node again", WAIT_TIMEOUT, || {
         let nodes = h1.sh("k3s kubectl get nodes -o name")?;
         Ok(nodes.contains("node/h4").then_some(()))
     })?;
-    let said = control.applied(&["--prune"])?;
+    let output = control.apply_ok(&["--prune"])?;
     let left = h4.sh("ls /var/lib/smartup 2> /dev/null || true")?;
-    ensure!(!left.contains("journal"), "{left}{said}");
-    is_one_cluster(&[h1, h2, h3], &[])
+    ensure!(!left.contains("journal"), "{left}{output}");
+    wait_for_healthy_cluster(&[h1, h2, h3], &[])
 }
 
 #[test]
-fn a_dead_server_makes_room_in_etcd_for_a_new_one() -> Result<()> {
+fn removes_a_dead_member_before_a_new_server_joins() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER[..3]))?;
-    control.applied(&["--prune"])?;
-    // its host lives, its k3s does not; and the new one stands first in the file
+    control.apply_ok(&["--prune"])?;
+    // h3 is up, but its k3s is stopped. The new server is the first host in the cluster config.
     h3.run(["systemctl", "stop", "k3s-server"])?;
-    control.says(&yaml("", &["h4, role: server", CLUSTER[0], CLUSTER[1]]))?;
+    control.write_config(&yaml("", &["h4, role: server", CLUSTER[0], CLUSTER[1]]))?;
 
     let refused = control.apply(&[])?;
     ensure!(
@@ -160,19 +164,20 @@ fn a_dead_server_makes_room_in_etcd_for_a_new_one() -> Result<()> {
         "no member may be removed without --prune"
     );
 
-    // a host that is still to join is not asked to remove anybody
+    // The removal must not run on a host that has not joined yet.
     let removal = control.run("remove", &["nobody", "--yes", "-o", "json"])?;
     let report: Value = serde_json::from_str(&removal.checked()?)?;
     ensure!(report["changes"] == json!([]), "{report}");
 
-    let said = control.applied(&["--prune"])?;
+    let output = control.apply_ok(&["--prune"])?;
     ensure!(
-        said.lines()
+        output
+            .lines()
             .any(|line| line.contains("unreachable server") && line.contains("member h3-")),
-        "{said}"
+        "{output}"
     );
-    is_one_cluster(&[h1, h2, h4], &[])?;
+    wait_for_healthy_cluster(&[h1, h2, h4], &[])?;
     let left = h3.sh("ls /var/lib/smartup 2> /dev/null || true")?;
-    ensure!(!left.contains("journal"), "{left}{said}");
-    control.is_settled()
+    ensure!(!left.contains("journal"), "{left}{output}");
+    control.ensure_converged()
 }

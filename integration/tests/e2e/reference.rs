@@ -1,17 +1,24 @@
-//! The reference's layout (7.4.1, by hand): a packaged unit, the same files, the same lines.
+//! Tests compatibility with the manual setup in section 7.4.1 of Virtuozzo's manual, which uses a
+//! packaged unit. smartup must write the same files and settings.
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, k3s_flags};
 
-use crate::common::{Before, VIP, answered, done, holders, k3s_arguments, smartup, status};
+use crate::common::{
+    Before, VIP, k3s_arguments, smartup, smartup_ok, status, vip_holders, wait_for_api,
+};
 
-/// A unit as a package ships it, with flags of its own.
-const VENDOR: &str = "[Unit]\nDescription=k3s, packaged\n[Service]\nType=notify\nEnvironmentFile=-/etc/k3s/k3s-server.env\n\
+/// A k3s unit as a package ships it, with flags in `ExecStart`.
+const PACKAGED_UNIT: &str = "[Unit]\nDescription=k3s, packaged\n[Service]\nType=notify\nEnvironmentFile=-/etc/k3s/k3s-server.env\n\
     ExecStart=/usr/local/bin/k3s server --https-listen-port 9443 --write-kubeconfig-mode 600 $K3S_EXTRA_FLAGS\n\
     TimeoutStartSec=0\nRestart=always\nRestartSec=5s\nKillMode=process\nDelegate=yes\n[Install]\nWantedBy=multi-user.target\n";
 
-fn ship(host: &Host) -> Result<()> {
-    host.write("/usr/lib/systemd/system/k3s-server.service", 0o644, VENDOR)?;
+fn install_packaged_unit(host: &Host) -> Result<()> {
+    host.write(
+        "/usr/lib/systemd/system/k3s-server.service",
+        0o644,
+        PACKAGED_UNIT,
+    )?;
     host.sh("mkdir -p /etc/k3s && systemctl daemon-reload")?;
     Ok(())
 }
@@ -21,18 +28,18 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     for host in [h1, h2] {
-        ship(host)?;
+        install_packaged_unit(host)?;
         host.write("/root/token", 0o600, "my_secret_token\n")?;
         host.write("/root/pass", 0o600, "mypasswd\n")?;
     }
-    // what the manual has one write; a line of the user's own as well
+    // Write the settings from the manual, and a line that the user added.
     h1.write(
         "/etc/k3s/k3s-server.env",
         0o644,
         "HTTP_PROXY=\nK3S_TOKEN=my_secret_token\nK3S_EXTRA_FLAGS=\"--cluster-init\"\n",
     )?;
     let before = Before::of(h1)?;
-    done(
+    smartup_ok(
         h1,
         &[
             "init",
@@ -68,49 +75,49 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
         "smartup must not install a unit in addition to the packaged unit"
     );
     let args = k3s_arguments(h1, "--tls-san")?;
-    for once in [
+    for flag in [
         "--https-listen-port",
         "--cluster-init",
         "--node-ip",
         "--flannel-iface",
         "--tls-san",
     ] {
-        ensure!(args.matches(once).count() == 1, "{once} once in: {args}");
+        ensure!(args.matches(flag).count() == 1, "{flag} once in: {args}");
     }
     ensure!(
         !args.contains("my_secret_token"),
         "a secret is never an argument: {args}"
     );
 
-    // keepalived's sample with its placeholders filled, and the firewall's lines
+    // The keepalived config matches the manual's sample, and the firewall has the manual's rules.
     let conf = h1.read("/etc/keepalived/keepalived.conf")?;
-    for words in [
+    for expected in [
         "interface eth0",
         "auth_pass mypasswd",
         &format!("{VIP}/24"),
         "check_apiserver.sh",
     ] {
-        ensure!(conf.contains(words), "{words} in:\n{conf}");
+        ensure!(conf.contains(expected), "{expected} in:\n{conf}");
     }
     ensure!(
         h1.run(["stat", "-c", "%a", "/etc/keepalived/keepalived.conf"])?
             .trim()
             == "600",
-        "it holds a password"
+        "keepalived.conf contains a password"
     );
-    for side in ["", "--permanent"] {
-        let zone = h1.sh(&format!("firewall-cmd {side} --list-all"))?;
+    for scope in ["", "--permanent"] {
+        let zone = h1.sh(&format!("firewall-cmd {scope} --list-all"))?;
         for rule in [
             "8472/udp",
             "9443/tcp",
             "2379-2380/tcp",
             "rule protocol value=\"vrrp\" accept",
         ] {
-            ensure!(zone.contains(rule), "{side} {rule} in:\n{zone}");
+            ensure!(zone.contains(rule), "{scope} {rule} in:\n{zone}");
         }
     }
 
-    // a server of another version of VRRP would be a split brain
+    // A server that uses a different VRRP version would cause a split brain.
     let other = smartup(
         h2,
         &[
@@ -130,8 +137,8 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
         other.stderr
     );
 
-    // the second server, piece by piece as in the manual, with the bare secret
-    done(
+    // Join the second server as in the manual, with separate flags and a token without a CA hash.
+    smartup_ok(
         h2,
         &[
             "join",
@@ -155,10 +162,10 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
     );
     ensure!(status(h2)?["etcd"].as_array().is_some_and(|m| m.len() == 2));
 
-    // run again without the password: the protocol stays what it is
+    // A second run without the password keeps the VRRP version.
     let again = smartup(h1, &["init", "--vip", VIP, "--dry-run", "--exit-code"])?;
     ensure!(again.code == 0, "{}{}", again.stdout, again.stderr);
-    done(h1, &["reset", "--local", "--yes"])?;
+    smartup_ok(h1, &["reset", "--local", "--yes"])?;
     before.unchanged(h1)
 }
 
@@ -166,7 +173,7 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
 fn a_server_joins_a_cluster_that_was_built_by_hand() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    ship(h1)?;
+    install_packaged_unit(h1)?;
     let flags = k3s_flags().join(" ");
     h1.write(
         "/etc/k3s/k3s-server.env",
@@ -189,7 +196,7 @@ fn a_server_joins_a_cluster_that_was_built_by_hand() -> Result<()> {
          firewall-cmd -q --add-port=8472/udp --add-port=9443/tcp --add-port=2379-2380/tcp &&
          systemctl start keepalived k3s-server",
     )?;
-    answered(&lab)?;
+    wait_for_api(&lab)?;
 
     let token = h1.read("/var/lib/rancher/k3s/server/node-token")?;
     h2.write("/root/token", 0o600, token)?;
@@ -201,11 +208,11 @@ fn a_server_joins_a_cluster_that_was_built_by_hand() -> Result<()> {
         "--auth-pass-file",
         "/root/pass",
     ];
-    done(h2, &[join.as_slice(), &secrets].concat())?;
+    smartup_ok(h2, &[join.as_slice(), &secrets].concat())?;
 
     let conf = h2.read("/etc/keepalived/keepalived.conf")?;
     ensure!(conf.contains("virtual_router_id 51"), "{conf}");
     ensure!(status(h2)?["etcd"].as_array().is_some_and(|m| m.len() == 2));
-    ensure!(holders(&[h1, h2])? == ["h1"]);
+    ensure!(vip_holders(&[h1, h2])? == ["h1"]);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What a release has, made of the program under test: installed as the documentation says, used,
-//! and removed without a trace.
+//! Builds the release artifacts from the binary under test, installs them as documented, uses them,
+//! and checks that they uninstall cleanly.
 
 use std::fs;
 use std::path::Path;
@@ -10,14 +10,14 @@ use integration::{Host, Lab, LabSpec, Variant, until};
 use serde_json::{Value, json};
 
 use crate::common::release::{pack, root};
-use crate::common::{Before, Control, LONG, Updater, done, init, smartup, yaml};
+use crate::common::{Before, Control, Updater, WAIT_TIMEOUT, init, smartup, smartup_ok, yaml};
 
 const INSTALL: &str = include_str!("../../../docs/getting-started/installation.md");
 const OPERATOR_PAGE: &str = include_str!("../../../docs/concepts/operator.md");
 const MANIFESTS: &str = "/usr/share/smart-updates";
 const OPERATOR: &str = "vz-maintenance-operator";
 
-/// Section of the page on installing.
+/// Returns the section of the installation page with the given `heading`.
 fn section(heading: &str) -> Result<&'static str> {
     let (_, after) = INSTALL
         .split_once(&format!("\n## {heading}\n"))
@@ -25,34 +25,36 @@ fn section(heading: &str) -> Result<&'static str> {
     Ok(after.split("\n## ").next().unwrap_or(after))
 }
 
-/// Puts the files of a release on a host, whose state before the installation is returned.
-fn downloaded(host: &Host, folder: &Path) -> Result<Before> {
-    for file in fs::read_dir(folder)? {
+/// Copies the release files in `directory` to `host`. Returns the state of the host before the
+/// installation.
+fn copy_release(host: &Host, directory: &Path) -> Result<Before> {
+    for file in fs::read_dir(directory)? {
         let file = file?;
         let to = format!("/root/{}", file.file_name().to_string_lossy());
         host.write(&to, 0o644, fs::read(file.path())?)?;
     }
-    // folders that those distributions have, with files of other packages
+    // The target distributions already have these directories, with files from other packages.
     host.sh(
-        "for folder in doc fish/vendor_completions.d licenses man/man1 zsh/site-functions; do
-             install -D /dev/null /usr/share/$folder/other
+        "for directory in doc fish/vendor_completions.d licenses man/man1 zsh/site-functions; do
+             install -D /dev/null /usr/share/$directory/other
          done",
     )?;
-    // where package managers write down what they did
+    // The comparison excludes the databases, logs and caches of the package managers.
     let records = [
         "/var/lib/dpkg",
         "/var/lib/rpm",
         "/var/lib/pacman",
         "/var/log",
         "/var/cache",
-        // what is downloaded
+        // This directory contains the downloaded files.
         "/root",
     ];
-    Ok(Before::of(host)?.but(&records))
+    Ok(Before::of(host)?.excluding(&records))
 }
 
-/// Installs smartup by a section of the page, looks at all that the package has, and removes it.
-fn installs(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
+/// Installs smartup as a section of the installation page describes, checks the contents of the
+/// package, and runs the `remove` command.
+fn check_package(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
     let section = section(heading)?;
     ensure!(
         section.contains(remove),
@@ -60,7 +62,7 @@ fn installs(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
     );
     follow(lab, host, section, &[])?;
     let version = env!("CARGO_PKG_VERSION");
-    ensure!(done(host, &["--version"])?.trim() == format!("smartup {version}"));
+    ensure!(smartup_ok(host, &["--version"])?.trim() == format!("smartup {version}"));
     ensure!(
         host.run(["kubectl-smartup", "--version"])?
             .contains(version)
@@ -74,32 +76,32 @@ fn installs(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
     let completed = ". /usr/share/bash-completion/completions/smartup && complete -p smartup";
     host.run(["bash", "-c", completed])?;
     let packaged = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
-    ensure!(packaged == documents(&done(host, &["operator", "manifest"])?)?);
+    ensure!(packaged == documents(&smartup_ok(host, &["operator", "manifest"])?)?);
     if heading == "Debian and Ubuntu" {
-        is_used(lab, host)?;
+        check_apply_unit(lab, host)?;
     }
     host.sh(&format!("{remove} </dev/null"))?;
     ensure!(!host.exec(["which", "smartup"])?.ok());
     Ok(())
 }
 
-/// A cluster is made by the unit that the package brings, and unmade.
-fn is_used(lab: &Lab, host: &Host) -> Result<()> {
+/// Creates a cluster with the packaged `smartup-apply@` unit, and then resets the host.
+fn check_apply_unit(lab: &Lab, host: &Host) -> Result<()> {
     Control::on(lab, host.name(), &yaml("", &["h1, role: server"]))?;
     host.sh("install -D /root/cluster.yaml /root/cluster/cluster.yaml")?;
     host.run(["systemctl", "start", "smartup-apply@root"])?;
-    until("the file is applied", LONG, || {
+    until("the cluster config is applied", WAIT_TIMEOUT, || {
         let status = smartup(host, &["status"])?;
         let applied = |line: &str| line.starts_with("CONFIG") && line.contains(" applied");
         Ok(status.stdout.lines().any(applied).then_some(()))
     })?;
     host.run(["systemctl", "stop", "smartup-apply@root"])?;
-    checks_the_update_manager(host)?;
-    done(host, &["reset", "--yes", "--local"]).map(drop)
+    check_update_manager(host)?;
+    smartup_ok(host, &["reset", "--yes", "--local"]).map(drop)
 }
 
 /// Checks that the packaged CRD accepts the packaged `UpdateManager` without a warning.
-fn checks_the_update_manager(host: &Host) -> Result<()> {
+fn check_update_manager(host: &Host) -> Result<()> {
     // The packaged UpdateManager must not count as a decision to update at any time.
     let unscheduled = smartup(host, &["enable-updates", "--yes", "--local"])?;
     ensure!(unscheduled.code == 2, "{unscheduled:?}");
@@ -116,9 +118,9 @@ fn checks_the_update_manager(host: &Host) -> Result<()> {
 }
 
 #[test]
-fn installed_used_and_removed_without_a_trace() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    pack("pack", &["x86_64"], folder.path())?;
+fn packages_install_and_uninstall_cleanly() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    pack("pack", &["x86_64"], directory.path())?;
     let lab = Lab::up(
         &LabSpec::hosts(1)
             .and(1, Variant::Debian12)
@@ -130,16 +132,17 @@ fn installed_used_and_removed_without_a_trace() -> Result<()> {
         ("h2", "Arch Linux", "pacman --remove --noconfirm smartup"),
     ] {
         let host = lab.host(host)?;
-        let before = downloaded(host, folder.path())?;
-        installs(&lab, host, heading, remove)?;
+        let before = copy_release(host, directory.path())?;
+        check_package(&lab, host, heading, remove)?;
         before.unchanged(host).with_context(|| heading.to_owned())?;
     }
     let h1 = lab.host("h1")?;
     follow(&lab, h1, section("From the tarball")?, &[])?;
-    done(h1, &["--version"]).map(drop)
+    smartup_ok(h1, &["--version"]).map(drop)
 }
 
-/// The documents of a manifest, without what only Helm needs.
+/// Parses a manifest into a sorted list of YAML documents, without the annotations that only Helm
+/// needs.
 fn documents(text: &str) -> Result<Vec<Value>> {
     let mut all: Vec<Value> = serde_saphyr::from_multiple(text)?;
     all.retain(|document| !document.is_null());
@@ -161,7 +164,8 @@ fn documents(text: &str) -> Result<Vec<Value>> {
     Ok(all)
 }
 
-/// Checks that the values of the chart reach the rendered objects.
+/// Checks that custom Helm values for the operator chart, such as the image, the resources and the
+/// tolerations, appear in the rendered objects.
 fn values_are_rendered(host: &Host) -> Result<()> {
     let pod_values = |cpu: &str| json!({ "resources": { "limits": { "cpu": cpu } }, "tolerations": [{ "key": cpu }] });
     let values = json!({
@@ -204,9 +208,9 @@ fn values_are_rendered(host: &Host) -> Result<()> {
 }
 
 #[test]
-fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    pack("pack-operator", &[], folder.path())?;
+fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    pack("pack-operator", &[], directory.path())?;
     let version = env!("CARGO_PKG_VERSION");
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
@@ -214,7 +218,7 @@ fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
     h1.write("/usr/local/bin/helm", 0o755, helm)?;
     for kind in ["tgz", "yaml"] {
         let name = format!("smartup-operator-{version}.{kind}");
-        let file = fs::read(folder.path().join(&name))?;
+        let file = fs::read(directory.path().join(&name))?;
         h1.write(&format!("/root/operator.{kind}"), 0o644, file)?;
     }
     init(h1)?;
@@ -242,28 +246,29 @@ fn the_chart_brings_the_operator_and_takes_it_away() -> Result<()> {
         ("$ helm", "$ KUBECONFIG=/etc/rancher/k3s/k3s.yaml helm"),
     ];
     follow(&lab, h1, OPERATOR_PAGE, &names)?;
-    until("the node has a status", LONG, || {
-        let said = done(h1, &["updates", "status", "-o", "json"])?;
-        let said: Value = serde_json::from_str(&said)?;
-        Ok(said["status"]["nodes"]
+    until("the node has a status", WAIT_TIMEOUT, || {
+        let status = smartup_ok(h1, &["updates", "status", "-o", "json"])?;
+        let status: Value = serde_json::from_str(&status)?;
+        Ok(status["status"]["nodes"]
             .as_array()
             .is_some_and(|n| n.len() == 1)
             .then_some(()))
     })?;
 
-    updater.held()?;
+    updater.wait_until_blocked()?;
 
     let kubectl = |arguments: &str| h1.sh(&format!("k3s kubectl -n {OPERATOR} {arguments}"));
     let settings = || kubectl("get updatemanager default -o jsonpath='{.metadata.uid} {.spec}'");
     let before = settings()?;
     helm("uninstall smartup-operator --wait")?;
-    until("the operator's pods are deleted", LONG, || {
+    until("the operator's pods are deleted", WAIT_TIMEOUT, || {
         Ok(kubectl("get pods -o name")?.is_empty().then_some(()))
     })?;
     ensure!(settings()? == before, "the settings must be kept");
-    updater.as_before()?;
+    updater.ensure_restored()?;
 
-    // A new installation adopts the objects that were kept. Its notes show an UpdateManager.
+    // A new installation adopts the objects that were kept. The release notes show an
+    // UpdateManager.
     helm("install smartup-operator /root/operator.tgz --no-hooks")?;
     ensure!(settings()? == before, "the settings must be kept");
     let notes = helm("get notes smartup-operator")?;

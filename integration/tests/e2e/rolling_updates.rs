@@ -1,6 +1,5 @@
-//! Nodes are updated one after the other, as the controller carries it out in a cluster that
-//! `smartup apply` made. The hosts' part is played here: what an agent would say is written into
-//! the status of its `NodeUpdate`.
+//! Tests that the controller updates nodes one at a time, in a cluster that `smartup apply`
+//! created. The test simulates the update agents by writing the status of each `NodeUpdate`.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +7,18 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, until};
 use serde_json::{Value, json};
 
-use crate::common::{CLUSTER, Control, LONG, cluster, done, follow, holders, rest, smartup, yaml};
+use crate::common::{
+    CLUSTER, Control, WAIT_TIMEOUT, cluster, follow, remaining_events, smartup, smartup_ok,
+    vip_holders, yaml,
+};
 
 const NAMESPACE: &str = "vz-maintenance-operator";
-/// A package for which pods leave the node.
+/// The name of a kernel package that the simulated update agents report as available. Installing a
+/// kernel requires draining the node.
 const PACKAGE: &str = "kernel-6.2-1.x86_64";
 
-/// Pods that may go anywhere; one that is kept on h4 by a budget.
+/// The manifests of two test Deployments: one that can run on any node, and one on h4 whose
+/// `PodDisruptionBudget` blocks eviction.
 const WORKLOAD: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -53,8 +57,8 @@ fn kubectl(host: &Host, args: &str) -> Result<String> {
     host.sh(&format!("k3s kubectl -n {NAMESPACE} {args}"))
 }
 
-fn items(host: &Host, what: &str) -> Result<Vec<Value>> {
-    let list: Value = serde_json::from_str(&kubectl(host, &format!("get {what} -o json"))?)?;
+fn items(host: &Host, resource: &str) -> Result<Vec<Value>> {
+    let list: Value = serde_json::from_str(&kubectl(host, &format!("get {resource} -o json"))?)?;
     Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 
@@ -73,7 +77,7 @@ fn now(host: &Host) -> Result<String> {
         .to_owned())
 }
 
-fn spec(host: &Host, patch: &Value) -> Result<()> {
+fn patch_spec(host: &Host, patch: &Value) -> Result<()> {
     kubectl(
         host,
         &format!(
@@ -84,8 +88,9 @@ fn spec(host: &Host, patch: &Value) -> Result<()> {
     .map(drop)
 }
 
-/// Writes a node's status as its agent would; false: somebody was faster.
-fn says(h1: &Host, update: &Value, status: &Value) -> Result<bool> {
+/// Writes the status of a `NodeUpdate` as the update agent would. Returns `false` if the write
+/// conflicts with a concurrent change.
+fn write_status(h1: &Host, update: &Value, status: &Value) -> Result<bool> {
     let mut update = update.clone();
     update["status"] = status.clone();
     let path = format!(
@@ -103,21 +108,21 @@ fn says(h1: &Host, update: &Value, status: &Value) -> Result<bool> {
     Ok(outcome.ok())
 }
 
-/// What the hosts of the nodes would do next.
-fn hosts(h1: &Host, updates: &[Value]) -> Result<()> {
+/// Simulates the update agents by reporting each pending download or update phase as done.
+fn simulate_agents(h1: &Host, updates: &[Value]) -> Result<()> {
     for update in updates {
         let (transaction, mut status) = (&update["spec"]["transaction"], update["status"].clone());
         let download = &update["spec"]["download"]["id"];
         if !download.is_null() && status["download"]["id"] != *download {
             status["download"] = json!({ "id": download, "outcome": "Done" });
-            says(h1, update, &status)?;
+            write_status(h1, update, &status)?;
             continue;
         }
         let (phase, progress) = (text(&transaction["phase"]), &status["progress"]);
-        let said = progress["transaction"] == transaction["id"]
+        let is_done = progress["transaction"] == transaction["id"]
             && progress["phase"] == transaction["phase"]
             && progress["outcome"] == "Done";
-        if said || ["", "Checking", "Draining"].contains(&phase) {
+        if is_done || ["", "Checking", "Draining"].contains(&phase) {
             continue;
         }
         let at = now(h1)?;
@@ -141,7 +146,7 @@ fn hosts(h1: &Host, updates: &[Value]) -> Result<()> {
             _ => {}
         }
         status["progress"] = json!({ "transaction": transaction["id"], "phase": phase, "outcome": "Done", "at": at });
-        says(h1, update, &status)?;
+        write_status(h1, update, &status)?;
     }
     Ok(())
 }
@@ -153,7 +158,7 @@ fn without_nulls(mut value: Value) -> Value {
     value
 }
 
-/// The nodes that are cordoned, and the annotation that says what for.
+/// Returns the name and the `smartup/cordoned` annotation of each cordoned node.
 fn cordoned(h1: &Host) -> Result<Vec<(String, String)>> {
     let nodes = items(h1, "nodes")?;
     let cordoned = nodes.iter().filter(|n| n["spec"]["unschedulable"] == true);
@@ -167,8 +172,9 @@ fn cordoned(h1: &Host) -> Result<Vec<(String, String)>> {
         .collect())
 }
 
-/// The nodes that have the taint of those that wait for their drain.
-fn avoided(h1: &Host) -> Result<Vec<String>> {
+/// Returns the names of the nodes with the `update-pending` taint, which marks nodes that wait for
+/// a drain.
+fn tainted(h1: &Host) -> Result<Vec<String>> {
     let mut nodes = items(h1, "nodes")?;
     nodes.retain(|node| {
         let taints = node["spec"]["taints"].as_array();
@@ -180,38 +186,40 @@ fn avoided(h1: &Host) -> Result<Vec<String>> {
     Ok(nodes.iter().map(|node| name(node).to_owned()).collect())
 }
 
-/// What was seen on the way.
+/// The observations that the test collects during the rollout.
 #[derive(Default)]
-struct Seen {
-    /// The nodes on which something was installed, in their order.
+struct Observations {
+    /// The names of the nodes that entered the `Installing` phase, in chronological order.
     installed: Vec<String>,
-    /// Their transactions: a node may be updated twice in a row.
+    /// The IDs of the transactions that entered the `Installing` phase. The IDs distinguish
+    /// consecutive updates of the same node.
     transactions: BTreeSet<String>,
-    /// Nodes that pods were to avoid before it was their turn.
-    avoided: BTreeSet<String>,
-    /// Nodes that were given back, and why.
-    put_off: BTreeSet<(String, String)>,
+    /// The names of the nodes that had the `update-pending` taint before their update.
+    tainted: BTreeSet<String>,
+    /// The node name and the failure reason of each deferred update.
+    deferred: BTreeSet<(String, String)>,
     killed: bool,
-    /// What must never be.
-    wrong: Vec<String>,
+    /// The descriptions of the rollout invariants that the test found violated.
+    violations: Vec<String>,
 }
 
-impl Seen {
-    fn must(&mut self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds {
-            self.wrong.push(what());
+impl Observations {
+    fn require(&mut self, condition: bool, message: impl FnOnce() -> String) {
+        if !condition {
+            self.violations.push(message());
         }
     }
 }
 
-/// Looks once, checks what must always hold, and plays the hosts.
-fn look(h1: &Host, seen: &mut Seen) -> Result<Vec<Value>> {
+/// Lists the `NodeUpdate` objects, checks the invariants of the rollout, and simulates the next
+/// step of the update agents. Returns the listed objects.
+fn observe(h1: &Host, seen: &mut Observations) -> Result<Vec<Value>> {
     let updates = items(h1, "nodeupdates")?;
     let busy: Vec<&Value> = updates
         .iter()
         .filter(|u| !u["spec"]["transaction"].is_null())
         .collect();
-    seen.must(busy.len() <= 1, || {
+    seen.require(busy.len() <= 1, || {
         format!("more than one at a time: {busy:#?}")
     });
     for update in &busy {
@@ -224,59 +232,60 @@ fn look(h1: &Host, seen: &mut Seen) -> Result<Vec<Value>> {
                 .transactions
                 .insert(text(&update["spec"]["transaction"]["id"]).to_owned())
         {
-            // h2 is cordoned by somebody else
+            // An admin has cordoned h2, so h2 lacks the operator's annotation.
             let cordoned = cordoned(h1)?;
-            let off = cordoned
+            let is_cordoned = cordoned
                 .iter()
-                .any(|(n, why)| *n == node && (why == "update" || n == "h2"));
-            seen.must(off, || {
-                format!("{node} takes pods while the kernel is installed: {cordoned:?}")
+                .any(|(n, annotation)| *n == node && (annotation == "update" || n == "h2"));
+            seen.require(is_cordoned, || {
+                format!("{node} is schedulable while the kernel is installed: {cordoned:?}")
             });
-            let away = h1.sh("k3s kubectl get nodes -l away=yes -o name")?;
-            seen.must(away.trim() == format!("node/{node}"), || {
-                format!("marked while {node} is installed: {away}")
+            let labeled = h1.sh("k3s kubectl get nodes -l away=yes -o name")?;
+            seen.require(labeled.trim() == format!("node/{node}"), || {
+                format!("only {node} must be labeled during its installation: {labeled}")
             });
-            let here = format!(
+            let list_pods = format!(
                 "k3s kubectl get pods -n default --field-selector spec.nodeName={node},status.phase=Running -o name"
             );
-            let pods = h1.sh(&here)?;
-            seen.must(pods.trim().is_empty(), || format!("left on {node}: {pods}"));
+            let pods = h1.sh(&list_pods)?;
+            seen.require(pods.trim().is_empty(), || format!("left on {node}: {pods}"));
             let mut locks = items(h1, "leases")?;
             locks.retain(|l| name(l).starts_with("smartup-update-"));
-            let its = |l: &Value| {
+            let belongs_to_node = |l: &Value| {
                 l["spec"]["holderIdentity"] == node.as_str()
                     && l["metadata"]["ownerReferences"][0]["kind"] == "Node"
             };
-            seen.must(locks.len() == 1 && locks.iter().all(its), || {
-                format!("the lock of {node}: {locks:#?}")
-            });
+            seen.require(
+                locks.len() == 1 && locks.iter().all(belongs_to_node),
+                || format!("the lock of {node}: {locks:#?}"),
+            );
             seen.installed.push(node);
         }
     }
     for update in &updates {
         let reason = text(&update["spec"]["retry"]["failure"]["reason"]);
         if !reason.is_empty() {
-            seen.put_off
+            seen.deferred
                 .insert((name(update).to_owned(), reason.to_owned()));
         }
     }
-    seen.avoided.extend(avoided(h1)?);
-    hosts(h1, &updates)?;
+    seen.tainted.extend(tainted(h1)?);
+    simulate_agents(h1, &updates)?;
     Ok(updates)
 }
 
 fn updated(updates: &[Value]) -> BTreeSet<String> {
-    let is =
+    let is_updated =
         |u: &&Value| u["spec"]["transaction"].is_null() && !u["status"]["lastUpdate"].is_null();
     updates
         .iter()
-        .filter(is)
+        .filter(is_updated)
         .map(|u| name(u).to_owned())
         .collect()
 }
 
 #[test]
-fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() -> Result<()> {
+fn rollout_handles_pdb_cordon_and_controller_kill() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3] = ["h1", "h2", "h3"].map(|h| lab.host(h).expect("there are five hosts"));
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
@@ -286,7 +295,7 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
             &["--yes", "--any-time", "--timeout", "5m"],
         )?
         .checked()?;
-    spec(
+    patch_spec(
         h1,
         &json!({
             "approval": "manual", "reboot": "never", "nodeMetadataAfter": { "labels": { "patched": "yes" } }, "timeouts": { "drain": "0h01m" },
@@ -294,13 +303,13 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
         }),
     )?;
 
-    // from here on the test is the agents
+    // From here on, the test simulates the update agents.
     let match_no_nodes = r#"{"spec":{"template":{"spec":{"nodeSelector":{"nobody":"here"}}}}}"#;
     kubectl(
         h1,
         &format!("patch daemonset smartup-agent --type=merge -p '{match_no_nodes}'"),
     )?;
-    until("the agents are gone", LONG, || {
+    until("the agents are gone", WAIT_TIMEOUT, || {
         Ok(items(h1, "pods -l app.kubernetes.io/component=agent")?
             .is_empty()
             .then_some(()))
@@ -324,15 +333,17 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
         "/root/workload.yaml",
     ])?;
     let healthy = "k3s kubectl -n default get pdb kept -o jsonpath='{.status.currentHealthy}'";
-    until("the budget counts its pod", LONG, || {
-        Ok((h1.sh(healthy)? == "1").then_some(()))
-    })?;
+    until(
+        "the PodDisruptionBudget counts its pod",
+        WAIT_TIMEOUT,
+        || Ok((h1.sh(healthy)? == "1").then_some(())),
+    )?;
     h1.run(["k3s", "kubectl", "cordon", "h2"])?;
-    let holder = holders(&[h1, h2, h3])?
+    let holder = vip_holders(&[h1, h2, h3])?
         .pop()
         .context("no server holds the VIP")?;
     for (number, node) in ["h1", "h2", "h3", "h4"].iter().enumerate() {
-        until("a node's status is taken", LONG, || {
+        until("the node's status is written", WAIT_TIMEOUT, || {
             let update = items(h1, "nodeupdates")?
                 .into_iter()
                 .find(|u| name(u) == *node)
@@ -343,19 +354,19 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
             status["hasVip"] = json!(*node == holder);
             status["reportedAt"] = json!(at);
             status["packages"] = json!({ "checkedAt": at, "available": [{ "name": PACKAGE, "since": "2026-01-01T00:00:00Z" }] });
-            Ok(says(h1, &update, &status)?.then_some(()))
+            Ok(write_status(h1, &update, &status)?.then_some(()))
         })?;
     }
 
-    // nothing starts that is not approved, and what is approved is what was shown
-    until("all wait for an approval", LONG, || {
+    // No update starts without approval, and an approval applies only to the plan that was shown.
+    until("all wait for an approval", WAIT_TIMEOUT, || {
         let manager: Value =
-            serde_json::from_str(&done(h1, &["updates", "status", "-o", "json"])?)?;
+            serde_json::from_str(&smartup_ok(h1, &["updates", "status", "-o", "json"])?)?;
         let nodes = manager["status"]["nodes"].as_array().into_iter().flatten();
         let waiting = nodes.filter(|node| node["rpmPackages"]["reason"] == "NotApproved");
         Ok((waiting.count() == 4).then_some(()))
     })?;
-    let plan: Value = serde_json::from_str(&done(h1, &["updates", "plan", "-o", "json"])?)?;
+    let plan: Value = serde_json::from_str(&smartup_ok(h1, &["updates", "plan", "-o", "json"])?)?;
     ensure!(
         plan["needsApproval"] == true && plan["updates"].as_array().map(Vec::len) == Some(4),
         "{plan:#}"
@@ -373,17 +384,17 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
         other.code == 4 && other.stderr.contains(text(&plan["plan"])),
         "{other:?}"
     );
-    let said = done(h1, &["updates", "approve", text(&plan["plan"])])?;
-    ensure!(said.contains(PACKAGE), "{said}");
+    let output = smartup_ok(h1, &["updates", "approve", text(&plan["plan"])])?;
+    ensure!(output.contains(PACKAGE), "{output}");
 
     // A PodDisruptionBudget blocks the drain of h4. The leader is killed during the first drain that
     // the test observes after an installation. Only the drain of h4 is certain to last long enough.
-    let mut seen = Seen::default();
+    let mut seen = Observations::default();
     until(
         "three nodes are updated, and one is deferred",
-        LONG * 3,
+        WAIT_TIMEOUT * 3,
         || {
-            let updates = look(h1, &mut seen)?;
+            let updates = observe(h1, &mut seen)?;
             let draining = updates
                 .iter()
                 .any(|u| u["spec"]["transaction"]["phase"] == "Draining");
@@ -395,25 +406,29 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
                 kubectl(h1, &format!("delete pod {leader} --grace-period=0 --force"))?;
                 seen.killed = true;
             }
-            Ok((updated(&updates).len() == 3 && !seen.put_off.is_empty()).then_some(()))
+            Ok((updated(&updates).len() == 3 && !seen.deferred.is_empty()).then_some(()))
         },
     )
-    .with_context(|| state(h1).unwrap_or_default())?;
-    ensure!(seen.killed && seen.wrong.is_empty(), "{:#?}", seen.wrong);
+    .with_context(|| diagnostics(h1).unwrap_or_default())?;
     ensure!(
-        seen.put_off == BTreeSet::from([("h4".to_owned(), "PodDisruptionBudget".to_owned())]),
+        seen.killed && seen.violations.is_empty(),
+        "{:#?}",
+        seen.violations
+    );
+    ensure!(
+        seen.deferred == BTreeSet::from([("h4".to_owned(), "PodDisruptionBudget".to_owned())]),
         "{:?}",
-        seen.put_off
+        seen.deferred
     );
     let servers: BTreeSet<&str> = seen.installed.iter().map(String::as_str).collect();
     ensure!(
         servers == BTreeSet::from(["h1", "h2", "h3"]) && seen.installed.len() == 3,
-        "each once: {:?}",
+        "each server must be updated once: {:?}",
         seen.installed
     );
     ensure!(
-        !seen.avoided.is_empty(),
-        "nodes that wait for their drain are avoided by pods"
+        !seen.tainted.is_empty(),
+        "nodes that wait for a drain must be tainted"
     );
     ensure!(
         seen.installed.last() == Some(&holder),
@@ -428,34 +443,38 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
 
     ensure!(
         !cordoned(h1)?.iter().any(|(node, _)| node == "h4"),
-        "given back"
+        "h4 must be uncordoned"
     );
-    let plan = done(h1, &["updates", "plan"])?;
+    let plan = smartup_ok(h1, &["updates", "plan"])?;
     ensure!(
         plan.contains("default/kept"),
         "a dry run must name the blocking workload: {plan}"
     );
 
-    // somebody does not want to wait until it is tried again, and the budget's owner reacts to the
-    // cordon, as operators of storage and databases do
-    done(h1, &["updates", "run", "h4"])?;
-    until("h4 is cordoned in spite of the budget", LONG, || {
-        look(h1, &mut seen)?;
-        Ok(cordoned(h1)?
-            .iter()
-            .any(|(node, _)| node == "h4")
-            .then_some(()))
-    })?;
+    // A user requests the update before the retry delay expires. The owner of the
+    // PodDisruptionBudget reacts to the cordon, as storage and database operators do.
+    smartup_ok(h1, &["updates", "run", "h4"])?;
+    until(
+        "h4 is cordoned despite the PodDisruptionBudget",
+        WAIT_TIMEOUT,
+        || {
+            observe(h1, &mut seen)?;
+            Ok(cordoned(h1)?
+                .iter()
+                .any(|(node, _)| node == "h4")
+                .then_some(()))
+        },
+    )?;
     h1.run(["k3s", "kubectl", "-n", "default", "delete", "pdb", "kept"])?;
-    until("h4 is updated", LONG * 2, || {
-        Ok((updated(&look(h1, &mut seen)?).len() == 4).then_some(()))
+    until("h4 is updated", WAIT_TIMEOUT * 2, || {
+        Ok((updated(&observe(h1, &mut seen)?).len() == 4).then_some(()))
     })
-    .with_context(|| state(h1).unwrap_or_default())?;
-    ensure!(seen.wrong.is_empty(), "{:#?}", seen.wrong);
-    all_is_left_as_it_was(h1)?;
+    .with_context(|| diagnostics(h1).unwrap_or_default())?;
+    ensure!(seen.violations.is_empty(), "{:#?}", seen.violations);
+    check_final_state(h1)?;
 
     // A due update waits while the cluster is suspended, and starts after `resume`.
-    done(h1, &["updates", "suspend", "--abort"])?;
+    smartup_ok(h1, &["updates", "suspend", "--abort"])?;
     let update = items(h1, "nodeupdates")?
         .into_iter()
         .find(|u| name(u) == "h4")
@@ -463,10 +482,10 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
     let mut status = update["status"].clone();
     status["packages"]["available"] = json!([{ "name": PACKAGE, "since": "2026-01-01T00:00:00Z" }]);
     ensure!(
-        says(h1, &update, &status)?,
+        write_status(h1, &update, &status)?,
         "the status write must not conflict"
     );
-    until("the reason is reported", LONG, || {
+    until("the reason is reported", WAIT_TIMEOUT, || {
         Ok(items(h1, "updatemanagers")?
             .iter()
             .filter_map(|manager| manager["status"]["conditions"].as_array())
@@ -478,44 +497,46 @@ fn one_after_the_other_past_a_budget_an_admins_cordon_and_a_killed_controller() 
         items(h1, "nodeupdates")?
             .iter()
             .all(|u| u["spec"]["transaction"].is_null()),
-        "nothing started"
+        "no update may start while the cluster is suspended"
     );
     let before = seen.installed.len();
-    done(h1, &["updates", "resume"])?;
-    until("the rollout resumes", LONG * 2, || {
-        look(h1, &mut seen)?;
+    smartup_ok(h1, &["updates", "resume"])?;
+    until("the rollout resumes", WAIT_TIMEOUT * 2, || {
+        observe(h1, &mut seen)?;
         Ok((seen.installed.len() == before + 1).then_some(()))
     })?;
-    disabled_in_the_middle(h1)?;
+    disable_during_update(h1)?;
     lab.down()
 }
 
-/// h4 is in the middle of an update: it is let finish. What a controller that died would leave on
-/// h3 is taken off, and h2's cordon is the admin's.
-fn disabled_in_the_middle(h1: &Host) -> Result<()> {
+/// Runs `smartup disable` during the update of h4, and checks that the update finishes first. A
+/// cordon that a crashed controller left on h3 must be removed, and the admin's cordon on h2 must
+/// remain.
+fn disable_during_update(h1: &Host) -> Result<()> {
     let mut run = h1.spawn(["smartup", "disable", "--yes", "--events", "json"])?;
     let waits = follow(&mut run, |e| {
         e["event"] == "waiting" && e["step"] == "updates"
     })?;
     ensure!(text(&waits["message"]).contains("h4"), "{waits:?}");
-    until("h4 is let finish", LONG, || {
+    until("the update of h4 finishes", WAIT_TIMEOUT, || {
         match items(h1, "nodeupdates") {
             Ok(updates) if updates.iter().any(|u| !u["spec"]["transaction"].is_null()) => {
-                // it may be gone by now
-                hosts(h1, &updates).ok();
+                // `disable` may have deleted the NodeUpdate by now.
+                simulate_agents(h1, &updates).ok();
                 Ok(None)
             }
             _ => Ok(Some(())),
         }
     })?;
-    let events = rest(&mut run)?;
+    let events = remaining_events(&mut run)?;
     let end = events.last().context("the command printed no events")?;
     ensure!(
         run.wait()? == 0 && removed_cordons(&end["result"])?.is_empty(),
         "the update must uncordon h4 before `disable` continues: {events:#?}"
     );
     h1.sh("k3s kubectl cordon h3 && k3s kubectl annotate node h3 smartup/cordoned=update")?;
-    let report: Value = serde_json::from_str(&done(h1, &["disable", "--yes", "-o", "json"])?)?;
+    let report: Value =
+        serde_json::from_str(&smartup_ok(h1, &["disable", "--yes", "-o", "json"])?)?;
     ensure!(
         matches!(removed_cordons(&report)?[..], [cordon] if cordon.contains("h3")),
         "{report:#}"
@@ -537,9 +558,10 @@ fn removed_cordons(report: &Value) -> Result<Vec<&str>> {
     Ok(entries.filter(|entry| entry.contains("cordon")).collect())
 }
 
-/// No lock, no cordon but the admin's own, and a history.
-fn all_is_left_as_it_was(h1: &Host) -> Result<()> {
-    until("the last lock is gone", LONG, || {
+/// Checks the state after the rollout. No update Lease, taint or cordon remains, except the admin's
+/// cordon, and the history lists every update.
+fn check_final_state(h1: &Host) -> Result<()> {
+    until("the last update Lease is deleted", WAIT_TIMEOUT, || {
         Ok((!items(h1, "leases")?
             .iter()
             .any(|l| name(l).starts_with("smartup-update-")))
@@ -550,21 +572,22 @@ fn all_is_left_as_it_was(h1: &Host) -> Result<()> {
         "{:?}",
         cordoned(h1)?
     );
-    until("pods avoid no node any more", LONG, || {
-        Ok(avoided(h1)?.is_empty().then_some(()))
+    until("no node is tainted", WAIT_TIMEOUT, || {
+        Ok(tainted(h1)?.is_empty().then_some(()))
     })?;
-    let away = h1.sh("k3s kubectl get nodes -l away -o name")?;
-    ensure!(away.trim().is_empty(), "{away}");
-    let marked = h1.sh("k3s kubectl get nodes -l patched=yes -o name")?;
-    ensure!(marked.lines().count() == 4, "{marked}");
-    let history: Value = serde_json::from_str(&done(h1, &["updates", "history", "-o", "json"])?)?;
+    let labeled = h1.sh("k3s kubectl get nodes -l away -o name")?;
+    ensure!(labeled.trim().is_empty(), "{labeled}");
+    let patched = h1.sh("k3s kubectl get nodes -l patched=yes -o name")?;
+    ensure!(patched.lines().count() == 4, "{patched}");
+    let history: Value =
+        serde_json::from_str(&smartup_ok(h1, &["updates", "history", "-o", "json"])?)?;
     let history = history.as_array().cloned().unwrap_or_default();
-    let good: BTreeSet<&str> = history
+    let succeeded: BTreeSet<&str> = history
         .iter()
         .filter(|r| r["failure"].is_null())
         .map(|r| text(&r["node"]))
         .collect();
-    ensure!(good.len() == 4, "{history:#?}");
+    ensure!(succeeded.len() == 4, "{history:#?}");
     ensure!(
         history
             .iter()
@@ -580,8 +603,8 @@ fn all_is_left_as_it_was(h1: &Host) -> Result<()> {
     Ok(())
 }
 
-/// For a test that failed.
-fn state(h1: &Host) -> Result<String> {
+/// Returns the cluster state and the controller logs, to diagnose a failed test.
+fn diagnostics(h1: &Host) -> Result<String> {
     let logs = "for p in $(k3s kubectl -n vz-maintenance-operator get pods -l app.kubernetes.io/component=controller -o name); do k3s kubectl -n vz-maintenance-operator logs --tail 40 $p; done";
     h1.sh(&format!("k3s kubectl -n {NAMESPACE} get nodeupdates -o yaml; k3s kubectl -n {NAMESPACE} get leases; k3s kubectl get nodes,pods -A -o wide; {logs} 2>&1"))
 }

@@ -1,4 +1,5 @@
-//! Checks that other tools perform: the documentation site, the alert rules and release signatures.
+//! Runs external tools that check the documentation site, the alerting rules and the release
+//! signatures.
 
 use std::process::Command;
 

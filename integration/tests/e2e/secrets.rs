@@ -1,4 +1,5 @@
-//! One foothold is not the fleet: who has which secret, and what it is good for.
+//! Tests that a compromised node does not compromise the cluster, by checking which tokens each
+//! node stores and which access the tokens grant.
 
 use anyhow::{Result, ensure};
 use integration::writes::Writes;
@@ -7,35 +8,38 @@ use serde_json::Value;
 
 use crate::common;
 use crate::common::{
-    FILE, cluster, create_secret, holders, join, reads_secret, restart_servers, smartup, ticket,
+    FILE, cluster, create_join_token, create_secret, ensure_secret_readable, join, restart_servers,
+    smartup, vip_holders,
 };
 
-/// Somebody for whom the tokens of snapshots are encrypted.
+/// The age public key for which the server tokens of snapshots are encrypted.
 const RECIPIENT: &str = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
 
-/// Secret of `server/token`, which is the whole cluster.
-fn cluster_secret(server: &Host) -> Result<String> {
+/// Returns the password part of the server token in `server/token`, which grants full access to the
+/// cluster.
+fn server_token(server: &Host) -> Result<String> {
     let token = server.read("/var/lib/rancher/k3s/server/token")?;
     let (_, secret) = token.trim().rsplit_once(':').unwrap_or_default();
     ensure!(secret.len() >= 16, "{token}");
     Ok(secret.to_owned())
 }
 
-/// Everything that root on an agent finds there: its files, and its processes' memory and
-/// environment, as far as a search tells.
-fn finds(agent: &Host, secret: &str) -> Result<bool> {
-    agent.write("/run/looked-for", 0o600, secret)?;
-    let looked = agent.exec([
+/// Returns `true` if root finds `secret` in the environment of any process on the host, or in the
+/// host's config, state, home or temporary directories.
+fn host_contains(host: &Host, secret: &str) -> Result<bool> {
+    host.write("/run/looked-for", 0o600, secret)?;
+    let search = host.exec([
         "sh",
         "-c",
         "cat /proc/[0-9]*/environ 2>/dev/null | grep -aqFf /run/looked-for && exit 0; \
          grep -rqFf /run/looked-for /etc /var/lib/smartup /var/lib/rancher/k3s/agent/etc /root /tmp /home",
     ])?;
-    Ok(looked.ok())
+    Ok(search.ok())
 }
 
-/// Status with which the cluster answers an agent that shows all it has.
-fn answer(agent: &Host, path: &str) -> Result<String> {
+/// Requests `path` from the API with each credential of the agent node. Returns the HTTP status
+/// codes, separated by spaces.
+fn status_codes(agent: &Host, path: &str) -> Result<String> {
     agent.sh(&format!(
         r#"token=$(sed -n 's/^K3S_TOKEN=//p' /etc/k3s/k3s-agent.env); secret=${{token#*::}}
         cd /var/lib/rancher/k3s/agent
@@ -47,8 +51,9 @@ fn answer(agent: &Host, path: &str) -> Result<String> {
     ))
 }
 
-/// The credentials that k3s gives an agent open neither others' Secrets nor other nodes.
-fn opens_nothing_else(agent: &Host) -> Result<()> {
+/// Checks that the credentials of an agent node can neither read unrelated Secrets, nor change
+/// other nodes, nor grant roles.
+fn check_agent_permissions(agent: &Host) -> Result<()> {
     for credential in ["kubelet", "k3scontroller"] {
         for attempt in [
             "get secrets --all-namespaces",
@@ -70,23 +75,26 @@ fn opens_nothing_else(agent: &Host) -> Result<()> {
     Ok(())
 }
 
-fn restarts_alone(lab: &Lab, agent: &Host) -> Result<()> {
+fn check_agent_restart(lab: &Lab, agent: &Host) -> Result<()> {
     agent.run(["systemctl", "restart", "k3s-agent"])?;
     let before = lab.host("h1")?.lease_renewed(agent.name())?;
-    until("the agent is heard again", common::LONG, || {
-        Ok((lab.host("h1")?.lease_renewed(agent.name())? > before).then_some(()))
-    })
+    until(
+        "the agent node renews its Lease",
+        common::WAIT_TIMEOUT,
+        || Ok((lab.host("h1")?.lease_renewed(agent.name())? > before).then_some(())),
+    )
 }
 
-/// Each server writes Secrets that are encrypted in etcd, and the others read them.
-fn new_clusters_encrypt(servers: &[&Host]) -> Result<()> {
+/// Checks that Secrets created through each server are encrypted in etcd and readable through every
+/// server.
+fn check_secrets_encryption(servers: &[&Host]) -> Result<()> {
     for server in servers {
         let name = format!("by-{}", server.name());
         create_secret(server, &name)?;
         let stored = stored_secret(server, &name)?;
         ensure!(stored.starts_with("k8s:enc:aescbc:v1:"), "{stored}");
         for reader in servers {
-            reads_secret(reader, &name)?;
+            ensure_secret_readable(reader, &name)?;
         }
         ensure!(verdict(server, "secrets-encryption")? == "ok");
     }
@@ -94,26 +102,29 @@ fn new_clusters_encrypt(servers: &[&Host]) -> Result<()> {
 }
 
 #[test]
-fn an_agent_has_no_secret_that_opens_more_than_its_own() -> Result<()> {
+fn agent_nodes_have_no_server_credentials() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4] =
         ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
 
-    let secret = cluster_secret(h1)?;
+    let secret = server_token(h1)?;
     ensure!(
-        finds(h1, &secret)?,
-        "a server has it, or the search is blind"
+        host_contains(h1, &secret)?,
+        "the search must find the server token on a server"
     );
-    ensure!(!finds(h4, &secret)?, "the agent has the cluster's secret");
+    ensure!(
+        !host_contains(h4, &secret)?,
+        "the agent node has the server token"
+    );
     for path in ["/v1-k3s/server-bootstrap", "/v1-k3s/encrypt/config"] {
-        let said = answer(h4, path)?;
+        let output = status_codes(h4, path)?;
         ensure!(
-            !said.contains("200") && said.trim().len() == 11,
-            "{path}: {said}"
+            !output.contains("200") && output.trim().len() == 11,
+            "{path}: {output}"
         );
     }
     ensure!(
-        answer(h4, "/v1-k3s/config")?.contains("200"),
+        status_codes(h4, "/v1-k3s/config")?.contains("200"),
         "an agent node must be allowed to read the config"
     );
 
@@ -126,32 +137,39 @@ fn an_agent_has_no_secret_that_opens_more_than_its_own() -> Result<()> {
         "smartup-probe",
         "--from-literal=a=b",
     ])?;
-    opens_nothing_else(h4)?;
-    new_clusters_encrypt(&[h1, h2, h3])?;
+    check_agent_permissions(h4)?;
+    check_secrets_encryption(&[h1, h2, h3])?;
 
-    // all servers take the same secret from agents, and it is another one than their own
-    let agents = h1.read("/var/lib/rancher/k3s/server/agent-token")?;
-    ensure!(!agents.contains(&secret), "one secret for all");
-    ensure!(h2.read("/var/lib/rancher/k3s/server/agent-token")? == agents);
+    // All servers accept the same agent token, which differs from the server token.
+    let agent_token = h1.read("/var/lib/rancher/k3s/server/agent-token")?;
+    ensure!(
+        !agent_token.contains(&secret),
+        "the agent token equals the server token"
+    );
+    ensure!(h2.read("/var/lib/rancher/k3s/server/agent-token")? == agent_token);
 
-    // a ticket can be revoked, and whoever has joined with it does not need it any more
+    // A join token can be revoked. A node that has already joined no longer needs the join token.
     ensure!(
         !bootstrap_token_ids(h1)?.is_empty(),
         "the join tokens of agent nodes must be bootstrap tokens"
     );
     h1.sh("k3s token delete $(k3s token list | awk 'NR > 1 { print $1 }')")?;
-    restarts_alone(&lab, h4)?;
+    check_agent_restart(&lab, h4)?;
 
-    let said = h1.exec(["smartup", "token", "create", "--role", "agent"])?;
-    ensure!(said.stderr.contains("k3s token delete"), "{}", said.stderr);
-    let revoked = ticket(h1, "agent")?;
+    let output = h1.exec(["smartup", "token", "create", "--role", "agent"])?;
+    ensure!(
+        output.stderr.contains("k3s token delete"),
+        "{}",
+        output.stderr
+    );
+    let revoked = create_join_token(h1, "agent")?;
     h1.sh("k3s token delete $(k3s token list | awk 'NR > 1 { print $1 }')")?;
     h1.run(["smartup", "remove", "h4", "--yes"])?;
     h4.run(["smartup", "reset", "--yes"])?;
     let refused = common::join(h4, "agent", &revoked)?;
     ensure!(refused.code == 2, "{refused:?}");
     ensure!(refused.stderr.contains("24h"), "{}", refused.stderr);
-    common::join(h4, "agent", &ticket(h1, "agent")?)?.checked()?;
+    common::join(h4, "agent", &create_join_token(h1, "agent")?)?.checked()?;
     Ok(())
 }
 
@@ -165,7 +183,8 @@ fn bootstrap_token_ids(server: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Returns the verdict of a doctor check. Fails if the check fails.
+/// Runs one check of `smartup doctor` on `server`, and returns the verdict. Fails if `doctor` exits
+/// with a non-zero code.
 fn verdict(server: &Host, check: &str) -> Result<Value> {
     let output = smartup(server, &["doctor", "--checks", check, "-o", "json"])?.checked()?;
     let findings: Value = serde_json::from_str(&output)?;
@@ -174,13 +193,14 @@ fn verdict(server: &Host, check: &str) -> Result<Value> {
 }
 
 #[test]
-fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
+fn rotation_separates_server_and_agent_tokens() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, control] = lab.hosts() else {
         anyhow::bail!("there are five hosts")
     };
     let rotate = ["token", "rotate", "--yes", "-f", FILE];
-    // as smartup made clusters before: the servers' secret lets in agents
+    // Simulate a cluster from an earlier smartup version, in which agent nodes join with the server
+    // token.
     for server in [h1, h2, h3] {
         server.sh("sed -i /K3S_AGENT_TOKEN/d /etc/k3s/k3s-server.env")?;
     }
@@ -188,28 +208,32 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
     control.sh(&format!(
         "echo 'snapshots: {{recipients: [{RECIPIENT}]}}' >> {FILE}"
     ))?;
-    let (old, old_ticket) = (cluster_secret(h1)?, ticket(h1, "server")?);
-    ticket(h1, "agent")?;
+    let (old, old_join_token) = (server_token(h1)?, create_join_token(h1, "server")?);
+    create_join_token(h1, "agent")?;
     let old_agent_tokens = bootstrap_token_ids(h1)?;
     ensure!(!old_agent_tokens.is_empty(), "no join token was created");
     h2.sh("k3s etcd-snapshot save --name=own --etcd-server=https://127.0.0.1:9443")?;
 
-    // killed when the cluster has the new secret, and not all hosts know it
+    // Kill the rotation when the cluster has the new token, but not all hosts have been updated.
     let writes = Writes::start(lab.probe(), h1, format!("{}:9443", common::VIP).parse()?)?;
-    let mut begun = control.spawn([&["smartup"], &rotate[..]].concat())?;
-    until("the cluster has a new secret", common::LONG, || {
-        let changed = [h1, h2, h3]
-            .into_iter()
-            .filter_map(|h| cluster_secret(h).ok())
-            .any(|now| now != old);
-        Ok(changed.then_some(()))
-    })?;
-    begun.kill()?;
+    let mut rotation = control.spawn([&["smartup"], &rotate[..]].concat())?;
+    until(
+        "the cluster has a new server token",
+        common::WAIT_TIMEOUT,
+        || {
+            let changed = [h1, h2, h3]
+                .into_iter()
+                .filter_map(|h| server_token(h).ok())
+                .any(|now| now != old);
+            Ok(changed.then_some(()))
+        },
+    )?;
+    rotation.kill()?;
     smartup(control, &rotate)?.checked()?;
-    writes.are_kept(h1)?;
+    writes.verify_persisted(h1)?;
     drop(writes);
 
-    let new = cluster_secret(h1)?;
+    let new = server_token(h1)?;
     ensure!(new != old);
     let agent_tokens = bootstrap_token_ids(h1)?;
     ensure!(
@@ -218,36 +242,42 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
     );
     for server in [h1, h2, h3] {
         let name = server.name();
-        ensure!(cluster_secret(server)? == new, "{name} has another secret");
+        ensure!(
+            server_token(server)? == new,
+            "{name} has a different server token"
+        );
         ensure!(
             verdict(server, "agent-token")? == "ok",
             "doctor still warns on {name}"
         );
-        ensure!(!finds(server, &old)?, "the old secret is still on {name}");
+        ensure!(
+            !host_contains(server, &old)?,
+            "the old server token is still on {name}"
+        );
         server.run(["test", "!", "-e", "/var/lib/smartup/token-rotation"])?;
     }
     restart_servers(&[h1, h2, h3])?;
     ensure!(
-        !finds(h4, &new)? && !finds(h4, &old)?,
-        "an agent has a server's secret"
+        !host_contains(h4, &new)? && !host_contains(h4, &old)?,
+        "an agent node has a server token"
     );
-    ensure!(holders(&[h1, h2, h3])?.len() == 1);
+    ensure!(vip_holders(&[h1, h2, h3])?.len() == 1);
     let snapshots = smartup(h2, &["snapshot", "list", "-o", "json"])?.checked()?;
     ensure!(
         snapshots.contains("encrypted") && !snapshots.contains("plain"),
-        "the snapshot has its token, for those whom the file names: {snapshots}"
+        "the token of the snapshot must be encrypted for the configured recipients: {snapshots}"
     );
 
-    // whoever has the old secret is let in no more
+    // A host can no longer join with the old server token.
     h1.run(["smartup", "remove", "h4", "--yes"])?;
     h4.run(["smartup", "reset", "--yes"])?;
-    let refused = join(h4, "server", &old_ticket)?;
+    let refused = join(h4, "server", &old_join_token)?;
     ensure!(
         refused.code == 2 && refused.stderr.contains("rejected the token"),
         "{refused:?}"
     );
 
-    // by hand, one after the other
+    // Rotate the token manually, one server at a time.
     h1.run(["smartup", "token", "rotate", "--yes"])?;
     let adopted = h2.exec_with(
         [
@@ -258,9 +288,9 @@ fn new_secrets_for_a_cluster_that_had_one_for_all() -> Result<()> {
             "--join-token-file",
             "-",
         ],
-        ticket(h1, "server")?.as_bytes(),
+        create_join_token(h1, "server")?.as_bytes(),
     )?;
     adopted.checked()?;
-    ensure!(cluster_secret(h1)? != new && cluster_secret(h2)? == cluster_secret(h1)?);
+    ensure!(server_token(h1)? != new && server_token(h2)? == server_token(h1)?);
     Ok(())
 }

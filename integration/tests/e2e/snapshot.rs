@@ -1,5 +1,5 @@
-//! Snapshots, and the way back to one: on a healthy cluster, by hand, with kills in the middle, and
-//! when hosts were lost.
+//! Tests saving and restoring etcd snapshots. The tests restore a healthy cluster remotely and
+//! manually, resume interrupted restores, and recover from lost hosts.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, until};
@@ -7,12 +7,13 @@ use serde_json::Value;
 
 use crate::common;
 use crate::common::{
-    CLUSTER, Control, answered, cluster, create_secret, done, init, is_one_cluster, processes,
-    reads_secret, smartup,
+    CLUSTER, Control, cluster, create_secret, ensure_secret_readable, init, processes, smartup,
+    smartup_ok, wait_for_api, wait_for_healthy_cluster,
 };
 
 const FILE: &str = "/root/cluster.yaml";
-/// A key of age's, made for this test, and whom it belongs to.
+/// An age identity (private key) that was generated for these tests. `RECIPIENT` is the matching
+/// public key.
 const IDENTITY: &str = "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
 const RECIPIENT: &str = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
 
@@ -20,7 +21,7 @@ fn yaml() -> String {
     common::yaml("ignore: [clock]", &CLUSTER)
 }
 
-fn write(server: &Host, name: &str) -> Result<()> {
+fn create_config_map(server: &Host, name: &str) -> Result<()> {
     server
         .run([
             "k3s",
@@ -33,14 +34,14 @@ fn write(server: &Host, name: &str) -> Result<()> {
         .map(drop)
 }
 
-fn erase(server: &Host, name: &str) -> Result<()> {
+fn delete_config_map(server: &Host, name: &str) -> Result<()> {
     server
         .run(["k3s", "kubectl", "delete", "configmap", name])
         .map(drop)
 }
 
-/// The configmaps that the tests made.
-fn written(server: &Host) -> Result<Vec<String>> {
+/// Returns the names of the `ConfigMap` objects that the tests created.
+fn config_maps(server: &Host) -> Result<Vec<String>> {
     let all = server.run(["k3s", "kubectl", "get", "configmaps", "-o", "name"])?;
     Ok(all
         .lines()
@@ -50,15 +51,16 @@ fn written(server: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Names of the snapshots by host, from `save` or `list` with `-o json`.
-fn names(json: &str, host: &str) -> Result<Vec<String>> {
+/// Returns the names of the snapshots of `host` in the JSON output of `snapshot save` or
+/// `snapshot list`.
+fn snapshot_names(json: &str, host: &str) -> Result<Vec<String>> {
     let rows: Value = serde_json::from_str(json).with_context(|| json.to_owned())?;
-    let of = |row: &&Value| row["host"].as_str().is_none_or(|h| h == host);
+    let is_of_host = |row: &&Value| row["host"].as_str().is_none_or(|h| h == host);
     Ok(rows
         .as_array()
         .into_iter()
         .flatten()
-        .filter(of)
+        .filter(is_of_host)
         .filter_map(|r| Some(r["name"].as_str()?.to_owned()))
         .collect())
 }
@@ -70,45 +72,45 @@ fn snapshot(control: &Control<'_>, verb: &str, args: &[&str]) -> Result<Outcome>
     )
 }
 
-fn says(outcome: &Outcome, code: i32, text: &str) -> Result<()> {
+fn expect_output(outcome: &Outcome, code: i32, text: &str) -> Result<()> {
     let Outcome {
-        code: is,
+        code: actual,
         stdout,
         stderr,
     } = outcome;
     ensure!(
-        *is == code && (stdout.contains(text) || stderr.contains(text)),
-        "exit code {is}, not {code} with '{text}':\n{stdout}\n{stderr}"
+        *actual == code && (stdout.contains(text) || stderr.contains(text)),
+        "exit code {actual}, not {code} with '{text}':\n{stdout}\n{stderr}"
     );
     Ok(())
 }
 
-/// Waits until the cluster is whole, and its API answers through the VIP.
-fn is_whole(lab: &Lab, servers: &[&Host], agents: &[&Host]) -> Result<()> {
-    answered(lab)?;
-    let mut why = String::new();
-    let whole = until("the cluster is whole", common::LONG, || {
-        Ok(is_one_cluster(servers, agents)
-            .map_err(|e| why = format!("{e:#}"))
+/// Waits until the API responds through the VIP and all given hosts form one healthy cluster.
+fn wait_until_healthy(lab: &Lab, servers: &[&Host], agents: &[&Host]) -> Result<()> {
+    wait_for_api(lab)?;
+    let mut last_error = String::new();
+    let result = until("the cluster is healthy", common::WAIT_TIMEOUT, || {
+        Ok(wait_for_healthy_cluster(servers, agents)
+            .map_err(|e| last_error = format!("{e:#}"))
             .ok())
     });
-    whole.with_context(|| why)
+    result.with_context(|| last_error)
 }
 
 #[test]
-fn back_to_what_was_saved() -> Result<()> {
+fn restores_a_healthy_cluster() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
     let (h1, h2, h3, h4) = (h1?, h2?, h3?, h4?);
     let servers = [h1, h2, h3];
     let control = Control::on(&lab, h5?.name(), &yaml())?;
 
-    write(h1, "t-kept")?;
-    write(h1, "t-deleted")?;
+    create_config_map(h1, "t-kept")?;
+    create_config_map(h1, "t-deleted")?;
     let saved = snapshot(&control, "save", &["--name", "before", "-o", "json"])?.checked()?;
-    let name = names(&saved, "h2")?
+    let name = snapshot_names(&saved, "h2")?
         .pop()
-        .context("h2 has taken a snapshot")?;
+        .context("h2 has no snapshot")?;
     ensure!(
         name.starts_with("before-h2-") && saved.matches("\"plain\"").count() == 3,
         "{saved}"
@@ -117,15 +119,16 @@ fn back_to_what_was_saved() -> Result<()> {
     ensure!(modes == "700\n600\n", "{modes}");
     let listed = snapshot(&control, "list", &["-o", "json"])?.checked()?;
     ensure!(
-        names(&listed, "h2")? == [name.clone()] && names(&listed, "h1")?.len() == 1,
+        snapshot_names(&listed, "h2")? == [name.clone()]
+            && snapshot_names(&listed, "h1")?.len() == 1,
         "{listed}"
     );
-    let table = done(h2, &["snapshot", "list"])?;
+    let table = smartup_ok(h2, &["snapshot", "list"])?;
     ensure!(table.contains(&name) && table.contains("stored"), "{table}");
-    erase(h1, "t-deleted")?;
-    write(h1, "t-later")?;
+    delete_config_map(h1, "t-deleted")?;
+    create_config_map(h1, "t-later")?;
 
-    // nothing is done by a plan, nor where it must not be
+    // Neither a dry run nor a refused restore changes anything.
     let before = servers
         .map(processes)
         .into_iter()
@@ -140,26 +143,26 @@ fn back_to_what_was_saved() -> Result<()> {
         "{plan}"
     );
     let refused = snapshot(&control, "restore", &[&name])?;
-    says(&refused, 4, "3 members, 3 healthy")?;
-    says(&refused, 4, "--yes")?;
+    expect_output(&refused, 4, "3 members, 3 healthy")?;
+    expect_output(&refused, 4, "--yes")?;
     h1.sh("head -c 100000 /dev/urandom > /root/noise; cp /var/lib/rancher/k3s/server/db/etcd/member/snap/db /root/raw")?;
-    says(
+    expect_output(
         &snapshot(&control, "restore", &["--yes", "/root/noise"])?,
         2,
         "/root/noise is not an etcd snapshot",
     )?;
-    says(
+    expect_output(
         &snapshot(&control, "restore", &["--yes", "/root/raw"])?,
         2,
         "checksum",
     )?;
-    says(
+    expect_output(
         &snapshot(&control, "restore", &["--yes", "none"])?,
         2,
         "none not found",
     )?;
     control.host.write("/root/wrong", 0o600, "another-token")?;
-    says(
+    expect_output(
         &snapshot(
             &control,
             "restore",
@@ -168,19 +171,19 @@ fn back_to_what_was_saved() -> Result<()> {
         4,
         "--token-file",
     )?;
-    says(
+    expect_output(
         &smartup(h2, &["snapshot", "restore", "--yes", &name])?,
         4,
         "smartup snapshot stop",
     )?;
-    says(&smartup(h4, &["snapshot", "save"])?, 4, "agent node")?;
+    expect_output(&smartup(h4, &["snapshot", "save"])?, 4, "agent node")?;
     ensure!(
         servers
             .map(processes)
             .into_iter()
             .collect::<Result<Vec<_>>>()?
             == before,
-        "nothing was touched"
+        "no process may be restarted"
     );
 
     // The restore inherits the unit's flags. With --etcd-s3, k3s would ignore the local snapshot.
@@ -189,7 +192,8 @@ fn back_to_what_was_saved() -> Result<()> {
         "sed -i 's/^K3S_EXTRA_FLAGS=\"/&--etcd-s3 /' {env}"
     ))?;
 
-    // the whole cluster from elsewhere: h2, which joined once, becomes the first
+    // Restore the whole cluster from the workstation. h2, which originally joined, becomes the
+    // first server.
     let restored = snapshot(&control, "restore", &["--yes", &name])?.checked()?;
     let archive = "/var/lib/rancher/k3s/server/db/etcd-old-";
     ensure!(
@@ -198,8 +202,8 @@ fn back_to_what_was_saved() -> Result<()> {
             .any(|line| line.starts_with("h2: ") && line.contains(archive)),
         "{restored}"
     );
-    ensure!(written(h1)? == ["t-deleted", "t-kept"]);
-    is_whole(&lab, &servers, &[h4])?;
+    ensure!(config_maps(h1)? == ["t-deleted", "t-kept"]);
+    wait_until_healthy(&lab, &servers, &[h4])?;
     for host in [h1, h3] {
         host.sh("test -d /var/lib/rancher/k3s/server/before-restore-*/etcd/member")?;
     }
@@ -211,49 +215,50 @@ fn back_to_what_was_saved() -> Result<()> {
         );
         ensure!(host.run(["systemctl", "is-enabled", "k3s-server"])?.trim() == "enabled");
     }
-    control.is_settled()?;
+    control.ensure_converged()?;
     ensure!(h2.read(env)?.contains("--etcd-s3 "));
-    done(h2, &["snapshot", "save"])?;
+    smartup_ok(h2, &["snapshot", "save"])?;
 
-    // by hand, with the commands that it names
-    write(h3, "t-again")?;
-    let name = names(&done(h1, &["snapshot", "list", "-o", "json"])?, "h1")?
+    // Restore manually, with the commands that the dry run lists.
+    create_config_map(h3, "t-again")?;
+    let name = snapshot_names(&smartup_ok(h1, &["snapshot", "list", "-o", "json"])?, "h1")?
         .pop()
-        .context("h1 has a snapshot")?;
-    let planned = done(h1, &["snapshot", "restore", "--dry-run", &name])?;
+        .context("h1 has no snapshot")?;
+    let planned = smartup_ok(h1, &["snapshot", "restore", "--dry-run", &name])?;
     ensure!(
         planned.contains("smartup snapshot stop") && planned.contains("smartup snapshot rejoin"),
         "{planned}"
     );
-    says(
+    expect_output(
         &smartup(h3, &["snapshot", "rejoin"])?,
         4,
         "smartup snapshot stop",
     )?;
-    done(h2, &["snapshot", "stop", "--yes"])?;
-    done(h3, &["snapshot", "stop", "--yes"])?;
-    says(
+    smartup_ok(h2, &["snapshot", "stop", "--yes"])?;
+    smartup_ok(h3, &["snapshot", "stop", "--yes"])?;
+    expect_output(
         &smartup(h2, &["snapshot", "save", "--upload"])?,
         4,
         "restore is in progress",
     )?;
-    done(h2, &["snapshot", "save", "--upload", "--if-due"])?;
+    smartup_ok(h2, &["snapshot", "save", "--upload", "--if-due"])?;
     let refused = control.plan(&[])?;
     ensure!(
         refused.code != 0 && (refused.stdout + &refused.stderr).contains("restore is in progress")
     );
-    let said = done(h1, &["snapshot", "restore", "--yes", &name])?;
-    ensure!(said.contains("smartup snapshot rejoin"), "{said}");
+    let output = smartup_ok(h1, &["snapshot", "restore", "--yes", &name])?;
+    ensure!(output.contains("smartup snapshot rejoin"), "{output}");
     for host in [h2, h3, h4] {
-        done(host, &["snapshot", "rejoin"])?;
+        smartup_ok(host, &["snapshot", "rejoin"])?;
     }
-    ensure!(written(h2)? == ["t-deleted", "t-kept"]);
-    is_whole(&lab, &servers, &[h4])?;
-    control.is_settled()
+    ensure!(config_maps(h2)? == ["t-deleted", "t-kept"]);
+    wait_until_healthy(&lab, &servers, &[h4])?;
+    control.ensure_converged()
 }
 
-/// Starts a restore, and kills it and all that it began on the hosts, as soon as `when` is so.
-fn killed(
+/// Starts a restore. As soon as `when` returns `true`, kills the restore and the smartup processes
+/// that the restore started on the servers.
+fn interrupt_restore(
     control: &Control<'_>,
     name: &str,
     servers: &[&Host],
@@ -263,7 +268,11 @@ fn killed(
     let running = control.host.spawn([
         "sh", "-c", script, "sh", "smartup", "snapshot", "restore", "-f", FILE, "--yes", name,
     ])?;
-    until("it is time", common::LONG, || Ok(when()?.then_some(())))?;
+    until(
+        "the restore reaches the point of the kill",
+        common::WAIT_TIMEOUT,
+        || Ok(when()?.then_some(())),
+    )?;
     control.host.sh("kill -9 $(cat /run/restore.pid)")?;
     for server in servers {
         server.sh("pkill -KILL -f '[s]martup-.* node --' || true")?;
@@ -273,53 +282,53 @@ fn killed(
 }
 
 #[test]
-fn a_restore_that_was_killed_goes_on_and_lost_servers_are_made_anew() -> Result<()> {
+fn resumes_a_restore_and_replaces_lost_servers() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
     let (h1, h2, h3, h4) = (h1?, h2?, h3?, h4?);
     let servers = [h1, h2, h3];
     let control = Control::on(&lab, h5?.name(), &yaml())?;
-    write(h1, "t-kept")?;
+    create_config_map(h1, "t-kept")?;
     let saved = snapshot(&control, "save", &["-o", "json"])?.checked()?;
-    let name = names(&saved, "h1")?
+    let name = snapshot_names(&saved, "h1")?
         .pop()
-        .context("h1 has taken a snapshot")?;
-    write(h1, "t-later")?;
+        .context("h1 has no snapshot")?;
+    create_config_map(h1, "t-later")?;
 
     let stage = |host: &Host, stage: &str| {
         Ok(host
             .sh("cat /var/lib/smartup/restore.json 2>/dev/null || true")?
             .contains(stage))
     };
-    killed(&control, &name, &servers, || stage(h3, "stopped"))?;
-    killed(&control, &name, &servers, || stage(h1, "restoring"))?;
+    interrupt_restore(&control, &name, &servers, || stage(h3, "stopped"))?;
+    interrupt_restore(&control, &name, &servers, || stage(h1, "restoring"))?;
     let restoring = || {
         Ok(!h1
             .sh("systemctl is-active smartup-restore || true")?
             .starts_with("inactive"))
     };
-    killed(&control, &name, &servers, restoring)?;
-    killed(&control, &name, &servers, || stage(h1, "restored"))?;
-    killed(&control, &name, &servers, || stage(h2, "archived"))?;
-    let said = snapshot(&control, "restore", &[&name])?.checked()?;
-    ensure!(said.contains("h3: rejoined"), "{said}");
-    ensure!(written(h2)? == ["t-kept"]);
-    is_whole(&lab, &servers, &[h4])?;
+    interrupt_restore(&control, &name, &servers, restoring)?;
+    interrupt_restore(&control, &name, &servers, || stage(h1, "restored"))?;
+    interrupt_restore(&control, &name, &servers, || stage(h2, "archived"))?;
+    let output = snapshot(&control, "restore", &[&name])?.checked()?;
+    ensure!(output.contains("h3: rejoined"), "{output}");
+    ensure!(config_maps(h2)? == ["t-kept"]);
+    wait_until_healthy(&lab, &servers, &[h4])?;
 
-    // two servers are lost: no quorum. As long as nobody says that they are gone, they may be out
-    // there
-    write(h1, "t-later")?;
+    // Two servers are lost, so etcd has no quorum. The restore is refused without `--without`,
+    // because the unreachable servers may still be running.
+    create_config_map(h1, "t-later")?;
     h2.power_cut()?;
     h3.power_cut()?;
     let refused = snapshot(&control, "restore", &["--yes", &name])?;
-    says(&refused, 4, "--without h2")?;
+    expect_output(&refused, 4, "--without h2")?;
     let planned = snapshot(
         &control,
         "restore",
         &["--dry-run", "--without", "h2", "--without", "h3", &name],
     )?;
-    says(&planned, 0, "h3: skip")?;
-    // new ones in their places
+    expect_output(&planned, 0, "h3: skip")?;
+    // Replace the lost servers with reinstalled hosts.
     for host in [h2, h3] {
         host.wipe()?;
         host.power_on()?;
@@ -334,34 +343,34 @@ fn a_restore_that_was_killed_goes_on_and_lost_servers_are_made_anew() -> Result<
             key.trim()
         ))?;
     }
-    let said = snapshot(&control, "restore", &["--yes", &name])?.checked()?;
+    let output = snapshot(&control, "restore", &["--yes", &name])?.checked()?;
     ensure!(
-        said.contains("deleted node h2") && said.contains("deleted node h3"),
-        "{said}"
+        output.contains("deleted node h2") && output.contains("deleted node h3"),
+        "{output}"
     );
-    control.applied(&[])?;
-    ensure!(written(h3)? == ["t-kept"]);
-    is_whole(&lab, &servers, &[h4])?;
-    control.is_settled()
+    control.apply_ok(&[])?;
+    ensure!(config_maps(h3)? == ["t-kept"]);
+    wait_until_healthy(&lab, &servers, &[h4])?;
+    control.ensure_converged()
 }
 
 #[test]
-fn all_is_lost_but_the_snapshot_and_its_encrypted_token() -> Result<()> {
+fn restores_a_wiped_host_with_an_encrypted_token() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     init(h1)?;
-    write(h1, "t-kept")?;
+    create_config_map(h1, "t-kept")?;
     create_secret(h1, "known")?;
-    let saved = done(
+    let saved = smartup_ok(
         h1,
         &["snapshot", "save", "--recipient", RECIPIENT, "-o", "json"],
     )?;
-    let name = names(&saved, "h1")?
+    let name = snapshot_names(&saved, "h1")?
         .pop()
-        .context("h1 has taken a snapshot")?;
+        .context("h1 has no snapshot")?;
     let token = h1.read("/var/lib/rancher/k3s/server/node-token")?;
     let db = "/var/lib/rancher/k3s/server/db";
-    let sealed = h1.sh(&format!("base64 -w0 {db}/snapshot-tokens/{name}.token.age"))?;
+    let encrypted = h1.sh(&format!("base64 -w0 {db}/snapshot-tokens/{name}.token.age"))?;
     ensure!(h1.sh(&format!("ls {db}/snapshot-tokens"))?.trim() == format!("{name}.token.age"));
     let password = token.trim().rsplit(':').next().unwrap_or_default();
     ensure!(
@@ -373,11 +382,11 @@ fn all_is_lost_but_the_snapshot_and_its_encrypted_token() -> Result<()> {
         ])?
         .code
             == 1,
-        "the token is encrypted"
+        "the token must be encrypted"
     );
     h1.sh(&format!("! grep -q plain-text {db}/snapshots/{name}"))?;
     let data = h1.sh(&format!("gzip -c {db}/snapshots/{name} | base64 -w0"))?;
-    let authority = h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")?;
+    let ca = h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")?;
 
     h1.power_cut()?;
     h1.wipe()?;
@@ -385,21 +394,21 @@ fn all_is_lost_but_the_snapshot_and_its_encrypted_token() -> Result<()> {
     h1.wait_ready()?;
     init(h1)?;
     ensure!(
-        h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")? != authority,
-        "another cluster"
+        h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")? != ca,
+        "the new cluster must have a different CA"
     );
     h1.write("/root/data", 0o600, data)?;
-    h1.write("/root/sealed", 0o600, sealed)?;
+    h1.write("/root/sealed", 0o600, encrypted)?;
     h1.sh("base64 -d /root/data | gzip -d > /root/s; base64 -d /root/sealed > /root/s.token.age")?;
     h1.write("/root/identity", 0o600, format!("# a key\n{IDENTITY}\n"))?;
     let refused = smartup(h1, &["snapshot", "restore", "--yes", "/root/s"])?;
-    says(&refused, 4, "--identity")?;
+    expect_output(&refused, 4, "--identity")?;
     h1.write(
         "/root/other",
         0o600,
         "AGE-SECRET-KEY-1KWW9KHKDYS7CX7J7J8ZA4WNZQMX43MTVZT46WQWMWPKJ4EVX39TQRRFKLC\n",
     )?;
-    says(
+    expect_output(
         &smartup(
             h1,
             &[
@@ -422,14 +431,14 @@ fn all_is_lost_but_the_snapshot_and_its_encrypted_token() -> Result<()> {
         "/root/identity",
         "/root/s",
     ];
-    says(&smartup(h1, &restore)?, 4, "--allow-other-cluster")?;
-    done(h1, &[&restore[..], &["--allow-other-cluster"]].concat())?;
-    ensure!(written(h1)? == ["t-kept"]);
+    expect_output(&smartup(h1, &restore)?, 4, "--allow-other-cluster")?;
+    smartup_ok(h1, &[&restore[..], &["--allow-other-cluster"]].concat())?;
+    ensure!(config_maps(h1)? == ["t-kept"]);
     ensure!(
-        h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")? == authority,
-        "the keys are the snapshot's too"
+        h1.read("/var/lib/rancher/k3s/server/tls/server-ca.crt")? == ca,
+        "the CA must be restored from the snapshot"
     );
     ensure!(h1.read("/var/lib/rancher/k3s/server/node-token")? == token);
-    reads_secret(h1, "known")?;
-    is_whole(&lab, &[h1], &[])
+    ensure_secret_readable(h1, "known")?;
+    wait_until_healthy(&lab, &[h1], &[])
 }

@@ -1,4 +1,4 @@
-//! Snapshots that are kept away from the servers, and a cluster made of new hosts from one of them.
+//! Tests uploading snapshots to backup targets, and restoring a cluster on new hosts from a backup.
 
 use std::process::Command;
 
@@ -8,32 +8,35 @@ use serde_json::Value;
 
 use crate::common;
 use crate::common::snapshot_store::{
-    BACKUP_DIR, IDENTITY, RECIPIENT, make_store, run_schedule, stored,
+    BACKUP_DIR, IDENTITY, RECIPIENT, create_backup_target, run_schedule, stored,
 };
 use crate::common::{
-    CLUSTER, Control, FILE, cluster, create_secret, done, is_one_cluster, reads_secret,
-    restart_servers, smartup,
+    CLUSTER, Control, FILE, cluster, create_secret, ensure_secret_readable, restart_servers,
+    smartup, smartup_ok, wait_for_healthy_cluster,
 };
 
 #[test]
-fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
+fn restores_a_backup_on_new_hosts() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
     let (hosts, h5) = ([h1?, h2?, h3?, h4?], h5?);
     let [h1, h2, h3, h4] = hosts;
     let servers = [h1, h2, h3];
-    let store = make_store(h5)?;
+    let target = create_backup_target(h5)?;
     let schedule = format!(
-        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], every: 1h, keep: 2, targets: [{store}]}}"
+        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], every: 1h, keep: 2, targets: [{target}]}}"
     );
     let control = Control::on(&lab, h5.name(), &common::yaml(&schedule, &CLUSTER))?;
-    control.applied(&[])?;
+    control.apply_ok(&[])?;
     create_secret(h1, "kept")?;
 
     run_schedule(&servers)?;
     run_schedule(&servers)?;
     let first = stored(h5)?;
-    ensure!(first.len() == 1, "one server sends one snapshot: {first:?}");
+    ensure!(
+        first.len() == 1,
+        "the servers must upload only one snapshot: {first:?}"
+    );
     let left = servers
         .map(|host| host.sh("find /var/lib/rancher/k3s/server/db /var/lib/smartup -maxdepth 2"));
     for left in left {
@@ -44,7 +47,7 @@ fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
         );
     }
     for _ in 0..2 {
-        done(h5, &["snapshot", "save", "--upload", "-f", FILE])?;
+        smartup_ok(h5, &["snapshot", "save", "--upload", "-f", FILE])?;
     }
     let kept = stored(h5)?;
     ensure!(
@@ -53,10 +56,12 @@ fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
     );
     let foreign = "0000000000000000-20260101T000000Z-other.tar.age";
     h5.write(&format!("{BACKUP_DIR}/{foreign}"), 0o644, "another cluster")?;
-    let all = done(h5, &["snapshot", "list", "-f", FILE, "--all"])?;
+    let all = smartup_ok(h5, &["snapshot", "list", "-f", FILE, "--all"])?;
     ensure!(all.contains(foreign), "{all}");
-    let listed: Value =
-        serde_json::from_str(&done(h5, &["snapshot", "list", "-f", FILE, "-o", "json"])?)?;
+    let listed: Value = serde_json::from_str(&smartup_ok(
+        h5,
+        &["snapshot", "list", "-f", FILE, "-o", "json"],
+    )?)?;
     let newest = kept[1].trim_end_matches(".tar.age");
     ensure!(listed.to_string().contains(newest), "{listed}");
     ensure!(!listed.to_string().contains(foreign), "{listed}");
@@ -78,19 +83,20 @@ fn snapshots_leave_the_cluster_and_come_back_on_new_hosts() -> Result<()> {
         refused.stderr
     );
     restore(h5, newest)?;
-    until("the cluster is whole", common::LONG, || {
-        Ok(is_one_cluster(&servers, &[h4]).ok())
+    until("the cluster is healthy", common::WAIT_TIMEOUT, || {
+        Ok(wait_for_healthy_cluster(&servers, &[h4]).ok())
     })?;
     for server in servers {
-        reads_secret(server, "kept")?;
+        ensure_secret_readable(server, "kept")?;
     }
     restart_servers(&servers)?;
-    is_one_cluster(&servers, &[h4])?;
-    done(h5, &["doctor", "-f", FILE, "--checks", "connectivity"])?;
-    control.is_settled()
+    wait_for_healthy_cluster(&servers, &[h4])?;
+    smartup_ok(h5, &["doctor", "-f", FILE, "--checks", "connectivity"])?;
+    control.ensure_converged()
 }
 
-/// Restores a stored snapshot from this host, which has the identity that opens it.
+/// Restores the backup `name` by running smartup on `host`, with the age identity that decrypts the
+/// backup.
 fn restore(host: &Host, name: &str) -> Result<()> {
     let identity = "/root/identity";
     host.write(identity, 0o600, IDENTITY)?;
@@ -99,23 +105,24 @@ fn restore(host: &Host, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// A gateway that speaks S3, in front of a folder of this host's.
+/// Starts an S3 gateway that is backed by a directory on `host`. Returns the backup target as YAML
+/// for the cluster config.
 fn start_s3(host: &Host) -> Result<String> {
-    let programs = env!("CARGO_TARGET_TMPDIR");
+    let bin_dir = env!("CARGO_TARGET_TMPDIR");
     let built = Command::new("go")
         .args([
             "install",
             "github.com/versity/versitygw/cmd/versitygw@v1.8.0",
         ])
-        .env("GOBIN", programs)
+        .env("GOBIN", bin_dir)
         .status()?;
     ensure!(built.success(), "the S3 gateway cannot be built");
-    let program = std::fs::read(format!("{programs}/versitygw"))?;
-    host.write("/usr/local/bin/versitygw", 0o755, program)?;
+    let binary = std::fs::read(format!("{bin_dir}/versitygw"))?;
+    host.write("/usr/local/bin/versitygw", 0o755, binary)?;
     host.write("/root/s3.key", 0o600, "lab-access:lab-secret\n")?;
     host.sh("mkdir -p /srv/s3/backups && firewall-cmd -q --add-port=7070/tcp && systemd-run -q --unit s3 versitygw --access lab-access --secret lab-secret --port :7070 posix /srv/s3")?;
     let address = host.ipv4();
-    until("the S3 gateway responds", common::LONG, || {
+    until("the S3 gateway responds", common::WAIT_TIMEOUT, || {
         Ok((host
             .exec(["curl", "-s", &format!("http://{address}:7070/")])?
             .code
@@ -128,24 +135,24 @@ fn start_s3(host: &Host) -> Result<String> {
 }
 
 #[test]
-fn a_bucket_keeps_snapshots() -> Result<()> {
+fn backs_up_to_an_s3_bucket() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    let store = start_s3(h2)?;
+    let target = start_s3(h2)?;
     let top = format!(
-        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], keep: 2, targets: [{store}]}}"
+        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], keep: 2, targets: [{target}]}}"
     );
     let yaml = common::yaml(&top, &["h1, role: server"]);
-    Control::on(&lab, "h2", &yaml)?.applied(&[])?;
+    Control::on(&lab, "h2", &yaml)?.apply_ok(&[])?;
     create_secret(h1, "kept")?;
     let objects = || h2.sh("ls /srv/s3/backups/office");
     for _ in 0..3 {
-        done(h2, &["snapshot", "save", "--upload", "-f", FILE])?;
+        smartup_ok(h2, &["snapshot", "save", "--upload", "-f", FILE])?;
     }
     let kept = objects()?;
     ensure!(kept.lines().count() == 2, "{kept}");
     let newest = kept.lines().last().unwrap_or_default();
-    let listed = done(h2, &["snapshot", "list", "-f", FILE])?;
+    let listed = smartup_ok(h2, &["snapshot", "list", "-f", FILE])?;
     ensure!(
         listed.contains(newest) && listed.contains("/backups/office"),
         "{listed}"
@@ -162,13 +169,17 @@ fn a_bucket_keeps_snapshots() -> Result<()> {
 
     h1.sh("k3s kubectl delete secret kept")?;
     restore(h2, newest)?;
-    reads_secret(h1, "kept")?;
+    ensure_secret_readable(h1, "kept")?;
 
     // A restore starts a new lineage, so a backup is due and prunes no earlier snapshot.
-    let after = until("the restored cluster has a backup", common::LONG, || {
-        run_schedule(&[h1])?;
-        Ok(Some(objects()?).filter(|after| *after != kept))
-    })?;
+    let after = until(
+        "the restored cluster has a backup",
+        common::WAIT_TIMEOUT,
+        || {
+            run_schedule(&[h1])?;
+            Ok(Some(objects()?).filter(|after| *after != kept))
+        },
+    )?;
     ensure!(
         after.lines().count() == 3 && kept.lines().all(|name| after.contains(name)),
         "{kept}, then {after}"

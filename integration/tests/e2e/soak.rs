@@ -1,5 +1,5 @@
-//! Random faults at a cluster that is written to all the time, for a minute. `make soak` does the
-//! same for twenty.
+//! Injects random faults for one minute into a cluster under continuous writes. `make soak` runs
+//! the same test for 20 minutes.
 
 use std::process::Command;
 

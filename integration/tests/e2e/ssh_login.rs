@@ -1,5 +1,5 @@
-//! How smartup logs in: with a key that an agent has, and with one whose passphrase is typed on a
-//! terminal.
+//! Tests SSH authentication with a key from ssh-agent, and with an encrypted key whose passphrase
+//! is typed in a terminal.
 
 use std::io::{Read as _, Write as _};
 use std::process::Stdio;
@@ -12,16 +12,18 @@ use crate::common::{Control, yaml};
 
 const PLAN: &str = "smartup plan --exit-code -f /root/cluster.yaml";
 
-/// Longer than what is live on the terminal leaves it alone.
-const REDRAWN: Duration = Duration::from_millis(1200);
+/// The time that the test waits between a terminal prompt and typing the input. The delay exceeds
+/// the redraw interval of the progress display.
+const TYPING_DELAY: Duration = Duration::from_millis(1200);
 
-/// Runs `command` in a terminal, and types each answer shortly after its prompt. Fails if other
-/// output follows a prompt on the same line. Returns the exit code and the terminal output.
+/// Runs `command` in a terminal, and types the next of `inputs` shortly after each `prompt`. Fails
+/// if other output follows a prompt on the same line. Returns the exit code and the terminal
+/// output.
 pub fn on_a_terminal(
     control: &Control<'_>,
     command: &str,
-    question: &str,
-    answers: &[&str],
+    prompt: &str,
+    inputs: &[&str],
 ) -> Result<(i32, String)> {
     let line = [
         "env",
@@ -43,37 +45,37 @@ pub fn on_a_terminal(
         child.stdin.take().context("no stdin")?,
         child.stdout.take().context("no stdout")?,
     );
-    let (mut seen, mut typed, mut buffer) = (String::new(), 0, [0; 4096]);
+    let (mut output, mut typed, mut buffer) = (String::new(), 0, [0; 4096]);
     loop {
         let n = screen.read(&mut buffer)?;
         if n == 0 {
             break;
         }
-        seen.push_str(&String::from_utf8_lossy(&buffer[..n]));
-        if let Some(answer) = answers
+        output.push_str(&String::from_utf8_lossy(&buffer[..n]));
+        if let Some(input) = inputs
             .get(typed)
-            .filter(|_| seen.matches(question).count() > typed)
+            .filter(|_| output.matches(prompt).count() > typed)
         {
-            // whether something comes meanwhile is seen afterwards
-            std::thread::sleep(REDRAWN);
-            writeln!(keys, "{answer}")?;
+            // Give the progress display time to draw over the prompt, which a later check detects.
+            std::thread::sleep(TYPING_DELAY);
+            writeln!(keys, "{input}")?;
             typed += 1;
         }
     }
-    ensure!(typed == answers.len(), "prompted {typed} times: {seen}");
-    let undisturbed = seen
-        .split(question)
+    ensure!(typed == inputs.len(), "prompted {typed} times: {output}");
+    let undisturbed = output
+        .split(prompt)
         .skip(1)
         .all(|after| after.starts_with(['\r', '\n']));
     ensure!(
         undisturbed,
-        "something was drawn after the question: {seen:?}"
+        "something was drawn after the prompt: {output:?}"
     );
-    Ok((exit_code(child.wait()?), seen))
+    Ok((exit_code(child.wait()?), output))
 }
 
 #[test]
-fn an_agent_and_a_passphrase() -> Result<()> {
+fn logs_in_with_ssh_agent_or_passphrase() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let h1 = lab.host("h1")?;
     let control = Control::on(&lab, "h2", &yaml("", &["h1, role: server"]))?;
@@ -84,16 +86,16 @@ fn an_agent_and_a_passphrase() -> Result<()> {
     let [held, locked] =
         ["held", "locked"].map(|key| control.host.read(&format!("/root/{key}.pub")));
     let (held, locked) = (held?, locked?);
-    let lets_in = |keys: &str| h1.write("/root/.ssh/authorized_keys", 0o600, keys);
+    let authorize = |keys: &str| h1.write("/root/.ssh/authorized_keys", 0o600, keys);
 
-    // no key at all
-    lets_in(&held)?;
+    // The workstation has no usable key.
+    authorize(&held)?;
     let Outcome { code, stdout, .. } = control.plan(&[])?;
     ensure!(
         code == 1 && stdout.contains("root@h1") && stdout.contains("no SSH key"),
         "{code}: {stdout}"
     );
-    // the agent's: the key is in no file any more
+    // The key exists only in ssh-agent.
     let agent = control.host.exec([
         "ssh-agent",
         "sh",
@@ -107,8 +109,8 @@ fn an_agent_and_a_passphrase() -> Result<()> {
         agent.stdout,
         agent.stderr
     );
-    // an agent that has the wrong one
-    lets_in(&locked)?;
+    // ssh-agent has only an unauthorized key.
+    authorize(&locked)?;
     control
         .host
         .sh("ssh-keygen -q -t ed25519 -N '' -C somebodys -f /root/other")?;
@@ -128,33 +130,37 @@ fn an_agent_and_a_passphrase() -> Result<()> {
         agent.stdout
     );
 
-    // a passphrase: nobody to ask; mistyped once; and never shown
-    control.says(&yaml(
+    // An encrypted key requires a terminal. A mistyped passphrase can be retyped, and is never
+    // echoed.
+    control.write_config(&yaml(
         "",
         &["h1, role: server, ssh: {identityFiles: [/root/locked]}"],
     ))?;
-    let nobody = control.host.exec(["setsid", "-w", "sh", "-c", PLAN])?;
+    let no_terminal = control.host.exec(["setsid", "-w", "sh", "-c", PLAN])?;
     ensure!(
-        nobody.code == 1 && nobody.stdout.contains("no terminal"),
+        no_terminal.code == 1 && no_terminal.stdout.contains("no terminal"),
         "{}",
-        nobody.stdout
+        no_terminal.stdout
     );
     ensure!(
-        nobody.stdout.contains("ssh-add /root/locked"),
+        no_terminal.stdout.contains("ssh-add /root/locked"),
         "{}",
-        nobody.stdout
+        no_terminal.stdout
     );
-    let question = "Passphrase for /root/locked: ";
-    let (code, seen) = on_a_terminal(&control, PLAN, question, &["open", "open, sesame"])?;
+    let prompt = "Passphrase for /root/locked: ";
+    let (code, output) = on_a_terminal(&control, PLAN, prompt, &["open", "open, sesame"])?;
     ensure!(
-        code == 3 && seen.contains("1 would change"),
-        "{code}: {seen}"
+        code == 3 && output.contains("1 would change"),
+        "{code}: {output}"
     );
     ensure!(
-        !seen.contains("sesame") && seen.matches(question).count() == 2,
-        "{seen}"
+        !output.contains("sesame") && output.matches(prompt).count() == 2,
+        "{output}"
     );
-    let (code, seen) = on_a_terminal(&control, PLAN, question, &["one", "two", "three"])?;
-    ensure!(code == 1 && seen.contains("3 attempts"), "{code}: {seen}");
+    let (code, output) = on_a_terminal(&control, PLAN, prompt, &["one", "two", "three"])?;
+    ensure!(
+        code == 1 && output.contains("3 attempts"),
+        "{code}: {output}"
+    );
     Ok(())
 }

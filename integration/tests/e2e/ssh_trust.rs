@@ -1,5 +1,4 @@
-//! Which hosts smartup talks to: host keys as OpenSSH's `known_hosts` has them, against a real
-//! sshd.
+//! Tests SSH host key verification with OpenSSH `known_hosts` files against a real sshd.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, until};
@@ -7,49 +6,51 @@ use integration::{Host, Lab, LabSpec, Outcome, until};
 use crate::common;
 use crate::common::{Control, yaml};
 
-const KNOWN: &str = "/root/.ssh/known_hosts";
+const KNOWN_HOSTS: &str = "/root/.ssh/known_hosts";
 
-/// A host with an sshd, and one that smartup is run on.
+/// A test fixture of two lab hosts: a target host that runs sshd, and a workstation that runs
+/// smartup.
 struct Pair<'a> {
     host: &'a Host,
     control: Control<'a>,
 }
 
 impl<'a> Pair<'a> {
-    fn of(lab: &'a Lab) -> Result<Self> {
+    fn new(lab: &'a Lab) -> Result<Self> {
         let pair = Self {
             host: lab.host("h1")?,
             control: Control::on(lab, "h2", &yaml("", &["h1, role: server"]))?,
         };
-        // it is there already, so that each plan need not send it again
+        // Install the binary in advance, so that each plan does not upload the binary again.
         let name = pair.host.run(["sha256sum", "/usr/local/bin/smartup"])?;
-        let (sum, _) = name.split_once(' ').context("a sum")?;
+        let (sum, _) = name.split_once(' ').context("no checksum")?;
         pair.host.sh(&format!(
             "install -D /usr/local/bin/smartup /var/lib/smartup/bin/smartup-{sum}"
         ))?;
         Ok(pair)
     }
 
-    /// Makes these lines all that the control side knows.
-    fn knows(&self, lines: &str) -> Result<()> {
-        self.control.host.write(KNOWN, 0o600, lines)
+    /// Replaces the `known_hosts` file of the workstation with `lines`.
+    fn set_known_hosts(&self, lines: &str) -> Result<()> {
+        self.control.host.write(KNOWN_HOSTS, 0o600, lines)
     }
 
-    fn known(&self) -> Result<String> {
-        self.control.host.read(KNOWN)
+    fn known_hosts(&self) -> Result<String> {
+        self.control.host.read(KNOWN_HOSTS)
     }
 
-    /// What OpenSSH finds there under a name; Debian has it hash what it adds, and smartup does
-    /// what it is told there.
-    fn finds(&self, name: &str) -> Result<String> {
+    /// Returns the `known_hosts` entries that `ssh-keygen -F` finds for `name`. A plain text search
+    /// would fail, because Debian configures OpenSSH to hash new entries and smartup follows that
+    /// setting.
+    fn find_entries(&self, name: &str) -> Result<String> {
         Ok(self
             .control
             .host
-            .exec(["ssh-keygen", "-F", name, "-f", KNOWN])?
+            .exec(["ssh-keygen", "-F", name, "-f", KNOWN_HOSTS])?
             .stdout)
     }
 
-    /// How often somebody has logged in.
+    /// Returns the number of successful SSH logins on the target host.
     fn logins(&self) -> Result<usize> {
         Ok(self
             .host
@@ -58,39 +59,41 @@ impl<'a> Pair<'a> {
             .count())
     }
 
-    /// Smartup talks to the host.
+    /// Runs `smartup plan`, and checks that smartup trusts the target host.
     fn trusted(&self, args: &[&str]) -> Result<Outcome> {
-        let done = self.control.plan(args)?;
+        let outcome = self.control.plan(args)?;
         ensure!(
-            done.code == 3,
-            "knowing\n{}exit code {}: {}{}",
-            self.known()?,
-            done.code,
-            done.stdout,
-            done.stderr
+            outcome.code == 3,
+            "known_hosts:\n{}exit code {}: {}{}",
+            self.known_hosts()?,
+            outcome.code,
+            outcome.stdout,
+            outcome.stderr
         );
-        Ok(done)
+        Ok(outcome)
     }
 
-    /// It does not: nobody logs in, and nothing more becomes known.
-    fn refused(&self, args: &[&str], words: &str) -> Result<String> {
-        let (known, logins) = (self.known()?, self.logins()?);
-        let done = self.control.plan(args)?;
+    /// Runs `smartup plan`, and checks that smartup refuses the target host with `expected` in the
+    /// output. smartup must neither log in nor change `known_hosts`. Returns stdout.
+    fn refused(&self, args: &[&str], expected: &str) -> Result<String> {
+        let (known, logins) = (self.known_hosts()?, self.logins()?);
+        let outcome = self.control.plan(args)?;
         ensure!(
-            done.code == 4 && done.stdout.contains(words),
-            "knowing\n{known}wanted '{words}', got exit code {}: {}{}",
-            done.code,
-            done.stdout,
-            done.stderr
+            outcome.code == 4 && outcome.stdout.contains(expected),
+            "known_hosts:\n{known}expected '{expected}', got exit code {}: {}{}",
+            outcome.code,
+            outcome.stdout,
+            outcome.stderr
         );
         ensure!(
-            self.known()? == known && self.logins()? == logins,
-            "refused: {words}"
+            self.known_hosts()? == known && self.logins()? == logins,
+            "a login or a change to known_hosts happened despite '{expected}'"
         );
-        Ok(done.stdout)
+        Ok(outcome.stdout)
     }
 
-    /// A host key of this type, as a line of `known_hosts` has it: the type and the key.
+    /// Returns the public host key of type `kind` in `known_hosts` format, which is the key type
+    /// followed by the key.
     fn key(&self, kind: &str) -> Result<String> {
         let text = self
             .host
@@ -111,27 +114,27 @@ impl<'a> Pair<'a> {
         Ok(line
             .split_whitespace()
             .nth(1)
-            .context("a fingerprint")?
+            .context("no fingerprint")?
             .to_owned())
     }
 
-    /// Gives the host a new key of this type, and lets its sshd know.
+    /// Generates a new host key of type `kind` on the target host, and restarts sshd.
     fn new_key(&self, kind: &str) -> Result<()> {
         self.host.sh(&format!("cd /etc/ssh; rm -f ssh_host_{kind}_key*; ssh-keygen -q -t {kind} -N '' -f ssh_host_{kind}_key"))?;
         self.reload()
     }
 
-    /// Lets sshd read its configuration and its keys, and waits until it listens again.
+    /// Restarts sshd to load its configuration and host keys, and waits until sshd listens again.
     fn reload(&self) -> Result<()> {
-        let main = || {
+        let main_pid = || {
             self.host
                 .run(["systemctl", "show", "ssh", "-p", "MainPID", "--value"])
         };
-        let was = main()?;
+        let old_pid = main_pid()?;
         self.host.run(["systemctl", "restart", "ssh"])?;
-        until("sshd listens again", common::LONG, || {
+        until("sshd listens again", common::WAIT_TIMEOUT, || {
             Ok(
-                (main()? != was && self.host.exec(["nc", "-z", "127.0.0.1", "22"])?.ok())
+                (main_pid()? != old_pid && self.host.exec(["nc", "-z", "127.0.0.1", "22"])?.ok())
                     .then_some(()),
             )
         })
@@ -139,36 +142,40 @@ impl<'a> Pair<'a> {
 }
 
 #[test]
-fn unknown_then_known_then_changed() -> Result<()> {
+fn handles_unknown_known_and_changed_keys() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
-    let pair = Pair::of(&lab)?;
+    let pair = Pair::new(&lab)?;
     let (key, fingerprint) = (pair.key("ed25519")?, pair.fingerprint("ed25519")?);
 
-    pair.knows("")?;
+    pair.set_known_hosts("")?;
     let message = pair.refused(&[], "unknown host key")?;
     ensure!(
         message.contains(&fingerprint) && message.contains(&format!("h1 {key}")),
         "the fingerprint and the line to add: {message}"
     );
     pair.trusted(&["--accept-new-host-keys"])?;
-    ensure!(pair.finds("h1")?.contains(&key), "{}", pair.known()?);
+    ensure!(
+        pair.find_entries("h1")?.contains(&key),
+        "{}",
+        pair.known_hosts()?
+    );
     pair.trusted(&[])?;
 
-    // the line that was shown is one that works
-    pair.knows(&format!("h1 {key}\n"))?;
+    // The line that the error suggests is a valid entry.
+    pair.set_known_hosts(&format!("h1 {key}\n"))?;
     pair.trusted(&[])?;
 
-    // another key, as after a new installation or with somebody in the middle
+    // The host key changes, as after a reinstallation or in a man-in-the-middle attack.
     pair.new_key("ed25519")?;
     for args in [&[][..], &["--accept-new-host-keys"]] {
         let message = pair.refused(args, "host key mismatch")?;
         ensure!(
             message.contains(&pair.fingerprint("ed25519")?)
-                && message.contains(&format!("{KNOWN}:1")),
+                && message.contains(&format!("{KNOWN_HOSTS}:1")),
             "{message}"
         );
     }
-    // known by a type that the host does not have
+    // `known_hosts` has only a key of a type that the host does not have.
     pair.control.host.run([
         "ssh-keygen",
         "-q",
@@ -180,21 +187,21 @@ fn unknown_then_known_then_changed() -> Result<()> {
         "/root/else",
     ])?;
     let other = pair.control.host.read("/root/else.pub")?;
-    pair.knows(&format!("h1 {other}"))?;
+    pair.set_known_hosts(&format!("h1 {other}"))?;
     pair.refused(&["--accept-new-host-keys"], "host key mismatch")?;
-    // known by a type that it has beside the others: that one is asked for
+    // If the host has keys of several types, smartup negotiates the type that `known_hosts` has.
     pair.new_key("ecdsa")?;
-    pair.knows(&format!("h1 {}\n", pair.key("ecdsa")?))?;
+    pair.set_known_hosts(&format!("h1 {}\n", pair.key("ecdsa")?))?;
     pair.trusted(&[])?;
-    pair.knows(&format!("h1 {other}h1 {}\n", pair.key("ed25519")?))?;
+    pair.set_known_hosts(&format!("h1 {other}h1 {}\n", pair.key("ed25519")?))?;
     pair.trusted(&[])?;
     Ok(())
 }
 
 #[test]
-fn what_known_hosts_may_say() -> Result<()> {
+fn supports_known_hosts_syntax() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
-    let pair = Pair::of(&lab)?;
+    let pair = Pair::new(&lab)?;
     let key = pair.key("ed25519")?;
 
     for line in [
@@ -203,7 +210,7 @@ fn what_known_hosts_may_say() -> Result<()> {
         format!("*,!h2 {key}"),
         format!("H1 {key} a comment"),
     ] {
-        pair.knows(&format!("# a comment\n\n{line}\n"))?;
+        pair.set_known_hosts(&format!("# a comment\n\n{line}\n"))?;
         pair.trusted(&[])?;
     }
     for line in [
@@ -211,22 +218,26 @@ fn what_known_hosts_may_say() -> Result<()> {
         format!("h2 {key}"),
         format!("[h1]:2222 {key}"),
     ] {
-        pair.knows(&format!("{line}\n"))?;
+        pair.set_known_hosts(&format!("{line}\n"))?;
         pair.refused(&[], "unknown host key")?;
     }
-    // hashed by OpenSSH itself
-    pair.knows(&format!("h1 {key}\n"))?;
+    // Entries that OpenSSH has hashed are recognized.
+    pair.set_known_hosts(&format!("h1 {key}\n"))?;
     pair.control
         .host
-        .run(["ssh-keygen", "-q", "-H", "-f", KNOWN])?;
-    ensure!(pair.known()?.starts_with("|1|"), "{}", pair.known()?);
+        .run(["ssh-keygen", "-q", "-H", "-f", KNOWN_HOSTS])?;
+    ensure!(
+        pair.known_hosts()?.starts_with("|1|"),
+        "{}",
+        pair.known_hosts()?
+    );
     pair.trusted(&[])?;
 
-    // revoked, whatever else is said
-    pair.knows(&format!("h1 {key}\n@revoked * {key}\n"))?;
+    // A revocation overrides every other source of trust.
+    pair.set_known_hosts(&format!("h1 {key}\n@revoked * {key}\n"))?;
     pair.refused(&[], "revoked")?;
     pair.refused(&["--accept-new-host-keys"], "revoked")?;
-    pair.control.says(&yaml(
+    pair.control.write_config(&yaml(
         "",
         &[&format!(
             "h1, role: server, hostKey: \"{}\"",
@@ -235,35 +246,35 @@ fn what_known_hosts_may_say() -> Result<()> {
     ))?;
     pair.refused(&[], "revoked")?;
 
-    // pinned: what else is known does not count
-    pair.knows("")?;
+    // A pinned fingerprint overrides `known_hosts`.
+    pair.set_known_hosts("")?;
     pair.trusted(&[])?;
-    ensure!(pair.known()?.is_empty(), "{}", pair.known()?);
+    ensure!(pair.known_hosts()?.is_empty(), "{}", pair.known_hosts()?);
     let wrong = "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU";
-    pair.control.says(&yaml(
+    pair.control.write_config(&yaml(
         "",
         &[&format!("h1, role: server, hostKey: \"{wrong}\"")],
     ))?;
-    pair.knows(&format!("h1 {key}\n"))?;
-    let said = pair.refused(&["--accept-new-host-keys"], "pinned key")?;
+    pair.set_known_hosts(&format!("h1 {key}\n"))?;
+    let message = pair.refused(&["--accept-new-host-keys"], "pinned key")?;
     ensure!(
-        said.contains(wrong) && said.contains(&pair.fingerprint("ed25519")?),
-        "{said}"
+        message.contains(wrong) && message.contains(&pair.fingerprint("ed25519")?),
+        "{message}"
     );
 
-    // another port is another name
+    // A non-default port is part of the host name in `known_hosts`.
     pair.host.sh("echo 'Port 22\nPort 2222' > /etc/ssh/sshd_config.d/ports.conf; firewall-cmd -q --add-port=2222/tcp")?;
     pair.reload()?;
     pair.control
-        .says(&yaml("", &["h1, role: server, ssh: {port: 2222}"]))?;
-    pair.knows(&format!("[h1]:2222 {key}\n"))?;
+        .write_config(&yaml("", &["h1, role: server, ssh: {port: 2222}"]))?;
+    pair.set_known_hosts(&format!("[h1]:2222 {key}\n"))?;
     pair.trusted(&[])?;
-    pair.knows("")?;
+    pair.set_known_hosts("")?;
     pair.trusted(&["--accept-new-host-keys"])?;
     ensure!(
-        pair.finds("[h1]:2222")?.contains(&key) && pair.finds("h1")?.is_empty(),
+        pair.find_entries("[h1]:2222")?.contains(&key) && pair.find_entries("h1")?.is_empty(),
         "{}",
-        pair.known()?
+        pair.known_hosts()?
     );
     Ok(())
 }
@@ -271,11 +282,11 @@ fn what_known_hosts_may_say() -> Result<()> {
 #[test]
 fn certificates() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
-    let pair = Pair::of(&lab)?;
-    // the authority's key is on neither of them in earnest
+    let pair = Pair::new(&lab)?;
+    // In production, the CA's private key would be on neither of these hosts.
     pair.host
         .sh("cd /root; for ca in ca other; do ssh-keygen -q -t ed25519 -N '' -f $ca; done")?;
-    let authority = pair.host.read("/root/ca.pub")?;
+    let ca = pair.host.read("/root/ca.pub")?;
     let certify = |options: &str| -> Result<()> {
         pair.host.sh(&format!("cd /etc/ssh; rm -f *-cert.pub; ssh-keygen -q -s /root/ca -I h1 -h {options} ssh_host_ed25519_key.pub"))?;
         pair.host.sh("echo HostCertificate /etc/ssh/ssh_host_ed25519_key-cert.pub > /etc/ssh/sshd_config.d/certificate.conf")?;
@@ -283,39 +294,38 @@ fn certificates() -> Result<()> {
     };
 
     certify("-n h1 -V +1h")?;
-    pair.knows(&format!("@cert-authority h* {authority}"))?;
+    pair.set_known_hosts(&format!("@cert-authority h* {ca}"))?;
     pair.trusted(&[])?;
     ensure!(
-        pair.known()?.lines().count() == 1,
+        pair.known_hosts()?.lines().count() == 1,
         "the host's own key need not be known: {}",
-        pair.known()?
+        pair.known_hosts()?
     );
-    // an authority for other hosts, and another authority, count for nothing
-    pair.knows(&format!("@cert-authority db* {authority}"))?;
+    // A CA for other hosts and an unrelated CA are ignored.
+    pair.set_known_hosts(&format!("@cert-authority db* {ca}"))?;
     pair.refused(&[], "unknown host key")?;
-    pair.knows(&format!(
+    pair.set_known_hosts(&format!(
         "@cert-authority * {}",
         pair.host.read("/root/other.pub")?
     ))?;
     pair.refused(&[], "unknown host key")?;
-    pair.knows(&format!(
-        "@cert-authority h* {authority}@revoked * {authority}"
-    ))?;
+    pair.set_known_hosts(&format!("@cert-authority h* {ca}@revoked * {ca}"))?;
     pair.refused(&["--accept-new-host-keys"], "revoked")?;
 
-    // for another name; no longer valid: it is not made known on first use either
+    // A certificate for another name and an expired certificate are refused, even on first use.
     for options in ["-n h2 -V +1h", "-n h1 -V 20200101:20200102"] {
         certify(options)?;
-        pair.knows(&format!("@cert-authority h* {authority}"))?;
+        pair.set_known_hosts(&format!("@cert-authority h* {ca}"))?;
         pair.refused(&[], "unknown host key")?;
         pair.refused(&["--accept-new-host-keys"], "unknown host key")?;
     }
     Ok(())
 }
 
-/// What is written behind the live lines is erased with them.
+/// Tests that smartup prints the notice about each new SSH host key on a separate line of the
+/// terminal. Text that is appended to the progress display would be erased with the display.
 #[test]
-fn a_terminal_keeps_the_word_of_each_new_key() -> Result<()> {
+fn prints_each_new_key_in_a_terminal() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let laptop = lab.host("h3")?;
     laptop.write(
@@ -325,11 +335,14 @@ fn a_terminal_keeps_the_word_of_each_new_key() -> Result<()> {
     )?;
     let shown =
         laptop.sh("cd; TERM=xterm script -qec 'smartup plan --accept-new-host-keys' /dev/null")?;
-    ensure!(shown.contains("hosts finished"), "no live lines: {shown:?}");
+    ensure!(
+        shown.contains("hosts finished"),
+        "no progress display: {shown:?}"
+    );
     let lines = shown.split(['\r', '\n']);
-    let whole =
+    let notices =
         lines.filter(|line| line.contains("key SHA256:") && !line.contains("hosts finished"));
-    ensure!(whole.count() == 2, "{shown:?}");
+    ensure!(notices.count() == 2, "{shown:?}");
     ensure!(!shown.contains("fleet::ssh"), "a raw log line: {shown:?}");
     Ok(())
 }

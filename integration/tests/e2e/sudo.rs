@@ -1,5 +1,5 @@
-//! Root access through sudo and sudo-rs: the sources of the password, and the errors of hardened
-//! hosts.
+//! Tests root access through sudo and sudo-rs, including the sources of the password and the errors
+//! on hardened hosts.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, Variant};
@@ -14,17 +14,20 @@ const VARIABLE: &str = "SMARTUP_SUDO_PASSWORD";
 const SUDOERS: &str = "/etc/sudoers.d/admin";
 const UPLOAD_DIR: &str = "/var/lib/smartup/bin";
 
-/// Prints `0` and nothing else if the command runs as root and has an empty stdin.
+/// A shell command that prints only `0` if the command runs as root and has an empty stdin.
 const WHOAMI: &str = "id -u; cat";
 
-/// Returns a cluster.yaml with these `ssh` settings for the hosts with sudo and with sudo-rs.
+/// Returns a cluster config that applies the `ssh` settings to the host with sudo and the host with
+/// sudo-rs.
 fn config(ssh: &str) -> String {
     let server = format!("h2, role: server, ssh: {{{ssh}}}");
     let agent = format!("h3, role: agent, ssh: {{{ssh}}}");
     yaml("", &[&server, &agent])
 }
 
-/// Runs smartup without a terminal. An empty `variable` is the same as an unset variable.
+/// Runs smartup on the control host without a terminal, with `variable` as the value of
+/// `SMARTUP_SUDO_PASSWORD`. An empty value is the same as an unset variable. Fails if the output
+/// contains the password.
 fn smartup(control: &Control<'_>, variable: &str, args: &[&str]) -> Result<Outcome> {
     let assignment = format!("{VARIABLE}={variable}");
     let prefix = ["setsid", "-w", "env", assignment.as_str(), "smartup"];
@@ -47,7 +50,8 @@ fn is_root(result: &Value) -> bool {
     result["exit_code"] == 0 && result["output"] == "0"
 }
 
-/// Returns true if the command did not run, and the error contains `identifier`.
+/// Returns true if a host's result from `smartup run` has no exit code, and has an error that
+/// contains `identifier`.
 fn failed_with(result: &Value, identifier: &str) -> bool {
     let error = result["error"].as_str().unwrap_or_default();
     result["exit_code"].is_null() && error.contains(identifier)
@@ -84,7 +88,7 @@ fn passwords_and_hardened_hosts() -> Result<()> {
         "{results:?}"
     );
 
-    // The environment variable.
+    // The environment variable provides the password.
     let results = run(&control, PASSWORD)?;
     ensure!(results.iter().all(is_root), "{results:?}");
     let results = run(&control, "wrong")?;
@@ -106,7 +110,7 @@ fn passwords_and_hardened_hosts() -> Result<()> {
 
     // The file takes precedence over the variable. `plan` uploads the binary and sends a job.
     workstation.write(PASSWORD_FILE, 0o600, format!("{PASSWORD}\n"))?;
-    control.says(&config("user: admin, sudoPasswordFile: sudo.txt"))?;
+    control.write_config(&config("user: admin, sudoPasswordFile: sudo.txt"))?;
     let plan = ["plan", "--exit-code", "-f", FILE];
     let outcome = smartup(&control, "wrong", &plan)?;
     ensure!(outcome.code == 3, "{outcome:?}");
@@ -145,8 +149,8 @@ fn passwords_and_hardened_hosts() -> Result<()> {
     );
     classic.write(SUDOERS, 0o440, passwordless)?;
 
-    // A user without a sudo rule.
-    control.says(&config("user: guest"))?;
+    // For a user without a sudo rule, the error suggests a rule.
+    control.write_config(&config("user: guest"))?;
     let results = run(&control, PASSWORD)?;
     ensure!(
         results

@@ -1,14 +1,16 @@
-//! Support bundles of hosts that are full of secrets, and then broken.
+//! Tests that support bundles contain diagnostics but no secrets, for both healthy and broken
+//! hosts.
 
 use anyhow::{Result, bail, ensure};
 use integration::{Host, Lab, LabSpec, until};
 
 use crate::common;
 use crate::common::reader::PageReader;
-use crate::common::{Control, LONG, create_secret, done, ticket, yaml};
+use crate::common::{Control, WAIT_TIMEOUT, create_join_token, create_secret, smartup_ok, yaml};
 
-/// Each secret that is planted has this in it.
-const MARK: &str = "XYZZY";
+/// A string that is part of every secret that the test plants. The string must not appear in a
+/// support bundle.
+const MARKER: &str = "XYZZY";
 
 const REGISTRIES: &str = "\
 configs:
@@ -18,7 +20,7 @@ configs:
       password: registry XYZZY phrase
 ";
 
-/// Puts secrets where administrators do.
+/// A shell script that plants secrets in the places where administrators usually store secrets.
 const PLANT: &str = r"
 cat >> /etc/k3s/k3s-server.env << END
 # it was XYZZY-old
@@ -33,7 +35,7 @@ k3s kubectl annotate node h1 example.com/login=XYZZY-annotation
 k3s kubectl -n kube-system run job --image none --env WORD=XYZZY-env -- XYZZY-argument
 ";
 
-/// The secrets that k3s and smartup have made.
+/// Returns the secrets that k3s and smartup have generated.
 fn generated_secrets(server: &Host) -> Result<Vec<String>> {
     let found = server.sh("cd /var/lib/rancher/k3s/server
         cut -d , -f 1 cred/passwd
@@ -42,12 +44,15 @@ fn generated_secrets(server: &Host) -> Result<Vec<String>> {
         sed -n 's/.*client-key-data: //p' /etc/rancher/k3s/k3s.yaml
         k3s kubectl create token default")?;
     let mut secrets: Vec<_> = found.lines().map(str::to_owned).collect();
-    secrets.extend([ticket(server, "server")?, ticket(server, "agent")?]);
+    secrets.extend([
+        create_join_token(server, "server")?,
+        create_join_token(server, "agent")?,
+    ]);
     ensure!(secrets.len() >= 8, "{secrets:?}");
     Ok(secrets)
 }
 
-/// Has a careless program print secrets into a log that is packed.
+/// Writes `secrets` to a journal that the support bundle includes, as a careless process would.
 fn leak(host: &Host, secrets: &[String]) -> Result<()> {
     let lines: String = secrets
         .iter()
@@ -55,7 +60,7 @@ fn leak(host: &Host, secrets: &[String]) -> Result<()> {
         .collect();
     host.exec_with(["systemd-cat", "-t", "smartup"], lines.as_bytes())?
         .checked()?;
-    until("the journal has them", LONG, || {
+    until("the journal contains the secrets", WAIT_TIMEOUT, || {
         Ok(host
             .sh("journalctl -t smartup -o cat")?
             .contains(&lines)
@@ -63,7 +68,8 @@ fn leak(host: &Host, secrets: &[String]) -> Result<()> {
     })
 }
 
-/// Each line of an archive behind its file's name; fails where one has a secret.
+/// Returns every line of the files in `archive`, prefixed with the file name. Fails if a line
+/// contains a secret.
 fn unpack_without(host: &Host, archive: &str, secrets: &[String]) -> Result<String> {
     ensure!(host.run(["stat", "-c", "%a", archive])? == "600\n");
     let all = host.sh(&format!(
@@ -72,7 +78,7 @@ fn unpack_without(host: &Host, archive: &str, secrets: &[String]) -> Result<Stri
     for secret in secrets
         .iter()
         .map(String::as_str)
-        .chain([MARK, "plain-text"])
+        .chain([MARKER, "plain-text"])
     {
         let found = all.lines().find(|line| line.contains(secret));
         ensure!(found.is_none(), "{secret} is in {found:?}");
@@ -80,17 +86,17 @@ fn unpack_without(host: &Host, archive: &str, secrets: &[String]) -> Result<Stri
     Ok(all)
 }
 
-fn has_line(all: &str, file: &str, words: &str) -> Result<()> {
+fn has_line(all: &str, file: &str, expected: &str) -> Result<()> {
     let lines: Vec<_> = all.lines().filter(|line| line.starts_with(file)).collect();
     ensure!(
-        lines.iter().any(|line| line.contains(words)),
-        "no '{words}' in {file}: {lines:#?}"
+        lines.iter().any(|line| line.contains(expected)),
+        "no '{expected}' in {file}: {lines:#?}"
     );
     Ok(())
 }
 
 #[test]
-fn what_helps_is_in_it_and_no_planted_secret() -> Result<()> {
+fn bundle_has_diagnostics_but_no_secrets() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let [h1, h2, laptop] = lab.hosts() else {
         bail!("there are three hosts")
@@ -104,8 +110,8 @@ fn what_helps_is_in_it_and_no_planted_secret() -> Result<()> {
         "h3",
         &yaml(top, &["h1, role: server", "h2, role: agent"]),
     )?;
-    control.applied(&[])?;
-    until("pods can be made", LONG, || {
+    control.apply_ok(&[])?;
+    until("the default service accounts exist", WAIT_TIMEOUT, || {
         h1.sh("k3s kubectl get sa default; k3s kubectl -n kube-system get sa default")
             .map(Some)
     })?;
@@ -126,10 +132,11 @@ fn what_helps_is_in_it_and_no_planted_secret() -> Result<()> {
     secrets.push(h1.sh("printf XYZZY-aws | base64 -w 0")?);
     leak(h1, &secrets)?;
 
-    PageReader::on(&lab, laptop).follows(include_str!("../../../docs/guides/support-bundle.md"))?;
+    PageReader::on(&lab, laptop)
+        .run_page(include_str!("../../../docs/guides/support-bundle.md"))?;
     let all = unpack_without(laptop, "/root/outage.tar.gz", &secrets)?;
     ensure!(all.matches("careless (redacted)\n").count() == secrets.len());
-    for (file, words) in [
+    for (file, expected) in [
         ("cluster.yaml", common::VIP),
         ("h1/status.json", "\"reachable\": true"),
         ("h1/doctor.json", "etcd-members"),
@@ -140,14 +147,14 @@ fn what_helps_is_in_it_and_no_planted_secret() -> Result<()> {
         ("h2/k3s.log", "k3s-agent"),
         ("h2/etc_rancher_k3s_registries.yaml", "puller"),
     ] {
-        has_line(&all, file, words)?;
+        has_line(&all, file, expected)?;
     }
     ensure!(
         control.run("support", &["/root/outage.tar.gz"])?.code == 2,
-        "it was overwritten"
+        "an existing bundle must not be overwritten"
     );
 
-    // the worst day
+    // Simulate an outage with an unreachable host, a stopped k3s and a corrupt state file.
     h2.power_cut()?;
     h1.sh("systemctl stop k3s-server; echo damaged >> /var/lib/smartup/membership.json")?;
     control.run("support", &["/root/worst.tar.gz"])?.checked()?;
@@ -160,7 +167,7 @@ fn what_helps_is_in_it_and_no_planted_secret() -> Result<()> {
         "h1/missing.txt",
         "unreadable.key",
     )?;
-    done(h1, &["support", "--local", "/root/own.tar.gz"])?;
+    smartup_ok(h1, &["support", "--local", "/root/own.tar.gz"])?;
     has_line(
         &unpack_without(h1, "/root/own.tar.gz", &secrets)?,
         "h1/k3s.log",

@@ -1,6 +1,5 @@
-//! In the phases of an update the agent, the controller and the API server beside them are killed,
-//! or the host itself; each time the node is updated in the end, once, and no lock and no cordon is
-//! left.
+//! Kills the update agent, the controller, the API server or the whole host in the phases of an
+//! update. The node must still be updated exactly once, and no update Lease or cordon may remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,59 +9,65 @@ use integration::{Host, Lab, LabSpec, until};
 use serde_json::{Value, json};
 
 use crate::common::updating::{
-    Admin, KERNEL, WANTS_REBOOT, put_command, release, repository, text, version,
+    Admin, KERNEL, REQUEST_REBOOT, install_command, release, repository, text, version,
 };
-use crate::common::{Control, LONG, holders, is_one_cluster, yaml};
+use crate::common::{Control, WAIT_TIMEOUT, vip_holders, wait_for_healthy_cluster, yaml};
 
-/// Who is killed in which phase of an update, with Idle for none.
+/// A map from the name of an update phase to the components that the test kills in that phase. The
+/// key `Idle` means that no update is in progress.
 type Kills = BTreeMap<&'static str, &'static [Victim]>;
-const PROGRAMS: &[Victim] = &[Victim::Agent, Victim::Controller, Victim::ApiServer];
+const PROCESSES: &[Victim] = &[Victim::Agent, Victim::Controller, Victim::ApiServer];
 const HOST: &[Victim] = &[Victim::Host];
-/// Only the server that holds the VIP enters `ReleasingVip`. Killing its API server moves the VIP,
-/// so the kills in earlier phases are in [`SECOND`].
-const FIRST: [(&str, &[Victim]); 7] = [
-    ("ReleasingVip", PROGRAMS),
-    ("PreparingDrain", PROGRAMS),
-    ("Draining", PROGRAMS),
-    ("Installing", PROGRAMS),
-    ("Rebooting", PROGRAMS),
-    ("Verifying", PROGRAMS),
-    ("Finalizing", PROGRAMS),
+/// The components that the first round of the test kills, by update phase. Only the server that
+/// holds the VIP enters `ReleasingVip`. Killing the API server of that server moves the VIP, so the
+/// kills in earlier phases are in [`SECOND_ROUND`].
+const FIRST_ROUND: [(&str, &[Victim]); 7] = [
+    ("ReleasingVip", PROCESSES),
+    ("PreparingDrain", PROCESSES),
+    ("Draining", PROCESSES),
+    ("Installing", PROCESSES),
+    ("Rebooting", PROCESSES),
+    ("Verifying", PROCESSES),
+    ("Finalizing", PROCESSES),
 ];
-/// Before, while and after its pods are somewhere else; what it installs is another story.
-const SECOND: [(&str, &[Victim]); 5] = [
-    ("Idle", PROGRAMS),
-    ("Checking", PROGRAMS),
+/// The components that the second round of the test kills, by update phase. The round kills
+/// processes in the earliest phases, and cuts the host's power before, during and after the drain.
+/// A power loss during the installation is tested separately.
+const SECOND_ROUND: [(&str, &[Victim]); 5] = [
+    ("Idle", PROCESSES),
+    ("Checking", PROCESSES),
     ("Downloading", HOST),
     ("Draining", HOST),
     ("Verifying", HOST),
 ];
-/// A phase may be over before the kill; so many updates are tried until each was hit.
-const UPDATES: u32 = 8;
-/// One update in which something is killed again and again.
-const UPDATE: Duration = Duration::from_secs(900);
-/// Controllers and agents are asked for by their processes: kubelets wait for longer and longer
-/// until they start again what dies.
-const CONTROLLER: &str = "pgrep -f '[o]perator controller'";
-const AGENT: &str = "pgrep -f '[o]perator agent'";
+/// The maximum number of node updates that the test runs to perform all kills of one round. A phase
+/// may finish before the kill, so a round can need several updates.
+const MAX_UPDATES: u32 = 8;
+/// The timeout for one update during which components are killed repeatedly.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(900);
+/// A command that prints the PID of the controller. The test finds controllers and update agents by
+/// process, because the kubelet restarts a crashed container with an increasing backoff.
+const FIND_CONTROLLER: &str = "pgrep -f '[o]perator controller'";
+const FIND_AGENT: &str = "pgrep -f '[o]perator agent'";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Victim {
     Agent,
     Controller,
-    /// With all of k3s, on the host that is updated.
+    /// The API server on the host that is being updated. The kill stops the whole k3s service.
     ApiServer,
     Host,
 }
 
-struct Scene<'a> {
+struct Scenario<'a> {
     admin: Admin<'a>,
     servers: [&'a Host; 3],
-    /// The newest version of the package, anywhere.
+    /// The latest version of the test kernel package that the test has published on any host.
     version: u32,
 }
 
-/// The controller that leads.
+/// The controller that holds the leader Lease: the pod name, the lab host and the `acquireTime` of
+/// the Lease.
 struct Leader<'a> {
     pod: String,
     host: &'a Host,
@@ -70,9 +75,12 @@ struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    /// Stops it, or lets it go on. It may be gone.
+    /// Sends `signal` to the controller process. Errors are ignored, because the process may have
+    /// exited.
     fn signal(&self, signal: &str) {
-        let _ = self.host.sh(&format!("kill -{signal} $({CONTROLLER})"));
+        let _ = self
+            .host
+            .sh(&format!("kill -{signal} $({FIND_CONTROLLER})"));
     }
 }
 
@@ -81,33 +89,35 @@ fn phase(update: &Value) -> &str {
     if phase.is_empty() { "Idle" } else { phase }
 }
 
-impl<'a> Scene<'a> {
+impl<'a> Scenario<'a> {
     fn server(&self, name: &str) -> Result<&'a Host> {
         self.servers
             .into_iter()
             .find(|h| h.name() == name)
-            .with_context(|| format!("{name} is no server"))
+            .with_context(|| format!("{name} is not a server"))
     }
 
-    /// Waits until the cluster is whole; answers the server that has the floating address.
+    /// Waits until the cluster is healthy, and returns the server that holds the VIP.
     fn holder(&self) -> Result<&'a Host> {
-        is_one_cluster(&self.servers, &[])?;
-        let holder = until("a server holds the VIP", LONG, || {
-            match &holders(&self.servers)?[..] {
+        wait_for_healthy_cluster(&self.servers, &[])?;
+        let holder = until(
+            "a server holds the VIP",
+            WAIT_TIMEOUT,
+            || match &vip_holders(&self.servers)?[..] {
                 [holder] => Ok(Some(holder.clone())),
                 _ => Ok(None),
-            }
-        })?;
+            },
+        )?;
         self.server(&holder)
     }
 
     fn leader(&self) -> Result<Leader<'a>> {
-        until("a controller leads", LONG, || {
+        until("a controller is the leader", WAIT_TIMEOUT, || {
             let lease = self.admin.get("lease smartup-controller")?["spec"].clone();
             let pod = text(&lease["holderIdentity"]).to_owned();
             let node = self.admin.get(&format!("pod {pod}"))?["spec"]["nodeName"].clone();
             let host = self.server(text(&node))?;
-            host.sh(CONTROLLER)?;
+            host.sh(FIND_CONTROLLER)?;
             Ok(Some(Leader {
                 pod,
                 host,
@@ -147,17 +157,18 @@ impl<'a> Scene<'a> {
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
         let workstation = self.admin.control.host;
         workstation.write("/root/hold.json", 0o600, list.to_string())?;
-        until("the admission policy is applied", LONG, || {
+        until("the admission policy is applied", WAIT_TIMEOUT, || {
             self.admin.kubectl("apply -f /root/hold.json")?;
             Ok(Some(()))
         })
     }
 
-    /// Kills it, and waits until there is another one.
+    /// Kills `victim`. If the victim is the controller, waits until another controller is the
+    /// leader.
     fn kill(&self, victim: Victim, target: &Host, leader: &Leader<'_>) -> Result<()> {
         match victim {
             Victim::Agent => {
-                target.sh(&format!("kill -9 $({AGENT})"))?;
+                target.sh(&format!("kill -9 $({FIND_AGENT})"))?;
                 let pods = format!(
                     "pod --force --wait=false -l app.kubernetes.io/component=agent --field-selector spec.nodeName={}",
                     target.name()
@@ -165,10 +176,10 @@ impl<'a> Scene<'a> {
                 self.admin.kubectl(&format!("delete {pods}")).map(drop)
             }
             Victim::Controller => {
-                leader.host.sh(&format!("kill -9 $({CONTROLLER})"))?;
+                leader.host.sh(&format!("kill -9 $({FIND_CONTROLLER})"))?;
                 self.admin
                     .kubectl(&format!("delete pod {} --force --wait=false", leader.pod))?;
-                until("another controller leads", LONG, || {
+                until("another controller is the leader", WAIT_TIMEOUT, || {
                     let acquired =
                         self.admin.get("lease smartup-controller")?["spec"]["acquireTime"].clone();
                     Ok((acquired.is_string() && acquired != leader.since).then_some(()))
@@ -184,46 +195,48 @@ impl<'a> Scene<'a> {
         }
     }
 
-    /// Kills them one after the other, while no controller does anything.
+    /// Kills each of the `victims` in order. A victim is the update agent, the controller, the API
+    /// server or the whole host.
     fn kill_all(&self, victims: &[Victim], target: &Host, leader: &Leader<'_>) -> Result<()> {
         victims
             .iter()
             .try_for_each(|victim| self.kill(*victim, target, leader))
     }
 
-    /// Updates the server that has the floating address, and kills in each phase of `left` that is
-    /// seen; what was hit is taken from there.
-    fn update(&mut self, left: &mut Kills) -> Result<()> {
+    /// Updates the server that holds the VIP, and performs the kills in `remaining` for each phase
+    /// that the test observes. Removes the completed kills from `remaining`.
+    fn update(&mut self, remaining: &mut Kills) -> Result<()> {
         let target = self.holder()?;
         let mut leader = self.leader()?;
-        if let Some(victims) = left.remove("Idle") {
+        if let Some(victims) = remaining.remove("Idle") {
             self.kill_all(victims, target, &leader)?;
-            is_one_cluster(&self.servers, &[])?;
+            wait_for_healthy_cluster(&self.servers, &[])?;
             leader = self.leader()?;
         }
-        self.hold_phases(left)?;
+        self.hold_phases(remaining)?;
         self.version += 1;
         let (number, name) = (self.version, target.name());
         let script = format!(
-            "{WANTS_REBOOT}; echo >> /root/began-{number}; while [ ! -e /root/may-end-{number} ]; do echo at work; sleep 1; done"
+            "{REQUEST_REBOOT}; echo >> /root/began-{number}; while [ ! -e /root/may-end-{number} ]; do echo at work; sleep 1; done"
         );
         release(target, KERNEL, number, &script)?;
-        until("it is looked for", LONG, || {
+        until("a check for updates is requested", WAIT_TIMEOUT, || {
             self.admin.updates(&["check"]).map(Some)
         })?;
         let mut runs = BTreeSet::new();
         until(
-            &format!("{name} has version {number}, and is left alone"),
-            UPDATE,
+            &format!("{name} has version {number} and is idle"),
+            UPDATE_TIMEOUT,
             || {
                 let update = self.admin.update_of(target)?;
-                let (now, run) = (phase(&update), &update["status"]["history"][0]);
-                if now == "Idle" {
+                let (current, run) = (phase(&update), &update["status"]["history"][0]);
+                if current == "Idle" {
                     let installed = version(target, KERNEL)? == format!("{number} installed");
                     if installed && update["status"]["packages"]["available"] == json!([]) {
                         return Ok(Some(()));
                     }
-                    // it was given back, and nobody waits for a quarter of an hour here
+                    // The update was aborted. Request a retry instead of waiting for the retry
+                    // delay of 15 minutes.
                     if !update["spec"]["retry"].is_null()
                         && runs.insert(text(&run["transaction"]).to_owned())
                     {
@@ -231,14 +244,14 @@ impl<'a> Scene<'a> {
                             "the update of {name} was aborted: {}",
                             update["spec"]["retry"]["failure"]
                         );
-                        until("the update is requested", LONG, || {
+                        until("the update is requested", WAIT_TIMEOUT, || {
                             self.admin.updates(&["run", name]).map(Some)
                         })?;
                     }
                     return Ok(None);
                 }
-                let now = now.to_owned();
-                if now == "Installing"
+                let current = current.to_owned();
+                if current == "Installing"
                     && target
                         .exec(["test", "-e", &format!("/root/began-{number}")])?
                         .code
@@ -246,31 +259,31 @@ impl<'a> Scene<'a> {
                 {
                     return Ok(None);
                 }
-                if let Some(victims) = left.get(now.as_str()).copied() {
+                if let Some(victims) = remaining.get(current.as_str()).copied() {
                     leader.signal("STOP");
-                    let still = self
+                    let in_same_phase = self
                         .admin
                         .update_of(target)
-                        .is_ok_and(|update| phase(&update) == now);
-                    let killed = if still {
+                        .is_ok_and(|update| phase(&update) == current);
+                    let killed = if in_same_phase {
                         self.kill_all(victims, target, &leader)
                     } else {
-                        Err(anyhow!("it was over"))
+                        Err(anyhow!("the phase had already finished"))
                     };
                     leader.signal("CONT");
                     match killed {
                         Ok(()) => {
-                            eprintln!("{victims:?} of {name} were killed in {now}");
-                            left.remove(now.as_str());
-                            self.hold_phases(left)?;
+                            eprintln!("{victims:?} of {name} were killed in {current}");
+                            remaining.remove(current.as_str());
+                            self.hold_phases(remaining)?;
                         }
                         Err(e) => {
-                            eprintln!("{victims:?} of {name} were not killed in {now}: {e:#}");
+                            eprintln!("{victims:?} of {name} were not killed in {current}: {e:#}");
                         }
                     }
                     leader = self.leader()?;
                 }
-                if now == "Installing" {
+                if current == "Installing" {
                     target.write(&format!("/root/may-end-{number}"), 0o600, "")?;
                 }
                 Ok(None)
@@ -282,25 +295,25 @@ impl<'a> Scene<'a> {
                 .lines()
                 .count()
                 == 1,
-            "it was installed once"
+            "the package must be installed exactly once"
         );
-        self.admin.is_at_rest()
+        self.admin.wait_until_idle()
     }
 
-    /// All of these, in one update or several.
-    fn every_phase(&mut self, mut left: Kills) -> Result<()> {
-        for _ in 0..UPDATES {
-            self.update(&mut left)?;
-            if left.is_empty() {
+    /// Runs updates until all kills in `remaining` have been performed.
+    fn run_round(&mut self, mut remaining: Kills) -> Result<()> {
+        for _ in 0..MAX_UPDATES {
+            self.update(&mut remaining)?;
+            if remaining.is_empty() {
                 return Ok(());
             }
         }
-        Err(anyhow!("they could not be killed: {left:?}"))
+        Err(anyhow!("these kills were not performed: {remaining:?}"))
     }
 }
 
 #[test]
-fn whoever_dies_in_whichever_phase_the_node_is_updated_and_nothing_is_left() -> Result<()> {
+fn update_survives_kills_in_every_phase() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4))?;
     let servers = ["h1", "h2", "h3"].map(|h| lab.host(h).expect("there are four hosts"));
     let control = Control::on(
@@ -311,58 +324,59 @@ fn whoever_dies_in_whichever_phase_the_node_is_updated_and_nothing_is_left() -> 
             &["h1, role: server", "h2, role: server", "h3, role: server"],
         ),
     )?;
-    control.applied(&[])?;
-    is_one_cluster(&servers, &[])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&servers, &[])?;
     for host in servers {
         repository(host)?;
-        put_command(host, "hook", "true")?;
+        install_command(host, "hook", "true")?;
     }
-    let mut scene = Scene {
-        admin: Admin::enables(control)?,
+    let mut scenario = Scenario {
+        admin: Admin::enable(control)?,
         servers,
         version: 1,
     };
-    let story = |scene: &mut Scene<'_>| {
+    let run_all = |scenario: &mut Scenario<'_>| {
         // Without a hook, an update skips `PreparingDrain`.
         let hook = json!({ "host": { "preDrainCommand": "hook" } });
-        scene.admin.spec(&hook)?;
-        scene.every_phase(FIRST.into())?;
-        scene.every_phase(SECOND.into())?;
-        broken(scene)?;
-        cut_while_it_installs(scene)
+        scenario.admin.spec(&hook)?;
+        scenario.run_round(FIRST_ROUND.into())?;
+        scenario.run_round(SECOND_ROUND.into())?;
+        check_broken_node(scenario)?;
+        check_power_cut_during_install(scenario)
     };
-    story(&mut scene).with_context(|| scene.admin.state())?;
+    run_all(&mut scenario).with_context(|| scenario.admin.state())?;
     lab.down()
 }
 
-/// A node that does not become well stays as it is, whoever dies, until it is well.
-fn broken(scene: &mut Scene<'_>) -> Result<()> {
-    for host in &scene.servers {
-        put_command(host, "gate", "test -e /root/gate-is-open")?;
+/// Checks that a node whose health check fails stays `Broken`, regardless of which component is
+/// killed, until the health check passes.
+fn check_broken_node(scenario: &mut Scenario<'_>) -> Result<()> {
+    for host in &scenario.servers {
+        install_command(host, "gate", "test -e /root/gate-is-open")?;
     }
-    scene.admin.spec(&json!({ "host": { "healthCheckCommand": "gate" }, "timeouts": { "verify": "0h01m" }, "reboot": "never" }))?;
-    let target = scene.holder()?;
-    scene.version += 1;
-    let before = scene.admin.last_run(target)?;
-    release(target, KERNEL, scene.version, "true")?;
-    scene.admin.updates(&["check"])?;
+    scenario.admin.spec(&json!({ "host": { "healthCheckCommand": "gate" }, "timeouts": { "verify": "0h01m" }, "reboot": "never" }))?;
+    let target = scenario.holder()?;
+    scenario.version += 1;
+    let before = scenario.admin.last_run(target)?;
+    release(target, KERNEL, scenario.version, "true")?;
+    scenario.admin.updates(&["check"])?;
     let is_broken = || {
-        until("it is Broken", LONG, || {
-            Ok((phase(&scene.admin.update_of(target)?) == "Broken").then_some(()))
+        until("the node is Broken", WAIT_TIMEOUT, || {
+            Ok((phase(&scenario.admin.update_of(target)?) == "Broken").then_some(()))
         })
     };
     is_broken()?;
-    for victims in [PROGRAMS, HOST] {
+    for victims in [PROCESSES, HOST] {
         let boot = target.boot_id()?;
-        scene.kill_all(victims, target, &scene.leader()?)?;
-        is_one_cluster(&scene.servers, &[])?;
-        let (boot, leader) = (boot != target.boot_id()?, scene.leader()?);
+        scenario.kill_all(victims, target, &scenario.leader()?)?;
+        wait_for_healthy_cluster(&scenario.servers, &[])?;
+        let (boot, leader) = (boot != target.boot_id()?, scenario.leader()?);
         ensure!(boot == (victims == HOST));
         until(
             &format!("{} reports its status again", target.name()),
-            LONG,
+            WAIT_TIMEOUT,
             || {
-                let update = scene.admin.update_of(target)?;
+                let update = scenario.admin.update_of(target)?;
                 let progress = &update["status"]["progress"];
                 let closed = text(&progress["message"]).contains("healthCheckCommand");
                 Ok((update["status"]["bootId"] == target.boot_id()?.as_str()
@@ -371,50 +385,53 @@ fn broken(scene: &mut Scene<'_>) -> Result<()> {
                     .then_some(()))
             },
         )?;
-        is_broken().with_context(|| format!("after {victims:?}, with {} leading", leader.pod))?;
+        is_broken()
+            .with_context(|| format!("after {victims:?}, with {} as the leader", leader.pod))?;
     }
     target.write("/root/gate-is-open", 0o600, "")?;
-    let run = scene.admin.ended(target, &before)?;
+    let run = scenario.admin.wait_for_update(target, &before)?;
     ensure!(
         run["failure"].is_null(),
-        "it took its time, and that is all: {run:#}"
+        "the update must succeed once the health check passes: {run:#}"
     );
-    scene
+    scenario
         .admin
         .spec(&json!({ "host": null, "timeouts": null, "reboot": null }))?;
-    scene.admin.is_at_rest()
+    scenario.admin.wait_until_idle()
 }
 
-/// The power is cut while a package is being installed: that was a crash, and the package is
-/// banned.
-fn cut_while_it_installs(scene: &mut Scene<'_>) -> Result<()> {
-    let target = scene.holder()?;
-    scene.version += 1;
-    let before = scene.admin.last_run(target)?;
+/// Cuts the power during a package installation. The operator must treat the power loss as a crash
+/// and ban the package.
+fn check_power_cut_during_install(scenario: &mut Scenario<'_>) -> Result<()> {
+    let target = scenario.holder()?;
+    scenario.version += 1;
+    let before = scenario.admin.last_run(target)?;
     release(
         target,
         KERNEL,
-        scene.version,
+        scenario.version,
         "echo >> /root/began; [ $(wc -l < /root/began) -gt 1 ] || sleep infinity",
     )?;
-    scene.admin.updates(&["check"])?;
-    until("it is being installed", LONG, || {
+    scenario.admin.updates(&["check"])?;
+    until("the installation has started", WAIT_TIMEOUT, || {
         Ok(target
             .exec(["test", "-e", "/root/began"])?
             .ok()
             .then_some(()))
     })?;
-    scene.kill(Victim::Host, target, &scene.leader()?)?;
-    let run = scene.admin.ended(target, &before)?;
+    scenario.kill(Victim::Host, target, &scenario.leader()?)?;
+    let run = scenario.admin.wait_for_update(target, &before)?;
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
-    let banned = format!("{KERNEL}={}", scene.version);
-    ensure!(scene.admin.get("updatemanager default")?["spec"]["bannedPackages"] == json!([banned]));
-    // it was begun once, and mended once
+    let banned = format!("{KERNEL}={}", scenario.version);
+    ensure!(
+        scenario.admin.get("updatemanager default")?["spec"]["bannedPackages"] == json!([banned])
+    );
+    // The package script ran once during the installation and once during the recovery.
     ensure!(
         target.read("/root/began")?.lines().count() == 2,
         "{}",
         target.read("/root/began")?
     );
-    ensure!(version(target, KERNEL)? == format!("{} installed", scene.version));
-    scene.admin.is_free()
+    ensure!(version(target, KERNEL)? == format!("{} installed", scenario.version));
+    scenario.admin.wait_until_unlocked()
 }

@@ -1,5 +1,5 @@
-//! Updates that are not just a package with a reboot, all the way: by real agents and controllers,
-//! on a small cluster.
+//! Tests special cases of updates, such as reboots without packages, hangs and failures, with real
+//! update agents and controllers on a small cluster.
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, invariant, until};
@@ -8,35 +8,36 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::updating::{
-    Admin, KERNEL, WANTS_REBOOT, put_command, release, release_that_waits_for, repository, text,
-    version,
+    Admin, KERNEL, REQUEST_REBOOT, install_command, release, release_with_preinst, repository,
+    text, version,
 };
-use crate::common::{Control, LONG, is_one_cluster, yaml};
+use crate::common::{Control, WAIT_TIMEOUT, wait_for_healthy_cluster, yaml};
 
-/// Says, as scripts for kured do, with 0 that a reboot is needed: here while there is a file that
-/// does not outlive one.
+/// A sentinel command that exits with 0 if a reboot is required, as sentinel commands for kured do.
+/// The command tests for a file that a reboot removes.
 const SENTINEL: &str = "test -e /run/kernel-was-replaced";
-/// What k3s on an agent needs, and goes down with.
-const NEEDED_UNIT: &str = "[Unit]
+/// The content of a dummy systemd unit that the test makes a dependency of k3s on an agent node.
+/// Stopping the unit also stops k3s.
+const REQUIRED_UNIT: &str = "[Unit]
 Description=something that k3s needs
 [Service]
 ExecStart=/bin/sleep infinity
 ";
-const NEEDS: &str = "[Unit]
+const REQUIRES_DROP_IN: &str = "[Unit]
 Requires=needed.service
 After=needed.service
 ";
 
-fn never() -> Value {
+fn closed_windows() -> Value {
     json!([{ "schedule": "0 3 29 2 *", "duration": "0h01m" }])
 }
 
-fn always() -> Value {
+fn open_windows() -> Value {
     json!([{ "schedule": "0 0 * * *", "duration": "24h" }])
 }
 
 #[test]
-fn reboots_alone_hangs_failures_and_what_k3s_needs() -> Result<()> {
+fn handles_reboots_hangs_and_failures() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4))?;
     let [h1, h2, h3] = ["h1", "h2", "h3"].map(|h| lab.host(h).expect("there are four hosts"));
     let control = Control::on(
@@ -47,48 +48,55 @@ fn reboots_alone_hangs_failures_and_what_k3s_needs() -> Result<()> {
             &["h1, role: server", "h2, role: agent", "h3, role: agent"],
         ),
     )?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1], &[h2, h3])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1], &[h2, h3])?;
     [h1, h2, h3].into_iter().try_for_each(repository)?;
-    let admin = Admin::enables(control)?;
-    let story = || {
-        rebooted_as_others_say(&admin, h2, h3)?;
-        rebooted_with_pods_that_do_not_leave(&admin, h2)?;
-        rebooted_after_it_was_installed(&admin, h2)?;
-        what_k3s_needs_is_replaced(&admin, h2)?;
-        what_hangs_is_held_back(&admin, h3)?;
-        tried_again_after_four_hours(&admin, h1, h2)?;
-        disabled_at_once(&admin, h2)
+    let admin = Admin::enable(control)?;
+    let run_all = || {
+        check_sentinel_reboots(&admin, h2, h3)?;
+        check_forced_reboot(&admin, h2)?;
+        check_drain_after_install(&admin, h2)?;
+        check_k3s_dependency_restart(&admin, h2)?;
+        check_hung_install(&admin, h3)?;
+        check_retry_delay(&admin, h1, h2)?;
+        check_disable_without_waiting(&admin, h2)
     };
-    story().with_context(|| admin.state())?;
+    run_all().with_context(|| admin.state())?;
     lab.down()
 }
 
-/// Others have updated these hosts: one has the usual sentinel, of the other one a command says it.
-/// They are rebooted one after the other, in the window and no sooner; somebody's own cordon stays.
-fn rebooted_as_others_say(admin: &Admin<'_>, h2: &Host, h3: &Host) -> Result<()> {
+/// Checks reboots after another tool has installed updates. One host has the standard sentinel
+/// file, and the sentinel command detects the reboot of the other host. The hosts must reboot one
+/// at a time and only in the maintenance window. A cordon that a user set must remain.
+fn check_sentinel_reboots(admin: &Admin<'_>, h2: &Host, h3: &Host) -> Result<()> {
     let both = [h2, h3];
     let before = [h2.boot_id()?, h3.boot_id()?];
     both.into_iter()
-        .try_for_each(|host| put_command(host, "sentinel", SENTINEL))?;
+        .try_for_each(|host| install_command(host, "sentinel", SENTINEL))?;
     let host = json!({ "installer": "host", "sentinelCommand": "sentinel" });
-    admin.spec(&json!({ "maintenanceWindows": never(), "host": host }))?;
+    admin.spec(&json!({ "maintenanceWindows": closed_windows(), "host": host }))?;
     admin.kubectl(&format!("cordon {}", h3.name()))?;
     h2.write("/run/reboot-required", 0o644, "")?;
     h3.write("/run/kernel-was-replaced", 0o644, "")?;
     admin.updates(&["check"])?;
-    until("both wait for the window", LONG, || {
-        let closed = |host: &Host| -> Result<bool> {
+    until("both wait for the window", WAIT_TIMEOUT, || {
+        let awaits_reboot = |host: &Host| -> Result<bool> {
             let update = admin.update_of(host)?;
             invariant!(update["spec"]["transaction"].is_null(), "{update:#}");
             Ok(update["status"]["reboot"]["needed"] == "yes")
         };
         let shown = admin.updates(&["status"])?;
-        Ok((closed(h2)? && closed(h3)? && shown.matches("window").count() >= 2).then_some(()))
+        Ok(
+            (awaits_reboot(h2)? && awaits_reboot(h3)? && shown.matches("window").count() >= 2)
+                .then_some(()),
+        )
     })?;
-    ensure!([h2.boot_id()?, h3.boot_id()?] == before, "no sooner");
-    admin.spec(&json!({ "maintenanceWindows": always() }))?;
-    until("both were rebooted", LONG * 2, || {
+    ensure!(
+        [h2.boot_id()?, h3.boot_id()?] == before,
+        "no host may reboot before the window opens"
+    );
+    admin.spec(&json!({ "maintenanceWindows": open_windows() }))?;
+    until("both were rebooted", WAIT_TIMEOUT * 2, || {
         let updates = admin.items("nodeupdates")?;
         let busy = updates
             .iter()
@@ -114,18 +122,19 @@ fn rebooted_as_others_say(admin: &Admin<'_>, h2: &Host, h3: &Host) -> Result<()>
     );
     admin.kubectl("uncordon h3")?;
     admin.spec(&json!({ "maintenanceWindows": null, "host": null }))?;
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }
 
-/// A budget lets no pod go, and somebody wants the reboot all the same: the status says so.
-fn rebooted_with_pods_that_do_not_leave(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Checks that `drain.forceReboot` reboots a node although a `PodDisruptionBudget` blocks the
+/// drain, and that the status reports the setting.
+fn check_forced_reboot(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
     admin.kubectl("create pdb -n default kept --selector=app=web --min-available=4")?;
     admin.spec(&json!({ "drain": { "forceReboot": true }, "timeouts": { "drain": "0h01m" } }))?;
     host.write("/run/reboot-required", 0o644, "")?;
-    // by itself it is not rebooted again so soon
+    // The operator would not reboot the host again so soon without a request.
     admin.updates(&["run", host.name()])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(
         run["failure"].is_null() && run["rebooted"] == true,
         "{run:#}"
@@ -139,15 +148,15 @@ fn rebooted_with_pods_that_do_not_leave(admin: &Admin<'_>, host: &Host) -> Resul
     ensure!(shown.contains("drain.forceReboot"), "{shown}");
     admin.kubectl("delete pdb -n default kept")?;
     admin.spec(&json!({ "drain": null, "timeouts": null }))?;
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }
 
-/// By its name it stops no pods, and so they stay while it is installed; they leave before the
-/// reboot that it wants.
-fn rebooted_after_it_was_installed(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Checks that a package whose name does not require a drain is installed without a drain, and that
+/// the node is drained before the reboot that the package requests.
+fn check_drain_after_install(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let boot = host.boot_id()?;
     let (phases, run) = admin.record_phases(host, || {
-        release(host, "other", 2, WANTS_REBOOT)?;
+        release(host, "other", 2, REQUEST_REBOOT)?;
         admin.updates(&["check"]).map(drop)
     })?;
     ensure!(
@@ -165,21 +174,21 @@ fn rebooted_after_it_was_installed(admin: &Admin<'_>, host: &Host) -> Result<()>
         "{phases:?}"
     );
     ensure!(host.boot_id()? != boot && version(host, "other")? == "2 installed");
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }
 
-/// A package restarts what k3s needs, so that k3s ends, and with it all that watches the
-/// installation from inside of the cluster.
-fn what_k3s_needs_is_replaced(admin: &Admin<'_>, host: &Host) -> Result<()> {
-    host.write("/etc/systemd/system/needed.service", 0o644, NEEDED_UNIT)?;
+/// Checks that an update succeeds if a package restarts a unit that k3s requires. The restart stops
+/// k3s, and interrupts everything that monitors the installation from inside the cluster.
+fn check_k3s_dependency_restart(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    host.write("/etc/systemd/system/needed.service", 0o644, REQUIRED_UNIT)?;
     host.write(
         "/etc/systemd/system/k3s-agent.service.d/needs.conf",
         0o644,
-        NEEDS,
+        REQUIRES_DROP_IN,
     )?;
     host.run(["systemctl", "daemon-reload"])?;
     host.run(["systemctl", "start", "needed"])?;
-    let since = || {
+    let k3s_start_time = || {
         host.run([
             "systemctl",
             "show",
@@ -188,7 +197,7 @@ fn what_k3s_needs_is_replaced(admin: &Admin<'_>, host: &Host) -> Result<()> {
             "k3s-agent",
         ])
     };
-    let (before, ran) = (admin.last_run(host)?, since()?);
+    let (before, started_before) = (admin.last_run(host)?, k3s_start_time()?);
     release(
         host,
         "other",
@@ -196,20 +205,23 @@ fn what_k3s_needs_is_replaced(admin: &Admin<'_>, host: &Host) -> Result<()> {
         "echo >> /root/replaced; systemctl stop needed; sleep 3; systemctl start needed k3s-agent",
     )?;
     admin.updates(&["check"])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(run["failure"].is_null() && run["packages"] == 1, "{run:#}");
-    ensure!(since()? != ran, "k3s went on");
-    ensure!(host.read("/root/replaced")?.lines().count() == 1, "once");
+    ensure!(k3s_start_time()? != started_before, "k3s was not restarted");
+    ensure!(
+        host.read("/root/replaced")?.lines().count() == 1,
+        "the script must run once"
+    );
     ensure!(version(host, "other")? == "3 installed");
-    admin.is_at_rest()
+    admin.wait_until_idle()
 }
 
-/// No sign of progress for as long as an installation may be silent. One node vetoes nothing: what hung
-/// is held back there alone.
-fn what_hangs_is_held_back(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Checks that an installation without progress is aborted after the install timeout. A single node
+/// does not cause a cluster-wide ban, so the package is held back only on that node.
+fn check_hung_install(admin: &Admin<'_>, host: &Host) -> Result<()> {
     admin.spec(&json!({ "timeouts": { "install": "0h01m" }, "crashBans": null }))?;
     let before = admin.last_run(host)?;
-    // mending it takes no second minute
+    // The script hangs only once, so that the recovery does not wait for another timeout.
     release(
         host,
         "risky",
@@ -217,7 +229,7 @@ fn what_hangs_is_held_back(admin: &Admin<'_>, host: &Host) -> Result<()> {
         "[ -e /root/hung ] || { touch /root/hung; sleep infinity; }",
     )?;
     admin.updates(&["check"])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(
         ["Crashed", "Hung"].contains(&text(&run["failure"]["reason"])),
         "{run:#}"
@@ -232,35 +244,35 @@ fn what_hangs_is_held_back(admin: &Admin<'_>, host: &Host) -> Result<()> {
     );
     ensure!(
         !host.exec(["pgrep", "-x", "dpkg"])?.ok(),
-        "nothing of it is left"
+        "dpkg must be killed"
     );
     admin.spec(&json!({ "timeouts": null }))?;
-    admin.is_free()
+    admin.wait_until_unlocked()
 }
 
-/// What failed is left alone for four hours, by the controller's clock.
-fn tried_again_after_four_hours(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()> {
+/// Checks that a failed update is retried after four hours, as measured by the controller's clock.
+fn check_retry_delay(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
-    release_that_waits_for(host, "other", 4, "test -e /root/may-be-unpacked")?;
+    release_with_preinst(host, "other", 4, "test -e /root/may-be-unpacked")?;
     admin.updates(&["check"])?;
-    let run = admin.ended(host, &before)?;
+    let run = admin.wait_for_update(host, &before)?;
     ensure!(run["failure"]["reason"] == "InstallFailed", "{run:#}");
     let retry = admin.update_of(host)?["spec"]["retry"].clone();
-    let [failed, again] =
+    let [failed, not_before] =
         [&retry["failure"]["at"], &retry["notBefore"]].map(|at| text(at).parse::<Timestamp>());
-    let pause = again?.duration_since(failed?);
-    let four = SignedDuration::from_hours(4);
+    let pause = not_before?.duration_since(failed?);
+    let four_hours = SignedDuration::from_hours(4);
     ensure!(
-        pause >= four && pause < four + SignedDuration::from_mins(5),
+        pause >= four_hours && pause < four_hours + SignedDuration::from_mins(5),
         "{retry:#}"
     );
     host.write("/root/may-be-unpacked", 0o600, "")?;
 
-    // not yet: the controller has seen a new report by the shifted clock, and does nothing
+    // Shortly before the retry time, the controller sees a new status report but starts no update.
     let (minute, hour) = (60, 3600);
     server.shift_clock(4 * hour - 5 * minute)?;
     admin.updates(&["check"])?;
-    admin.lists(host, &["other=4"])?;
+    admin.wait_for_available(host, &["other=4"])?;
     let shown = admin.updates(&["plan", "-o", "json"])?;
     let update = admin.update_of(host)?;
     ensure!(
@@ -268,7 +280,7 @@ fn tried_again_after_four_hours(admin: &Admin<'_>, server: &Host, host: &Host) -
         "{shown}\n{update:#}"
     );
     server.shift_clock(4 * hour + 5 * minute)?;
-    let run = admin.ended(host, &run)?;
+    let run = admin.wait_for_update(host, &run)?;
     ensure!(
         run["failure"].is_null() && version(host, "other")? == "4 installed",
         "{run:#}"
@@ -276,14 +288,14 @@ fn tried_again_after_four_hours(admin: &Admin<'_>, server: &Host, host: &Host) -
     server.shift_clock(0)?;
     ensure!(
         admin.update_of(host)?["spec"]["retry"].is_null(),
-        "it came to a good end"
+        "a successful update must clear the retry"
     );
-    admin.is_free()
+    admin.wait_until_unlocked()
 }
 
-/// Nobody waits for an update that is under way: it goes on by itself on a node that takes pods
-/// again, of a cluster without an operator.
-fn disabled_at_once(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Checks that `disable --no-wait` uncordons the node and removes the operator without waiting for
+/// the update in progress. The installation must still finish on the host.
+fn check_disable_without_waiting(admin: &Admin<'_>, host: &Host) -> Result<()> {
     release(
         host,
         KERNEL,
@@ -291,7 +303,7 @@ fn disabled_at_once(admin: &Admin<'_>, host: &Host) -> Result<()> {
         "touch /root/kernel-began; while [ ! -e /root/kernel-may-end ]; do echo at work; sleep 1; done",
     )?;
     admin.updates(&["check"])?;
-    until("it is being installed", LONG, || {
+    until("the installation has started", WAIT_TIMEOUT, || {
         Ok(host
             .exec(["test", "-e", "/root/kernel-began"])?
             .ok()
@@ -299,23 +311,26 @@ fn disabled_at_once(admin: &Admin<'_>, host: &Host) -> Result<()> {
     })?;
     ensure!(
         admin.get("node h2")?["spec"]["unschedulable"] == true,
-        "pods left before"
+        "the node must be cordoned during the installation"
     );
-    let said = admin
+    let output = admin
         .control
         .run("disable", &["--yes", "--no-wait"])?
         .checked()?;
-    ensure!(said.contains("cordon on node h2"), "{said}");
+    ensure!(output.contains("cordon on node h2"), "{output}");
     ensure!(admin.get("node h2")?["spec"]["unschedulable"] != true);
-    until("the operator is gone", LONG, || {
+    until("the operator is removed", WAIT_TIMEOUT, || {
         Ok(admin
             .kubectl("get namespace vz-maintenance-operator")
             .is_err()
             .then_some(()))
     })?;
-    ensure!(version(host, KERNEL)? != "2 installed", "it is not over");
+    ensure!(
+        version(host, KERNEL)? != "2 installed",
+        "the installation must still be in progress"
+    );
     host.write("/root/kernel-may-end", 0o600, "")?;
-    until("the installation finishes", LONG, || {
+    until("the installation finishes", WAIT_TIMEOUT, || {
         Ok((version(host, KERNEL)? == "2 installed").then_some(()))
     })
 }

@@ -1,5 +1,5 @@
-//! The rules that decide which packages a node installs, and when a node is drained or rebooted.
-//! h1 is the only server and holds the VIP. h2 is an agent node.
+//! Tests the rules that decide which packages a node installs, and when a node is drained or
+//! rebooted. h1 is the only server and holds the VIP. h2 is an agent node.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,13 +11,14 @@ use integration::{Host, Lab, invariant, until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::updating::{Admin, put_command, text, version};
+use crate::common::updating::{Admin, install_command, text, version};
 use crate::common::{
-    Control, FILE, LONG, SMALL_CLUSTER, holders, install, small_cluster, smartup, yaml,
+    Control, FILE, SMALL_CLUSTER, WAIT_TIMEOUT, install, small_cluster, smartup, vip_holders, yaml,
 };
 
 const SAME_SOURCE: &str = "Source: suite\n";
-/// The installed packages, with the additional fields of their control files.
+/// The test packages that both nodes initially install, as pairs of the name and additional fields
+/// for the Debian control file.
 const PACKAGES: [(&str, &str); 7] = [
     ("client", SAME_SOURCE),
     ("cuda", ""),
@@ -28,7 +29,7 @@ const PACKAGES: [(&str, &str); 7] = [
     ("server", SAME_SOURCE),
 ];
 
-/// A repository of empty packages that both nodes use.
+/// An apt repository of empty test packages that both nodes use.
 struct Repository {
     mirror: Mirror,
     directory: TempDir,
@@ -94,7 +95,7 @@ fn downloads_exclusions_holds_drains_and_blocked_reboots() -> Result<()> {
         install(host, &PACKAGES.map(|(name, _)| name))?;
     }
     let scenario = Scenario {
-        admin: Admin::enables(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?,
+        admin: Admin::enable(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?,
         repository,
         server,
         agent,
@@ -157,27 +158,31 @@ impl Scenario<'_> {
         let before = self.last_runs()?;
         start()?;
         for (host, before) in self.nodes().into_iter().zip(before) {
-            let run = self.admin.ended(host, &before)?;
+            let run = self.admin.wait_for_update(host, &before)?;
             ensure!(run["failure"].is_null(), "{}: {run:#}", host.name());
         }
-        self.admin.is_at_rest()
+        self.admin.wait_until_idle()
     }
 
-    /// Waits until the UpdateManager reports `reason` for the packages of a node.
+    /// Waits until the `UpdateManager` reports `reason` for the packages of a node.
     fn wait_for_reason(&self, host: &Host, reason: &str) -> Result<()> {
-        until(&format!("{} reports {reason}", host.name()), LONG, || {
-            let manager = self.admin.get("updatemanager default")?;
-            let mut nodes = manager["status"]["nodes"].as_array().into_iter().flatten();
-            let node = nodes.find(|node| node["id"] == host.name());
-            let node = node.context("the node has no status")?;
-            ensure!(node["rpmPackages"]["reason"] == reason, "{node:#}");
-            Ok(Some(()))
-        })
+        until(
+            &format!("{} reports {reason}", host.name()),
+            WAIT_TIMEOUT,
+            || {
+                let manager = self.admin.get("updatemanager default")?;
+                let mut nodes = manager["status"]["nodes"].as_array().into_iter().flatten();
+                let node = nodes.find(|node| node["id"] == host.name());
+                let node = node.context("the node has no status")?;
+                ensure!(node["rpmPackages"]["reason"] == reason, "{node:#}");
+                Ok(Some(()))
+            },
+        )
     }
 
     /// Waits until `condition` is true for both nodes. No update may start in the meantime.
     fn wait_without_update(&self, goal: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
-        until(goal, LONG, || {
+        until(goal, WAIT_TIMEOUT, || {
             let (updates, slots) = (self.admin.items("nodeupdates")?, self.admin.locks()?);
             invariant!(
                 slots.is_empty() && updates.iter().all(|u| u["spec"]["transaction"].is_null()),
@@ -195,7 +200,7 @@ impl Scenario<'_> {
         self.repository.build("other", 2, "", "")?;
         self.publish()?;
         for host in self.nodes() {
-            self.admin.lists(host, &["other=2"])?;
+            self.admin.wait_for_available(host, &["other=2"])?;
             self.wait_for_reason(host, "WindowClosed")?;
             let update = self.admin.update_of(host)?;
             ensure!(update["spec"]["download"].is_null(), "{update:#}");
@@ -230,7 +235,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// The only due package depends on an excluded package.
+    /// Checks that no update starts if the only due package depends on an excluded package.
     fn a_skipped_update_does_not_start(&self) -> Result<()> {
         let before = self.last_runs()?;
         self.repository
@@ -248,11 +253,13 @@ impl Scenario<'_> {
         }
         let after = self.last_runs()?;
         ensure!(after == before, "the history has a new entry: {after:#?}");
-        // Without the withdrawal, the nodes would skip this package again in each later step.
+        // Withdraw the new version. Otherwise, the nodes would skip this package again in each
+        // later step.
         self.repository.build("cuda", 1, "", "")
     }
 
-    /// By default, apt upgrades all packages of one source package together.
+    /// Checks that a ban or a hold does not block other packages. By default, apt upgrades all
+    /// packages of one source package together.
     fn bans_and_holds_affect_no_other_package(&self) -> Result<()> {
         self.close_window()?;
         self.admin
@@ -267,9 +274,9 @@ impl Scenario<'_> {
         }
         self.publish()?;
         let listed = ["client=2", "held=2", "nvidia-a=2", "server=2"];
-        self.admin.lists(self.server, &listed)?;
+        self.admin.wait_for_available(self.server, &listed)?;
         self.admin
-            .lists(self.agent, &["client=2", "nvidia-a=2", "server=2"])?;
+            .wait_for_available(self.agent, &["client=2", "nvidia-a=2", "server=2"])?;
 
         // `updates run` overrides the retry delay from the skipped update.
         self.update_both(|| {
@@ -286,7 +293,8 @@ impl Scenario<'_> {
         has_version(self.agent, "held", 1)
     }
 
-    /// The only server keeps the VIP, and still runs the pre-drain command.
+    /// Checks that a network package is installed only after the drain. The only server keeps the
+    /// VIP, and still runs the pre-drain command.
     fn a_network_package_is_installed_after_the_drain(&self) -> Result<()> {
         let host = self.server;
         let running_pods = || {
@@ -298,7 +306,7 @@ impl Scenario<'_> {
         ensure!(!running_pods()?.is_empty(), "the server runs no pods");
         self.agent.run(["apt-mark", "hold", "frr"])?;
         let hook = "dpkg-query -W -f '${Version}' frr > /root/frr-before-drain";
-        put_command(host, "hook", hook)?;
+        install_command(host, "hook", hook)?;
         self.admin
             .spec(&json!({ "host": { "preDrainCommand": "hook" } }))?;
         self.open_window()?;
@@ -308,7 +316,7 @@ impl Scenario<'_> {
         self.repository.build("frr", 2, "", postinst)?;
         self.publish()?;
 
-        until("the installation has started", LONG, || {
+        until("the installation has started", WAIT_TIMEOUT, || {
             let started = host.exec(["test", "-e", "/root/frr-started"])?;
             Ok(started.ok().then_some(()))
         })?;
@@ -319,17 +327,20 @@ impl Scenario<'_> {
             node["spec"]
         );
         ensure!(host.read("/root/frr-before-drain")? == "1");
-        ensure!(holders(&[host])?.len() == 1, "the server released the VIP");
+        ensure!(
+            vip_holders(&[host])?.len() == 1,
+            "the server released the VIP"
+        );
 
         host.write("/root/frr-may-finish", 0o600, "")?;
-        let run = self.admin.ended(host, &before)?;
+        let run = self.admin.wait_for_update(host, &before)?;
         ensure!(
             run["failure"].is_null() && run["rebooted"] != true,
             "{run:#}"
         );
         has_version(host, "frr", 2)?;
         self.admin.spec(&json!({ "host": null }))?;
-        self.admin.is_at_rest()
+        self.admin.wait_until_idle()
     }
 
     fn a_missing_initrd_blocks_the_reboot(&self) -> Result<()> {
@@ -351,14 +362,14 @@ impl Scenario<'_> {
         let reboot = ["reboot", host.name(), "-f", FILE, "--yes"];
         let outcome = smartup(self.admin.control.host, &reboot)?;
         ensure!(outcome.code == 1, "{outcome:?}");
-        self.admin.is_free()?;
+        self.admin.wait_until_unlocked()?;
         let run = self.admin.last_run(host)?;
         ensure!(text(&run["failure"]["message"]).contains("99.0"), "{run:#}");
 
         // In an open window, the host would reboot as soon as the initrd exists.
         self.close_window()?;
         host.write("/boot/initrd.img-99.0", 0o644, "initrd")?;
-        until("the reboot is no longer blocked", LONG, || {
+        until("the reboot is no longer blocked", WAIT_TIMEOUT, || {
             let need = reboot_need()?;
             Ok((need["needed"] == "yes" && need["blockedBy"].is_null()).then_some(()))
         })?;

@@ -1,5 +1,5 @@
-//! Smart updates brought into a cluster that `smartup apply` made, with smartup's operator and with
-//! a vendor's; and taken out again.
+//! Tests enabling and disabling smart updates in a cluster that `smartup apply` created, with
+//! smartup's operator and with a third-party operator.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,17 +10,17 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::{
-    CLUSTER, Control, FILE, LONG, Updater, answered, cluster, done, follow, holders, rest, smartup,
-    yaml,
+    CLUSTER, Control, FILE, Updater, WAIT_TIMEOUT, cluster, follow, remaining_events, smartup,
+    smartup_ok, vip_holders, wait_for_api, yaml,
 };
 
 const NAMESPACE: &str = "vz-maintenance-operator";
-const VENDORS: &str = "/usr/share/smart-updates/maintenance-operator.yaml";
+const VENDOR_MANIFEST: &str = "/usr/share/smart-updates/maintenance-operator.yaml";
 const OLD_JOB: &str = "vz-maintenance-deployment-job-v0.0.1";
 
-/// A vendor's operator: the definition of its kind, without a status of its own, and its Job with
-/// this in its pod.
-fn vendors(pod: &str) -> String {
+/// Returns the manifest of a third-party operator. The manifest has an `UpdateManager` CRD without
+/// a status subresource, and a deployment Job whose pod spec contains the YAML fields in `pod`.
+fn vendor_manifest(pod: &str) -> String {
     format!(
         "apiVersion: v1
 kind: Namespace
@@ -47,15 +47,16 @@ spec:
     )
 }
 
-/// A container of this image that does this.
-fn container(image: &str, does: &str) -> String {
+/// Returns the `containers` field of a pod spec as YAML, with one container that has `image` and
+/// the additional `fields`.
+fn container(image: &str, fields: &str) -> String {
     format!(
-        "containers: [{{name: deploy, image: '{image}', imagePullPolicy: IfNotPresent, {does}}}]"
+        "containers: [{{name: deploy, image: '{image}', imagePullPolicy: IfNotPresent, {fields}}}]"
     )
 }
 
-/// Everything in the API, but what comes and goes by itself: events, and leases, pods and endpoints
-/// of others.
+/// Returns the kind, namespace and name of every API object. Kinds that change without user action,
+/// such as Events, Leases, pods and endpoints, are omitted.
 fn objects(host: &Host) -> Result<BTreeSet<String>> {
     let kinds = "k3s kubectl api-resources --verbs=list -o name | grep -vE '^(events|leases|pods|endpoints|endpointslices|componentstatuses)'";
     let columns = "custom-columns=K:.kind,NS:.metadata.namespace,N:.metadata.name";
@@ -66,12 +67,12 @@ fn objects(host: &Host) -> Result<BTreeSet<String>> {
     Ok(listed.lines().map(words).collect())
 }
 
-fn get(host: &Host, what: &str) -> Result<Value> {
+fn get(host: &Host, resource: &str) -> Result<Value> {
     Ok(serde_json::from_str(
         &host.run(
             [
                 &["k3s", "kubectl", "-n", NAMESPACE, "get", "-o", "json"],
-                &what.split(' ').collect::<Vec<_>>()[..],
+                &resource.split(' ').collect::<Vec<_>>()[..],
             ]
             .concat(),
         )?,
@@ -80,11 +81,11 @@ fn get(host: &Host, what: &str) -> Result<Value> {
 
 /// Runs a command that must succeed, and returns its JSON report.
 fn json_report(host: &Host, args: &[&str]) -> Result<Value> {
-    let stdout = done(host, &[args, &["-o", "json"]].concat())?;
+    let stdout = smartup_ok(host, &[args, &["-o", "json"]].concat())?;
     serde_json::from_str(&stdout).with_context(|| format!("invalid report: {stdout}"))
 }
 
-/// Returns true if one string in the array contains all the terms.
+/// Returns true if at least one string in the JSON `array` contains all the `terms`.
 fn has_entry(array: &Value, terms: &[&str]) -> bool {
     let entries = array.as_array().into_iter().flatten();
     entries
@@ -92,8 +93,8 @@ fn has_entry(array: &Value, terms: &[&str]) -> bool {
         .any(|entry| terms.iter().all(|term| entry.contains(term)))
 }
 
-/// What stays when smart updates are disabled is what there was before they were enabled.
-fn is_as_before(host: &Host, before: &BTreeSet<String>) -> Result<()> {
+/// Checks that the API has exactly the objects that existed before smart updates were enabled.
+fn check_objects_unchanged(host: &Host, before: &BTreeSet<String>) -> Result<()> {
     let now = objects(host)?;
     ensure!(
         now == *before,
@@ -104,8 +105,8 @@ fn is_as_before(host: &Host, before: &BTreeSet<String>) -> Result<()> {
     Ok(())
 }
 
-/// The deployment Job of an older version, which has done its work.
-fn an_older_job(host: &Host) -> Result<()> {
+/// Creates the deployment Job of an older operator version, and waits until the Job completes.
+fn create_old_job(host: &Host) -> Result<()> {
     let kubectl = format!("k3s kubectl -n {NAMESPACE}");
     let pod = format!(
         "restartPolicy: Never, {}",
@@ -125,10 +126,10 @@ fn an_older_job(host: &Host) -> Result<()> {
     .map(drop)
 }
 
-/// Whether the controller may delete pods, and not only evict them.
+/// Returns `true` if RBAC allows the controller to delete pods, and not only to evict pods.
 fn may_delete_pods(host: &Host) -> Result<bool> {
     let controller = format!("--as=system:serviceaccount:{NAMESPACE}:smartup-controller");
-    let said = host.exec([
+    let outcome = host.exec([
         "k3s",
         "kubectl",
         "auth",
@@ -137,25 +138,26 @@ fn may_delete_pods(host: &Host) -> Result<bool> {
         "pods",
         &controller,
     ])?;
-    Ok(said.stdout.trim() == "yes")
+    Ok(outcome.stdout.trim() == "yes")
 }
 
-/// With the credentials that k3s gives every node, an agent suspends no other node, and does not have
-/// itself updated first; what k3s itself writes with them is taken.
-fn a_node_puts_no_marks_on_nodes(agent: &Host) -> Result<()> {
+/// Checks that the admission policy prevents an agent node from using its k3s credentials to
+/// suspend another node or to request an update. Unrelated labels, such as those that k3s sets,
+/// must be accepted.
+fn check_node_admission_policy(agent: &Host) -> Result<()> {
     let own = agent.name();
     let suspend = r#"{"labels":{"maintenance.virtuozzo.io/suspend":""}}"#;
     let run =
         r#"{"annotations":{"maintenance.virtuozzo.io/run-requested-at":"2026-01-01T00:00:00Z"}}"#;
     let label = r#"{"labels":{"example.com/disk":"ssd"}}"#;
-    let others = r#"{"labels":{"mine":"1"}}"#;
+    let unrelated = r#"{"labels":{"mine":"1"}}"#;
     for (credential, node, metadata, refused) in [
         ("k3s-controller", "h1", suspend, true),
         ("k3s-controller", "h1", run, true),
         ("k3s-controller", own, label, true),
         ("kubelet", own, run, true),
-        ("k3s-controller", own, others, false),
-        ("kubelet", own, others, false),
+        ("k3s-controller", own, unrelated, false),
+        ("kubelet", own, unrelated, false),
     ] {
         let response = agent.sh(&format!(
             r#"cd /var/lib/rancher/k3s/agent
@@ -175,7 +177,7 @@ fn a_node_puts_no_marks_on_nodes(agent: &Host) -> Result<()> {
 }
 
 #[test]
-fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Result<()> {
+fn enables_and_disables_operators_cleanly() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4] =
         ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
@@ -191,7 +193,7 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
 
-    // ours, from a host that is none of the cluster's
+    // Enable smartup's operator from a workstation outside the cluster.
     let enable = [
         "enable-updates",
         "-f",
@@ -220,16 +222,16 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
     );
     let held = updaters
         .iter()
-        .map(Updater::held)
+        .map(Updater::wait_until_blocked)
         .collect::<Result<Vec<_>>>()?;
 
-    a_node_puts_no_marks_on_nodes(h4)?;
+    check_node_admission_policy(h4)?;
     ensure!(
         !may_delete_pods(h1)?,
         "permission to delete pods was not requested"
     );
 
-    // what somebody wants is left as it is, and nothing else is to be done: also by another server
+    // A second run, even on another server, changes nothing and keeps the user's settings.
     h2.run([
         "k3s",
         "kubectl",
@@ -246,9 +248,9 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
     ensure!(report["changed"] == json!([]), "{report:#}");
     ensure!(get(h2, "updatemanager default")?["spec"]["suspend"] == true);
 
-    // a file of the user's own changes it; one that cannot be is refused before anything is; an
-    // older Job does not stay behind
-    an_older_job(h2)?;
+    // An UpdateManager manifest from the user overrides the settings, and the Job of an older
+    // version is deleted. An invalid operator manifest is refused before any change.
+    create_old_job(h2)?;
     h2.write("/root/um.yaml", 0o600, "apiVersion: maintenance.virtuozzo.io/v1\nkind: UpdateManager\nmetadata: {name: default, namespace: vz-maintenance-operator}\nspec: {suspend: false, drain: {disableEviction: true}}\n")?;
     let report = json_report(
         h2,
@@ -261,7 +263,10 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
     )?;
     ensure!(has_entry(&report["deleted"], &[OLD_JOB]), "{report:#}");
     ensure!(get(h2, "updatemanager default")?["spec"]["suspend"] == false);
-    ensure!(may_delete_pods(h2)?, "drain.disableEviction needs it");
+    ensure!(
+        may_delete_pods(h2)?,
+        "drain.disableEviction requires permission to delete pods"
+    );
     let wrong = smartup(
         h2,
         &["enable-updates", "--yes", "--manifest", "/root/um.yaml"],
@@ -271,11 +276,11 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         "{wrong:?}"
     );
 
-    // seen and steered from where nothing of the cluster is but its file
-    let steer = |args: &[&str]| {
+    // Show and manage updates from a workstation that has only the cluster config.
+    let run_updates = |args: &[&str]| {
         smartup(control.host, &[&["updates"], args, &["-f", FILE]].concat())?.checked()
     };
-    let table = steer(&["status"])?;
+    let table = run_updates(&["status"])?;
     ensure!(
         ["h1 ", "h2 ", "h3 ", "h4 "]
             .iter()
@@ -283,12 +288,12 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         "{table}"
     );
     ensure!(table.contains("any time"), "{table}");
-    steer(&["suspend", "h4"])?;
+    run_updates(&["suspend", "h4"])?;
     let labels = get(h1, "node h4")?["metadata"]["labels"].clone();
     ensure!(labels["maintenance.virtuozzo.io/suspend"] == "", "{labels}");
-    steer(&["set-stage", "h4", "fast"])?;
+    run_updates(&["set-stage", "h4", "fast"])?;
 
-    // labels: ours go, somebody's stay and are named
+    // `disable` removes the labels that smartup set. Labels that a user set are kept and reported.
     h2.run([
         "k3s",
         "kubectl",
@@ -297,7 +302,7 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         "h3",
         "maintenance.virtuozzo.io/suspend=",
     ])?;
-    // so does the namespace, while somebody keeps something in it
+    // The namespace is also kept while it contains an object that a user created.
     h2.run([
         "k3s",
         "kubectl",
@@ -307,9 +312,9 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         "configmap",
         "mine",
     ])?;
-    an_older_job(h2)?;
+    create_old_job(h2)?;
     for (updater, count) in updaters.iter().zip(held) {
-        updater.still_held(count)?;
+        updater.ensure_still_blocked(count)?;
     }
     let report = json_report(h3, &["disable", "--yes"])?;
     let (kept, deleted) = (&report["kept"], &report["deleted"]);
@@ -325,7 +330,7 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         labels["mine"] == "1" && labels["maintenance.virtuozzo.io/auto-updates-policy"].is_null(),
         "{labels}"
     );
-    updaters.iter().try_for_each(Updater::as_before)?;
+    updaters.iter().try_for_each(Updater::ensure_restored)?;
     h2.run([
         "k3s",
         "kubectl",
@@ -340,57 +345,59 @@ fn enabled_unchanged_failing_with_a_vendors_and_disabled_without_a_trace() -> Re
         report["deleted"][0] == format!("Namespace {NAMESPACE}"),
         "{report:#}"
     );
-    is_as_before(h1, &before)?;
+    check_objects_unchanged(h1, &before)?;
     let report = json_report(h1, &["disable", "--yes"])?;
     ensure!(report["deleted"] == json!([]), "{report:#}");
 
-    a_vendors_own(h1, &before)?;
+    check_third_party_operator(h1, &before)?;
 
-    through_a_power_cut(&lab, &control, &[h1, h2, h3])?;
+    enable_during_power_cut(&lab, &control, &[h1, h2, h3])?;
     let held = updaters
         .iter()
-        .map(Updater::held)
+        .map(Updater::wait_until_blocked)
         .collect::<Result<Vec<_>>>()?;
-    // the reference's own way out (7.4.7)
+    // Uninstall the operator as section 7.4.7 of Virtuozzo's manual describes.
     h2.run(["mkdir", "-p", "/usr/share/smart-updates"])?;
     h2.sh(&format!(
-        "smartup operator manifest --admission-policy > {VENDORS}"
+        "smartup operator manifest --admission-policy > {VENDOR_MANIFEST}"
     ))?;
     for (updater, count) in updaters.iter().zip(held) {
-        updater.still_held(count)?;
+        updater.ensure_still_blocked(count)?;
     }
-    // what goes with the namespace may be gone before it is asked for
+    // Deleting the namespace may remove objects before kubectl deletes them.
     h2.run([
         "k3s",
         "kubectl",
         "delete",
         "--ignore-not-found",
         "-f",
-        VENDORS,
+        VENDOR_MANIFEST,
     ])?;
     h2.run(["rm", "-r", "/usr/share/smart-updates"])?;
-    updaters.iter().try_for_each(Updater::as_before)?;
-    is_as_before(h1, &before)?;
+    updaters.iter().try_for_each(Updater::ensure_restored)?;
+    check_objects_unchanged(h1, &before)?;
 
     // The command also succeeds if the operator is already uninstalled.
     control.run("updates", &["disable", "--yes"])?.checked()?;
     lab.down()
 }
 
-/// The server that enables, which has the VIP as well, loses its power: another one goes on. It is
-/// done by another build of smartup, whose image is on no host yet.
-fn through_a_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> Result<()> {
+/// Cuts the power of the server that runs `enable-updates` and holds the VIP, and checks that the
+/// next server continues. The command uses another build of smartup, whose image is on no host yet.
+fn enable_during_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> Result<()> {
     crate::common::release::copy_as_other_build(control.host, "/root/newer")?;
-    let holder = holders(servers)?.pop().context("no server holds the VIP")?;
+    let holder = vip_holders(servers)?
+        .pop()
+        .context("no server holds the VIP")?;
     let mut listed = CLUSTER;
     listed.sort_by_key(|l| !l.starts_with(&holder));
-    control.says(&yaml("", &listed))?;
+    control.write_config(&yaml("", &listed))?;
     let (holder, other) = (
         lab.host(&holder)?,
         servers
             .iter()
             .find(|s| s.name() != holder)
-            .context("there is one server")?,
+            .context("there is no other server")?,
     );
     let images =
         |host: &Host| host.sh("ls /var/lib/rancher/k3s/agent/images/ | grep smartup-operator");
@@ -411,9 +418,9 @@ fn through_a_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> R
         e["event"] == "waiting" && e["step"] == "operator"
     })?;
     holder.power_cut()?;
-    answered(lab)?;
+    wait_for_api(lab)?;
     holder.power_on()?;
-    let events = rest(&mut run)?;
+    let events = remaining_events(&mut run)?;
     let end = events.last().context("the command printed no events")?;
     ensure!(
         run.wait()? == 0
@@ -430,45 +437,46 @@ fn through_a_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> R
     ensure!(events.iter().any(reports_failover), "{events:#?}");
     let now = images(other)?;
     ensure!(now != before && now.lines().count() == 1, "{before} {now}");
-    let runs = other.sh(&format!(
+    let daemon_set = other.sh(&format!(
         "k3s kubectl -n {NAMESPACE} get daemonset smartup-agent -o yaml"
     ))?;
     ensure!(
-        runs.contains(
+        daemon_set.contains(
             now.trim()
                 .trim_start_matches("smartup-operator-")
                 .trim_end_matches(".tar")
         ),
-        "{now}: {runs}"
+        "{now}: {daemon_set}"
     );
     Ok(())
 }
 
-/// Its Job fails, its image is nowhere, no node takes its pod: all is said at once, with why. Then
-/// one that takes its time.
-fn a_vendors_own(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
-    // an image that every host has, whose program fails
+/// Checks that `enable-updates` fails quickly and reports the cause if the Job of a third-party
+/// operator fails, cannot pull its image, or cannot be scheduled. Then checks that the command
+/// waits for a slow Job.
+fn check_third_party_operator(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
+    // Use an image that every host has, with arguments that make the container fail.
     let file = h1.sh("ls /var/lib/rancher/k3s/agent/images/ | grep smartup-operator")?;
     let tag = file
         .trim()
         .trim_start_matches("smartup-operator-")
         .trim_end_matches(".tar");
     h1.run(["mkdir", "-p", "/usr/share/smart-updates"])?;
-    let fails = |pod: &str, why: &[&str]| -> Result<()> {
-        h1.write(VENDORS, 0o644, vendors(pod))?;
-        let began = Instant::now();
+    let fails = |pod: &str, messages: &[&str]| -> Result<()> {
+        h1.write(VENDOR_MANIFEST, 0o644, vendor_manifest(pod))?;
+        let started = Instant::now();
         let failed = smartup(
             h1,
             &["enable-updates", "--yes", "--any-time", "--timeout", "20m"],
         )?;
         ensure!(
-            failed.code == 1 && why.iter().all(|w| failed.stderr.contains(w)),
+            failed.code == 1 && messages.iter().all(|w| failed.stderr.contains(w)),
             "{failed:?}"
         );
         ensure!(
-            began.elapsed() < LONG,
-            "at once, not after {:?}",
-            began.elapsed()
+            started.elapsed() < WAIT_TIMEOUT,
+            "the command must fail quickly, but took {:?}",
+            started.elapsed()
         );
         Ok(())
     };
@@ -484,26 +492,30 @@ fn a_vendors_own(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
             "unrecognized subcommand",
         ],
     )?;
-    // the Job that failed is in the way, and its pods cannot be changed
+    // The failed Job must be replaced, because the pod template of a Job is immutable.
     fails(
         &container("127.0.0.1:1/nobody/has:it", "args: []"),
         &["127.0.0.1:1/nobody/has:it", "ErrImagePull"],
     )?;
-    let busybox = |does: &str| container("docker.io/library/busybox:test", does);
-    let nowhere = format!(
+    let busybox = |fields: &str| container("docker.io/library/busybox:test", fields);
+    let unschedulable = format!(
         "nodeSelector: {{nowhere: there}}, {}",
         busybox("args: [/bin/true]")
     );
     fails(
-        &nowhere,
+        &unschedulable,
         &[
             "vz-maintenance-deployment-job-v9.9.9-",
             "0/4 nodes are available",
         ],
     )?;
 
-    h1.write(VENDORS, 0o644, vendors(&busybox("args: [/bin/sleep, '8']")))?;
-    let began = Instant::now();
+    h1.write(
+        VENDOR_MANIFEST,
+        0o644,
+        vendor_manifest(&busybox("args: [/bin/sleep, '8']")),
+    )?;
+    let started = Instant::now();
     let mut run = h1.spawn([
         "smartup",
         "enable-updates",
@@ -523,15 +535,15 @@ fn a_vendors_own(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
         "updatemanager",
         "default",
     ];
-    until("the vendor's UpdateManager is there", LONG, || {
+    until("the third-party UpdateManager exists", WAIT_TIMEOUT, || {
         Ok(h1.exec(manager)?.ok().then_some(()))
     })?;
     ensure!(
-        began.elapsed().as_secs() >= 8,
-        "only when the Job is Complete, not after {:?}",
-        began.elapsed()
+        started.elapsed().as_secs() >= 8,
+        "the UpdateManager was created after {:?}, before the Job completed",
+        started.elapsed()
     );
-    // as the vendor's operator would
+    // Write the status as the third-party operator would.
     let status = r#"{"status":{"nodes":[{"id":"h1"},{"id":"h2"},{"id":"h3"},{"id":"h4"}]}}"#;
     h1.run([
         "k3s",
@@ -545,7 +557,7 @@ fn a_vendors_own(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
         "-p",
         status,
     ])?;
-    let events = rest(&mut run)?;
+    let events = remaining_events(&mut run)?;
     let end = events.last().context("the command printed no events")?;
     ensure!(
         run.wait()? == 0
@@ -553,7 +565,7 @@ fn a_vendors_own(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
             && end["result"]["nodes"].as_array().map(Vec::len) == Some(4),
         "{events:#?}"
     );
-    done(h1, &["disable", "--yes"])?;
+    smartup_ok(h1, &["disable", "--yes"])?;
     h1.run(["rm", "-r", "/usr/share/smart-updates"])?;
-    is_as_before(h1, before)
+    check_objects_unchanged(h1, before)
 }

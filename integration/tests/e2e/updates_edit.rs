@@ -1,5 +1,5 @@
-//! `smartup updates …` and the reference's kubectl lines, beside each other, on one server. No
-//! operator runs: the test writes what one would.
+//! Tests the `smartup updates` commands together with the kubectl commands from Virtuozzo's manual,
+//! on a single server. No operator runs, so the test writes the statuses.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, k3s_flags, until};
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(180);
-const OPERATOR: &str = "-n vz-maintenance-operator";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+const NAMESPACE_FLAG: &str = "-n vz-maintenance-operator";
 
-fn server(lab: &Lab) -> Result<&Host> {
+fn start_server(lab: &Lab) -> Result<&Host> {
     let host = lab.host("h1")?;
     let flags = "server --cluster-init --https-listen-port 9443 --node-ip 10.79.0.11 --flannel-iface eth0 --token a-lab-secret";
     let flags = format!("{flags} {}", k3s_flags().join(" "));
@@ -19,10 +19,10 @@ fn server(lab: &Lab) -> Result<&Host> {
     );
     host.write("/etc/systemd/system/k3s-server.service", 0o644, unit)?;
     host.sh("systemctl daemon-reload; timeout 120 systemctl start k3s-server")?;
-    until("the node is there", LONG, || {
+    until("the node is registered", WAIT_TIMEOUT, || {
         Ok((host.sh("k3s kubectl get node h1 -o name")?.trim() == "node/h1").then_some(()))
     })?;
-    // the reference's lines are typed as they are
+    // Provide `kubectl`, so that the commands from the manual run verbatim.
     host.sh("rm -f /usr/local/bin/kubectl; printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
     Ok(host)
 }
@@ -43,8 +43,9 @@ fn apply(host: &Host, object: &Value) -> Result<()> {
     .map(drop)
 }
 
-/// All that the command says, whatever becomes of it.
-fn said(host: &Host, line: &str) -> Result<String> {
+/// Runs `smartup updates` with the arguments in `line`. Returns the exit code in brackets, followed
+/// by stdout and stderr, even if the command fails.
+fn run_updates(host: &Host, line: &str) -> Result<String> {
     let outcome = host.exec([
         "sh",
         "-c",
@@ -63,7 +64,7 @@ fn said(host: &Host, line: &str) -> Result<String> {
 
 fn spec(host: &Host) -> Result<Value> {
     let object: Value = serde_json::from_str(&host.sh(&format!(
-        "kubectl {OPERATOR} get updatemanagers default -o json"
+        "kubectl {NAMESPACE_FLAG} get updatemanagers default -o json"
     ))?)?;
     Ok(object["spec"].clone())
 }
@@ -73,7 +74,7 @@ fn label(host: &Host, key: &str) -> Result<Value> {
     Ok(node["metadata"]["labels"][key].clone())
 }
 
-/// As the operator would write it.
+/// Replaces the status of the object at `path`, as the operator would.
 fn write_status(host: &Host, path: &str, status: &Value) -> Result<()> {
     let path =
         format!("/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/{path}");
@@ -93,41 +94,41 @@ fn write_status(host: &Host, path: &str, status: &Value) -> Result<()> {
 }
 
 #[test]
-fn every_command_and_every_line_of_the_reference() -> Result<()> {
+fn commands_match_the_manuals_kubectl_commands() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
-    let host = server(&lab)?;
-    before_there_is_anything(host)?;
-    windows(host)?;
-    bans(host)?;
-    policies(host)?;
-    suspended_and_asked(host)?;
-    looked_at(host)?;
-    two_writers(host)?;
-    a_vendors(host)?;
+    let host = start_server(&lab)?;
+    check_not_enabled(host)?;
+    check_windows(host)?;
+    check_bans(host)?;
+    check_stages(host)?;
+    check_suspend_and_requests(host)?;
+    check_status(host)?;
+    check_concurrent_writes(host)?;
+    check_third_party_operator(host)?;
     lab.down()
 }
 
-/// Commands, and what they said.
-struct Told<'a> {
+/// A transcript of `smartup updates` commands and their output.
+struct Transcript<'a> {
     host: &'a Host,
     lines: Vec<String>,
 }
 
-impl<'a> Told<'a> {
-    fn of(host: &'a Host) -> Self {
+impl<'a> Transcript<'a> {
+    fn new(host: &'a Host) -> Self {
         Self {
             host,
             lines: Vec::new(),
         }
     }
 
-    fn tell(&mut self, line: &str) -> Result<()> {
+    fn run(&mut self, line: &str) -> Result<()> {
         self.lines
-            .push(format!("$ {line}\n{}", said(self.host, line)?));
+            .push(format!("$ {line}\n{}", run_updates(self.host, line)?));
         Ok(())
     }
 
-    fn said(&self) -> String {
+    fn text(&self) -> String {
         self.lines.join("\n")
     }
 }
@@ -136,20 +137,21 @@ fn metadata(name: &str) -> Value {
     json!({ "name": name, "namespace": "vz-maintenance-operator" })
 }
 
-/// Nothing to be changed: the commands say what to do.
-fn before_there_is_anything(host: &Host) -> Result<()> {
-    let mut told = Told::of(host);
-    told.tell("status")?;
+/// Checks that the commands suggest `enable-updates` if no `UpdateManager` exists. Then creates the
+/// `UpdateManager`.
+fn check_not_enabled(host: &Host) -> Result<()> {
+    let mut transcript = Transcript::new(host);
+    transcript.run("status")?;
     for crd in updates::api::crds() {
         apply(host, &serde_json::to_value(crd)?)?;
     }
     host.sh("kubectl wait --for=condition=Established --timeout=60s crd/updatemanagers.maintenance.virtuozzo.io crd/nodeupdates.maintenance.virtuozzo.io; kubectl create namespace vz-maintenance-operator")?;
-    told.tell("ban 123-4-r5")?;
+    transcript.run("ban 123-4-r5")?;
     apply(
         host,
         &json!({ "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "UpdateManager", "metadata": metadata("default"), "spec": {} }),
     )?;
-    insta::assert_snapshot!(told.said(), @r"
+    insta::assert_snapshot!(transcript.text(), @r"
     $ status
     [1] error: smart updates are not enabled in this cluster: UpdateManager not found
     hint: run `smartup enable-updates` to install the operator
@@ -160,33 +162,33 @@ fn before_there_is_anything(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// 7.4.3
-fn windows(host: &Host) -> Result<()> {
-    let mut told = Told::of(host);
-    told.tell("window list")?;
-    told.tell("window add '0 1 * * 1-5' 1h30m")?;
-    told.tell("window add '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
-    told.tell("window add '0  1 * * 1-5' 90m")?;
-    told.tell("window add '0 25 * * *' 1h")?;
-    told.tell("window add '0 1 * * *' 1h --time-zone Europe/Berlni")?;
-    told.tell("window remove '0 2 * * *'")?;
-    let theirs = r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}]}}'"#;
-    let listed = said(host, "window list")?;
+/// Tests maintenance windows, as in section 7.4.3 of Virtuozzo's manual.
+fn check_windows(host: &Host) -> Result<()> {
+    let mut transcript = Transcript::new(host);
+    transcript.run("window list")?;
+    transcript.run("window add '0 1 * * 1-5' 1h30m")?;
+    transcript.run("window add '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
+    transcript.run("window add '0  1 * * 1-5' 90m")?;
+    transcript.run("window add '0 25 * * *' 1h")?;
+    transcript.run("window add '0 1 * * *' 1h --time-zone Europe/Berlni")?;
+    transcript.run("window remove '0 2 * * *'")?;
+    let manual_command = r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}]}}'"#;
+    let listed = run_updates(host, "window list")?;
     ensure!(
         listed.matches(" UTC").count() >= 6
             && listed.contains("Europe/Berlin")
             && listed.contains(" CE"),
         "{listed}"
     );
-    told.tell("window remove '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
-    let ours = spec(host)?;
-    host.sh(theirs)?;
+    transcript.run("window remove '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
+    let from_smartup = spec(host)?;
+    host.sh(manual_command)?;
     assert_eq!(
-        ours["maintenanceWindows"],
+        from_smartup["maintenanceWindows"],
         json!([{ "schedule": "0 1 * * 1-5", "duration": "1h30m" }])
     );
-    assert_eq!(spec(host)?, ours);
-    insta::assert_snapshot!(told.said(), @r"
+    assert_eq!(spec(host)?, from_smartup);
+    insta::assert_snapshot!(transcript.text(), @r"
     $ window list
     [0] No maintenance windows are configured. Updates can start at any time.
     $ window add '0 1 * * 1-5' 1h30m
@@ -212,14 +214,14 @@ fn windows(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// 7.4.4
-fn bans(host: &Host) -> Result<()> {
-    let mut told = Told::of(host);
-    // no node lists anything yet, so all that has the form is taken
-    told.tell("ban bash-4.2.46-34.vl7.x86_64 123-4-r5")?;
-    let ours = spec(host)?;
+/// Tests bans of packages and patches, as in section 7.4.4 of Virtuozzo's manual.
+fn check_bans(host: &Host) -> Result<()> {
+    let mut transcript = Transcript::new(host);
+    // No node lists available updates yet, so every well-formed name is accepted.
+    transcript.run("ban bash-4.2.46-34.vl7.x86_64 123-4-r5")?;
+    let from_smartup = spec(host)?;
     host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"bannedPackages":["bash-4.2.46-34.vl7.x86_64"],"bannedPatches":["123-4-r5"]}}'"#)?;
-    assert_eq!(spec(host)?, ours);
+    assert_eq!(spec(host)?, from_smartup);
     let update = json!({
         "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate", "metadata": metadata("h1"),
         "spec": { "stage": "slow", "requestedStage": "auto", "check": "none" },
@@ -239,13 +241,14 @@ fn bans(host: &Host) -> Result<()> {
         "patches": { "checkedAt": "2026-01-02T03:04:05Z", "error": "no route to host", "available": available(&["124-1-r1"]) },
     });
     write_status(host, "nodeupdates/h1", &report)?;
-    told.tell("ban bash-4.2.46-36.vl7.x86_64")?;
-    told.tell("ban 124-1-r1 bash-4.2.46")?;
-    told.tell("ban 124-1-r1 bash-4.2.46-34.vl7.x86_64 vim-minimal-8.0.1763-19.el8_6.4.x86_64")?;
-    told.tell("unban 124-1-r2")?;
-    told.tell("unban 124-1-r1 123-4-r5")?;
-    told.tell("bans")?;
-    insta::assert_snapshot!(told.said(), @r"
+    transcript.run("ban bash-4.2.46-36.vl7.x86_64")?;
+    transcript.run("ban 124-1-r1 bash-4.2.46")?;
+    transcript
+        .run("ban 124-1-r1 bash-4.2.46-34.vl7.x86_64 vim-minimal-8.0.1763-19.el8_6.4.x86_64")?;
+    transcript.run("unban 124-1-r2")?;
+    transcript.run("unban 124-1-r1 123-4-r5")?;
+    transcript.run("bans")?;
+    insta::assert_snapshot!(transcript.text(), @r"
     $ ban bash-4.2.46-34.vl7.x86_64 123-4-r5
     [0] bash-4.2.46-34.vl7.x86_64 banned
     123-4-r5 banned
@@ -273,18 +276,18 @@ fn bans(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// 7.4.5
-fn policies(host: &Host) -> Result<()> {
-    let mut told = Told::of(host);
-    told.tell("set-stage h1 fast")?;
-    told.tell("set-stage h1 fast")?;
+/// Tests changing the stage of a node, as in section 7.4.5 of Virtuozzo's manual.
+fn check_stages(host: &Host) -> Result<()> {
+    let mut transcript = Transcript::new(host);
+    transcript.run("set-stage h1 fast")?;
+    transcript.run("set-stage h1 fast")?;
     assert_eq!(label(host, updates::names::POLICY_LABEL)?, "fast");
     host.sh("kubectl label node h1 maintenance.virtuozzo.io/auto-updates-policy=slow --overwrite")?;
-    told.tell("set-stage h1 h11 stable")?;
+    transcript.run("set-stage h1 h11 stable")?;
     assert_eq!(label(host, updates::names::POLICY_LABEL)?, "slow");
-    told.tell("set-stage h1 quick")?;
-    told.tell("set-stage h1 auto")?;
-    insta::assert_snapshot!(told.said(), @r"
+    transcript.run("set-stage h1 quick")?;
+    transcript.run("set-stage h1 auto")?;
+    insta::assert_snapshot!(transcript.text(), @r"
     $ set-stage h1 fast
     [0] h1 stage set to fast
     $ set-stage h1 fast
@@ -302,26 +305,30 @@ fn policies(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// 7.4.6, and what the reference has not.
-fn suspended_and_asked(host: &Host) -> Result<()> {
-    let mut told = Told::of(host);
-    told.tell("suspend h1")?;
+/// Tests `suspend` and `resume`, as in section 7.4.6 of Virtuozzo's manual, and `check`, which the
+/// manual lacks.
+fn check_suspend_and_requests(host: &Host) -> Result<()> {
+    let mut transcript = Transcript::new(host);
+    transcript.run("suspend h1")?;
     assert_eq!(label(host, updates::names::SUSPEND_LABEL)?, "");
     host.sh("kubectl label nodes h1 maintenance.virtuozzo.io/suspend-")?;
-    told.tell("resume h1")?;
+    transcript.run("resume h1")?;
     host.sh("kubectl label nodes h1 maintenance.virtuozzo.io/suspend=\"\"")?;
-    told.tell("suspend h1")?;
-    told.tell("resume h1")?;
+    transcript.run("suspend h1")?;
+    transcript.run("resume h1")?;
     assert_eq!(label(host, updates::names::SUSPEND_LABEL)?, Value::Null);
-    told.tell("suspend")?;
+    transcript.run("suspend")?;
     assert_eq!(spec(host)?["suspend"], true);
     host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"suspend":false}}'"#)?;
-    told.tell("resume")?;
+    transcript.run("resume")?;
 
-    told.tell("check")?;
-    let asked = host.sh(r"kubectl -n vz-maintenance-operator get updatemanager default -o 'jsonpath={.metadata.annotations.maintenance\.virtuozzo\.io/check-requested-at}'")?;
-    ensure!(asked.parse::<jiff::Timestamp>().is_ok(), "{asked}");
-    insta::assert_snapshot!(told.said(), @r"
+    transcript.run("check")?;
+    let requested_at = host.sh(r"kubectl -n vz-maintenance-operator get updatemanager default -o 'jsonpath={.metadata.annotations.maintenance\.virtuozzo\.io/check-requested-at}'")?;
+    ensure!(
+        requested_at.parse::<jiff::Timestamp>().is_ok(),
+        "{requested_at}"
+    );
+    insta::assert_snapshot!(transcript.text(), @r"
     $ suspend h1
     [0] h1 suspended
     $ resume h1
@@ -341,12 +348,12 @@ fn suspended_and_asked(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// 7.4.2
-fn looked_at(host: &Host) -> Result<()> {
-    let standing = |status: &str| json!({ "status": status });
-    let node = json!({ "id": "h1", "kernel": "6.1.0-40-amd64", "stageName": "slow", "readyKernel": { "status": "Unknown", "reason": "CheckFailed" }, "rpmPackages": standing("UpToDate") });
+/// Tests showing the update status, as in section 7.4.2 of Virtuozzo's manual.
+fn check_status(host: &Host) -> Result<()> {
+    let with_status = |status: &str| json!({ "status": status });
+    let node = json!({ "id": "h1", "kernel": "6.1.0-40-amd64", "stageName": "slow", "readyKernel": { "status": "Unknown", "reason": "CheckFailed" }, "rpmPackages": with_status("UpToDate") });
     write_status(host, "updatemanagers/default", &json!({ "nodes": [node] }))?;
-    let table = said(host, "status")?;
+    let table = run_updates(host, "status")?;
     let row: Vec<_> = table
         .lines()
         .nth(1)
@@ -366,21 +373,22 @@ fn looked_at(host: &Host) -> Result<()> {
     );
     ensure!(table.contains("window opens"), "{table}");
 
-    let theirs: Value = serde_json::from_str(
+    let from_kubectl: Value = serde_json::from_str(
         &host.sh("kubectl -n vz-maintenance-operator get updatemanager default -o json")?,
     )?;
-    let ours: Value = serde_json::from_str(&host.sh("smartup updates status -o json")?)?;
+    let from_smartup: Value = serde_json::from_str(&host.sh("smartup updates status -o json")?)?;
     for part in ["apiVersion", "kind", "spec", "status"] {
-        assert_eq!(ours[part], theirs[part]);
+        assert_eq!(from_smartup[part], from_kubectl[part]);
     }
-    let theirs = host.sh("kubectl -n vz-maintenance-operator get updatemanager -o yaml")?;
-    let ours = host.sh("smartup updates status -o yaml --kubeconfig /etc/rancher/k3s/k3s.yaml")?;
+    let from_kubectl = host.sh("kubectl -n vz-maintenance-operator get updatemanager -o yaml")?;
+    let from_smartup =
+        host.sh("smartup updates status -o yaml --kubeconfig /etc/rancher/k3s/k3s.yaml")?;
     ensure!(
-        theirs.contains("stageName: slow") && ours.contains("stageName: slow"),
-        "{theirs}\n{ours}"
+        from_kubectl.contains("stageName: slow") && from_smartup.contains("stageName: slow"),
+        "{from_kubectl}\n{from_smartup}"
     );
 
-    // a change is seen as it comes
+    // `--watch` prints each change.
     let mut watch = host.spawn(["smartup", "updates", "status", "--watch"])?;
     let mut follow = |row: &str| -> Result<()> {
         while let Some(line) = watch.line()? {
@@ -391,21 +399,21 @@ fn looked_at(host: &Host) -> Result<()> {
         anyhow::bail!("the watch ended before it printed {row}")
     };
     follow("no route to host")?;
-    let node = json!({ "id": "h1", "readyKernel": standing("UpToDate"), "rpmPackages": { "status": "Pending", "numberOfPackagesToUpdate": 2 } });
+    let node = json!({ "id": "h1", "readyKernel": with_status("UpToDate"), "rpmPackages": { "status": "Pending", "numberOfPackagesToUpdate": 2 } });
     write_status(host, "updatemanagers/default", &json!({ "nodes": [node] }))?;
     follow("pending, 2 available")?;
     watch.kill()
 }
 
-/// Nobody's edit is lost.
-fn two_writers(host: &Host) -> Result<()> {
+/// Checks that no edit is lost if two processes change the `UpdateManager` concurrently.
+fn check_concurrent_writes(host: &Host) -> Result<()> {
     let writer = |which: u8| {
         let line = format!(
             "for n in 1 2 3 4 5 6 7 8; do smartup updates ban {which}-$n-r1 || exit 1; done"
         );
         host.spawn(["sh", "-c", &line])
     };
-    // no list of patches: any is taken
+    // The node lists no patches, so every patch name is accepted.
     let report = json!({ "agentVersion": "0.1.0", "reportedAt": "2026-01-02T03:04:05Z", "kernel": "6", "check": "none" });
     write_status(host, "nodeupdates/h1", &report)?;
     for mut writer in [writer(1)?, writer(2)?] {
@@ -426,8 +434,9 @@ fn two_writers(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// An operator that serves another version, without time zones and without `NodeUpdates`.
-fn a_vendors(host: &Host) -> Result<()> {
+/// Tests the commands with a third-party operator that serves another API version, and supports
+/// neither time zones nor `NodeUpdate` objects.
+fn check_third_party_operator(host: &Host) -> Result<()> {
     let crds =
         "crd/updatemanagers.maintenance.virtuozzo.io crd/nodeupdates.maintenance.virtuozzo.io";
     host.sh(&format!("kubectl delete --wait {crds}"))?;
@@ -450,7 +459,7 @@ fn a_vendors(host: &Host) -> Result<()> {
         "apiVersion": "maintenance.virtuozzo.io/v1beta2", "kind": "UpdateManager",
         "metadata": { "name": "default", "namespace": "vz-maintenance-operator" }, "spec": {},
     });
-    until("the new version is served", LONG, || {
+    until("the new version is served", WAIT_TIMEOUT, || {
         apply(host, &manager).map(Some)
     })?;
     let lines = [
@@ -458,10 +467,10 @@ fn a_vendors(host: &Host) -> Result<()> {
         "window add '0 2 * * *' 1h --time-zone Europe/Berlin",
         "check",
     ];
-    let told = lines
-        .map(|line| said(host, line).unwrap_or_else(|e| format!("{e:#}")))
+    let transcript = lines
+        .map(|line| run_updates(host, line).unwrap_or_else(|e| format!("{e:#}")))
         .join("\n");
-    insta::assert_snapshot!(told, @r#"
+    insta::assert_snapshot!(transcript, @r#"
     [0] maintenance window '0 1 * * 1-5' 1h30m UTC added
     [1] maintenance window '0 2 * * *' 1h00m Europe/Berlin added
     error: the UpdateManager CRD of this cluster does not support these fields: spec.maintenanceWindows[1].timeZone: "Europe/Berlin"

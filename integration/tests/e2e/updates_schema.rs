@@ -1,10 +1,11 @@
-//! A real API server takes the definitions of smart updates, and refuses what they do not allow.
+//! Tests that a real API server accepts the CRDs of smart updates, and rejects objects that violate
+//! the schemas.
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, k3s_flags, wait_for_readyz};
 use serde_json::{Value, json};
 
-fn server(lab: &Lab) -> Result<&Host> {
+fn start_server(lab: &Lab) -> Result<&Host> {
     let host = lab.host("h1")?;
     let flags = "server --cluster-init --https-listen-port 9443 --node-ip 10.79.0.11 --flannel-iface eth0 --token a-lab-secret";
     let flags = format!("{flags} {}", k3s_flags().join(" "));
@@ -17,7 +18,8 @@ fn server(lab: &Lab) -> Result<&Host> {
     Ok(host)
 }
 
-/// What kubectl says on standard output, or where it fails, on standard error.
+/// Runs kubectl with `input` on stdin. The inner result contains stdout if kubectl succeeds, and
+/// stderr if kubectl fails.
 fn kubectl(
     host: &Host,
     args: &[&str],
@@ -46,9 +48,9 @@ fn window(schedule: &str, duration: &str) -> Value {
 }
 
 #[test]
-fn an_api_server_takes_them_and_refuses_what_they_do_not_allow() -> Result<()> {
+fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1).without_smartup())?;
-    let host = server(&lab)?;
+    let host = start_server(&lab)?;
     for crd in updates::api::crds() {
         let crd = serde_json::to_value(crd)?;
         kubectl(host, &["apply", "-f", "-"], &crd)?.map_err(anyhow::Error::msg)?;
@@ -65,7 +67,7 @@ fn an_api_server_takes_them_and_refuses_what_they_do_not_allow() -> Result<()> {
     ensure!(!conditions.contains("NonStructuralSchema"), "{conditions}");
     host.sh("k3s kubectl create namespace vz-maintenance-operator")?;
 
-    // the reference's own spec, and all that is ours
+    // The spec combines the example from Virtuozzo's manual with smartup's extensions.
     let full = json!({
         "maintenanceWindows": [
             { "duration": "1h30m", "schedule": "0 1 * * 1-5" },
@@ -95,11 +97,11 @@ fn an_api_server_takes_them_and_refuses_what_they_do_not_allow() -> Result<()> {
         "NAME SUSPEND NODES UP-TO-DATE PENDING SUSPENDED UNKNOWN AGE"
     );
 
-    refusals(host)?;
+    check_invalid_specs(host)?;
     lab.down()
 }
 
-fn refusals(host: &Host) -> Result<()> {
+fn check_invalid_specs(host: &Host) -> Result<()> {
     for (field, spec) in [
         ("schedule", window("0 24 * * *", "1h")),
         ("schedule", window("61 1 * * *", "1h")),
@@ -120,7 +122,7 @@ fn refusals(host: &Host) -> Result<()> {
             "timeZone",
             json!({ "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "1h", "timeZone": "CET/" }] }),
         ),
-        // whoever may edit this is not root on the nodes
+        // Permission to edit the UpdateManager must not grant root access to the nodes.
         (
             "rebootCommand",
             json!({ "host": { "rebootCommand": ["/bin/sh", "-c", "id"] } }),
@@ -145,15 +147,15 @@ fn refusals(host: &Host) -> Result<()> {
             json!({ "nodeMetadataBefore": { "labels": { "state": "not this!" } } }),
         ),
     ] {
-        let answer = kubectl(
+        let result = kubectl(
             host,
             &["apply", "--dry-run=server", "-f", "-"],
             &manager(&spec),
         )?;
-        let Err(why) = answer else {
-            anyhow::bail!("{spec} was taken")
+        let Err(stderr) = result else {
+            anyhow::bail!("{spec} was accepted")
         };
-        ensure!(why.contains(field), "{spec}: {why}");
+        ensure!(stderr.contains(field), "{spec}: {stderr}");
     }
     Ok(())
 }

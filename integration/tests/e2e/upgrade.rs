@@ -1,5 +1,5 @@
-//! Another version of k3s: one host at a time, never the wrong way round, and back where it does
-//! not work.
+//! Tests k3s upgrades. smartup must upgrade one host at a time, refuse unsupported version changes,
+//! and roll back a host whose upgrade fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,24 +7,25 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::clock::now;
 use integration::outage::longest;
-use integration::writes::{GAP, Writes};
+use integration::writes::{WRITE_INTERVAL, Writes};
 use integration::{Host, Lab, LabSpec, Outcome, Running, SeededRng, until};
 use serde_json::Value;
 
 use crate::common::{
-    CLUSTER, Control, LONG, cluster, events, holders, host_at, is_one_cluster, longest_silence,
-    members, outcomes, processes, smartup, status, writes, yaml,
+    CLUSTER, Control, WAIT_TIMEOUT, cluster, events, host_at, longest_api_outage, members,
+    outcomes, processes, smartup, status, vip_holders, wait_for_healthy_cluster, writes, yaml,
 };
 
 const OLD: &str = "v1.37.2+k3s1";
 const NEW: &str = "v1.37.3+k3s1";
-const MINOR: &str = "v1.38.0+k3s1";
-/// With a Kubernetes and an etcd of its own, not in name only.
-const BEFORE: &str = "v1.36.3+k3s1";
-const INSTALLED: &str = "/usr/local/bin/k3s";
+const NEXT_MINOR: &str = "v1.38.0+k3s1";
+/// A k3s release of the previous minor version. Unlike the other test releases, this release runs a
+/// different Kubernetes and etcd.
+const PREVIOUS_MINOR: &str = "v1.36.3+k3s1";
+const K3S_PATH: &str = "/usr/local/bin/k3s";
 
-/// A pod that nothing would start again elsewhere.
-const ALONE: &str = r"
+/// The manifest of a pod without a controller, which would not be recreated after an eviction.
+const BARE_POD: &str = r"
 apiVersion: v1
 kind: Pod
 metadata: {name: alone}
@@ -34,7 +35,8 @@ spec:
   - {name: alone, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sleep, '36000']}
 ";
 
-/// Pods of which one has to run all the time.
+/// The manifests of a test Deployment and of a `PodDisruptionBudget` that requires one available
+/// pod.
 const WEB: &str = r"
 apiVersion: apps/v1
 kind: Deployment
@@ -59,11 +61,12 @@ fn kubectl(host: &Host, line: &str) -> Result<String> {
     host.sh(&format!("k3s kubectl {line}"))
 }
 
-/// The lab's k3s as another release of it, on this host; its path there.
+/// Creates a copy of the lab's k3s binary on `host` that reports `version`. Returns the path of the
+/// copy.
 fn release(host: &Host, version: &str) -> Result<String> {
     let path = format!("/root/k3s-{version}");
     host.sh(&format!(
-        "test -e {INSTALLED}.lab || cp {INSTALLED} {INSTALLED}.lab; cp {INSTALLED}.lab {path}"
+        "test -e {K3S_PATH}.lab || cp {K3S_PATH} {K3S_PATH}.lab; cp {K3S_PATH}.lab {path}"
     ))?;
     host.sh(&format!(
         "printf '\\nlab-k3s-release={version}\\n' >> {path}"
@@ -71,18 +74,18 @@ fn release(host: &Host, version: &str) -> Result<String> {
     Ok(path)
 }
 
-/// What says that it is a release of k3s and takes its flags, and does something else when it is
-/// started.
-fn impostor(host: &Host, version: &str, does: &str) -> Result<String> {
+/// Creates a script on `host` that reports the k3s `version` and accepts all flags, but runs
+/// `command` instead of k3s. Returns the path of the script.
+fn fake_k3s(host: &Host, version: &str, command: &str) -> Result<String> {
     let path = format!("/root/no-{version}");
     let script = format!(
-        "#!/bin/sh\ncase $* in\n--version) echo 'k3s version {version} (00000000)' ;;\n*--help) ;;\n*) {does} ;;\nesac\n"
+        "#!/bin/sh\ncase $* in\n--version) echo 'k3s version {version} (00000000)' ;;\n*--help) ;;\n*) {command} ;;\nesac\n"
     );
     host.write(&path, 0o755, script)?;
     Ok(path)
 }
 
-/// What each node says that it runs.
+/// Returns the k3s version that each node reports, by node name.
 fn versions(server: &Host) -> Result<BTreeMap<String, String>> {
     let all = status(server)?;
     let nodes = all["nodes"]
@@ -99,7 +102,7 @@ fn versions(server: &Host) -> Result<BTreeMap<String, String>> {
         .collect())
 }
 
-fn all_run(server: &Host, version: &str) -> Result<()> {
+fn check_versions(server: &Host, version: &str) -> Result<()> {
     let versions = versions(server)?;
     ensure!(
         versions.len() == 4 && versions.values().all(|v| v == version),
@@ -108,13 +111,14 @@ fn all_run(server: &Host, version: &str) -> Result<()> {
     Ok(())
 }
 
-/// All of a host that an upgrade changes.
-fn traces(host: &Host) -> Result<(BTreeMap<String, String>, String)> {
-    let files = host.sh(&format!("sha256sum {INSTALLED} /var/lib/smartup/journal.jsonl; find /var/lib/smartup -newer /root/mark"))?;
+/// Returns the state of `host` that an upgrade would change, namely the running processes and a
+/// summary of the k3s binary and smartup's files.
+fn host_state(host: &Host) -> Result<(BTreeMap<String, String>, String)> {
+    let files = host.sh(&format!("sha256sum {K3S_PATH} /var/lib/smartup/journal.jsonl; find /var/lib/smartup -newer /root/mark"))?;
     Ok((processes(host)?, files))
 }
 
-/// `smartup upgrade -f` from the control host.
+/// Runs `smartup upgrade -f` on the workstation. `k3s` is an absolute path or a version.
 fn upgrade(control: &Control<'_>, k3s: &str, args: &[&str]) -> Result<Outcome> {
     let flag = if k3s.starts_with('/') {
         "--k3s-binary"
@@ -124,10 +128,10 @@ fn upgrade(control: &Control<'_>, k3s: &str, args: &[&str]) -> Result<Outcome> {
     control.run("upgrade", &[&[flag, k3s], args].concat())
 }
 
-/// Fails unless it ends with this exit code and says these words.
-fn says(outcome: &Outcome, code: i32, words: &[&str]) -> Result<()> {
+/// Fails unless the command exited with `code` and printed all of `words`.
+fn expect_output(outcome: &Outcome, code: i32, words: &[&str]) -> Result<()> {
     let Outcome {
-        code: was,
+        code: actual,
         stdout,
         stderr,
     } = outcome;
@@ -136,8 +140,8 @@ fn says(outcome: &Outcome, code: i32, words: &[&str]) -> Result<()> {
         .filter(|w| !stdout.contains(**w) && !stderr.contains(**w))
         .collect();
     ensure!(
-        *was == code && missing.is_empty(),
-        "wanted {code} and {missing:?}, got {was}:\n{stdout}\n{stderr}"
+        *actual == code && missing.is_empty(),
+        "expected {code} and {missing:?}, got {actual}:\n{stdout}\n{stderr}"
     );
     Ok(())
 }
@@ -155,50 +159,50 @@ fn upgrade_locally(host: &Host, binary: &str, version: &str) -> Result<()> {
     Ok(())
 }
 
-/// Counts the hosts that have this outcome in a JSON report.
+/// Counts the hosts that have the given `outcome` in the JSON report of a smartup command.
 fn count(report: &Outcome, outcome: &str) -> Result<usize> {
     let hosts = outcomes(&report.stdout)?;
     Ok(hosts.values().filter(|actual| *actual == outcome).count())
 }
 
 #[test]
-fn one_by_one_the_holder_last() -> Result<()> {
+fn upgrades_one_host_at_a_time() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
-    all_run(h1, OLD)?;
-    let original = h1.run(["sha256sum", INSTALLED])?;
+    check_versions(h1, OLD)?;
+    let original = h1.run(["sha256sum", K3S_PATH])?;
     for host in all {
         host.run(["touch", "/root/mark"])?;
     }
 
-    // what does not go together is refused, and nothing is touched
-    let was: Vec<_> = all.iter().map(|h| traces(h)).collect::<Result<_>>()?;
+    // Unsupported upgrades are refused without any change.
+    let before: Vec<_> = all.iter().map(|h| host_state(h)).collect::<Result<_>>()?;
     let (older, skips, new) = (
         release(h5, "v1.37.1+k3s1")?,
         release(h5, "v1.39.0+k3s1")?,
-        release(h5, MINOR)?,
+        release(h5, NEXT_MINOR)?,
     );
-    says(
+    expect_output(
         &upgrade(&control, &older, &["--yes"])?,
         4,
         &["downgrade h1", OLD, "v1.37.1+k3s1"],
     )?;
-    says(
+    expect_output(
         &upgrade(&control, &skips, &["--yes"])?,
         4,
         &["v1.39.0+k3s1", "skip", "v1.38"],
     )?;
-    says(
+    expect_output(
         &upgrade(&control, &skips, &["--dry-run"])?,
         4,
         &["v1.39.0+k3s1", "skip"],
     )?;
-    says(&upgrade(&control, &new, &[])?, 2, &["--yes"])?;
-    says(
+    expect_output(&upgrade(&control, &new, &[])?, 2, &["--yes"])?;
+    expect_output(
         &upgrade(&control, "v1.37.2", &["--yes"])?,
         2,
         &["v1.37.2", "--to"],
@@ -206,7 +210,7 @@ fn one_by_one_the_holder_last() -> Result<()> {
     h5.sh(&format!(
         "mkdir /root/releases; ln -s {new} /root/releases/next; ln -s {skips} /root/releases/last"
     ))?;
-    says(
+    expect_output(
         &upgrade(&control, "/root/releases", &["--dry-run"])?,
         0,
         &[
@@ -214,11 +218,11 @@ fn one_by_one_the_holder_last() -> Result<()> {
             "v1.37.2+k3s1 with v1.38.0+k3s1",
         ],
     )?;
-    let [holder] = &holders(&servers)?[..] else {
-        bail!("one server holds the VIP")
+    let [holder] = &vip_holders(&servers)?[..] else {
+        bail!("exactly one server must hold the VIP")
     };
     let planned = upgrade(&control, &new, &["--dry-run", "--exit-code"])?;
-    says(
+    expect_output(
         &planned,
         3,
         &[
@@ -226,33 +230,33 @@ fn one_by_one_the_holder_last() -> Result<()> {
             &format!("{holder} (releases the VIP first), h4"),
         ],
     )?;
-    for (host, was) in all.iter().zip(was) {
+    for (host, before) in all.iter().zip(before) {
         ensure!(
-            traces(host)? == was,
-            "{} was changed: {was:?}, {:?}",
+            host_state(host)? == before,
+            "{} was changed: {before:?}, {:?}",
             host.name(),
-            traces(host)?
+            host_state(host)?
         );
     }
-    let own = release(h4, MINOR)?;
-    says(
-        &smartup(h4, &["upgrade", "--yes", "--k3s-binary", &own])?,
+    let local = release(h4, NEXT_MINOR)?;
+    expect_output(
+        &smartup(h4, &["upgrade", "--yes", "--k3s-binary", &local])?,
         4,
-        &["h4", OLD, MINOR, "newer"],
+        &["h4", OLD, NEXT_MINOR, "newer"],
     )?;
 
-    // nor where a pod cannot go elsewhere
-    h1.write("/root/alone.yaml", 0o600, ALONE)?;
+    // The upgrade is refused if a pod cannot move to another node.
+    h1.write("/root/alone.yaml", 0o600, BARE_POD)?;
     kubectl(h1, "apply -f /root/alone.yaml")?;
-    says(
+    expect_output(
         &upgrade(&control, &new, &["--yes"])?,
         4,
         &["drain h4", "default/alone", "controller"],
     )?;
     kubectl(h1, "delete pod alone --grace-period=0 --force")?;
 
-    // nor does it begin while somebody else works on the cluster
-    let own = release(h2, MINOR)?;
+    // The upgrade is refused while another user holds the cluster lock.
+    let local = release(h2, NEXT_MINOR)?;
     let lease = serde_json::json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "smartup", "namespace": "kube-system"},
         "spec": {"holderIdentity": "admin on h9 (pid 1)", "leaseDurationSeconds": 15},
@@ -264,8 +268,8 @@ fn one_by_one_the_holder_last() -> Result<()> {
     .checked()?;
     let renew = "n=0; while :; do n=$((n+1)); k3s kubectl -n kube-system patch lease smartup --type merge -p '{\"spec\":{\"leaseTransitions\":'$n'}}'; done";
     let mut other = h1.spawn(["sh", "-c", renew])?;
-    says(
-        &smartup(h2, &["upgrade", "--yes", "--k3s-binary", &own])?,
+    expect_output(
+        &smartup(h2, &["upgrade", "--yes", "--k3s-binary", &local])?,
         4,
         &["admin on h9 (pid 1)"],
     )?;
@@ -279,121 +283,125 @@ fn one_by_one_the_holder_last() -> Result<()> {
         "lease",
         "smartup",
     ])?;
-    all_run(h1, OLD)?;
+    check_versions(h1, OLD)?;
 
-    // one at a time, its pods elsewhere; the API is away no longer than a failover takes
+    // Nodes are drained and upgraded one at a time. The API downtime is no longer than a failover.
     h1.write("/root/web.yaml", 0o600, WEB)?;
     kubectl(h1, "apply -f /root/web.yaml")?;
     kubectl(h1, "rollout status deployment web --timeout 120s")?;
-    let (done, away) = longest_silence(&lab, || {
+    let (done, downtime) = longest_api_outage(&lab, || {
         upgrade(&control, &new, &["--yes", "--events", "json"])
     })?;
-    says(&done, 0, &[])?;
+    expect_output(&done, 0, &[])?;
     ensure!(
-        away < Duration::from_secs(3),
-        "the API was unavailable for {away:?}"
+        downtime < Duration::from_secs(3),
+        "the API was unavailable for {downtime:?}"
     );
-    println!("the API was unavailable for {away:?}");
-    let said = events(&done.stdout)?;
-    let turns: Vec<&str> = said
+    println!("the API was unavailable for {downtime:?}");
+    let log = events(&done.stdout)?;
+    let order: Vec<&str> = log
         .iter()
         .filter_map(|e| {
             host_at(e, "step_done", "node readiness").filter(|_| e["outcome"] != "would_change")
         })
         .collect();
     ensure!(
-        turns.len() == 4 && turns[2] == holder && turns[3] == "h4",
-        "the order of hosts: {turns:?}"
+        order.len() == 4 && order[2] == holder && order[3] == "h4",
+        "the order of hosts: {order:?}"
     );
-    let begins = |host: &str| {
-        said.iter().position(|e| {
+    let start_index = |host: &str| {
+        log.iter().position(|e| {
             host_at(e, "step_started", "k3s binary") == Some(host) && e["total"] != Value::Null
         })
     };
-    let whole = |host: &str| {
-        said.iter()
+    let done_index = |host: &str| {
+        log.iter()
             .position(|e| e["event"] == "host_done" && e["host"] == host)
     };
-    for pair in turns.windows(2) {
-        let replaced = said.iter().position(|e| {
+    for pair in order.windows(2) {
+        let replaced = log.iter().position(|e| {
             host_at(e, "step_done", "k3s binary") == Some(pair[1]) && e["outcome"] == "changed"
         });
-        let drained = said.iter().position(|e| {
+        let drained = log.iter().position(|e| {
             host_at(e, "step_done", &format!("drain {}", pair[1])).is_some()
                 && e["outcome"] == "changed"
         });
         ensure!(
-            whole(pair[0]) < drained && drained < replaced,
-            "{} was drained at its turn: {drained:?}",
+            done_index(pair[0]) < drained && drained < replaced,
+            "{} must be drained right before its upgrade: {drained:?}",
             pair[1]
         );
         ensure!(
-            whole(pair[0]) < replaced && begins(pair[1]).is_some(),
+            done_index(pair[0]) < replaced && start_index(pair[1]).is_some(),
             "{} before {}",
             pair[0],
             pair[1]
         );
     }
-    all_run(h1, MINOR)?;
-    is_one_cluster(&servers, &[h4])?;
+    check_versions(h1, NEXT_MINOR)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     let cordoned = "get nodes -o jsonpath='{.items[*].spec.unschedulable}{.items[*].metadata.annotations.smartup/cordoned}'";
-    ensure!(kubectl(h1, cordoned)?.is_empty(), "all take pods again");
+    ensure!(
+        kubectl(h1, cordoned)?.is_empty(),
+        "all nodes must be schedulable again"
+    );
     kubectl(h1, "rollout status deployment web --timeout 120s")?;
-    let now = holders(&servers)?;
+    let now = vip_holders(&servers)?;
     ensure!(
         now.len() == 1 && now[0] != *holder,
-        "it gave the VIP away: {now:?}"
+        "the VIP must move to another server: {now:?}"
     );
 
-    // again: nothing to do
-    let was: Vec<_> = all.iter().map(|h| processes(h)).collect::<Result<_>>()?;
+    // A second run changes nothing.
+    let before: Vec<_> = all.iter().map(|h| processes(h)).collect::<Result<_>>()?;
     let again = upgrade(&control, &new, &["--yes", "-o", "json"])?;
-    says(&again, 0, &[])?;
+    expect_output(&again, 0, &[])?;
     ensure!(count(&again, "unchanged")? == 4, "{again:?}");
-    for (host, was) in all.iter().zip(was) {
-        ensure!(processes(host)? == was, "{} was restarted", host.name());
+    for (host, before) in all.iter().zip(before) {
+        ensure!(processes(host)? == before, "{} was restarted", host.name());
         ensure!(
             host.sh("ls /var/lib/smartup/rollback | wc -l")?.trim() == "1",
-            "only what a reset needs is kept"
+            "only the backup that a reset needs must be kept"
         );
     }
 
-    // apply refuses to downgrade or to skip a minor version, and performs a valid upgrade
-    let use_binary = |path: &str| control.says(&yaml(&format!("k3s: {{path: {path}}}"), &CLUSTER));
-    use_binary(&format!("{INSTALLED}.lab"))?;
-    says(&control.apply(&[])?, 4, &[MINOR, OLD])?;
+    // `apply` refuses to downgrade or to skip a minor version, and performs a valid upgrade.
+    let use_binary =
+        |path: &str| control.write_config(&yaml(&format!("k3s: {{path: {path}}}"), &CLUSTER));
+    use_binary(&format!("{K3S_PATH}.lab"))?;
+    expect_output(&control.apply(&[])?, 4, &[NEXT_MINOR, OLD])?;
     use_binary(&release(h5, "v1.40.0+k3s1")?)?;
-    says(&control.plan(&[])?, 4, &["v1.40.0+k3s1", "v1.39"])?;
-    says(&control.apply(&[])?, 4, &["v1.40.0+k3s1", "v1.39"])?;
+    expect_output(&control.plan(&[])?, 4, &["v1.40.0+k3s1", "v1.39"])?;
+    expect_output(&control.apply(&[])?, 4, &["v1.40.0+k3s1", "v1.39"])?;
     let patch = "v1.38.1+k3s1";
     use_binary(&release(h5, patch)?)?;
-    says(&control.apply(&["--only", "h4"])?, 4, &["smartup upgrade"])?;
-    says(&control.plan(&[])?, 3, &[patch])?;
-    all_run(h1, MINOR)?;
-    control.applied(&[])?;
-    all_run(h1, patch)?;
-    control.is_settled()?;
+    expect_output(&control.apply(&["--only", "h4"])?, 4, &["smartup upgrade"])?;
+    expect_output(&control.plan(&[])?, 3, &[patch])?;
+    check_versions(h1, NEXT_MINOR)?;
+    control.apply_ok(&[])?;
+    check_versions(h1, patch)?;
+    control.ensure_converged()?;
 
-    // reset gives back what was there before smartup came
-    control.says(&yaml("", &CLUSTER))?;
+    // `reset` restores the original k3s binary.
+    control.write_config(&yaml("", &CLUSTER))?;
     control.run("reset", &["--yes"])?.checked()?;
     for host in all {
         ensure!(
-            host.run(["sha256sum", INSTALLED])? == original,
-            "{}: the k3s of before",
+            host.run(["sha256sum", K3S_PATH])? == original,
+            "{}: the original k3s must be restored",
             host.name()
         );
         ensure!(
             host.sh("ls -A /var/lib/smartup 2>/dev/null || true")?
                 .is_empty(),
-            "{}: nothing is left",
+            "{}: /var/lib/smartup must be empty",
             host.name()
         );
     }
     Ok(())
 }
 
-/// `smartup upgrade -f` in the background, its events line by line.
+/// Starts `smartup upgrade -f` in the background. The process prints one JSON event per line.
 fn start(control: &Control<'_>, k3s: &str) -> Result<Running> {
     control.host.spawn([
         "smartup",
@@ -408,10 +416,11 @@ fn start(control: &Control<'_>, k3s: &str) -> Result<Running> {
     ])
 }
 
-/// Kills smartup on a host in the middle of a step of its.
+/// Starts an upgrade, and kills the smartup process on the first host that runs `step`.
 fn killed_at(lab: &Lab, control: &Control<'_>, k3s: &str, step: &str) -> Result<()> {
     let mut run = start(control, k3s)?;
-    // the survey starts each step too, and ends it at once
+    // The initial check of all hosts also starts and finishes each step, so wait for the second
+    // start.
     let (mut surveyed, mut killed) = (Vec::new(), None);
     while let Some(line) = run.line()? {
         let event: Value = serde_json::from_str(&line)?;
@@ -432,14 +441,14 @@ fn killed_at(lab: &Lab, control: &Control<'_>, k3s: &str, step: &str) -> Result<
     }
     ensure!(
         run.wait()? == 1 && killed.is_some(),
-        "it was killed in '{step}'"
+        "the upgrade must be killed in '{step}'"
     );
     Ok(())
 }
 
-/// Waits until no smartup holds the lock of any of these hosts.
-fn has_ended(hosts: &[&Host]) -> Result<()> {
-    until("smartup has ended everywhere", LONG, || {
+/// Waits until no smartup process holds the lock file on any of the `hosts`.
+fn wait_until_unlocked(hosts: &[&Host]) -> Result<()> {
+    until("smartup has exited on all hosts", WAIT_TIMEOUT, || {
         Ok(hosts
             .iter()
             .all(|h| {
@@ -451,50 +460,50 @@ fn has_ended(hosts: &[&Host]) -> Result<()> {
 }
 
 #[test]
-fn what_does_not_work_is_put_back() -> Result<()> {
+fn rolls_back_a_failed_upgrade() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let servers = [h1, h2, h3];
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
-    let original = h1.run(["sha256sum", INSTALLED])?;
+    let original = h1.run(["sha256sum", K3S_PATH])?;
     for host in [h1, h2, h3, h4] {
         host.run(["touch", "/root/mark"])?;
     }
-    let back = |rest: &[&Host]| -> Result<()> {
-        all_run(h1, OLD)?;
-        is_one_cluster(&servers, &[h4])?;
+    let check_rolled_back = |rest: &[&Host]| -> Result<()> {
+        check_versions(h1, OLD)?;
+        wait_for_healthy_cluster(&servers, &[h4])?;
         for host in rest {
             ensure!(
-                host.run(["sha256sum", INSTALLED])? == original,
-                "{}: the old k3s",
+                host.run(["sha256sum", K3S_PATH])? == original,
+                "{}: the old k3s must be restored",
                 host.name()
             );
         }
         Ok(())
     };
 
-    // it cannot even be asked for its version; it ends at once; it says that it runs, and never
-    // does anything
-    let wrong = impostor(h5, "v1.37.9+k3s1", "exit 1")?;
+    // Try three broken binaries. The first reports no valid version, the second exits immediately,
+    // and the third signals readiness but then hangs.
+    let wrong = fake_k3s(h5, "v1.37.9+k3s1", "exit 1")?;
     h5.sh(&format!(
         "sed -i 's/k3s version/k4s/; s/v1.37.9/1/' {wrong}"
     ))?;
-    says(
+    expect_output(
         &upgrade(&control, &wrong, &["--yes"])?,
         2,
         &[&wrong, "cannot run"],
     )?;
-    let was = [h3, h4].map(traces);
-    let ends = impostor(
+    let before = [h3, h4].map(host_state);
+    let exits = fake_k3s(
         h5,
         NEW,
         "echo 'level=fatal msg=\"no such thing\"' >&2; exit 1",
     )?;
-    let (outcome, away) =
-        longest_silence(&lab, || upgrade(&control, &ends, &["--yes", "-o", "json"]))?;
-    says(
+    let (outcome, downtime) =
+        longest_api_outage(&lab, || upgrade(&control, &exits, &["--yes", "-o", "json"]))?;
+    expect_output(
         &outcome,
         1,
         &["k3s-server.service", "3 times", "rolled back", "rollout"],
@@ -504,86 +513,86 @@ fn what_does_not_work_is_put_back() -> Result<()> {
         "{outcome:?}"
     );
     ensure!(
-        away < Duration::from_secs(3),
-        "the API was unavailable for {away:?}"
+        downtime < Duration::from_secs(3),
+        "the API was unavailable for {downtime:?}"
     );
-    back(&[h1, h2, h3, h4])?;
-    let hangs = impostor(h5, NEW, "systemd-notify --ready; exec sleep 600")?;
-    says(
+    check_rolled_back(&[h1, h2, h3, h4])?;
+    let hangs = fake_k3s(h5, NEW, "systemd-notify --ready; exec sleep 600")?;
+    expect_output(
         &upgrade(&control, &hangs, &["--yes", "--timeout", "15s"])?,
         1,
         &["timed out", "rolled back"],
     )?;
-    back(&[h1, h2, h3, h4])?;
-    let [holder] = &holders(&servers)?[..] else {
-        bail!("one server holds the VIP")
+    check_rolled_back(&[h1, h2, h3, h4])?;
+    let [holder] = &vip_holders(&servers)?[..] else {
+        bail!("exactly one server must hold the VIP")
     };
-    for (host, was) in [h3, h4].into_iter().zip(was) {
-        // those whose turn did not come; the first server in the file that does not hold the VIP
-        // came first
+    for (host, before) in [h3, h4].into_iter().zip(before) {
+        // The rollout did not reach the remaining hosts. The rollout started with the first server
+        // in the cluster config that does not hold the VIP.
         let tried = if holder == "h1" { "h2" } else { "h1" };
         ensure!(
-            host.name() == tried || traces(host)?.0 == was?.0,
+            host.name() == tried || host_state(host)?.0 == before?.0,
             "{} was restarted",
             host.name()
         );
     }
 
-    // killed in the middle, and run again: it goes on
+    // An upgrade that is killed resumes when the command runs again.
     let new = release(h5, NEW)?;
     for step in ["k3s binary", "unit k3s-server.service", "etcd health"] {
         killed_at(&lab, &control, &new, step)?;
-        has_ended(&servers)?;
+        wait_until_unlocked(&servers)?;
     }
-    says(&upgrade(&control, &new, &["--yes"])?, 0, &[])?;
-    all_run(h1, NEW)?;
-    is_one_cluster(&servers, &[h4])?;
+    expect_output(&upgrade(&control, &new, &["--yes"])?, 0, &[])?;
+    check_versions(h1, NEW)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
     ensure!(h1.run(["systemctl", "is-active", "keepalived"])?.trim() == "active");
 
-    // host by host: each server by itself, and an agent whose new k3s does not work
+    // Upgrade each server locally. Then upgrade the agent node, first with a broken k3s.
     for host in servers {
-        let path = release(host, MINOR)?;
-        let ((), away) = longest_silence(&lab, || upgrade_locally(host, &path, MINOR))?;
+        let path = release(host, NEXT_MINOR)?;
+        let ((), downtime) = longest_api_outage(&lab, || upgrade_locally(host, &path, NEXT_MINOR))?;
         ensure!(
-            away < Duration::from_secs(3),
-            "{}: the API was unavailable for {away:?}",
+            downtime < Duration::from_secs(3),
+            "{}: the API was unavailable for {downtime:?}",
             host.name()
         );
     }
-    let ends = impostor(h4, MINOR, "exit 1")?;
-    says(
-        &smartup(h4, &["upgrade", "--yes", "--k3s-binary", &ends])?,
+    let exits = fake_k3s(h4, NEXT_MINOR, "exit 1")?;
+    expect_output(
+        &smartup(h4, &["upgrade", "--yes", "--k3s-binary", &exits])?,
         1,
         &["k3s-agent.service", "3 times", "rolled back"],
     )?;
     ensure!(versions(h1)?["h4"] == NEW);
-    let good = release(h4, MINOR)?;
-    upgrade_locally(h4, &good, MINOR)?;
-    all_run(h1, MINOR)?;
+    let good = release(h4, NEXT_MINOR)?;
+    upgrade_locally(h4, &good, NEXT_MINOR)?;
+    check_versions(h1, NEXT_MINOR)?;
 
-    // with one of three servers gone no other may stop, with -f nothing begins, and smart updates
-    // are not enabled
+    // While one of three servers is down, no other server may stop. Local upgrades, upgrades with
+    // `-f` and `enable-updates` are all refused.
     h3.power_cut()?;
-    until("etcd misses h3", LONG, || {
+    until("etcd reports h3 as unreachable", WAIT_TIMEOUT, || {
         let etcd = members(h1)?;
         Ok(etcd.iter().any(|m| m["status"].is_null()).then_some(()))
     })?;
-    says(
+    expect_output(
         &smartup(h1, &["enable-updates", "--yes", "--any-time"])?,
         4,
         &["etcd member h3"],
     )?;
-    let namespaces = until("the API responds", LONG, || {
+    let namespaces = until("the API responds", WAIT_TIMEOUT, || {
         h1.run(["k3s", "kubectl", "get", "namespaces", "-o", "name"])
             .map(Some)
     })?;
     ensure!(
         !namespaces.contains("vz-maintenance-operator"),
-        "nothing was changed: {namespaces}"
+        "the namespace must not be created: {namespaces}"
     );
-    let was = traces(h2)?;
+    let before = host_state(h2)?;
     let next = release(h2, "v1.38.1+k3s1")?;
-    says(
+    expect_output(
         &smartup(h2, &["upgrade", "--yes", "--k3s-binary", &next])?,
         4,
         &["stop h2", "quorum", "3 members, 2 healthy"],
@@ -591,18 +600,19 @@ fn what_does_not_work_is_put_back() -> Result<()> {
     let next = release(h5, "v1.38.1+k3s1")?;
     // h3 is unreachable, and the other two servers refuse to stop.
     let refused = upgrade(&control, &next, &["--yes", "-o", "json"])?;
-    says(&refused, 4, &["quorum"])?;
+    expect_output(&refused, 4, &["quorum"])?;
     ensure!(
         count(&refused, "failed")? == 3 && outcomes(&refused.stdout)?["h4"] == "not_started",
         "{refused:?}"
     );
-    ensure!(traces(h2)?.0 == was.0, "h2 was restarted");
+    ensure!(host_state(h2)?.0 == before.0, "h2 was restarted");
     Ok(())
 }
 
-/// Through a release of each minor version, ended in the middle of it, and taken up again.
+/// Tests a k3s upgrade across several minor versions, through one release of each minor version.
+/// The upgrade is killed partway and then resumed.
 #[test]
-fn over_several_minor_versions() -> Result<()> {
+fn upgrades_across_several_minor_versions() -> Result<()> {
     let lab = cluster()?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
@@ -618,27 +628,29 @@ fn over_several_minor_versions() -> Result<()> {
     let mut run = start(&control, "/root/releases")?;
     let mut changed = 0;
     while changed < 4 {
-        let line = run.line()?.context("it ended before the second part")?;
+        let line = run
+            .line()?
+            .context("the upgrade exited before the second minor version")?;
         let event: Value = serde_json::from_str(&line)?;
         changed += usize::from(event["event"] == "host_done" && event["outcome"] == "changed");
     }
     run.kill()?;
-    has_ended(&[h1, h2, h3, h4])?;
+    wait_until_unlocked(&[h1, h2, h3, h4])?;
     let now = versions(h1)?;
     let with = |version: &str| now.values().filter(|v| *v == version).count();
     ensure!(
         with(releases[2]) >= 1 && with(releases[1]) >= 1 && now["h4"] == OLD,
-        "in the middle of the way: {now:?}"
+        "the upgrade must be incomplete: {now:?}"
     );
 
     let resumed = upgrade(&control, "/root/releases", &["--yes", "-o", "json"])?;
-    says(&resumed, 0, &[])?;
+    expect_output(&resumed, 0, &[])?;
     ensure!(outcomes(&resumed.stdout)?.len() == 4, "{resumed:?}");
-    all_run(h1, releases[2])?;
-    is_one_cluster(&[h1, h2, h3], &[h4])
+    check_versions(h1, releases[2])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])
 }
 
-/// The versions of etcd's members, as far as their minor ones.
+/// Returns the distinct `MAJOR.MINOR` versions of the etcd members.
 fn etcd_versions(server: &Host) -> Result<BTreeSet<String>> {
     let version = |member: &Value| {
         Some(
@@ -655,56 +667,58 @@ fn etcd_versions(server: &Host) -> Result<BTreeSet<String>> {
         .collect()
 }
 
-/// [`CLUSTER`] with the Kubernetes and the etcd of the minor version before, made from h5.
-fn cluster_before(lab: &Lab) -> Result<Control<'_>> {
+/// Creates [`CLUSTER`] from h5, with the Kubernetes and etcd of the previous minor version.
+fn previous_minor_cluster(lab: &Lab) -> Result<Control<'_>> {
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
-    let k3s = format!("k3s: {{path: {}}}", release(h5, BEFORE)?);
+    let k3s = format!("k3s: {{path: {}}}", release(h5, PREVIOUS_MINOR)?);
     let control = Control::on(lab, "h5", &yaml(&k3s, &CLUSTER))?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1, h2, h3], &[h4])?;
-    all_run(h1, BEFORE)?;
-    has_etcd(h1, &["3.6"])?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
+    check_versions(h1, PREVIOUS_MINOR)?;
+    check_etcd_versions(h1, &["3.6"])?;
     Ok(control)
 }
 
-/// Waits until writes have gone well for three seconds since then.
-fn go_well(writes: &Writes, what: &str, since: Duration) -> Result<()> {
-    until(what, LONG, || {
+/// Waits until writes have succeeded for three seconds after the time `since`.
+fn wait_for_writes(writes: &Writes, description: &str, since: Duration) -> Result<()> {
+    until(description, WAIT_TIMEOUT, || {
         Ok(writes
-            .go_well_for(Duration::from_secs(3), since)
+            .succeeded_for(Duration::from_secs(3), since)
             .then_some(()))
     })
 }
 
-/// Fails unless etcd's members have these versions.
-fn has_etcd(server: &Host, wanted: &[&str]) -> Result<()> {
+/// Fails unless the etcd members run exactly the `expected` minor versions.
+fn check_etcd_versions(server: &Host, expected: &[&str]) -> Result<()> {
     let versions = etcd_versions(server)?;
-    ensure!(versions.iter().eq(wanted), "etcd's members: {versions:?}");
+    ensure!(versions.iter().eq(expected), "etcd's members: {versions:?}");
     Ok(())
 }
 
-/// Another Kubernetes and another etcd, not only another name, while somebody writes all the time; and
-/// back on the server after which etcd has raised the cluster's version.
+/// Tests a k3s upgrade that changes the minor versions of Kubernetes and etcd, under continuous
+/// writes. The test also rolls back the last server, whose upgrade lets etcd raise the cluster
+/// version.
 #[test]
-fn from_the_minor_version_before() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(5).with_kubernetes_before())?;
+fn upgrades_from_the_previous_minor_version() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(5).with_previous_kubernetes())?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let servers = [h1, h2, h3];
-    let control = cluster_before(&lab)?;
+    let control = previous_minor_cluster(&lab)?;
     let writes = writes(&lab, h1)?;
-    go_well(&writes, "writes go well", Duration::ZERO)?;
-    let began = now();
-    // the last server has the new etcd, and never a node: it goes back, whatever the others run
+    wait_for_writes(&writes, "writes succeed", Duration::ZERO)?;
+    let started = now();
+    // The last server starts the new etcd, but its node never reports the new version. The server
+    // must be rolled back, although the other servers run the new version.
     for host in [h1, h2] {
         upgrade_locally(host, &release(host, OLD)?, OLD)?;
     }
     let real = release(h3, OLD)?;
-    let without_node = impostor(h3, OLD, &format!("exec {real} \"$@\" --disable-agent"))?;
-    says(
+    let without_node = fake_k3s(h3, OLD, &format!("exec {real} \"$@\" --disable-agent"))?;
+    expect_output(
         &smartup(
             h3,
             &[
@@ -719,55 +733,58 @@ fn from_the_minor_version_before() -> Result<()> {
         1,
         &["timed out", "rolled back"],
     )?;
-    ensure!(versions(h1)?["h3"] == BEFORE, "{:?}", versions(h1)?);
-    has_etcd(h1, &["3.6", "3.7"])?;
-    go_well(&writes, "writes go well after the way back", now())?;
+    ensure!(versions(h1)?["h3"] == PREVIOUS_MINOR, "{:?}", versions(h1)?);
+    check_etcd_versions(h1, &["3.6", "3.7"])?;
+    wait_for_writes(&writes, "writes succeed after the rollback", now())?;
 
-    // all at once, killed in the middle of the server that is left, and taken up again
+    // Upgrade the whole cluster. Kill the upgrade on the remaining server, and then resume the
+    // upgrade.
     let new = release(h5, OLD)?;
     killed_at(&lab, &control, &new, "unit k3s-server.service")?;
-    has_ended(&servers)?;
-    says(&upgrade(&control, &new, &["--yes"])?, 0, &[])?;
+    wait_until_unlocked(&servers)?;
+    expect_output(&upgrade(&control, &new, &["--yes"])?, 0, &[])?;
     let ended = now();
-    go_well(&writes, "writes go well after it", ended)?;
+    wait_for_writes(&writes, "writes succeed after the upgrade", ended)?;
 
-    all_run(h1, OLD)?;
-    is_one_cluster(&servers, &[h4])?;
-    has_etcd(h1, &["3.7"])?;
-    writes.are_kept(h2)?;
+    check_versions(h1, OLD)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
+    check_etcd_versions(h1, &["3.7"])?;
+    writes.verify_persisted(h2)?;
     let (read_gap, acknowledged) = (
-        longest(&writes.questions(), GAP, began, ended),
-        longest(&writes.gets(), GAP, began, ended),
+        longest(&writes.read_requests(), WRITE_INTERVAL, started, ended),
+        longest(&writes.write_requests(), WRITE_INTERVAL, started, ended),
     );
     println!(
         "{:?}: no response for {read_gap:?}, no write for {acknowledged:?}",
-        ended.saturating_sub(began)
+        ended.saturating_sub(started)
     );
     Ok(())
 }
 
-/// The same as one command, killed at random moments, on the control host alone or with what it
-/// runs on the others, and taken up again each time.
+/// Tests that a k3s upgrade from the previous minor version resumes after kills at random moments.
+/// Each kill hits either only the workstation's process, or also the smartup processes on the
+/// hosts.
 #[test]
-fn killed_at_random_moments_it_goes_on() -> Result<()> {
+fn resumes_after_random_kills() -> Result<()> {
     let seed = u64::from(std::process::id());
     killed_at_random(&mut SeededRng::new(seed)).with_context(|| format!("the seed was {seed}"))
 }
 
 fn killed_at_random(rng: &mut SeededRng) -> Result<()> {
-    /// So many times.
+    /// The maximum number of times that the test kills `smartup upgrade`.
     const KILLS: usize = 8;
-    /// A run that has all to do has about so many events.
+    /// The approximate number of events that a complete `smartup upgrade` prints. The test kills
+    /// the command after a random number of events up to this value.
     const EVENTS: u64 = 300;
-    let lab = Lab::up(&LabSpec::hosts(5).with_kubernetes_before())?;
+    let lab = Lab::up(&LabSpec::hosts(5).with_previous_kubernetes())?;
     let [h1, h2, h3, h4, h5] = lab.hosts() else {
         bail!("there are five hosts")
     };
     let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
-    let control = cluster_before(&lab)?;
+    let control = previous_minor_cluster(&lab)?;
     let writes = writes(&lab, h1)?;
-    go_well(&writes, "writes go well", Duration::ZERO)?;
-    let (began, new) = (now(), release(h5, OLD)?);
+    wait_for_writes(&writes, "writes succeed", Duration::ZERO)?;
+    let (started, new) = (now(), release(h5, OLD)?);
     let mut killed = Vec::new();
     while killed.len() < KILLS {
         let moment = 1 + rng.below(EVENTS);
@@ -785,19 +802,19 @@ fn killed_at_random(rng: &mut SeededRng) -> Result<()> {
                 host.sh("pkill -9 -f 'smartup-[0-9a-f]* node' || true")?;
             }
         }
-        has_ended(&all)?;
+        wait_until_unlocked(&all)?;
         killed.push(moment);
     }
-    says(&upgrade(&control, &new, &["--yes"])?, 0, &[])?;
+    expect_output(&upgrade(&control, &new, &["--yes"])?, 0, &[])?;
     let ended = now();
-    go_well(&writes, "writes go well after it", ended)?;
-    all_run(h1, OLD)?;
-    is_one_cluster(&servers, &[h4])?;
-    has_etcd(h1, &["3.7"])?;
-    writes.are_kept(h2)?;
+    wait_for_writes(&writes, "writes succeed after the upgrade", ended)?;
+    check_versions(h1, OLD)?;
+    wait_for_healthy_cluster(&servers, &[h4])?;
+    check_etcd_versions(h1, &["3.7"])?;
+    writes.verify_persisted(h2)?;
     println!(
         "killed at {killed:?}: no write for {:?}",
-        longest(&writes.gets(), GAP, began, ended)
+        longest(&writes.write_requests(), WRITE_INTERVAL, started, ended)
     );
     Ok(())
 }

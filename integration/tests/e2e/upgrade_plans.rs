@@ -1,5 +1,5 @@
-//! Plans of system-upgrade-controller, as its own examples have them, are carried out unchanged. Their
-//! images are made here, under the names that they ask for.
+//! Tests that the operator runs the example Plans of system-upgrade-controller unchanged. The test
+//! builds stub images with the names that the Plans specify.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::page::follow;
@@ -7,12 +7,12 @@ use integration::{Host, until};
 use serde_json::Value;
 
 use crate::common::updating::{Admin, KUBECONFIG, text};
-use crate::common::{CLUSTER, Control, LONG, cluster, side_by_side, yaml};
+use crate::common::{CLUSTER, Control, WAIT_TIMEOUT, cluster, in_parallel, yaml};
 
 const PAGE: &str = include_str!("../../../docs/guides/from-system-upgrade-controller.md");
 
-/// Makes an image out of the lab's own. Each of its programs notes on the host when it was called, for
-/// which Plan, and with which arguments.
+/// A shell script that builds and imports a stub image based on the lab's image. Each stub command
+/// logs the uptime, the Plan and its arguments to `/root/plans` on the host.
 const IMAGE: &str = r#"set -e
 cd $(mktemp -d)
 tar -xf /usr/share/lab/images.tar
@@ -34,7 +34,8 @@ tar -cf image.tar config.json layer.tar manifest.json
 k3s ctr images import image.tar
 "#;
 
-/// The two Plans for k3s itself, servers first.
+/// The manifests of the two example Plans of system-upgrade-controller that upgrade k3s, first on
+/// the servers and then on the agent nodes.
 const K3S: &str = r#"
 apiVersion: upgrade.cattle.io/v1
 kind: Plan
@@ -70,7 +71,8 @@ spec:
   upgrade: {image: rancher/k3s-upgrade}
 "#;
 
-/// A script out of a Secret that runs on the host; only what the script does is other than there.
+/// The manifests of the example Plan of system-upgrade-controller that runs a script from a Secret
+/// on the host. Only the content of the script differs from the upstream example.
 const BIONIC: &str = r#"
 apiVersion: v1
 kind: Secret
@@ -103,7 +105,7 @@ spec:
     args: ["sh", "/run/system-upgrade/secrets/bionic/upgrade.sh"]
 "#;
 
-/// The README's, in a namespace of its own.
+/// The example Plan from the README of system-upgrade-controller, which uses a separate namespace.
 const K3OS: &str = r#"
 apiVersion: upgrade.cattle.io/v1
 kind: Plan
@@ -143,41 +145,46 @@ spec:
     - --destination=/host/k3os/system
 "#;
 
-/// What was called on a host for a Plan, each with the uptime at which it was.
+/// Returns the stub commands that ran on `host` for `plan`, each with the uptime in seconds at the
+/// time of the call.
 fn calls(host: &Host, plan: &str) -> Result<Vec<(f64, String)>> {
-    let said = host.sh("cat /root/plans 2> /dev/null || true")?;
+    let log = host.sh("cat /root/plans 2> /dev/null || true")?;
     let call = |line: &str| {
         let (up, rest) = line.split_once(' ')?;
         let call = rest.strip_prefix(plan)?.strip_prefix(' ')?;
         Some((up.parse().ok()?, call.trim().to_owned()))
     };
-    Ok(said.lines().filter_map(call).collect())
+    Ok(log.lines().filter_map(call).collect())
 }
 
 fn apply(admin: &Admin<'_>, objects: &str) -> Result<()> {
     let file = "/root/plans.yaml";
     let control = admin.control.host;
     control.write(file, 0o600, objects)?;
-    // each is in the namespace that it names
+    // Each object specifies its namespace.
     let apply = format!("KUBECONFIG={KUBECONFIG} k3s kubectl apply -f {file}");
     control.sh(&apply).map(drop)
 }
 
-/// Waits until a Plan has all its nodes; answers its status.
-fn completes(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result<Value> {
-    let what = format!("plan -n {namespace} {plan}");
-    until(&format!("the Plan {plan} is complete"), LONG, || {
-        let status = admin.get(&what)?["status"].clone();
-        let conditions = status["conditions"].as_array().cloned();
-        let mut conditions = conditions.into_iter().flatten();
-        Ok(conditions
-            .any(|c| c["type"] == "Complete" && c["status"] == "True")
-            .then_some(status))
-    })
+/// Waits until a Plan has completed on all its nodes, and returns the status of the Plan.
+fn wait_until_complete(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result<Value> {
+    let resource = format!("plan -n {namespace} {plan}");
+    until(
+        &format!("the Plan {plan} is complete"),
+        WAIT_TIMEOUT,
+        || {
+            let status = admin.get(&resource)?["status"].clone();
+            let conditions = status["conditions"].as_array().cloned();
+            let mut conditions = conditions.into_iter().flatten();
+            Ok(conditions
+                .any(|c| c["type"] == "Complete" && c["status"] == "True")
+                .then_some(status))
+        },
+    )
     .with_context(|| {
         format!(
             "{:#}\n{}",
-            admin.get(&what).unwrap_or_default(),
+            admin.get(&resource).unwrap_or_default(),
             admin.state()
         )
     })
@@ -190,31 +197,31 @@ fn plans_run_unchanged() -> Result<()> {
         bail!("there are five hosts")
     };
     let all = [h1, h2, h3, h4];
-    side_by_side(all.map(|host| move || host.sh(IMAGE)))?;
-    let admin = Admin::enables(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    in_parallel(all.map(|host| move || host.sh(IMAGE)))?;
+    let admin = Admin::enable(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
     ensure!(
         admin.kubectl("get plans -A").is_err(),
         "upgrade Plans were not enabled"
     );
-    let (control, own) = (&admin.control, "system-upgrade");
-    control.has_kubectl()?;
+    let (control, namespace) = (&admin.control, "system-upgrade");
+    control.install_kubectl()?;
     let deployment =
         "create deployment system-upgrade-controller --image docker.io/library/busybox:test";
     control.host.sh(&format!(
-        "kubectl create namespace {own}; kubectl -n {own} {deployment} -- sleep 36000"
+        "kubectl create namespace {namespace}; kubectl -n {namespace} {deployment} -- sleep 36000"
     ))?;
     let follow = |page| follow(&lab, control.host, page, &[("node4", "h4")]);
     let (deploying, example) = PAGE
         .split_once("## Run a Plan in another namespace")
-        .context("the page has an example")?;
+        .context("the page has no example")?;
     follow(deploying)?;
 
-    // servers before agents, one after the other; pods leave the agent
+    // The servers are upgraded one at a time, before the agent node, which is drained.
     admin.kubectl("label nodes --all k3s-upgrade=true")?;
     apply(&admin, K3S)?;
-    let status = completes(&admin, "system-upgrade", "k3s-server")?;
+    let status = wait_until_complete(&admin, "system-upgrade", "k3s-server")?;
     ensure!(status["latestVersion"] == "v1.20.11-k3s1", "{status:#}");
-    completes(&admin, "system-upgrade", "k3s-agent")?;
+    wait_until_complete(&admin, "system-upgrade", "k3s-agent")?;
     let mut last = 0.0;
     for server in [h1, h2, h3] {
         let calls = calls(server, "k3s-server")?;
@@ -224,56 +231,65 @@ fn plans_run_unchanged() -> Result<()> {
         ensure!(call == "v1.20.11-k3s1 upgrade", "{call}");
         last = at.max(last);
     }
-    let calls_there = calls(h4, "k3s-agent")?;
-    let [(prepared, prepare), (_, upgrade)] = &calls_there[..] else {
-        bail!("{calls_there:?}")
+    let agent_calls = calls(h4, "k3s-agent")?;
+    let [(prepared, prepare), (_, upgrade)] = &agent_calls[..] else {
+        bail!("{agent_calls:?}")
     };
     ensure!(
         prepare == "v1.20.11-k3s1 prepare k3s-server" && upgrade == "v1.20.11-k3s1 upgrade",
-        "{calls_there:?}"
+        "{agent_calls:?}"
     );
-    ensure!(*prepared > last, "the agent came before a server");
+    ensure!(
+        *prepared > last,
+        "the agent node was upgraded before a server"
+    );
     let node = admin.get("node h4")?;
     let label = &node["metadata"]["labels"]["plan.upgrade.cattle.io/k3s-server"];
     ensure!(label.is_null(), "{node:#}");
     ensure!(!text(&node["metadata"]["labels"]["plan.upgrade.cattle.io/k3s-agent"]).is_empty());
 
-    // a script out of a Secret; changed, it runs again
+    // The script from the Secret runs again when the Secret changes.
     admin.kubectl("label node h4 plan.upgrade.cattle.io/bionic=true")?;
     apply(&admin, BIONIC)?;
-    let status = completes(&admin, "system-upgrade", "bionic")?;
+    let status = wait_until_complete(&admin, "system-upgrade", "bionic")?;
     ensure!(h4.read("/root/bionic")? == "7.58.0-2ubuntu3.14");
     apply(&admin, &BIONIC.replace("ubuntu3.14", "ubuntu3.15"))?;
-    until("the changed Secret is on its way", LONG, || {
-        let now = admin.get("plan -n system-upgrade bionic")?;
-        Ok((now["status"]["latestHash"] != status["latestHash"]).then_some(()))
-    })?;
-    completes(&admin, "system-upgrade", "bionic")?;
+    until(
+        "the Plan has a new hash for the changed Secret",
+        WAIT_TIMEOUT,
+        || {
+            let now = admin.get("plan -n system-upgrade bionic")?;
+            Ok((now["status"]["latestHash"] != status["latestHash"]).then_some(()))
+        },
+    )?;
+    wait_until_complete(&admin, "system-upgrade", "bionic")?;
     ensure!(h4.read("/root/bionic")?.ends_with("ubuntu3.15"));
-    admin.is_at_rest()?;
-    // what takes its finalizer off is no administrator
+    admin.wait_until_idle()?;
+    // A foreground deletion must finish, although the component that removes the finalizer is not
+    // an administrator.
     admin.kubectl("delete plan -n system-upgrade bionic --cascade=foreground --wait=false")?;
-    until("the Plan is gone", LONG, || {
+    until("the Plan is deleted", WAIT_TIMEOUT, || {
         let plans = admin.items("plans -n system-upgrade")?;
         Ok((plans.len() == 2).then_some(()))
     })?;
-    // the image of the agents' Plan waits for the servers' by itself
+    // The image of the agent Plan waits for the server Plan, so the service account must be able to
+    // read Plans.
     let account = "--as=system:serviceaccount:system-upgrade:system-upgrade";
     admin.kubectl(&format!(
         "auth can-i get plans.upgrade.cattle.io -n system-upgrade {account}"
     ))?;
 
-    // the README's, which wants another namespace
+    // Run the example from the README, which needs another namespace.
     control.host.write("/root/k3os-latest.yaml", 0o600, K3OS)?;
     follow(example)?;
-    let calls_there = calls(h4, "k3os-latest")?;
+    let agent_calls = calls(h4, "k3os-latest")?;
     ensure!(
-        calls_there.len() == 1 && calls_there[0].1.contains("k3os --debug upgrade --kernel"),
-        "{calls_there:?}"
+        agent_calls.len() == 1 && agent_calls[0].1.contains("k3os --debug upgrade --kernel"),
+        "{agent_calls:?}"
     );
-    admin.is_at_rest()?;
+    admin.wait_until_idle()?;
 
-    // what people wrote outlives the operator
+    // Plans that users created remain after the operator is removed.
     admin.control.run("disable", &["--yes"])?.checked()?;
     ensure!(admin.items("plans -A")?.len() == 3);
     ensure!(

@@ -1,10 +1,11 @@
-//! One cluster with a server of each host variant.
+//! Tests a cluster that has one server of each host variant.
 
 use anyhow::{Result, bail, ensure};
 use integration::{Lab, LabSpec, Variant};
 
 use crate::common::{
-    Before, Control, failover, holders, init, is_one_cluster, join, side_by_side, ticket, yaml,
+    Before, Control, create_join_token, failover, in_parallel, init, join, vip_holders,
+    wait_for_healthy_cluster, yaml,
 };
 
 #[test]
@@ -35,7 +36,7 @@ fn debian_12_13_and_testing_form_a_cluster_fail_over_and_reset() -> Result<()> {
         "h3, role: server",
     ];
     let control = Control::on(&lab, workstation.name(), &yaml("", &hosts))?;
-    let before = side_by_side(servers.map(|server| {
+    let before = in_parallel(servers.map(|server| {
         move || {
             // Some units run only at the first boot.
             server.reboot()?;
@@ -45,20 +46,20 @@ fn debian_12_13_and_testing_form_a_cluster_fail_over_and_reset() -> Result<()> {
 
     // Two servers join at the same time, although etcd admits only one member at a time.
     init(testing)?;
-    let token = &ticket(testing, "server")?;
-    side_by_side([debian13, debian12].map(|host| move || join(host, "server", token)?.checked()))?;
-    is_one_cluster(&servers, &[])?;
+    let token = &create_join_token(testing, "server")?;
+    in_parallel([debian13, debian12].map(|host| move || join(host, "server", token)?.checked()))?;
+    wait_for_healthy_cluster(&servers, &[])?;
 
     // The newest keepalived holds the VIP first, and an older release takes over.
-    ensure!(holders(&servers)? == [testing.name()]);
+    ensure!(vip_holders(&servers)? == [testing.name()]);
     failover(&lab, &servers, &[])?;
     failover(&lab, &servers, &[])?;
 
-    control.applied(&[])?;
-    control.is_settled()?;
+    control.apply_ok(&[])?;
+    control.ensure_converged()?;
     control.run("doctor", &[])?.checked()?;
     control.run("reset", &["--yes"])?.checked()?;
     let hosts = std::iter::zip(before, servers);
-    side_by_side(hosts.map(|(before, server)| move || before.unchanged_after_reboot(server)))?;
+    in_parallel(hosts.map(|(before, server)| move || before.unchanged_after_reboot(server)))?;
     lab.down()
 }

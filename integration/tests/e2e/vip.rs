@@ -1,4 +1,5 @@
-//! The floating address: one holder whatever breaks, and nobody who would make two of them.
+//! Tests that exactly one server holds the virtual IP (VIP) after any failure, and that smartup
+//! refuses setups in which two servers would hold the VIP.
 
 use std::time::Duration;
 
@@ -6,15 +7,17 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 
 use crate::common::{
-    Before, Control, LONG, VIP, answered, done, holders, init, is_one_cluster, join, smartup,
-    status, ticket, yaml,
+    Before, Control, VIP, WAIT_TIMEOUT, create_join_token, init, join, smartup, smartup_ok, status,
+    vip_holders, wait_for_api, wait_for_healthy_cluster, yaml,
 };
 
 const CONFIG: &str = "/etc/keepalived/keepalived.conf";
 const DAEMON: &str = "smartup-node-filter";
+const UNREADY: &str = "/run/keepalived-smartup/api-unready";
 const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
 const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
-/// The time within which keepalived's script must replace a daemon that no longer reports.
+/// The time within which keepalived's own check script must detect a change in the health of the
+/// API while the node filter daemon is stopped.
 const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(20);
 const VRRP_RULE: &str = "rule protocol value=\"vrrp\" accept";
 
@@ -28,18 +31,23 @@ fn refused(outcome: &Outcome, terms: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until one host alone has the VIP, other than `not`, and the API answers there.
-fn one_holder<'a>(lab: &Lab, hosts: &[&'a Host], not: Option<&Host>) -> Result<&'a Host> {
-    let name = until("one holder", LONG, || match holders(hosts)?.as_slice() {
-        [one] if not.is_none_or(|n| n.name() != one) => Ok(Some(one.clone())),
-        _ => Ok(None),
-    })?;
-    answered(lab)?;
+/// Waits until exactly one of `hosts` holds the VIP and the API responds at the VIP. That host must
+/// differ from `excluded`. Returns the host.
+fn wait_for_holder<'a>(lab: &Lab, hosts: &[&'a Host], excluded: Option<&Host>) -> Result<&'a Host> {
+    let name = until(
+        "exactly one server holds the VIP",
+        WAIT_TIMEOUT,
+        || match vip_holders(hosts)?.as_slice() {
+            [holder] if excluded.is_none_or(|n| n.name() != holder) => Ok(Some(holder.clone())),
+            _ => Ok(None),
+        },
+    )?;
+    wait_for_api(lab)?;
     hosts
         .iter()
         .copied()
         .find(|h| h.name() == name)
-        .context("the holder is one of the hosts")
+        .context("an unknown host holds the VIP")
 }
 
 fn pid(host: &Host, unit: &str) -> Result<String> {
@@ -49,11 +57,11 @@ fn pid(host: &Host, unit: &str) -> Result<String> {
         .to_owned())
 }
 
-/// What keepalived said on all hosts, for whoever has to find out what happened.
-fn story(hosts: &[&Host]) -> Result<String> {
+/// Returns the merged keepalived logs of all `hosts`, to diagnose a failed test.
+fn keepalived_logs(hosts: &[&Host]) -> Result<String> {
     let mut lines = Vec::new();
     for host in hosts {
-        let said = host.run([
+        let journal = host.run([
             "journalctl",
             "-u",
             "keepalived",
@@ -62,7 +70,8 @@ fn story(hosts: &[&Host]) -> Result<String> {
             "--no-hostname",
         ])?;
         lines.extend(
-            said.lines()
+            journal
+                .lines()
                 .filter(|l| {
                     ["STATE", "api_", "advert", "Main process"]
                         .iter()
@@ -83,130 +92,132 @@ fn signal(host: &Host, unit: &str, name: &str) -> Result<()> {
     host.run(["systemctl", "kill", "-s", name, unit]).map(drop)
 }
 
-/// Waits until the daemon has completed another check.
+/// Waits until the node filter daemon has completed another check of the API and has written the
+/// heartbeat file.
 fn wait_for_heartbeat(host: &Host) -> Result<()> {
     host.run(["truncate", "-s", "0", HEARTBEAT])?;
-    until("the daemon fills the heartbeat file", LONG, || {
+    until("the daemon fills the heartbeat file", WAIT_TIMEOUT, || {
         Ok((!host.read(HEARTBEAT)?.is_empty()).then_some(()))
     })
 }
 
-fn wait_for_healthy_verdict(host: &Host, limit: Duration) -> Result<()> {
-    until("the verdict is healthy", limit, || {
-        Ok((host.read(VERDICT)?.trim() == "0").then_some(()))
+fn wait_for_healthy_verdict(host: &Host, timeout: Duration) -> Result<()> {
+    until("the verdict is healthy", timeout, || {
+        let files = [host.read(UNREADY)?, host.read(VERDICT)?];
+        Ok(files.iter().all(|text| text.trim() == "0").then_some(()))
     })
 }
 
-/// Checks that the VIP does not depend on the daemon of `holder`.
+/// Checks that the VIP does not depend on the node filter daemon of `holder`.
 fn fail_over_without_the_daemon(lab: &Lab, hosts: &[&Host], holder: &Host) -> Result<()> {
     for host in hosts {
-        wait_for_healthy_verdict(host, LONG)?;
+        wait_for_healthy_verdict(host, WAIT_TIMEOUT)?;
     }
     holder.run(["systemctl", "restart", DAEMON])?;
     // A new daemon would report a false failure with its second check.
     for _ in 0..2 {
         wait_for_heartbeat(holder)?;
     }
-    let now = holders(hosts)?;
+    let now = vip_holders(hosts)?;
     ensure!(
         now == [holder.name()],
         "a restart of the daemon moved the VIP to {now:?}:\n{}",
-        story(hosts)?
+        keepalived_logs(hosts)?
     );
 
     signal(holder, DAEMON, "STOP")?;
     signal(holder, "k3s-server", "STOP")?;
     until("the backstop releases the VIP", BACKSTOP_TIMEOUT, || {
-        Ok(holders(&[holder])?.is_empty().then_some(()))
+        Ok(vip_holders(&[holder])?.is_empty().then_some(()))
     })?;
     until("the backstop reports the hang", BACKSTOP_TIMEOUT, || {
-        Ok((holder.read(VERDICT)?.trim() == "2").then_some(()))
+        Ok((holder.read(VERDICT)?.trim() == "1").then_some(()))
     })?;
-    one_holder(lab, hosts, Some(holder))?;
+    wait_for_holder(lab, hosts, Some(holder))?;
 
     // The daemon is still stopped, so only the backstop can clear the verdict.
     signal(holder, "k3s-server", "CONT")?;
-    until(
-        "k3s is ready",
-        LONG,
-        || Ok(api_ready(holder)?.then_some(())),
-    )?;
+    until("k3s is ready", WAIT_TIMEOUT, || {
+        Ok(api_ready(holder)?.then_some(()))
+    })?;
     wait_for_healthy_verdict(holder, BACKSTOP_TIMEOUT)?;
     signal(holder, DAEMON, "CONT")?;
     wait_for_heartbeat(holder)
 }
 
 /// Partitions the server with the highest priority while that server holds the VIP. When the
-/// partition heals, the server is not ready yet, and must lose the VIP. Returns the new holder.
+/// partition heals, the server is not ready yet, and must lose the VIP. Returns the server that
+/// then holds the VIP.
 fn heal_a_short_partition<'a>(lab: &Lab, hosts: &[&'a Host; 3]) -> Result<&'a Host> {
     let [h1, h2, highest] = *hosts;
     for host in hosts {
-        wait_for_healthy_verdict(host, LONG)?;
+        wait_for_healthy_verdict(host, WAIT_TIMEOUT)?;
     }
     for host in [h1, h2] {
         host.run(["systemctl", "stop", "keepalived"])?;
     }
-    one_holder(lab, &[highest], None)?;
+    wait_for_holder(lab, &[highest], None)?;
     for host in [h1, h2] {
         host.run(["systemctl", "start", "keepalived"])?;
     }
 
     highest.partition()?;
-    until("the isolated server is not ready", LONG, || {
-        Ok((highest.read(VERDICT)?.trim() == "1").then_some(()))
+    until("the isolated server is not ready", WAIT_TIMEOUT, || {
+        Ok((highest.read(UNREADY)?.trim() == "1").then_some(()))
     })?;
-    one_holder(lab, &[h1, h2], None)?;
+    wait_for_holder(lab, &[h1, h2], None)?;
     // The stopped daemon cannot report a recovery before the servers have compared priorities.
     signal(highest, DAEMON, "STOP")?;
     highest.heal()?;
-    let holder = one_holder(lab, hosts, None)?;
+    let holder = wait_for_holder(lab, hosts, None)?;
     signal(highest, DAEMON, "CONT")?;
     ensure!(
         holder.name() != highest.name(),
         "a server that was not ready won the VIP:\n{}",
-        story(hosts)?
+        keepalived_logs(hosts)?
     );
     Ok(holder)
 }
 
-/// Three servers, each thing that can happen to a holder, and one holder after each.
+/// Injects each kind of failure into the active server of a three-server cluster. After each
+/// failure, exactly one server must hold the VIP.
 #[test]
-fn one_holder_whatever_breaks() -> Result<()> {
+fn one_server_holds_the_vip_after_failures() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let hosts = ["h1", "h2", "h3"].map(|h| lab.host(h).expect("there are three hosts"));
     init(hosts[0])?;
-    let server = ticket(hosts[0], "server")?;
+    let join_token = create_join_token(hosts[0], "server")?;
     for host in &hosts[1..] {
-        join(host, "server", &server)?.checked()?;
+        join(host, "server", &join_token)?.checked()?;
     }
-    let mut holder = one_holder(&lab, &hosts, None)?;
+    let mut holder = wait_for_holder(&lab, &hosts, None)?;
     ensure!(
         holder.name() == "h1",
-        "who joins does not take the VIP, but {} has it",
+        "a joining server must not take the VIP, but {} holds it",
         holder.name()
     );
 
-    // an edited configuration is put back under the running daemon: same process, same holder
-    let was = pid(holder, "keepalived")?;
+    // `init` restores an edited config without restarting keepalived or moving the VIP.
+    let old_pid = pid(holder, "keepalived")?;
     holder.run(["sed", "-i", "s/fall 4/fall 9/", CONFIG])?;
     holder.run(["systemctl", "reload", "keepalived"])?;
     let output = init(holder)?;
-    ensure!(holder.read(CONFIG)?.contains("fall 4") && pid(holder, "keepalived")? == was);
-    // a kernel that lets it run in real time, but not set the limit of that a second time, ends its
-    // process for the VIP
+    ensure!(holder.read(CONFIG)?.contains("fall 4") && pid(holder, "keepalived")? == old_pid);
+    // If the kernel allows real-time scheduling, but does not let keepalived set the real-time
+    // limit again, the reload terminates the VRRP process.
     let limited = holder
         .run(["journalctl", "-u", "keepalived", "-o", "cat"])?
         .contains("cannot set realtime rlimit");
-    let now = holders(&hosts)?;
+    let now = vip_holders(&hosts)?;
     ensure!(
         limited || now == ["h1"],
-        "a reload moves nothing, but {now:?} has it:\n{output}\n{}",
-        story(&hosts)?
+        "a reload must not move the VIP, but {now:?} holds it:\n{output}\n{}",
+        keepalived_logs(&hosts)?
     );
-    holder = one_holder(&lab, &hosts, None)?;
+    holder = wait_for_holder(&lab, &hosts, None)?;
 
-    // k3s dies: its unit says so at once, and when it is back it does not take the VIP from the new
-    // holder
+    // If k3s dies, its unit reports the failure immediately. After the restart, the server does not
+    // take the VIP back.
     let before = holder;
     before.run([
         "systemctl",
@@ -216,45 +227,52 @@ fn one_holder_whatever_breaks() -> Result<()> {
         "KILL",
         "k3s-server",
     ])?;
-    holder = one_holder(&lab, &hosts, Some(before))?;
-    until("k3s is back", LONG, || Ok(api_ready(before)?.then_some(())))?;
-    until("keepalived has seen that k3s is back", LONG, || {
-        let output = before.run(["journalctl", "-u", "keepalived", "-o", "cat"])?;
-        Ok((output
-            .trim_end()
-            .lines()
-            .rfind(|l| l.contains("STATE"))
-            .is_some_and(|l| l.contains("BACKUP")))
-        .then_some(()))
+    holder = wait_for_holder(&lab, &hosts, Some(before))?;
+    until("k3s is ready again", WAIT_TIMEOUT, || {
+        Ok(api_ready(before)?.then_some(()))
     })?;
-    let now = holders(&hosts)?;
+    until(
+        "keepalived returns to the backup state",
+        WAIT_TIMEOUT,
+        || {
+            let output = before.run(["journalctl", "-u", "keepalived", "-o", "cat"])?;
+            Ok((output
+                .trim_end()
+                .lines()
+                .rfind(|l| l.contains("STATE"))
+                .is_some_and(|l| l.contains("BACKUP")))
+            .then_some(()))
+        },
+    )?;
+    let now = vip_holders(&hosts)?;
     ensure!(
         now == [holder.name()],
-        "a server that is back takes nothing from a healthy holder, but {now:?} has it:\n{}",
-        story(&hosts)?
+        "a recovered server must not take the VIP from a healthy server, but {now:?} holds it:\n{}",
+        keepalived_logs(&hosts)?
     );
 
-    // the API hangs, though its processes live
+    // The API hangs, although the k3s processes still exist.
     let before = holder;
     before.run(["systemctl", "kill", "-s", "STOP", "k3s-server"])?;
-    holder = one_holder(&lab, &hosts, Some(before))?;
+    holder = wait_for_holder(&lab, &hosts, Some(before))?;
     before.run(["systemctl", "kill", "-s", "CONT", "k3s-server"])?;
 
     fail_over_without_the_daemon(&lab, &hosts, holder)?;
     holder = heal_a_short_partition(&lab, &hosts)?;
 
-    // keepalived itself is killed: it leaves the VIP behind, and must come back and clean up
-    let was = pid(holder, "keepalived")?;
+    // A killed keepalived leaves the VIP assigned, so keepalived must restart and clean up.
+    let old_pid = pid(holder, "keepalived")?;
     holder.run(["systemctl", "kill", "-s", "KILL", "keepalived"])?;
-    until("keepalived runs again", LONG, || {
+    until("keepalived runs again", WAIT_TIMEOUT, || {
         let now = pid(holder, "keepalived")?;
-        Ok((now != was && now != "0").then_some(()))
+        Ok((now != old_pid && now != "0").then_some(()))
     })?;
-    holder = one_holder(&lab, &hosts, None)?;
+    holder = wait_for_holder(&lab, &hosts, None)?;
 
-    // nobody hears the others: all healthy servers take the VIP; with the rule there is one again
+    // If the firewall blocks VRRP, all healthy servers claim the VIP. Once the rule is restored,
+    // only one server keeps the VIP.
     for host in &hosts {
-        until("all APIs are ready", LONG, || {
+        until("all APIs are ready", WAIT_TIMEOUT, || {
             Ok(api_ready(host)?.then_some(()))
         })?;
     }
@@ -265,9 +283,11 @@ fn one_holder_whatever_breaks() -> Result<()> {
             &format!("--remove-rich-rule={VRRP_RULE}"),
         ])?;
     }
-    until("without the rule every server takes the VIP", LONG, || {
-        Ok((holders(&hosts)?.len() == 3).then_some(()))
-    })?;
+    until(
+        "without the rule every server takes the VIP",
+        WAIT_TIMEOUT,
+        || Ok((vip_holders(&hosts)?.len() == 3).then_some(())),
+    )?;
     for host in &hosts {
         host.run([
             "firewall-cmd",
@@ -275,29 +295,30 @@ fn one_holder_whatever_breaks() -> Result<()> {
             &format!("--add-rich-rule={VRRP_RULE}"),
         ])?;
     }
-    one_holder(&lab, &hosts, None)?;
+    wait_for_holder(&lab, &hosts, None)?;
     let report = status(holder)?;
     ensure!(report["vip"]["node_ip"].is_string(), "{report:#}");
     Ok(())
 }
 
-/// Version 2 with a password, as in the reference; who speaks otherwise is kept out.
+/// Tests that smartup refuses to join a server whose VRRP version or password differs from that of
+/// the cluster. The cluster uses VRRP version 2 with a password, as in Virtuozzo's manual.
 #[test]
-fn who_speaks_otherwise_does_not_join() -> Result<()> {
+fn refuses_mismatched_vrrp_settings() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     h1.write("/root/pass", 0o600, "mypasswd\n")?;
-    let said = smartup(
+    let outcome = smartup(
         h1,
         &["init", "--vip", VIP, "--auth-pass-file", "/root/pass", "-v"],
     )?;
     ensure!(
-        !said.stderr.contains("mypasswd") && !said.stdout.contains("mypasswd"),
-        "the password is not shown"
+        !outcome.stderr.contains("mypasswd") && !outcome.stdout.contains("mypasswd"),
+        "the password must not be shown"
     );
-    said.checked()?;
+    outcome.checked()?;
     ensure!(h1.run(["stat", "-c", "%a", CONFIG])?.trim() == "600");
-    one_holder(&lab, &[h1, h2], None)?;
+    wait_for_holder(&lab, &[h1, h2], None)?;
 
     h2.write(
         "/root/token",
@@ -305,7 +326,7 @@ fn who_speaks_otherwise_does_not_join() -> Result<()> {
         h1.read("/var/lib/rancher/k3s/server/node-token")?,
     )?;
     let before = Before::of(h2)?;
-    let by_hand = |more: &[&str]| {
+    let join_with_token = |extra_args: &[&str]| {
         smartup(
             h2,
             &[
@@ -318,15 +339,18 @@ fn who_speaks_otherwise_does_not_join() -> Result<()> {
                     "--token-file",
                     "/root/token",
                 ],
-                more,
+                extra_args,
             ]
             .concat(),
         )
     };
-    refused(&by_hand(&[])?, &["vrrp-match: ", "version 3", "version 2"])?;
+    refused(
+        &join_with_token(&[])?,
+        &["vrrp-match: ", "version 3", "version 2"],
+    )?;
     before.unchanged(h2)?;
     h2.write("/root/pass", 0o600, "another\n")?;
-    let other = by_hand(&["--auth-pass-file", "/root/pass"])?;
+    let other = join_with_token(&["--auth-pass-file", "/root/pass"])?;
     refused(&other, &["vrrp-match: ", "VRRP password"])?;
     ensure!(
         !other.stderr.contains("mypasswd") && !other.stderr.contains("another\n"),
@@ -334,17 +358,17 @@ fn who_speaks_otherwise_does_not_join() -> Result<()> {
         other.stderr
     );
     h2.sh("rm /root/pass /root/token")?;
-    // the ticket has it right, and its second server keeps quiet
-    join(h2, "server", &ticket(h1, "server")?)?.checked()?;
-    ensure!(holders(&[h1, h2])? == ["h1"]);
+    // The join token carries the right VRRP settings, so the second server stays a backup.
+    join(h2, "server", &create_join_token(h1, "server")?)?.checked()?;
+    ensure!(vip_holders(&[h1, h2])? == ["h1"]);
     h1.run(["systemctl", "stop", "keepalived"])?;
-    let now = one_holder(&lab, &[h1, h2], None)?;
+    let now = wait_for_holder(&lab, &[h1, h2], None)?;
     ensure!(now.name() == "h2");
     Ok(())
 }
 
-/// Where the network drops multicast, the servers speak to each other alone, and to a new one
-/// before it takes part.
+/// Tests unicast VRRP on a network that drops multicast. The existing servers must list a new
+/// server as a peer before the new server joins.
 #[test]
 fn without_multicast() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(4))?;
@@ -353,36 +377,37 @@ fn without_multicast() -> Result<()> {
         host.sh("nft add table ip lost && nft 'add chain ip lost out { type filter hook output priority 0; }' && nft add rule ip lost out ip daddr 224.0.0.18 drop")?;
     }
     let peers = [h1.ipv4().to_string(), h2.ipv4().to_string()];
-    done(
+    smartup_ok(
         h1,
         &["init", "--vip", VIP, "--unicast-peer", &peers[0], &peers[1]],
     )?;
-    join(h2, "server", &ticket(h1, "server")?)?.checked()?;
-    until("the second server listens", LONG, || {
+    join(h2, "server", &create_join_token(h1, "server")?)?.checked()?;
+    until("the second server is a VRRP backup", WAIT_TIMEOUT, || {
         Ok(h2
             .run(["journalctl", "-u", "keepalived", "-o", "cat"])?
             .contains("BACKUP STATE")
             .then_some(()))
     })?;
-    ensure!(holders(&[h1, h2])? == ["h1"]);
+    ensure!(vip_holders(&[h1, h2])? == ["h1"]);
     h1.run(["systemctl", "stop", "keepalived"])?;
-    ensure!(one_holder(&lab, &[h1, h2], None)?.name() == "h2");
+    ensure!(wait_for_holder(&lab, &[h1, h2], None)?.name() == "h2");
     h1.run(["systemctl", "start", "keepalived"])?;
-    until("the first server listens", LONG, || {
-        let said = h1.run(["journalctl", "-u", "keepalived", "-o", "cat"])?;
-        Ok((said
+    until("the first server is a VRRP backup", WAIT_TIMEOUT, || {
+        let journal = h1.run(["journalctl", "-u", "keepalived", "-o", "cat"])?;
+        Ok((journal
             .trim_end()
             .lines()
             .rfind(|l| l.contains("STATE"))
             .is_some_and(|l| l.contains("BACKUP")))
         .then_some(()))
     })?;
-    ensure!(holders(&[h1, h2])? == ["h2"]);
+    ensure!(vip_holders(&[h1, h2])? == ["h2"]);
 
-    // by hand, nobody has told them of the third
+    // A manual join is refused, because the existing servers do not list the third server as a
+    // peer.
     let before = Before::of(h3)?;
     refused(
-        &join(h3, "server", &ticket(h1, "server")?)?,
+        &join(h3, "server", &create_join_token(h1, "server")?)?,
         &["vip: ", "VRRP peers", "--unicast-peer"],
     )?;
     before.unchanged(h3)?;
@@ -396,30 +421,33 @@ fn without_multicast() -> Result<()> {
             &listed.each_ref().map(String::as_str),
         ),
     )?;
-    let alone = control.apply(&["--only", "h3"])?;
+    let only_h3 = control.apply(&["--only", "h3"])?;
     ensure!(
-        alone.code == 4 && alone.stdout.contains("unicast") && alone.stdout.contains("--only"),
+        only_h3.code == 4
+            && only_h3.stdout.contains("unicast")
+            && only_h3.stdout.contains("--only"),
         "{}: {}",
-        alone.stdout,
-        alone.stderr
+        only_h3.stdout,
+        only_h3.stderr
     );
-    // the program that was sent stays for the next time
-    before.but(&["/var/lib/smartup"]).unchanged(h3)?;
-    control.applied(&[])?;
-    is_one_cluster(&[h1, h2, h3], &[])?;
-    control.is_settled()
+    // The uploaded binary is kept for the next run.
+    before.excluding(&["/var/lib/smartup"]).unchanged(h3)?;
+    control.apply_ok(&[])?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
+    control.ensure_converged()
 }
 
-/// Neighbour discovery in ARP's place; the VIP is no source of the host's own connections.
+/// Tests an IPv6 VIP, which uses neighbor discovery instead of ARP. The host must not use the VIP
+/// as the source address of outgoing connections.
 #[test]
 fn over_ipv6() -> Result<()> {
     const VIP6: &str = "fd79::200";
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    // the run goes on until the node is Ready, which needs a pod network; the VIP needs the API
-    // only
+    // `init` keeps running until the node is Ready, which requires a pod network. The VIP requires
+    // only the API.
     let mut run = h1.spawn(smartup_command(&["init", "--vip", VIP6]))?;
-    until("the VIP is up", LONG, || {
+    until("the VIP is up", WAIT_TIMEOUT, || {
         Ok(h1
             .addresses()?
             .iter()
@@ -434,15 +462,17 @@ fn over_ipv6() -> Result<()> {
         h1.run(["ip", "-6", "route", "get", &h2.ipv6().to_string()])?
             .contains(&format!("src {}", h1.ipv6()))
     );
-    let asked = h2.run([
+    let response = h2.run([
         "curl",
         "-sk",
         "--max-time",
         "5",
         &format!("https://[{VIP6}]:9443/ping"),
     ])?;
-    ensure!(asked == "pong", "{asked}");
-    let report = until("its first minute is over", LONG, || Ok(status(h1).ok()))?;
+    ensure!(response == "pong", "{response}");
+    let report = until("the status is available", WAIT_TIMEOUT, || {
+        Ok(status(h1).ok())
+    })?;
     ensure!(report["vip"]["local"] == true, "{report:#}");
 
     let before = Before::of(h2)?;
@@ -474,34 +504,36 @@ fn over_ipv6() -> Result<()> {
     run.kill()
 }
 
-/// What was in keepalived's configuration before.
+/// Tests how `init` handles an existing keepalived config.
 #[test]
-fn a_configuration_that_is_there_already() -> Result<()> {
+fn handles_an_existing_keepalived_config() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
-    // the distribution's own sample serves nobody
+    // The distribution's unmodified sample is not a conflict.
     h1.run(["cp", "/etc/keepalived/keepalived.conf.sample", CONFIG])?;
     smartup(h1, &["init", "--vip", VIP, "--dry-run"])?.checked()?;
-    // the reference's sample for this very VIP, filled in by hand: taken over as it is on the wire
-    let by_hand = format!(
+    // The sample from Virtuozzo's manual, filled in for the same VIP, is adopted with the same VRRP
+    // settings.
+    let manual_config = format!(
         "global_defs {{\n router_id LVS_DEVEL\n}}\nvrrp_script check_apiserver {{\n script \"/etc/keepalived/check_apiserver.sh\"\n}}\nvrrp_instance VI_1 {{\n \
          state MASTER\n interface eth0\n virtual_router_id 51\n priority 101\n authentication {{\n auth_type PASS\n auth_pass mypasswd\n }}\n \
          virtual_ipaddress {{\n {VIP}\n }}\n track_script {{\n check_apiserver\n }}\n}}\n"
     );
-    h1.write(CONFIG, 0o644, &by_hand)?;
+    h1.write(CONFIG, 0o644, &manual_config)?;
     h1.write("/root/other", 0o600, "another")?;
     let before = Before::of(h1)?;
     let dry = smartup(h1, &["init", "--vip", VIP, "--dry-run"])?;
-    let said = format!("{}{}", dry.stdout, dry.stderr);
+    let output = format!("{}{}", dry.stdout, dry.stderr);
     dry.checked()?;
     ensure!(
-        said.contains("+    version 2") && !said.contains("mypasswd"),
-        "{said}"
+        output.contains("+    version 2") && !output.contains("mypasswd"),
+        "{output}"
     );
     ensure!(
-        said.lines()
+        output
+            .lines()
             .any(|l| l.trim_start().starts_with(['+', ' ']) && l.contains("virtual_router_id 51")),
-        "{said}"
+        "{output}"
     );
     refused(
         &smartup(
@@ -510,18 +542,18 @@ fn a_configuration_that_is_there_already() -> Result<()> {
         )?,
         &["VRRP password"],
     )?;
-    // one that says what smartup cannot say is not replaced by something else
+    // A config with settings that smartup does not support is not replaced.
     h1.write(
         CONFIG,
         0o644,
-        by_hand.replace("auth_type PASS", "auth_type AH"),
+        manual_config.replace("auth_type PASS", "auth_type AH"),
     )?;
     refused(
         &smartup(h1, &["init", "--vip", VIP])?,
         &["keepalived-config: ", "VRRP settings", "vrrp_instance VI_1"],
     )?;
-    h1.write(CONFIG, 0o644, &by_hand)?;
-    // with the VIP on the interface and no keepalived, nobody knows who put it there
+    h1.write(CONFIG, 0o644, &manual_config)?;
+    // If the VIP is assigned and keepalived is not running, the owner of the address is unknown.
     h1.sh(&format!("ip address add {VIP}/32 dev eth0"))?;
     refused(
         &smartup(h1, &["init", "--vip", VIP])?,

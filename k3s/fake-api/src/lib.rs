@@ -1,5 +1,5 @@
-//! A small Kubernetes API for tests: objects by their paths, resource versions, and preconditions
-//! that are kept to. Only ever a dev-dependency.
+//! A minimal fake Kubernetes API server for tests. The server stores objects by URL path, assigns
+//! resource versions, and enforces preconditions. Use this crate only as a dev-dependency.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,23 +17,24 @@ use kube::Client;
 use kube::client::Body;
 use serde_json::{Value, json};
 
-/// Answers a request instead of the fake's own rules; None = the rules hold.
-type Hook = Box<dyn FnMut(&mut Objects, &Asked) -> Option<(u16, Value)> + Send>;
+/// A callback that can override the response to a request with a status code and a body. If the
+/// callback returns `None`, the request is handled normally.
+type Hook = Box<dyn FnMut(&mut Objects, &ApiRequest) -> Option<(u16, Value)> + Send>;
 
-/// A request.
+/// A request that the fake API server has received.
 #[derive(Debug, Clone)]
-pub struct Asked {
-    /// HTTP method, in capitals.
+pub struct ApiRequest {
+    /// The HTTP method of the request that the fake API server received, in uppercase.
     pub method: String,
-    /// Path, without a slash at its end.
+    /// The URL path of the request that the fake API server received, without a trailing slash.
     pub path: String,
-    /// Query string, still percent-encoded.
+    /// The query string of the request that the fake API server received, still percent-encoded.
     pub query: String,
-    /// JSON body; null where there is none.
+    /// The JSON request body, or null if the request has no JSON body.
     pub body: Value,
 }
 
-/// All objects, by path.
+/// The object store of the fake API server, keyed by URL path.
 #[derive(Default)]
 pub struct Objects {
     by_path: BTreeMap<String, Value>,
@@ -44,20 +45,22 @@ pub struct Objects {
 struct Inner {
     objects: Objects,
     hooks: Vec<Hook>,
-    log: Vec<Asked>,
+    log: Vec<ApiRequest>,
 }
 
-/// The API; clones are the same one.
+/// A fake Kubernetes API server. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct FakeApi(Arc<Mutex<Inner>>);
 
 impl Objects {
-    /// The object at a path.
+    /// Returns the Kubernetes object that the fake API server stores at the URL path `path`, or
+    /// `None` if the object does not exist.
     pub fn get(&self, path: &str) -> Option<&Value> {
         self.by_path.get(path)
     }
 
-    /// Stores an object with a new resource version, and returns it as it is stored.
+    /// Stores a Kubernetes object in the fake API server at the URL path `path`, with a new
+    /// resource version. Returns the stored object.
     pub fn put(&mut self, path: &str, mut object: Value) -> Value {
         self.version += 1;
         let name = path.rsplit('/').next().unwrap_or_default();
@@ -76,24 +79,26 @@ impl Objects {
         object
     }
 
-    /// Changes the object at a path; panics where there is none.
-    pub fn change(&mut self, path: &str, how: impl FnOnce(&mut Value)) {
+    /// Edits the object at `path` and assigns a new resource version. Panics if the object does not
+    /// exist.
+    pub fn change(&mut self, path: &str, edit: impl FnOnce(&mut Value)) {
         let mut object = self
             .by_path
             .get(path)
             .unwrap_or_else(|| panic!("there is no {path}"))
             .clone();
-        how(&mut object);
+        edit(&mut object);
         self.put(path, object);
     }
 
-    /// Removes the object at a path.
+    /// Removes the object at the URL path `path` from the fake API server. Returns the object, or
+    /// `None` if the object did not exist.
     pub fn remove(&mut self, path: &str) -> Option<Value> {
         self.version += 1;
         self.by_path.remove(path)
     }
 
-    /// The next event for a watch of one object that has seen all up to a version.
+    /// Returns the next watch event for the object at `path` after the resource version `since`.
     fn event(&self, path: &str, since: u64) -> Option<Value> {
         let version = |o: &Value| {
             o["metadata"]["resourceVersion"]
@@ -114,8 +119,8 @@ impl Objects {
         }
     }
 
-    /// Of `/api/v1/pods` also what lies under `/api/v1/namespaces/NAMESPACE/pods/`. Of selectors of
-    /// labels it knows `a=b` and `a`.
+    /// Lists the objects of a collection. For example, `/api/v1/pods` includes the objects under
+    /// `/api/v1/namespaces/NAMESPACE/pods/`. Supports label selectors of the forms `a=b` and `a`.
     fn list(&self, path: &str, query: &str) -> Vec<Value> {
         let Some((group, plural)) = path.rsplit_once('/') else {
             return Vec::new();
@@ -132,42 +137,44 @@ impl Objects {
             .split('&')
             .find_map(|q| q.strip_prefix("labelSelector="))
             .map(|s| s.replace("%3D", "=").replace("%2F", "/"));
-        let labelled = |o: &Value| match selector.as_deref().map(|s| s.split_once('=').ok_or(s)) {
-            Some(Ok((key, value))) => o["metadata"]["labels"][key] == value,
-            Some(Err(key)) => !o["metadata"]["labels"][key].is_null(),
-            None => true,
-        };
-        let within = |p: &str| {
+        let matches_labels =
+            |o: &Value| match selector.as_deref().map(|s| s.split_once('=').ok_or(s)) {
+                Some(Ok((key, value))) => o["metadata"]["labels"][key] == value,
+                Some(Err(key)) => !o["metadata"]["labels"][key].is_null(),
+                None => true,
+            };
+        let in_collection = |p: &str| {
             p.strip_prefix(group)
                 .and_then(|p| p.rsplit_once('/'))
-                .is_some_and(|(folder, _)| folder.rsplit('/').next() == Some(plural))
+                .is_some_and(|(directory, _)| directory.rsplit('/').next() == Some(plural))
         };
-        let asked_for = |o: &Value| {
+        let matches_fields = |o: &Value| {
             node.is_none_or(|n| o["spec"]["nodeName"] == n)
                 && name.is_none_or(|n| o["metadata"]["name"] == n)
         };
         self.by_path
             .iter()
-            .filter(|(p, o)| within(p) && asked_for(o) && labelled(o))
+            .filter(|(p, o)| in_collection(p) && matches_fields(o) && matches_labels(o))
             .map(|(_, o)| o.clone())
             .collect()
     }
 
-    fn answer(&mut self, asked: &Asked) -> (u16, Value) {
-        let Asked {
+    fn handle(&mut self, request: &ApiRequest) -> (u16, Value) {
+        let ApiRequest {
             method,
             path,
             query,
             body,
-        } = asked;
+        } = request;
         let found = self.by_path.get(path).cloned();
-        let wanted = if method == "DELETE" {
+        let expected_version = if method == "DELETE" {
             &body["preconditions"]["resourceVersion"]
         } else {
             &body["metadata"]["resourceVersion"]
         };
-        let other_version =
-            |found: &Value| !wanted.is_null() && *wanted != found["metadata"]["resourceVersion"];
+        let is_conflict = |found: &Value| {
+            !expected_version.is_null() && *expected_version != found["metadata"]["resourceVersion"]
+        };
         match (method.as_str(), found) {
             ("POST", _) => {
                 let path = format!(
@@ -189,12 +196,10 @@ impl Objects {
                 }),
             ),
             (_, None) => status(404, "not found"),
-            (_, Some(found)) if other_version(&found) => {
-                status(409, "the object has been modified")
-            }
+            (_, Some(found)) if is_conflict(&found) => status(409, "the object has been modified"),
             ("PUT", Some(_)) => (200, self.put(path, body.clone())),
             ("PATCH", Some(found))
-                if another(&body["metadata"]["uid"], &found["metadata"]["uid"]) =>
+                if is_mismatch(&body["metadata"]["uid"], &found["metadata"]["uid"]) =>
             {
                 status(422, "field is immutable")
             }
@@ -211,12 +216,12 @@ impl Objects {
     }
 }
 
-/// True if something is wanted, and something else is there.
-fn another(wanted: &Value, there: &Value) -> bool {
-    !wanted.is_null() && wanted != there
+/// Returns true if a request specifies a value that differs from the stored value.
+fn is_mismatch(requested: &Value, stored: &Value) -> bool {
+    !requested.is_null() && requested != stored
 }
 
-/// True if a path is that of many objects.
+/// Returns true if `path` refers to a collection instead of a single object.
 fn is_collection(path: &str) -> bool {
     match path.split_once("/namespaces/") {
         Some((_, rest)) => rest.split('/').count() == 2,
@@ -229,32 +234,36 @@ impl FakeApi {
         self.0.lock().unwrap()
     }
 
-    /// Stores an object with a new resource version.
+    /// Stores a Kubernetes object in the fake API server at the URL path `path`, with a new
+    /// resource version.
     pub fn put(&self, path: &str, object: Value) {
         self.inner().objects.put(path, object);
     }
 
-    /// Changes the object at a path; panics where there is none.
-    pub fn change(&self, path: &str, how: impl FnOnce(&mut Value)) {
-        self.inner().objects.change(path, how);
+    /// Edits the object at `path` and assigns a new resource version. Panics if the object does not
+    /// exist.
+    pub fn change(&self, path: &str, edit: impl FnOnce(&mut Value)) {
+        self.inner().objects.change(path, edit);
     }
 
-    /// Removes the object at a path.
+    /// Removes the object at the URL path `path` from the fake API server, if the object exists.
     pub fn remove(&self, path: &str) {
         self.inner().objects.remove(path);
     }
 
-    /// The object at a path.
+    /// Returns a copy of the object that the fake API server stores at the URL path `path`, or
+    /// `None` if the object does not exist.
     pub fn get(&self, path: &str) -> Option<Value> {
         self.inner().objects.get(path).cloned()
     }
 
-    /// Paths of all objects, sorted.
+    /// Returns the sorted URL paths of all objects in the fake API server.
     pub fn paths(&self) -> Vec<String> {
         self.inner().objects.by_path.keys().cloned().collect()
     }
 
-    /// Requests so far, `METHOD path`, of the methods that change something.
+    /// Returns all requests that the fake API server has received except for GET requests,
+    /// formatted as `METHOD path`.
     pub fn changes(&self) -> Vec<String> {
         self.inner()
             .log
@@ -264,8 +273,8 @@ impl FakeApi {
             .collect()
     }
 
-    /// All requests so far, `METHOD path`.
-    pub fn asked(&self) -> Vec<String> {
+    /// Returns all requests that the fake API server has received, formatted as `METHOD path`.
+    pub fn requests(&self) -> Vec<String> {
         self.inner()
             .log
             .iter()
@@ -273,23 +282,24 @@ impl FakeApi {
             .collect()
     }
 
-    /// Asked before the fake's own rules, the latest first.
+    /// Registers a hook that can override the response to a request. Hooks run before the default
+    /// handler, and the newest hook runs first.
     pub fn on(
         &self,
-        hook: impl FnMut(&mut Objects, &Asked) -> Option<(u16, Value)> + Send + 'static,
+        hook: impl FnMut(&mut Objects, &ApiRequest) -> Option<(u16, Value)> + Send + 'static,
     ) {
         self.inner().hooks.push(Box::new(hook));
     }
 
-    /// Answers such requests with an error from now on.
+    /// Makes all later requests with this method and path fail with the HTTP status `code`.
     pub fn fail(&self, method: &'static str, path: &'static str, code: u16) {
-        self.on(move |_, asked| {
-            (asked.method == method && asked.path == path)
+        self.on(move |_, request| {
+            (request.method == method && request.path == path)
                 .then(|| status(code, "injected test failure"))
         });
     }
 
-    /// A client whose requests go to this API.
+    /// Returns a Kubernetes client that sends requests to this fake API server.
     pub fn client(&self) -> Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -302,48 +312,52 @@ impl FakeApi {
     async fn respond(&self, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let body = body.collect_bytes().await.unwrap();
-        let asked = Asked {
+        let api_request = ApiRequest {
             method: head.method.to_string(),
             path: head.uri.path().trim_end_matches('/').to_owned(),
             query: head.uri.query().unwrap_or_default().to_owned(),
             body: serde_json::from_slice(&body).unwrap_or(Value::Null),
         };
-        let (code, answer) = {
+        let (code, response_body) = {
             let Inner {
                 objects,
                 hooks,
                 log,
             } = &mut *self.inner();
-            log.push(asked.clone());
+            log.push(api_request.clone());
             hooks
                 .iter_mut()
                 .rev()
-                .find_map(|hook| hook(objects, &asked))
-                .unwrap_or_else(|| objects.answer(&asked))
+                .find_map(|hook| hook(objects, &api_request))
+                .unwrap_or_else(|| objects.handle(&api_request))
         };
-        if code == 200 && asked.query.contains("watch=true") {
-            return Response::new(Body::from(self.next_event(&asked).await));
+        if code == 200 && api_request.query.contains("watch=true") {
+            return Response::new(Body::from(self.next_event(&api_request).await));
         }
         Response::builder()
             .status(code)
-            .body(Body::from(serde_json::to_vec(&answer).unwrap()))
+            .body(Body::from(serde_json::to_vec(&response_body).unwrap()))
             .unwrap()
     }
 }
 
 impl FakeApi {
-    /// The next change of the one object that is watched, as a line; nothing when there is none for
-    /// a minute.
-    async fn next_event(&self, asked: &Asked) -> Vec<u8> {
-        let part = |key: &str| {
-            asked
+    /// Waits for the next change of the watched object, and returns the event as a line of JSON.
+    /// Returns an empty body if the object does not change within a minute.
+    async fn next_event(&self, request: &ApiRequest) -> Vec<u8> {
+        let parameter = |key: &str| {
+            request
                 .query
                 .split('&')
                 .find_map(|q| q.strip_prefix(key))
                 .unwrap_or_default()
         };
-        let path = format!("{}/{}", asked.path, part("fieldSelector=metadata.name%3D"));
-        let since = part("resourceVersion=").parse().unwrap_or(0);
+        let path = format!(
+            "{}/{}",
+            request.path,
+            parameter("fieldSelector=metadata.name%3D")
+        );
+        let since = parameter("resourceVersion=").parse().unwrap_or(0);
         for _ in 0..600 {
             if let Some(event) = self.inner().objects.event(&path, since) {
                 return format!("{event}\n").into_bytes();
@@ -354,10 +368,11 @@ impl FakeApi {
     }
 }
 
-/// An answer that says no.
+/// Returns an error response that consists of the HTTP status `code` and a Kubernetes `Status`
+/// object.
 pub fn status(code: u16, message: &str) -> (u16, Value) {
     let reason = if code == 404 { "NotFound" } else { "" };
-    let said = json!({
+    let body = json!({
         "kind": "Status",
         "metadata": {},
         "status": "Failure",
@@ -365,7 +380,7 @@ pub fn status(code: u16, message: &str) -> (u16, Value) {
         "reason": reason,
         "message": message,
     });
-    (code, said)
+    (code, body)
 }
 
 /// Applies a JSON merge patch as the API server does (RFC 7396, section 2).

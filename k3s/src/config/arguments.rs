@@ -40,7 +40,8 @@ pub(super) fn expand(argv: &[String], variables: &BTreeMap<String, String>) -> V
     words
 }
 
-/// Returns the role of the first word that is `server` or `agent`.
+/// Returns the role for the k3s subcommand, which is the first word of the command line that is
+/// `server` or `agent`. Returns `None` if there is no such word.
 pub(super) fn role(words: &[String]) -> Option<Role> {
     words.iter().map(String::as_str).find_map(subcommand)
 }

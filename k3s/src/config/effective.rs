@@ -30,14 +30,16 @@ const REDACTED_FLAGS: [&str; 7] = [
 ];
 const REDACTED: &str = "********";
 
-/// The place where a setting is defined. `Display` yields a noun phrase for messages.
+/// The place where a k3s setting is defined: an environment variable, a config file or the command
+/// line. `Display` yields a noun phrase for messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SettingSource {
-    /// The environment variable with this name.
+    /// The k3s setting comes from the environment variable with this name.
     Variable(String),
-    /// The config file or drop-in at this path.
+    /// The k3s setting comes from the config file or drop-in at this path.
     File(PathBuf),
-    /// The command line, including the flags that systemd expands from a variable.
+    /// The k3s setting comes from the command line, which includes the flags that systemd expands
+    /// from a variable.
     CommandLine,
 }
 
@@ -51,10 +53,11 @@ impl fmt::Display for SettingSource {
     }
 }
 
-/// One value of a setting.
+/// One value of a k3s setting, together with the name and the source of the setting.
 #[derive(Clone)]
 pub(super) struct Flag {
-    /// The name as it was written, without dashes.
+    /// The name of the k3s setting as it was written, without leading dashes. The name can be an
+    /// alias, such as `t` for `token`.
     pub(super) name: String,
     pub(super) value: String,
     pub(super) source: SettingSource,
@@ -89,7 +92,8 @@ pub struct EffectiveSettings {
     /// The command line after k3s has inserted the flags from the config files.
     command_line: Vec<String>,
     variables: BTreeMap<String, String>,
-    /// The values in effect, by canonical key.
+    /// The values of each k3s setting that take effect after the merge, by the canonical name of
+    /// the setting.
     settings: BTreeMap<String, Vec<Flag>>,
 }
 
@@ -152,19 +156,20 @@ impl EffectiveSettings {
         Self::new(words, flags, variables)
     }
 
-    /// Returns all keys that are set, including secret keys and keys with an empty value.
+    /// Returns the names of all k3s settings that are set, including secret settings and settings
+    /// with an empty value.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
         self.settings.keys().map(String::as_str)
     }
 
-    /// Returns the last value of a key, or `None` if the key is unset or empty.
+    /// Returns the last value of the k3s setting `key`, or `None` if the setting is unset or empty.
     pub fn value(&self, key: &str) -> Option<&str> {
         let value = self.flags_of(key).last()?.value.as_str();
         (!value.is_empty()).then_some(value)
     }
 
-    /// Returns the items of a list, without empty items. Items are split at commas if k3s splits
-    /// them.
+    /// Returns the non-empty items of the k3s list setting `key`. Items are split at commas if k3s
+    /// splits them.
     pub fn values(&self, key: &str) -> Vec<String> {
         let splits = k3s_keys::splits_at_commas(k3s_keys::canonical(key));
         self.flags_of(key)
@@ -176,12 +181,14 @@ impl EffectiveSettings {
             .collect()
     }
 
-    /// True if the key has a value that Go's `strconv.ParseBool` reads as true.
+    /// Returns true if the k3s setting `key` has a value that Go's `strconv.ParseBool` reads as
+    /// true.
     pub fn is_true(&self, key: &str) -> bool {
         self.value(key).and_then(parse_bool) == Some(true)
     }
 
-    /// Returns the source of the last value of a key, even if that value is empty.
+    /// Returns the source of the last value of the k3s setting `key`, even if that value is empty.
+    /// Returns `None` if the setting is unset.
     pub fn source(&self, key: &str) -> Option<&SettingSource> {
         self.flags_of(key).last().map(|flag| &flag.source)
     }
@@ -191,7 +198,8 @@ impl EffectiveSettings {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// Returns the token. `token-file` overrides `token`, regardless of their sources.
+    /// Returns the token that k3s is configured with, or `None` if no token is set. The setting
+    /// `token-file` overrides `token`, regardless of their sources.
     ///
     /// # Errors
     /// Fails if the token file is unreadable.
@@ -199,7 +207,8 @@ impl EffectiveSettings {
         self.secret("token", "token-file")
     }
 
-    /// Returns the agent token. `agent-token-file` overrides `agent-token`.
+    /// Returns the agent token that k3s is configured with, or `None` if no agent token is set. The
+    /// setting `agent-token-file` overrides `agent-token`.
     ///
     /// # Errors
     /// Fails if the token file is unreadable.
@@ -257,8 +266,8 @@ impl EffectiveSettings {
         words
     }
 
-    /// Returns the sorted keys whose values differ in [`Self::to_config`]. `config` and `data-dir`
-    /// are ignored.
+    /// Returns the sorted names of the k3s settings whose values differ between `self` and `other`,
+    /// as returned by [`Self::to_config`]. `config` and `data-dir` are ignored.
     pub fn differing_keys(&self, other: &Self) -> Vec<String> {
         let (ours, theirs) = (self.to_config(), other.to_config());
         let keys: BTreeSet<&str> = ours
@@ -344,8 +353,8 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// True for `DATA/data/SHA256`, the directory into which k3s unpacks its binaries. Old releases
-/// export that directory as `K3S_DATA_DIR`.
+/// Returns true if `path` has the form `DATA/data/SHA256`, the directory into which k3s unpacks its
+/// binaries. Old releases export that directory as `K3S_DATA_DIR`.
 fn is_unpack_directory(path: &str) -> bool {
     path.rsplit_once("/data/")
         .is_some_and(|(_, name)| name.len() == 64 && name.bytes().all(|b| b.is_ascii_hexdigit()))

@@ -27,7 +27,8 @@ pub use self::sources::SettingSources;
 use self::yaml::Value;
 use crate::{EnvFile, api_failure};
 
-/// Reads one of smartup's own drop-ins. The result is empty if the file does not exist.
+/// Reads the k3s settings in a config drop-in file that smartup has written. The result is empty if
+/// the file does not exist.
 ///
 /// # Errors
 /// Fails if the file is unreadable or is not a YAML map.
@@ -100,7 +101,8 @@ pub(crate) fn read_unit(root: &Path, command: &UnitCommand) -> Result<SettingSou
     })
 }
 
-/// Reads all sources of the settings of a unit.
+/// Reads all sources of the settings of a k3s unit: the command line, the environment and the
+/// config files.
 pub(crate) fn read_sources(root: &Path, command: &UnitCommand) -> Result<SettingSources> {
     let mut sources = read_unit(root, command)?;
     if let Some(config_file) = sources.config_file() {
@@ -112,21 +114,22 @@ pub(crate) fn read_sources(root: &Path, command: &UnitCommand) -> Result<Setting
 /// Reads a config file, and then its drop-ins in the byte order of their names.
 fn read_config_files(root: &Path, config_file: &Path) -> Result<Vec<(PathBuf, String)>> {
     let directory = drop_in_directory(config_file);
-    let what = || format!("cannot list {}", directory.display());
+    let context = || format!("cannot list {}", directory.display());
     let mut paths = Vec::new();
     match fs::read_dir(resolve_in(root, &directory)) {
         Ok(entries) => {
             for entry in entries {
-                let entry = entry.context(what())?;
+                let entry = entry.context(context())?;
                 let name = entry.file_name();
-                if is_yaml(&name.to_string_lossy()) && !entry.file_type().context(what())?.is_dir()
+                if is_yaml(&name.to_string_lossy())
+                    && !entry.file_type().context(context())?.is_dir()
                 {
                     paths.push(directory.join(name));
                 }
             }
         }
         Err(e) if e.kind() == ErrorKind::NotFound => {}
-        Err(e) => return Err(e).context(what()),
+        Err(e) => return Err(e).context(context()),
     }
     paths.sort();
     paths.insert(0, config_file.to_owned());
@@ -139,7 +142,7 @@ fn read_config_files(root: &Path, config_file: &Path) -> Result<Vec<(PathBuf, St
     Ok(files)
 }
 
-/// True if k3s reads a drop-in with this file name. Hidden files are included.
+/// Returns true if k3s reads a drop-in with this file name. Hidden files are included.
 fn is_yaml(name: &str) -> bool {
     name.rsplit_once('.').is_some_and(|(_, extension)| {
         extension.eq_ignore_ascii_case("yaml") || extension.eq_ignore_ascii_case("yml")

@@ -3,7 +3,8 @@
 //! k3s decodes a scalar as YAML 1.1 (`gopkg.in/yaml.v2`) and prints the result with Go's default
 //! format. The text can therefore change: `0644` becomes `420`.
 
-/// Returns the text of an unquoted scalar, or `None` for a null.
+/// Returns the text that k3s derives from an unquoted YAML scalar, for example `true` for `yes`.
+/// Returns `None` for a YAML null.
 pub(super) fn resolve(scalar: &str) -> Option<String> {
     let text = match scalar {
         "" | "~" | "null" | "Null" | "NULL" => return None,
@@ -25,7 +26,8 @@ fn number(scalar: &str) -> Option<String> {
     integer(&compact).or_else(|| float(&compact))
 }
 
-/// Converts a 64-bit integer to decimal. A leading zero means octal.
+/// Converts a YAML integer to decimal text. A leading zero means octal. Returns `None` if `text` is
+/// not an integer that fits in 64 bits.
 fn integer(text: &str) -> Option<String> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)]
@@ -44,7 +46,8 @@ fn integer(text: &str) -> Option<String> {
     }
 }
 
-/// Formats a finite number as Go does: with an exponent below 0.0001 and from 1000000.
+/// Formats a YAML float as Go does, with an exponent if the magnitude is below 0.0001 or at
+/// least 1000000. Returns `None` if `text` is not a finite number.
 fn float(text: &str) -> Option<String> {
     let value = text.parse::<f64>().ok().filter(|value| value.is_finite())?;
     let scientific = format!("{value:e}");

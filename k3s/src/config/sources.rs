@@ -10,25 +10,28 @@ use engine::Result;
 use super::arguments;
 use super::effective::{CONFIG_VARIABLE, EffectiveSettings, Flag, SettingSource};
 use super::yaml::{self, Value};
-use crate::{ENV_FILE, paths};
+use crate::fixed_paths::{DEFAULT_CONFIG, ENV_FILE};
 
-/// The content of everything that configures k3s. The methods do no I/O, so a caller can evaluate a
-/// change before writing it.
+/// The unmerged sources of the k3s settings on a host: the command line, the environment variables
+/// and the config files. The methods do no I/O, so a caller can evaluate a change before writing
+/// it.
 ///
 /// `Debug` prints only paths.
 #[derive(Clone, Default)]
 pub struct SettingSources {
-    /// The arguments in `ExecStart`, without `argv[0]`. Variables are not expanded.
+    /// The arguments in `ExecStart` of the k3s unit, without `argv[0]`. Variables are not expanded.
     pub argv: Vec<String>,
-    /// The variables of `Environment` (without a path), then those of each environment file. A
-    /// later source overrides an earlier source.
+    /// The environment variables of the k3s unit, by source. The variables of `Environment` come
+    /// first and have no path, followed by those of each environment file. A later source overrides
+    /// an earlier source.
     pub env: Vec<(Option<PathBuf>, BTreeMap<String, String>)>,
     /// The path and the text of each config file, in the order in which k3s reads the files.
     pub files: Vec<(PathBuf, String)>,
 }
 
 impl SettingSources {
-    /// Replaces the text of a config file, or inserts the file at the position where k3s reads it.
+    /// Returns these sources with `text` as the content of the k3s config file `path`. A new file
+    /// is inserted at the position where k3s reads it. Nothing is written to disk.
     #[must_use]
     pub fn with_file(mut self, path: &Path, text: &str) -> Self {
         if let Some((_, current)) = self.files.iter_mut().find(|(file, _)| file == path) {
@@ -47,7 +50,8 @@ impl SettingSources {
         self
     }
 
-    /// Removes a config file or an environment file.
+    /// Returns these sources without the k3s config file or environment file `path`. Nothing is
+    /// deleted from disk.
     #[must_use]
     pub fn without(mut self, path: &Path) -> Self {
         self.files.retain(|(file, _)| file != path);
@@ -55,14 +59,16 @@ impl SettingSources {
         self
     }
 
-    /// Adds variables as the last environment file, under the path [`ENV_FILE`].
+    /// Returns these sources with `variables` added as the last environment file, under the path
+    /// [`ENV_FILE`]. Nothing is written to disk.
     #[must_use]
     pub fn with_env(mut self, variables: &BTreeMap<String, String>) -> Self {
         self.env.push((Some(ENV_FILE.into()), variables.clone()));
         self
     }
 
-    /// Merges the sources as k3s does.
+    /// Merges the command line, the config files and the environment variables as k3s does, and
+    /// returns the effective settings.
     ///
     /// # Errors
     /// Returns `Invalid` if a config file is not a YAML map, or if a setting appears in two
@@ -78,7 +84,8 @@ impl SettingSources {
         EffectiveSettings::new(command_line, flags, self.variables())
     }
 
-    /// Returns the role that the command line starts, if any.
+    /// Returns whether the k3s command line starts a server or an agent, or `None` if the command
+    /// line has neither subcommand.
     pub(crate) fn role(&self) -> Option<Role> {
         arguments::role(&self.words())
     }
@@ -96,7 +103,7 @@ impl SettingSources {
             .filter(|path| !path.is_empty())
             .or_else(from_flag)
         {
-            None => Some(PathBuf::from(paths::DEFAULT_CONFIG)),
+            None => Some(PathBuf::from(DEFAULT_CONFIG)),
             Some(path) if path.is_empty() => None,
             // By default, a system service runs in the root directory.
             Some(path) => Some(Path::new("/").join(path)),
@@ -127,11 +134,12 @@ impl fmt::Debug for SettingSources {
     }
 }
 
-/// The flags that one key of the config files produces.
+/// The command-line flags that k3s generates from one key of its config files.
 struct KeyFlags {
     key: String,
     flags: Vec<Flag>,
-    /// A null produces one empty flag, but counts as an empty list in an append.
+    /// True if the value is a YAML null. A null produces one empty flag, but counts as an empty
+    /// list in an append.
     is_null: bool,
 }
 

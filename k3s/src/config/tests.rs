@@ -110,7 +110,7 @@ fn errors_name_the_file() {
     ] {
         let error = sources(command_line, &[], config).evaluate().unwrap_err();
         assert_eq!(error.kind, ErrorKind::Invalid, "{config}");
-        assert!(error.what.contains(CONFIG), "{error}");
+        assert!(error.message.contains(CONFIG), "{error}");
         assert!(!error.chain().contains("hunter2"), "{config}");
     }
 }
@@ -208,9 +208,9 @@ fn an_unsupported_setting_is_refused_from_every_source() {
         let error = settings.check_supported().unwrap_err();
         let source = settings.source("datastore-endpoint").unwrap().to_string();
         assert_eq!(error.kind, ErrorKind::Refused);
-        assert!(error.what.contains("datastore-endpoint"), "{error}");
-        assert!(error.what.contains(&source), "{error}");
-        assert!(!error.what.contains("hunter2"));
+        assert!(error.message.contains("datastore-endpoint"), "{error}");
+        assert!(error.message.contains(&source), "{error}");
+        assert!(!error.message.contains("hunter2"));
     }
     let disabled = evaluate("server --rootless=0", &[], "disable-agent: no");
     assert!(disabled.check_supported().is_ok());

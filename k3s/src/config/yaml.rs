@@ -11,19 +11,22 @@ use serde_saphyr::granit_parser::{self, Event, Parser, ScalarStyle, StrInput};
 
 use super::scalar;
 
-/// The maximum amount of text that the aliases of one file may expand to.
+/// The maximum total size, in bytes, of the text that the YAML aliases in one k3s config file may
+/// expand to.
 const MAX_ALIAS_BYTES: usize = 1 << 20;
 
-/// One top-level key of a config file.
+/// One top-level key of a k3s config file, together with its value.
 pub(super) struct Entry {
-    /// The key, without a trailing `+`.
+    /// The name of the k3s setting in the config file, without a trailing `+`.
     pub(super) key: String,
-    /// True if the key was written with a trailing `+`.
+    /// True if the key in the k3s config file ends with `+`, which appends the value to the earlier
+    /// value instead of replacing it.
     pub(super) appends: bool,
     pub(super) value: Value,
 }
 
-/// A value as k3s passes it to its flags. Text has no surrounding whitespace.
+/// The value of a key in a k3s config file, in the form that k3s passes to its flags: null, text or
+/// a list. Text has no surrounding whitespace.
 #[derive(Clone)]
 pub(super) enum Value {
     Null,
@@ -31,8 +34,8 @@ pub(super) enum Value {
     List(Vec<String>),
 }
 
-/// Returns the entries of the first document in their order, including duplicates. `path` is used
-/// only in the error.
+/// Parses a k3s config file, and returns the top-level entries of the first YAML document in their
+/// order, including duplicates. `path` is used only in the error.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Entry>> {
     let options = granit_parser::options! { emit_comments: false };
     let mut reader = Reader {
@@ -60,11 +63,13 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Entry>> {
 /// A YAML node in each form that k3s can use, depending on the position of the node.
 #[derive(Clone)]
 struct Node {
-    /// The form as the value of a top-level key.
+    /// The representation of the YAML node when the node is the value of a top-level key in a k3s
+    /// config file.
     value: Value,
-    /// The form as a key, or as an item of a top-level list.
+    /// The representation of the YAML node when the node is a key, or an item of a top-level list.
     text: String,
-    /// The form at any deeper level: Go's default format.
+    /// The representation of the YAML node when the node is nested more deeply than an item of a
+    /// top-level list, in Go's default format.
     nested: String,
 }
 
@@ -86,7 +91,7 @@ impl Node {
         }
     }
 
-    /// k3s reduces a list within a list to its first item.
+    /// Creates a list node. k3s reduces a list within a list to its first item.
     fn list(items: &[Self]) -> Self {
         let first = items
             .first()
@@ -99,7 +104,7 @@ impl Node {
         }
     }
 
-    /// k3s passes a map as text.
+    /// Creates a map node. k3s passes a map to the flag as text.
     fn map(pairs: &[(Self, Self)]) -> Self {
         let pairs: Vec<String> = pairs
             .iter()
@@ -109,7 +114,8 @@ impl Node {
     }
 }
 
-/// Builds nodes from events. The parser limits the nesting depth, and thereby the recursion.
+/// A reader that builds [`Node`] values from the events of a YAML parser. The parser limits the
+/// nesting depth, and thereby the recursion.
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Node>,
@@ -142,7 +148,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the rest of a map. k3s ignores merge keys.
+    /// Reads the remaining key-value pairs of a YAML map. Skips merge keys (`<<`), because k3s
+    /// ignores them.
     fn pairs(&mut self) -> Result<Vec<(Node, Node)>> {
         let mut pairs = Vec::new();
         while let Some(key) = self.child()? {
@@ -162,7 +169,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the node that starts with `event`.
+    /// Reads the complete YAML node that starts with the parser event `event`.
     fn node(&mut self, event: Event<'a>) -> Result<Node> {
         let (anchor, node) = match event {
             Event::Alias(anchor) => return self.alias(anchor),

@@ -4,6 +4,8 @@
 //! settings. smartup then predicts how k3s merges all sources, and refuses the setup if the result
 //! lacks a desired value.
 
+mod prediction;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,14 +13,12 @@ use std::path::Path;
 use cluster::{EtcdTiming, K3sConfig, K3sValue, Role, k3s_keys};
 use engine::{Error, HostOption, Result};
 
-use crate::own_flags::{OwnFlags, render_environment};
+use crate::settings::desired::{ENCRYPTION, NETWORK_POLICY, items_of};
+use crate::settings::own_flags::{OwnFlags, render_environment};
 use crate::{
     DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, K3sFlags, K3sSettings, Origin,
     SettingSource, SettingSources, paths, read_drop_in,
 };
-
-pub(crate) const NETWORK_POLICY: &str = "disable-network-policy";
-pub(crate) const ENCRYPTION: &str = "secrets-encryption";
 
 /// The boolean settings that k3s enables by default (`pkg/cli/cmds/server.go`).
 const ENABLED_BY_DEFAULT: [&str; 1] = ["tls-san-security"];
@@ -26,32 +26,36 @@ const ENABLED_BY_DEFAULT: [&str; 1] = ["tls-san-security"];
 /// The k3s configuration that a host has before the setup.
 pub(crate) struct HostConfig {
     pub(crate) installation: Installation,
-    /// All sources except [`DropIn::Config`].
+    /// All current sources of the host's k3s settings, except smartup's drop-in [`DropIn::Config`].
     sources: SettingSources,
-    /// The content of [`DropIn::Config`].
+    /// The current content of [`DropIn::Config`], the drop-in in which smartup stores the user's
+    /// k3s settings.
     drop_in: K3sConfig,
-    /// The content of [`DropIn::Node`].
+    /// The current k3s settings in smartup's drop-in [`DropIn::Node`].
     node_drop_in: K3sConfig,
-    /// The environment file of a managed unit.
+    /// The current content of the environment file of the k3s unit that smartup manages.
     env_file: EnvFile,
 }
 
-/// The k3s configuration that a host has after the setup.
+/// The planned k3s configuration that a host will have after the setup.
 pub(crate) struct ConfigPlan {
-    /// The content of [`DropIn::Config`].
+    /// The planned content of the drop-in [`DropIn::Config`]: the desired k3s settings that the
+    /// host's other sources lack.
     pub(crate) drop_in: K3sConfig,
-    /// The flags that smartup sets. Empty on an adopted host.
+    /// The k3s command-line flags that smartup itself sets. Empty on an adopted host.
     pub(crate) own_flags: K3sFlags,
     /// The value of `K3S_EXTRA_FLAGS`, including hand-written flags. Empty on an adopted host.
     pub(crate) flags: K3sFlags,
-    /// The etcd timing in [`DropIn::Node`]. `None` on a managed host.
+    /// The etcd timing that smartup will store in the drop-in [`DropIn::Node`] of an adopted
+    /// server. `None` on a managed host, on an agent node, or if the other k3s settings already
+    /// contain an etcd timing.
     pub(crate) node_timing: Option<EtcdTiming>,
     /// The settings that k3s will use, without `node_timing`.
     pub(crate) effective: EffectiveSettings,
 }
 
 impl HostConfig {
-    /// Reads the configuration of the current installation.
+    /// Reads the current k3s configuration of this host for `role`.
     pub(crate) fn read(role: Role) -> Result<Self> {
         let installation = Installation::clone(&Installation::of_role(role));
         let path = installation.drop_in(DropIn::Config);
@@ -74,7 +78,8 @@ impl HostConfig {
         .evaluate()
     }
 
-    /// Returns the user's settings. Unless `declarative`, the settings of earlier runs persist.
+    /// Returns the k3s settings that the user wants, without `secrets-encryption`. If `declarative`
+    /// is false, `config` is merged into the settings that earlier runs wrote to the drop-in.
     fn desired(&self, config: &K3sConfig, declarative: bool) -> K3sConfig {
         let mut desired = if declarative {
             K3sConfig::default()
@@ -87,7 +92,8 @@ impl HostConfig {
         desired
     }
 
-    /// Returns the host's own sources. If `declarative`, `env` replaces [`ENV_FILE`].
+    /// Returns the sources of the host's k3s settings, without [`DropIn::Config`]. If `declarative`
+    /// is true, `env` replaces the variables in [`ENV_FILE`].
     fn sources_with(&self, env: &BTreeMap<String, String>, declarative: bool) -> SettingSources {
         let sources = self.sources.clone();
         if declarative {
@@ -97,7 +103,8 @@ impl HostConfig {
         }
     }
 
-    /// Plans the configuration. This function does no I/O.
+    /// Computes the drop-in, the flags and the effective k3s settings that the host will have after
+    /// the setup. This function does no I/O.
     ///
     /// # Errors
     /// Returns `Refused` if another source overrides a setting in `settings.config`. Returns
@@ -154,8 +161,9 @@ impl HostConfig {
         })
     }
 
-    /// True if smartup disables the network policy controller. Without a CNI, the controller stops
-    /// k3s after 15 minutes. The setting must match on all servers, so a member keeps its value.
+    /// Returns true if smartup disables the network policy controller. Without a CNI, the
+    /// controller stops k3s after 15 minutes. The setting must match on all servers, so an existing
+    /// member keeps its value.
     fn disables_network_policy(
         &self,
         settings: &K3sSettings,
@@ -225,22 +233,13 @@ pub fn configured_node_ips(
     items.iter().map(parse).collect()
 }
 
-/// Returns the text of one of smartup's drop-ins.
+/// Renders `config` as the content of a k3s config drop-in, with a header comment that marks the
+/// file as managed by smartup.
 pub(crate) fn drop_in_text(config: &K3sConfig) -> String {
     format!(
         "# Managed by smartup. Put your own k3s settings in another file.\n{}",
         config.to_yaml()
     )
-}
-
-/// Returns the items of a key in the form of [`EffectiveSettings::values`].
-pub(crate) fn items_of(config: &K3sConfig, key: &str) -> Vec<String> {
-    let items = config.values(key);
-    let trimmed = items.iter().map(|item| item.trim());
-    trimmed
-        .filter(|item| !item.is_empty())
-        .map(str::to_owned)
-        .collect()
 }
 
 /// Returns the desired settings that `base` lacks.
@@ -263,7 +262,8 @@ fn is_appended(key: &str) -> bool {
     k3s_keys::is_list(key) && !k3s_keys::is_address_list(key)
 }
 
-/// True if `settings` has the value that `config` specifies for a single value or an address list.
+/// Returns true if `settings` has the value that `config` specifies for a single value or an
+/// address list.
 fn has_value(settings: &EffectiveSettings, config: &K3sConfig, key: &str) -> bool {
     if k3s_keys::is_address_list(key) {
         return settings.values(key) == items_of(config, key);
@@ -271,7 +271,7 @@ fn has_value(settings: &EffectiveSettings, config: &K3sConfig, key: &str) -> boo
     match (config.value(key).unwrap_or_default(), settings.value(key)) {
         ("false", None) => !ENABLED_BY_DEFAULT.contains(&key),
         ("true", _) => settings.is_true(key),
-        (wanted, present) => wanted == present.unwrap_or_default(),
+        (desired, present) => desired == present.unwrap_or_default(),
     }
 }
 
@@ -320,10 +320,10 @@ fn check_takes_effect(key: &str, drop_in: &K3sConfig, effective: &EffectiveSetti
         // Of several items of the form NAME=VALUE, the last item takes effect.
         written.iter().all(|item| {
             let name = item.split_inclusive('=').next().unwrap_or_default();
-            let is_rival = |other: &&String| {
+            let conflicts = |other: &&String| {
                 *other == item || (key != "node-taint" && name != item && other.starts_with(name))
             };
-            let last = merged.iter().rfind(is_rival);
+            let last = merged.iter().rfind(conflicts);
             last.is_some_and(|last| written.contains(last))
         })
     } else {

@@ -2,11 +2,11 @@ use std::fs;
 use std::path::PathBuf;
 
 use cluster::{ApiAddress, JoinToken, NodeService};
-use engine::{ErrorKind, folder_entries};
+use engine::{ErrorKind, directory_entries};
 
 use super::*;
 use crate::ClusterNetwork;
-use crate::settings::tests::{config, settings};
+use crate::settings::desired::tests::{config, settings};
 
 /// Returns a managed host with this `K3S_EXTRA_FLAGS` and this config.yaml.
 fn managed(role: Role, flags: &str, config_file: &str) -> HostConfig {
@@ -54,7 +54,7 @@ fn the_settings_of_an_adopted_host_need_no_drop_in() {
         let case = cases.join(name);
         let mut host = adopted("", &fs::read_to_string(case.join("config.yaml")).unwrap());
         let directory = PathBuf::from(format!("{}.d", paths::DEFAULT_CONFIG));
-        for entry in folder_entries(&case.join("config.yaml.d")) {
+        for entry in directory_entries(&case.join("config.yaml.d")) {
             let text = fs::read_to_string(entry.path()).unwrap();
             let path = directory.join(entry.file_name());
             host.sources = host.sources.with_file(&path, &text);
@@ -70,9 +70,9 @@ fn the_settings_of_an_adopted_host_need_no_drop_in() {
 #[test]
 fn the_drop_in_adds_to_lists_and_replaces_other_values() {
     let host = adopted("-d /srv/k3s", "disable: [traefik]\nnode-name: a\n");
-    let wanted = "--disable=traefik,servicelb --node-name=b --data-dir=/srv/k3s --debug=false \
+    let desired = "--disable=traefik,servicelb --node-name=b --data-dir=/srv/k3s --debug=false \
                   --tls-san-security=false --secrets-encryption";
-    let plan = host.plan(&server(wanted)).unwrap();
+    let plan = host.plan(&server(desired)).unwrap();
     assert_eq!(
         plan.drop_in,
         config("--disable=servicelb --node-name=b --tls-san-security=false")
@@ -83,13 +83,13 @@ fn the_drop_in_adds_to_lists_and_replaces_other_values() {
 
 #[test]
 fn a_setting_that_the_command_line_overrides_is_refused() {
-    for (unit, wanted) in [
+    for (unit, desired) in [
         ("--node-name=a", "--node-name=b"),
         ("--node-ip=10.0.0.11", "--node-ip=10.0.0.12"),
         ("--kubelet-arg=max-pods=90", "--kubelet-arg=max-pods=91"),
     ] {
-        let error = adopted(unit, "").plan(&server(wanted)).err().unwrap();
-        assert_eq!(error.kind, ErrorKind::Refused, "{wanted}");
+        let error = adopted(unit, "").plan(&server(desired)).err().unwrap();
+        assert_eq!(error.kind, ErrorKind::Refused, "{desired}");
     }
     let host = adopted("--kubelet-arg=v=1", "kubelet-arg: [max-pods=90]");
     assert!(host.plan(&server("--kubelet-arg=max-pods=91")).is_ok());
@@ -196,15 +196,15 @@ fn an_endpoint_is_in_the_certificate_and_keeps_its_own_port() {
 
 #[test]
 fn the_primary_family_of_a_server_is_the_family_of_the_vip() {
-    for wanted in [
+    for desired in [
         "--cluster-cidr=fd00:42::/56,10.42.0.0/16",
         "--node-ip=fd00::11,10.0.0.11",
     ] {
-        let mut settings = server(wanted);
+        let mut settings = server(desired);
         settings.addresses = vec![settings.node_ip, "fd00::11".parse().unwrap()];
         for host in [managed(Role::Server, "", ""), adopted("", "")] {
             let error = host.plan(&settings).err().unwrap();
-            assert_eq!(error.kind, ErrorKind::Invalid, "{wanted}");
+            assert_eq!(error.kind, ErrorKind::Invalid, "{desired}");
         }
         settings.addresses.reverse();
         settings.node_ip = settings.addresses[0];
@@ -215,19 +215,19 @@ fn the_primary_family_of_a_server_is_the_family_of_the_vip() {
 #[test]
 fn a_new_server_without_flannel_disables_network_policies() {
     let mut host = managed(Role::Server, "--flannel-iface=eth0", "");
-    let mut wanted = server("--flannel-backend=none");
-    let plan = host.plan(&wanted).unwrap();
+    let mut desired = server("--flannel-backend=none");
+    let plan = host.plan(&desired).unwrap();
     assert!(plan.effective.is_true(NETWORK_POLICY) && !plan.flags.has("--flannel-iface"));
 
     let explicit = server("--flannel-backend=none --disable-network-policy=false");
     let effective = host.plan(&explicit).unwrap().effective;
     assert!(!effective.is_true(NETWORK_POLICY));
 
-    wanted.registered = true;
-    let effective = host.plan(&wanted).unwrap().effective;
+    desired.registered = true;
+    let effective = host.plan(&desired).unwrap().effective;
     assert!(!effective.is_true(NETWORK_POLICY));
     host.drop_in = plan.drop_in;
-    assert_eq!(host.plan(&wanted).unwrap().drop_in, host.drop_in);
+    assert_eq!(host.plan(&desired).unwrap().drop_in, host.drop_in);
 
     let agent = K3sSettings {
         network: Some(ClusterNetwork {
@@ -256,11 +256,11 @@ fn the_etcd_timing_of_the_administrator_takes_precedence() {
 
 #[test]
 fn encryption_is_decided_when_a_server_joins() {
-    let encrypts = |present: &str, wanted: &str, secrets_encryption, registered| {
+    let encrypts = |present: &str, desired: &str, secrets_encryption, registered| {
         let settings = K3sSettings {
             secrets_encryption,
             registered,
-            ..server(wanted)
+            ..server(desired)
         };
         let plan = managed(Role::Server, present, "").plan(&settings);
         plan.unwrap().effective.is_true(ENCRYPTION)
@@ -282,18 +282,21 @@ fn the_environment_file_keeps_hand_written_lines_and_the_agent_token() {
         render_environment(host.env_file, settings, &flags).text()
     };
     let lines = "# proxy\nHTTPS_PROXY=http://p:3128\nK3S_TOKEN=s3cret\n";
-    let by_hand = format!("{lines}K3S_EXTRA_FLAGS=\"--cluster-init --disable traefik\"\n");
-    let founder = K3sSettings {
+    let hand_written = format!("{lines}K3S_EXTRA_FLAGS=\"--cluster-init --disable traefik\"\n");
+    let first_server = K3sSettings {
         agent_token: Some(JoinToken::parse("agents").unwrap()),
         ..server("")
     };
-    let once = render(&by_hand, &founder);
+    let once = render(&hand_written, &first_server);
     assert!(once.starts_with(lines), "{once}");
     assert!(once.contains("--disable=traefik"), "{once}");
     assert!(once.contains("\nK3S_AGENT_TOKEN=agents\n"), "{once}");
     assert!(!once.contains("K3S_URL"), "{once}");
     assert_eq!(render(&once, &server("")), once);
 
-    let joiner = EnvFile::parse(&render("", &settings(Role::Server, false)));
-    assert_eq!(joiner.get("K3S_URL").unwrap(), "https://10.0.0.10:9443");
+    let joining_node = EnvFile::parse(&render("", &settings(Role::Server, false)));
+    assert_eq!(
+        joining_node.get("K3S_URL").unwrap(),
+        "https://10.0.0.10:9443"
+    );
 }

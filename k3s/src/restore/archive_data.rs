@@ -1,4 +1,4 @@
-//! The step that sets a server's old data aside.
+//! The step that moves a server's old etcd data to an archive directory.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -9,22 +9,26 @@ use engine::{Context as _, Error, Host, Result, Step, StepState};
 
 use crate::paths;
 use crate::restore::{RestoreMarker, RestoreStage};
-use crate::secrets_encryption::SECRETS_KEY;
+use crate::secrets::encryption::SECRETS_KEY;
 
-/// Files of a cluster's identity, which a server has and the restored cluster has not.
+/// The files and directories in the k3s `server` directory that hold a cluster's identity:
+/// certificates, credentials and tokens.
 const IDENTITY: [&str; 5] = ["tls", "cred", "token", "node-token", "agent-token"];
 
-/// This server's copy of the old data is moved away, not deleted, so that it can join the restored
-/// cluster. etcd would go on with the old cluster otherwise.
+/// The step that archives this server's old etcd data so that the server can join the restored
+/// cluster. The data is moved, not deleted. With the old data in place, etcd would rejoin the old
+/// cluster.
 pub struct ArchiveDataStep {
-    /// True if its keys go too: the restored cluster has others.
+    /// If true, the server's certificates, credentials and tokens are also archived, because the
+    /// restored cluster has a different identity.
     pub identity: bool,
 }
 
 impl ArchiveDataStep {
-    /// Folder for the data that a restore found which began then.
-    pub fn archive_folder(at: i64) -> PathBuf {
-        paths::data().join(format!("server/before-restore-{at}"))
+    /// Returns the archive directory for the restore that started at `started_at`, in seconds since
+    /// the Unix epoch.
+    pub fn archive_directory(started_at: i64) -> PathBuf {
+        paths::data().join(format!("server/before-restore-{started_at}"))
     }
 
     fn load_marker() -> Result<RestoreMarker> {
@@ -44,50 +48,53 @@ impl Step for ArchiveDataStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let mark = Self::load_marker()?;
-        Ok(match mark.stage {
+        let marker = Self::load_marker()?;
+        Ok(match marker.stage {
             RestoreStage::Archived | RestoreStage::Rejoined => StepState::InSync,
             _ => StepState::drifted(format!(
                 "move {} to {}",
                 paths::etcd().display(),
-                Self::archive_folder(mark.started_at).display()
+                Self::archive_directory(marker.started_at).display()
             )),
         })
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        let mark = Self::load_marker()?;
-        let folder = Self::archive_folder(mark.started_at);
+        let marker = Self::load_marker()?;
+        let directory = Self::archive_directory(marker.started_at);
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&folder)
-            .context(format!("cannot create the directory {}", folder.display()))?;
+            .create(&directory)
+            .context(format!(
+                "cannot create the directory {}",
+                directory.display()
+            ))?;
         let server = paths::data().join("server");
         let identity = IDENTITY
             .iter()
             .filter(|_| self.identity)
             .map(|name| server.join(name));
-        // k3s ends where it has a newer one than the cluster
+        // k3s exits if its Secrets encryption key is newer than the key in the cluster.
         let secrets_key = SECRETS_KEY.iter().map(|name| server.join(name));
         let etcd = std::iter::once(paths::etcd());
         for path in etcd.chain(identity).chain(secrets_key) {
             let Some(name) = path.file_name() else {
                 continue;
             };
-            match fs::rename(&path, folder.join(name)) {
+            match fs::rename(&path, directory.join(name)) {
                 Ok(()) => {}
-                // a run that was cut off has moved it, or it never was there
+                // An interrupted run has already moved the path, or the path never existed.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                 Err(e) => {
                     return Err(e).context(format!(
                         "cannot move {} to {}",
                         path.display(),
-                        folder.display()
+                        directory.display()
                     ));
                 }
             }
         }
-        mark.advance(RestoreStage::Archived)
+        marker.advance(RestoreStage::Archived)
     }
 }

@@ -1,4 +1,4 @@
-//! The step that makes a server a cluster of one, with a snapshot's data.
+//! The step that resets a server to a single-member cluster with the data of a snapshot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,17 +10,20 @@ use jiff::Timestamp;
 
 use crate::paths;
 use crate::restore::{RestoreMarker, RestoreStage};
-use crate::secrets_encryption::SECRETS_KEY;
+use crate::secrets::encryption::SECRETS_KEY;
 
-/// k3s's restore goes on as a unit of its own when smartup is killed, and is found again.
+/// The transient unit that runs the k3s restore. The unit keeps running if smartup is killed, and
+/// the next run finds the unit by this name.
 const UNIT: &str = "smartup-restore.service";
 
-/// k3s's mark against a second reset in a row, which a reset that was cut off leaves behind.
+/// The file with which k3s prevents two consecutive cluster resets. An interrupted reset leaves the
+/// file behind.
 const RESET_FLAG: &str = "server/db/reset-flag";
 
-/// Returns the flags that follow the unit's flags in a restore and in a trial restore. With
-/// `--etcd-s3`, k3s would treat the path as the name of an object in its bucket. k3s refuses
-/// to restore while `server` is set.
+/// Returns the k3s flags that restore `snapshot`, which follow the unit's flags in a restore and in
+/// a trial restore. The flags disable `--etcd-s3`, with which k3s would treat the path as the name
+/// of an object in its bucket. The flags also clear `--server`, because k3s refuses to restore
+/// while `server` is set.
 pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 4] {
     [
         "--cluster-reset".to_owned(),
@@ -30,7 +33,8 @@ pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 4] {
     ]
 }
 
-/// Checks that a restore can pass `--server`. k3s does not accept two spellings of one flag.
+/// Checks that a snapshot restore can override the k3s setting `server` with `--server`. k3s does
+/// not accept the short and the long spelling of one flag together.
 ///
 /// # Errors
 /// Returns `Refused` if the settings use the short spelling. Fails if the settings are unreadable.
@@ -48,21 +52,23 @@ pub fn check_server_flag() -> Result<()> {
     Ok(())
 }
 
-/// k3s makes this server a cluster of one with the snapshot's data (`--cluster-reset`), as its unit
-/// would start it otherwise. It moves etcd's old data away itself.
+/// The step that runs `k3s server --cluster-reset` with the settings of the k3s unit, which makes
+/// this server a single-member cluster with the data of a snapshot. k3s itself moves the old etcd
+/// data to another directory.
 pub struct ClusterResetStep {
-    /// The snapshot.
+    /// The path of the snapshot file to restore.
     pub snapshot: PathBuf,
-    /// True if Secrets are encrypted in it: then it has the key, too.
+    /// True if the snapshot has encrypted Secrets. Such a snapshot also contains the encryption
+    /// key.
     pub encrypted_secrets: bool,
 }
 
 impl ClusterResetStep {
-    /// Forgets what an earlier run, with another snapshot perhaps, left behind.
+    /// Stops the restore unit from an earlier run, which may have used a different snapshot.
     ///
     /// # Errors
-    /// When systemd refuses.
-    pub async fn forget_earlier_run(host: &Host) -> Result<()> {
+    /// Fails if the request to systemd fails.
+    pub async fn stop_earlier_run(host: &Host) -> Result<()> {
         if host.systemd.unit_state(UNIT).await?.exists() {
             host.systemd.stop_unit(UNIT).await
         } else {
@@ -70,7 +76,7 @@ impl ClusterResetStep {
         }
     }
 
-    async fn is_through(&self, host: &Host, since: Timestamp) -> Result<ProbeResult<()>> {
+    async fn probe_restore(&self, host: &Host, since: Timestamp) -> Result<ProbeResult<()>> {
         let state = host.systemd.unit_state(UNIT).await?;
         match (state.active.as_str(), state.sub.as_str()) {
             ("active", "exited") => Ok(ProbeResult::Done(())),
@@ -86,7 +92,7 @@ impl ClusterResetStep {
                     paths::data().display()
                 )))
             }
-            // a moment before it starts it is inactive
+            // The unit is briefly inactive before starting, so an inactive unit is not an error.
             _ => Ok(ProbeResult::still_missing(
                 "k3s is restoring etcd from the snapshot",
             )),
@@ -101,13 +107,13 @@ impl Step for ClusterResetStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let through = RestoreMarker::load()?.is_some_and(|mark| {
-            mark.stage
+        let is_restored = RestoreMarker::load()?.is_some_and(|marker| {
+            marker.stage
                 == RestoreStage::Restored {
                     snapshot: self.snapshot.clone(),
                 }
         });
-        Ok(if through {
+        Ok(if is_restored {
             StepState::InSync
         } else {
             StepState::drifted(format!("restore etcd from {}", self.snapshot.display()))
@@ -120,13 +126,14 @@ impl Step for ClusterResetStep {
         if !matches!(state.active.as_str(), "active" | "activating") {
             remove_file(&paths::data().join(RESET_FLAG))?;
             if !self.encrypted_secrets {
-                // the key of another cluster, or of a later time; it is in etcd's old data as well
+                // The existing key belongs to another cluster or is newer than the snapshot. The
+                // old etcd data still contains a copy of the key.
                 for path in SECRETS_KEY {
                     remove_file(&paths::data().join("server").join(path))?;
                 }
             }
             host.systemd
-                .run_like(
+                .run_transient_copy(
                     &paths::unit(Role::Server),
                     UNIT,
                     &cluster_reset_flags(&self.snapshot),
@@ -135,24 +142,24 @@ impl Step for ClusterResetStep {
                 .await?;
         }
         host.wait_for(&self.name(), "k3s to restore etcd", async || {
-            self.is_through(host, since).await
+            self.probe_restore(host, since).await
         })
         .await?;
-        let mark = RestoreMarker::load()?.ok_or_else(|| {
+        let marker = RestoreMarker::load()?.ok_or_else(|| {
             Error::failed("the restore progress file is missing").hint("run the command again")
         })?;
-        mark.advance(RestoreStage::Restored {
+        marker.advance(RestoreStage::Restored {
             snapshot: self.snapshot.clone(),
         })?;
         host.systemd.stop_unit(UNIT).await
     }
 }
 
-/// etcd's old data that k3s has moved away since then (in seconds since 1970), the oldest first:
-/// `etcd-old-TIME` beside the new.
+/// Returns the `etcd-old-TIME` directories that k3s has created next to the etcd directory, oldest
+/// first. Directories older than `since` (seconds since the Unix epoch) are omitted.
 pub fn old_data(since: i64) -> Vec<PathBuf> {
-    let folder = paths::etcd().with_file_name("");
-    let mut found: Vec<(i64, PathBuf)> = fs::read_dir(folder)
+    let directory = paths::etcd().with_file_name("");
+    let mut found: Vec<(i64, PathBuf)> = fs::read_dir(directory)
         .into_iter()
         .flatten()
         .flatten()
@@ -163,7 +170,8 @@ pub fn old_data(since: i64) -> Vec<PathBuf> {
     found.into_iter().map(|(_, path)| path).collect()
 }
 
-/// The time in the name of a folder `etcd-old-TIME`; None for any other name.
+/// Returns the timestamp in a directory name of the form `etcd-old-TIME`, or `None` for any other
+/// name.
 fn old_data_time(path: &Path) -> Option<i64> {
     path.file_name()?
         .to_str()?

@@ -1,6 +1,8 @@
-//! The steps of a restore from a snapshot of etcd: one server becomes a cluster of one with the
-//! snapshot's data; the others lose theirs, which is set aside, and join it. The [`RestoreMarker`]
-//! tells how far a host has come, so that a run that was cut off is continued.
+//! The steps that restore a cluster from an etcd snapshot.
+//!
+//! One server is reset to a single-member cluster with the data of the snapshot. The other servers
+//! archive their etcd data and join that server. The [`RestoreMarker`] records the progress of each
+//! host, so that an interrupted restore can be resumed.
 
 mod archive_data;
 mod cluster_reset;

@@ -1,4 +1,4 @@
-//! Progress of a restore on this host, kept on its disk.
+//! Stores the progress of a snapshot restore on the local disk.
 
 use std::path::{Path, PathBuf};
 
@@ -10,60 +10,65 @@ use engine::{
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Progress of a restore on this host.
+/// The progress of a snapshot restore on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMarker {
-    /// Time at which it began here, in seconds since 1970; it names what is set aside.
+    /// The start time of the restore on this host, in seconds since the Unix epoch. The name of the
+    /// archive directory contains this time.
     pub started_at: i64,
-    /// Stage that was reached.
+    /// The stage that the restore has reached on this host.
     #[serde(flatten)]
     pub stage: RestoreStage,
 }
 
-/// Stage of a restore.
+/// The stage of a snapshot restore on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "stage", rename_all = "snake_case")]
 pub enum RestoreStage {
-    /// k3s is stopped, until another server has been restored.
+    /// The restore stage in which k3s on this server is stopped until another server has restored
+    /// the snapshot.
     Stopped,
-    /// The old data is set aside: what is there now is the restored cluster's.
+    /// The restore stage in which this server's old etcd data is archived. Any current etcd data
+    /// belongs to the restored cluster.
     Archived,
-    /// The server is back in the cluster.
+    /// The server has joined the restored cluster.
     Rejoined,
-    /// This server is restored; k3s may have begun with it.
+    /// This server is restoring the snapshot. The k3s cluster reset may already be running.
     Restoring {
-        /// From this file.
+        /// The path of the snapshot that is being restored.
         snapshot: PathBuf,
     },
-    /// The server's data is the snapshot's.
+    /// The snapshot has been restored on this server.
     Restored {
-        /// This file's.
+        /// The path of the restored snapshot.
         snapshot: PathBuf,
     },
 }
 
 impl RestoreMarker {
-    /// Returns the path of the marker file.
+    /// Returns the path of the marker file that stores the progress of a snapshot restore on this
+    /// host.
     pub fn path() -> PathBuf {
         Path::new(Host::STATE).join("restore.json")
     }
 
-    /// Loads the marker; None when no restore is under way.
+    /// Loads the restore marker. Returns `None` if no restore is in progress.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the marker file cannot be read or parsed.
     pub fn load() -> Result<Option<Self>> {
         let path = Self::path();
         let Some(file) = read_optional(&path)? else {
             return Ok(None);
         };
-        let mark = serde_json::from_slice(&file.content)
+        let marker = serde_json::from_slice(&file.content)
             .context(format!("cannot parse {}", path.display()));
-        mark.map(Some)
+        marker
+            .map(Some)
             .map_err(|e| e.hint("delete the file, then start the restore again"))
     }
 
-    /// A restore that begins now.
+    /// Creates a marker for a restore that starts at the current time.
     pub fn begin_now(stage: RestoreStage) -> Self {
         Self {
             started_at: Timestamp::now().as_second(),
@@ -71,34 +76,34 @@ impl RestoreMarker {
         }
     }
 
-    /// Writes it down.
+    /// Writes the restore marker to disk atomically.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the marker file cannot be written.
     pub fn save(&self) -> Result<()> {
         let text = serde_json::to_vec(self)
             .map_err(|e| Error::failed("cannot serialize the restore progress").because(e))?;
         write_atomically(&Self::path(), &text, 0o600)
     }
 
-    /// The same restore, further on.
+    /// Saves the restore marker with a new stage and the original start time.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the marker file cannot be written.
     pub fn advance(self, stage: RestoreStage) -> Result<()> {
         Self { stage, ..self }.save()
     }
 
-    /// The restore has ended on this host.
+    /// Deletes the marker file after the restore has finished on this host.
     ///
     /// # Errors
-    /// When it cannot be removed.
+    /// Fails if the marker file cannot be removed.
     pub fn clear() -> Result<()> {
         remove_file(&Self::path())
     }
 }
 
-/// Remembers what is about to be done.
+/// The step that saves a [`RestoreMarker`] before a snapshot restore changes the host.
 pub struct WriteMarkerStep(pub RestoreMarker);
 
 #[async_trait(?Send)]
@@ -108,8 +113,8 @@ impl Step for WriteMarkerStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let there = RestoreMarker::load()?.is_some_and(|mark| mark == self.0);
-        Ok(if there {
+        let is_saved = RestoreMarker::load()?.is_some_and(|marker| marker == self.0);
+        Ok(if is_saved {
             StepState::InSync
         } else {
             StepState::drifted("record that a restore is in progress")

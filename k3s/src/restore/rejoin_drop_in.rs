@@ -8,20 +8,22 @@ use std::path::{Path, PathBuf};
 
 use cluster::Role;
 use engine::{
-    Context as _, Host, Result, UnitCommand, remove_empty_folder, remove_file, write_atomically,
+    Context as _, Host, Result, UnitCommand, remove_empty_directory, remove_file, write_atomically,
 };
 
 use crate::{Installation, Origin};
 
 const NO_INIT: &str = "--cluster-init=false";
 
-/// Returns the path of the drop-in. The name sorts after `override.conf`. The file is below `/etc`,
-/// because a server without etcd data must not create a new cluster after a reboot.
+/// Returns the path of the systemd drop-in that makes `unit` rejoin the restored cluster. The name
+/// sorts after `override.conf`. The file is below `/etc`, because a server without etcd data must
+/// not create a new cluster after a reboot.
 fn drop_in_path(unit: &str) -> PathBuf {
     Path::new("/etc/systemd/system").join(format!("{unit}.d/zz-smartup-rejoin.conf"))
 }
 
-/// Makes an adopted server join through `url` at its next start. Does nothing on a managed host.
+/// Writes a systemd drop-in that makes an adopted server join the restored cluster through `url` at
+/// the next start of k3s. Does nothing on a managed host.
 ///
 /// # Errors
 /// Fails if the drop-in cannot be written, or if systemd does not respond.
@@ -50,7 +52,7 @@ pub async fn remove_rejoin_drop_in(host: &Host) -> Result<()> {
         return Ok(());
     }
     remove_file(&path)?;
-    path.parent().map_or(Ok(()), remove_empty_folder)?;
+    path.parent().map_or(Ok(()), remove_empty_directory)?;
     host.systemd.daemon_reload().await
 }
 
@@ -58,7 +60,7 @@ fn drop_in_text(command: &UnitCommand, url: &str) -> String {
     let join = [NO_INIT.to_owned(), format!("--server={url}")];
     // After an interruption, systemd reports the command line of this drop-in.
     let original = command.argv.strip_suffix(&join).unwrap_or(&command.argv);
-    let mut words = vec![quote(&command.program.to_string_lossy())];
+    let mut words = vec![quote(&command.binary.to_string_lossy())];
     words.extend(original.iter().chain(&join).map(|word| quote(word)));
     format!(
         "# Written by smartup, and removed after this server has joined the restored cluster.\n\
@@ -84,7 +86,7 @@ mod tests {
     #[test]
     fn the_command_is_repeated_with_the_flags_for_joining() {
         let mut command = UnitCommand {
-            program: "/usr/local/bin/k3s".into(),
+            binary: "/usr/local/bin/k3s".into(),
             argv: ["server", "$FLAGS", r#"--a=5% "b" \"#]
                 .map(str::to_owned)
                 .into(),

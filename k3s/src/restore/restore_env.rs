@@ -1,17 +1,19 @@
-//! The environment of a server in the restored cluster.
+//! Updates the k3s environment file of a server for the restored cluster.
 
 use cluster::{JoinToken, Role};
 use engine::StepPlan;
 
-use crate::kept_settings::KeptValues;
-use crate::steps::AGENT_TOKEN;
+use crate::settings::env_file::AGENT_TOKEN;
+use crate::settings::kept_settings::KeptValues;
 use crate::{EnvFile, K3sFlags};
 
-/// A server's place in the restored cluster: it starts it, or joins it. With the token, and the
-/// agents', where they are others than before: a k3s that knows another secret of the agents' than
-/// the snapshot starts once, and then never again. k3s refuses to restore a server that has an
-/// address to join. Secrets are encrypted there or not, as they are in the snapshot; None = as
-/// before.
+/// Returns the plan that configures a server to start the restored cluster (if `first` is true) or
+/// to join the restored cluster. The first server loses `K3S_URL`, because k3s refuses to restore a
+/// server that has a join address.
+///
+/// `token`, `agent_token` and `secrets_encryption` must match the snapshot. `None` keeps the
+/// current value. If the agent token differs from the snapshot, k3s starts once and fails at every
+/// later start.
 ///
 /// On an adopted host, the plan changes only the tokens and the encryption setting. The command
 /// line of the restore or of the rejoin determines whether the server joins.
@@ -26,9 +28,9 @@ pub fn restore_env_step(
         agent_token: agent_token.clone(),
         secrets_encryption,
     };
-    let managed = EnvFile::edit_step(Role::Server, move |now| {
+    let managed = EnvFile::edit_step(Role::Server, move |current| {
         restored_env(
-            now.unwrap_or_default(),
+            current.unwrap_or_default(),
             first,
             token.as_ref(),
             agent_token.as_ref(),
@@ -39,13 +41,13 @@ pub fn restore_env_step(
 }
 
 fn restored_env(
-    now: &str,
+    current: &str,
     first: bool,
     token: Option<&JoinToken>,
     agent_token: Option<&JoinToken>,
     secrets_encryption: Option<bool>,
 ) -> String {
-    let mut env = EnvFile::parse(now);
+    let mut env = EnvFile::parse(current);
     if let Some(token) = token {
         env.set("K3S_TOKEN", token.expose());
     }
@@ -53,8 +55,8 @@ fn restored_env(
         env.set(AGENT_TOKEN, agents.expose());
     }
     let mut flags = env.flags();
-    if let Some(on) = secrets_encryption {
-        flags.set_secrets_encryption(on);
+    if let Some(enabled) = secrets_encryption {
+        flags.set_secrets_encryption(enabled);
     }
     if first {
         env.unset("K3S_URL");
@@ -70,11 +72,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_joiner_becomes_the_first_and_the_first_a_joiner() {
-        let joiner = "K3S_TOKEN=K10x\nK3S_URL=https://10.0.0.10:9443\nK3S_EXTRA_FLAGS=\"--node-ip=10.0.0.12 --disable=traefik\"\n";
+    fn switches_between_first_server_and_joining_server() {
+        let joining_node = "K3S_TOKEN=K10x\nK3S_URL=https://10.0.0.10:9443\nK3S_EXTRA_FLAGS=\"--node-ip=10.0.0.12 --disable=traefik\"\n";
         let token = JoinToken::parse("s3cret").unwrap();
         let agents = JoinToken::parse("agents").unwrap();
-        insta::assert_snapshot!(restored_env(joiner, true, Some(&token), Some(&agents), None), @r#"
+        insta::assert_snapshot!(restored_env(joining_node, true, Some(&token), Some(&agents), None), @r#"
         K3S_TOKEN=s3cret
         K3S_EXTRA_FLAGS="--node-ip=10.0.0.12 --disable=traefik"
         K3S_AGENT_TOKEN=agents

@@ -1,12 +1,12 @@
-//! The step that stops a unit and keeps it from starting at boot.
+//! The step that stops and disables a systemd unit during a restore.
 
 use async_trait::async_trait;
 use engine::{Host, Result, StateChange, Step, StepState};
 
-/// A unit neither runs nor starts at boot: a server that comes back in the middle of a restore
-/// would bring back the old cluster.
+/// The step that stops and disables a systemd unit during a restore. Without this step, a server
+/// that reboots during the restore would start the old cluster again.
 pub struct StopUnitStep {
-    /// Full name of the unit.
+    /// The full name of the systemd unit to stop and disable, including the suffix.
     pub unit: String,
 }
 

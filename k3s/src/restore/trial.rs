@@ -1,4 +1,4 @@
-//! A snapshot tried: restored into an etcd of its own, which nobody else reaches.
+//! Verifies a snapshot with a trial restore into a temporary, isolated etcd.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -9,19 +9,21 @@ use cluster::{JoinToken, Role};
 use engine::{Context as _, Error, Host, Result, remove_tree, run_command, write_atomically};
 
 use super::cluster_reset::cluster_reset_flags;
-use crate::role_flags::unknown_flags;
+use crate::settings::role_flags::unknown_flags;
 use crate::{EnvFile, K3sFlags, SnapshotFile, effective_settings, host_binary};
 
-/// Time limit: as long as a big database on a slow disk takes.
-const LIMIT: Duration = Duration::from_secs(900);
-/// Name of the unit, so that a second trial does not begin beside a first.
+/// Timeout for a trial restore. The value allows for a large database on a slow disk.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(900);
+/// The name of the transient systemd unit that runs a trial restore. The fixed name prevents two
+/// concurrent trial restores.
 const UNIT: &str = "smartup-snapshot-verify.service";
-/// Room that etcd's log takes beside the database, in bytes: two files of 64 MB (its wal.go).
-const LOG: u64 = 128 << 20;
-/// The memory limit of a trial is this number of bytes plus twice the size of the snapshot. The
-/// limit does not depend on the host, so a small host can still complete a trial.
+/// Disk space for etcd's write-ahead log in addition to the database, in bytes: two files of 64 MB
+/// (`wal.go` in etcd).
+const WAL_BYTES: u64 = 128 << 20;
+/// The fixed part of the memory limit of a trial restore, in bytes. Twice the size of the snapshot
+/// is added. The limit does not depend on the host, so a small host can still complete a trial.
 const BASE_MEMORY: u64 = 1 << 30;
-/// Flags of the server unit that the trial omits, including their short forms.
+/// The flags of the k3s server unit that a trial restore omits, including their short forms.
 const OMITTED_FLAGS: &[&str] = &[
     // The trial's network has only a loopback interface.
     "node-ip",
@@ -55,35 +57,40 @@ const OMITTED_FLAGS: &[&str] = &[
     "agent-token-file",
 ];
 
-/// Restores a snapshot with its token as a disaster would have it done, by k3s itself, in a folder
-/// and a network of its own, and removes that again. So it proves that etcd can read the data, and
-/// that the token opens the cluster's keys in it. Takes some seconds.
+/// Verifies a snapshot by letting k3s restore the snapshot as in a disaster recovery. The restore
+/// runs in a temporary directory and a private network namespace, and takes a few seconds. A
+/// successful restore proves that etcd can read the data and that `token` decrypts the cluster's
+/// keys.
 ///
 /// # Errors
-/// Invalid when the file is no whole snapshot; refused when the disk has no room for it; failed, in
-/// k3s's own words, when it cannot be restored.
+/// Returns `Invalid` if the file is not an intact snapshot. Returns `Refused` if the disk has too
+/// little free space. Fails with the error message of k3s if the restore fails.
 pub async fn try_snapshot(snapshot: &Path, token: &JoinToken) -> Result<()> {
     let file = SnapshotFile::read(snapshot)?;
-    let folder = Path::new(Host::STATE).join("snapshot-verify");
-    // one that was cut off
-    remove_tree(&folder)?;
-    let what = format!("cannot read {}", snapshot.display());
-    let size = fs::metadata(snapshot).context(what)?.len();
-    refuse_without_room(size)?;
+    let directory = Path::new(Host::STATE).join("snapshot-verify");
+    // An interrupted trial may have left the directory behind.
+    remove_tree(&directory)?;
+    let context = format!("cannot read {}", snapshot.display());
+    let size = fs::metadata(snapshot).context(context)?.len();
+    check_disk_space(size)?;
     let mut flags = server_flags().await?;
     flags.set_secrets_encryption(file.encrypted_secrets);
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(&folder)
-        .context(format!("cannot create the directory {}", folder.display()))?;
-    let tried = restore_into(&folder, snapshot, size, token, &flags).await;
-    remove_tree(&folder)?;
-    tried
+        .create(&directory)
+        .context(format!(
+            "cannot create the directory {}",
+            directory.display()
+        ))?;
+    let result = restore_into(&directory, snapshot, size, token, &flags).await;
+    remove_tree(&directory)?;
+    result
 }
 
-/// Returns the settings that a real restore inherits, as flags. k3s skips an unknown key in a
-/// config file, but exits on an unknown flag.
+/// Returns the k3s settings of this server that a real restore inherits, as flags. Omits the flags
+/// that the k3s binary does not support, because k3s skips an unknown key in a config file but
+/// exits on an unknown flag.
 async fn server_flags() -> Result<K3sFlags> {
     let mut flags = effective_settings(Role::Server)?.flags();
     let unknown = unknown_flags(&host_binary()?, Role::Server, &flags).await?;
@@ -91,7 +98,8 @@ async fn server_flags() -> Result<K3sFlags> {
     Ok(flags)
 }
 
-/// Returns true if a flag of the server unit works in the trial's network and directory.
+/// Returns true if a flag of the k3s server unit works in the private network and the temporary
+/// directory of a trial restore.
 fn works_in_trial(flag: &str) -> bool {
     let mut parts = flag.split('=').map(|part| part.trim_start_matches('-'));
     match (parts.next().unwrap_or_default(), parts.next()) {
@@ -104,30 +112,31 @@ fn works_in_trial(flag: &str) -> bool {
 }
 
 async fn restore_into(
-    folder: &Path,
+    directory: &Path,
     snapshot: &Path,
     size: u64,
     token: &JoinToken,
     flags: &K3sFlags,
 ) -> Result<()> {
-    // a reset takes no `--token-file`, and `--token` would be for all to see
+    // A cluster reset does not accept `--token-file`, and `--token` would be visible in the process
+    // list.
     let mut environment = EnvFile::parse("");
     environment.set("K3S_TOKEN", token.password());
     // Old k3s releases exit if the config file that a variable names does not exist.
-    let config_file = folder.join("none.yaml");
+    let config_file = directory.join("none.yaml");
     write_atomically(&config_file, b"", 0o600)?;
     environment.set("K3S_CONFIG_FILE", &config_file.to_string_lossy());
-    write_atomically(&folder.join("env"), environment.text().as_bytes(), 0o600)?;
-    let program = host_binary()?;
-    let arguments = trial_arguments(folder, &program, snapshot, size, flags);
-    let out = run_command("systemd-run", &arguments, LIMIT).await?;
+    write_atomically(&directory.join("env"), environment.text().as_bytes(), 0o600)?;
+    let binary = host_binary()?;
+    let arguments = trial_arguments(directory, &binary, snapshot, size, flags);
+    let out = run_command("systemd-run", &arguments, TRIAL_TIMEOUT).await?;
     if out.success() {
         return Ok(());
     }
     Err(Error::failed(format!(
         "the test restore of {} failed: {}",
         snapshot.display(),
-        fatal_words(&out.stdout, &out.stderr)
+        fatal_message(&out.stdout, &out.stderr)
     ))
     .hint(
         "check the disk of this server with `dmesg`, then run `smartup snapshot save --local \
@@ -135,15 +144,16 @@ async fn restore_into(
     ))
 }
 
-/// Arguments for `systemd-run`. k3s wants a default route.
+/// Returns the `systemd-run` arguments for a trial restore. The command adds a default route, which
+/// k3s requires.
 fn trial_arguments(
-    folder: &Path,
-    program: &Path,
+    directory: &Path,
+    binary: &Path,
     snapshot: &Path,
     size: u64,
     flags: &K3sFlags,
 ) -> Vec<String> {
-    let folder = folder.display();
+    let directory = directory.display();
     let memory = size.saturating_mul(2).saturating_add(BASE_MEMORY);
     let mut arguments: Vec<String> = [
         "--quiet",
@@ -153,8 +163,8 @@ fn trial_arguments(
         &format!("--unit={UNIT}"),
         "--property=PrivateNetwork=yes",
         "--property=ProtectSystem=strict",
-        &format!("--property=ReadWritePaths={folder}"),
-        &format!("--property=EnvironmentFile={folder}/env"),
+        &format!("--property=ReadWritePaths={directory}"),
+        &format!("--property=EnvironmentFile={directory}/env"),
         "--property=PrivateTmp=yes",
         "--property=Nice=10",
         // Weights slow the trial down only while other units need the CPU or the disk.
@@ -163,17 +173,17 @@ fn trial_arguments(
         &format!("--property=MemoryMax={memory}"),
         // If the host has no free memory, the kernel kills the trial instead of the live etcd.
         "--property=OOMScoreAdjust=1000",
-        &format!("--property=RuntimeMaxSec={}", LIMIT.as_secs()),
+        &format!("--property=RuntimeMaxSec={}", TRIAL_TIMEOUT.as_secs()),
         "sh",
         "-c",
         "ip route add default dev lo && exec \"$@\"",
         "sh",
-        &program.display().to_string(),
+        &binary.display().to_string(),
         "server",
         "--disable-agent",
         "--node-ip=127.0.0.1",
-        &format!("--data-dir={folder}"),
-        &format!("--write-kubeconfig={folder}/kubeconfig"),
+        &format!("--data-dir={directory}"),
+        &format!("--write-kubeconfig={directory}/kubeconfig"),
     ]
     .map(str::to_owned)
     .into();
@@ -183,8 +193,8 @@ fn trial_arguments(
     arguments
 }
 
-/// The fatal line that k3s ended with, or the last that was said.
-fn fatal_words(stdout: &str, stderr: &str) -> String {
+/// Returns the last fatal log line of k3s, or else the last non-empty line of output.
+fn fatal_message(stdout: &str, stderr: &str) -> String {
     let lines = || stdout.lines().chain(stderr.lines());
     let fatal = lines().rfind(|line| line.contains("level=fatal"));
     fatal
@@ -193,12 +203,12 @@ fn fatal_words(stdout: &str, stderr: &str) -> String {
         .into()
 }
 
-fn refuse_without_room(size: u64) -> Result<()> {
-    let what = format!("cannot determine the free disk space in {}", Host::STATE);
-    let disk = rustix::fs::statvfs(Host::STATE).context(&what)?;
+fn check_disk_space(size: u64) -> Result<()> {
+    let context = format!("cannot determine the free disk space in {}", Host::STATE);
+    let disk = rustix::fs::statvfs(Host::STATE).context(&context)?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    // etcd of the cluster goes on writing meanwhile
-    let needed = size.saturating_mul(3).saturating_add(2 * LOG);
+    // Reserve extra space, because the live etcd keeps writing during the trial.
+    let needed = size.saturating_mul(3).saturating_add(2 * WAL_BYTES);
     if free >= needed {
         return Ok(());
     }
@@ -253,9 +263,9 @@ mod tests {
     }
 
     #[test]
-    fn k3ss_own_reason_is_told() {
-        let said = "time=1 level=info msg=x\ntime=2 level=fatal msg=\"expected sha256\"\ntime=3 level=info msg=y\n";
-        assert!(fatal_words("", said).contains("expected sha256"));
-        assert_eq!(fatal_words("", "Failed to start\n\n"), "Failed to start");
+    fn reports_the_fatal_log_line_of_k3s() {
+        let stderr = "time=1 level=info msg=x\ntime=2 level=fatal msg=\"expected sha256\"\ntime=3 level=info msg=y\n";
+        assert!(fatal_message("", stderr).contains("expected sha256"));
+        assert_eq!(fatal_message("", "Failed to start\n\n"), "Failed to start");
     }
 }

@@ -1,21 +1,22 @@
-//! ARP for IPv4 over Ethernet (RFC 826), as RFC 5227 uses it to find out whether an address is in
-//! use.
+//! Builds and parses ARP packets for IPv4 over Ethernet (RFC 826), to detect whether an address is
+//! in use (RFC 5227).
 
 use std::net::Ipv4Addr;
 
 use super::ip::ipv4_at;
 use super::{AddressClaim, ClaimKind, MacAddress};
 
-/// Ethernet's number for ARP.
+/// The Ethernet protocol number of ARP.
 pub(super) const PROTOCOL: u16 = 0x0806;
 
 const REQUEST: u16 = 1;
-/// Ethernet, IPv4, addresses of 6 and 4 bytes.
+/// The fixed start of an ARP packet: hardware type Ethernet, protocol type IPv4, and address
+/// lengths of 6 and 4 bytes.
 const HEADER: [u8; 6] = [0, 1, 8, 0, 6, 4];
 
-/// A probe (RFC 5227, 2.1.1): a request whose sender address is all zeroes, so that nobody learns
-/// it.
-pub(super) fn build_probe(own: MacAddress, wanted: Ipv4Addr) -> Vec<u8> {
+/// Builds an ARP probe for `address` (RFC 5227, 2.1.1). A probe is a request with the sender IP
+/// address 0.0.0.0, so that other hosts do not update their ARP caches.
+pub(super) fn build_probe(own: MacAddress, address: Ipv4Addr) -> Vec<u8> {
     let [high, low] = REQUEST.to_be_bytes();
     [
         &HEADER[..],
@@ -23,14 +24,14 @@ pub(super) fn build_probe(own: MacAddress, wanted: Ipv4Addr) -> Vec<u8> {
         &own.0,
         &Ipv4Addr::UNSPECIFIED.octets(),
         &[0; 6],
-        &wanted.octets(),
+        &address.octets(),
     ]
     .concat()
 }
 
-/// Reads a claim to the address from a packet: any packet that comes from it, or somebody else's
-/// probe for it (RFC 5227, 2.1.1).
-pub(super) fn read_claim(packet: &[u8], wanted: Ipv4Addr) -> Option<AddressClaim> {
+/// Returns the claim to `address` that an ARP packet makes, if any. A claim is any packet sent from
+/// `address`, or another host's probe for `address` (RFC 5227, 2.1.1).
+pub(super) fn read_claim(packet: &[u8], address: Ipv4Addr) -> Option<AddressClaim> {
     let packet: &[u8; 28] = packet.first_chunk()?;
     if packet[..6] != HEADER {
         return None;
@@ -38,14 +39,14 @@ pub(super) fn read_claim(packet: &[u8], wanted: Ipv4Addr) -> Option<AddressClaim
     let operation = u16::from_be_bytes([packet[6], packet[7]]);
     let mac = MacAddress(*packet[8..].first_chunk()?);
     let (sender, target) = (ipv4_at(packet, 14)?, ipv4_at(packet, 24)?);
-    let how = if sender == wanted {
-        ClaimKind::Answers
-    } else if operation == REQUEST && sender.is_unspecified() && target == wanted {
+    let kind = if sender == address {
+        ClaimKind::Holds
+    } else if operation == REQUEST && sender.is_unspecified() && target == address {
         ClaimKind::Probes
     } else {
         return None;
     };
-    Some(AddressClaim { mac, how })
+    Some(AddressClaim { mac, kind })
 }
 
 #[cfg(test)]
@@ -55,7 +56,8 @@ mod tests {
     const OWN: MacAddress = MacAddress([2, 0x79, 0, 0, 0, 1]);
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 10);
 
-    /// A reply as tcpdump showed it, of 02:79:00:00:00:02 for 10.0.0.10, with Ethernet's padding.
+    /// An ARP reply from 02:79:00:00:00:02 for 10.0.0.10, captured with tcpdump. Includes the
+    /// Ethernet padding.
     const REPLY: [u8; 46] = {
         let mut p = [0; 46];
         let head = [
@@ -70,25 +72,25 @@ mod tests {
     };
 
     #[test]
-    fn an_answer_claims() {
+    fn an_arp_reply_is_a_claim() {
         let claim = read_claim(&REPLY, VIP).unwrap();
         assert_eq!(
-            (claim.mac.to_string().as_str(), claim.how),
-            ("02:79:00:00:00:02", ClaimKind::Answers)
+            (claim.mac.to_string().as_str(), claim.kind),
+            ("02:79:00:00:00:02", ClaimKind::Holds)
         );
         assert_eq!(super::read_claim(&REPLY, Ipv4Addr::new(10, 0, 0, 11)), None);
         assert_eq!(super::read_claim(&REPLY[..27], VIP), None);
     }
 
     #[test]
-    fn somebody_elses_probe_claims_and_a_question_does_not() {
+    fn an_arp_probe_is_a_claim_but_a_request_is_not() {
         let mut packet = build_probe(OWN, VIP);
         assert_eq!(packet.len(), 28);
         assert_eq!(
             read_claim(&packet, VIP),
             Some(AddressClaim {
                 mac: OWN,
-                how: ClaimKind::Probes
+                kind: ClaimKind::Probes
             })
         );
         packet[14..18].copy_from_slice(&[10, 0, 0, 12]);
@@ -100,27 +102,27 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_claims() {
+    fn an_arp_announcement_is_a_claim() {
         let mut packet = build_probe(OWN, VIP);
         packet[14..18].copy_from_slice(&VIP.octets());
         assert_eq!(
             read_claim(&packet, VIP),
             Some(AddressClaim {
                 mac: OWN,
-                how: ClaimKind::Answers
+                kind: ClaimKind::Holds
             })
         );
     }
 
     proptest::proptest! {
         #[test]
-        fn takes_any_bytes(packet: Vec<u8>, vip: u32) {
+        fn arbitrary_bytes_do_not_panic(packet: Vec<u8>, vip: u32) {
             let _ = read_claim(&packet, vip.into());
         }
 
         #[test]
-        fn a_probe_is_read_back(mac: [u8; 6], vip in 1_u32..) {
-            proptest::prop_assert_eq!(read_claim(&build_probe(MacAddress(mac), vip.into()), vip.into()), Some(AddressClaim { mac: MacAddress(mac), how: ClaimKind::Probes }));
+        fn an_arp_probe_round_trips(mac: [u8; 6], vip in 1_u32..) {
+            proptest::prop_assert_eq!(read_claim(&build_probe(MacAddress(mac), vip.into()), vip.into()), Some(AddressClaim { mac: MacAddress(mac), kind: ClaimKind::Probes }));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The Internet checksum.
+//! Computes the Internet checksum (RFC 1071).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The Internet checksum (RFC 1071) of all parts one after the other; 0 over data that holds its
-/// right checksum. Every part but the last must have an even length.
+/// Returns the Internet checksum (RFC 1071) of the concatenated parts. The result is 0 for data
+/// that contains a correct checksum. Every part except the last must have an even length.
 pub(super) fn internet_checksum(parts: &[&[u8]]) -> u16 {
     let mut sum = 0_u32;
     for part in parts {
@@ -17,8 +17,8 @@ pub(super) fn internet_checksum(parts: &[&[u8]]) -> u16 {
     !u16::from_be_bytes([high, low])
 }
 
-/// The pseudo header that upper-layer checksums cover: RFC 8200, 8.1 for IPv6; RFC 9293, 3.1 for
-/// IPv4.
+/// Returns the pseudo header that upper-layer checksums cover. See RFC 8200, 8.1 for IPv6, and RFC
+/// 9293, 3.1 for IPv4.
 pub(super) fn pseudo_header(
     source: IpAddr,
     destination: IpAddr,
@@ -52,8 +52,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_the_rfcs_own_example() {
-        // RFC 1071, 3: the one's complement sum of these is ddf2
+    fn matches_the_example_in_rfc_1071() {
+        // According to RFC 1071, 3, the sum of these bytes is 0xddf2.
         assert_eq!(
             internet_checksum(&[&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]]),
             !0xddf2
@@ -70,12 +70,12 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn over_its_own_checksum_it_is_zero(mut data: Vec<u8>) {
+        fn data_with_a_correct_checksum_sums_to_zero(mut data: Vec<u8>) {
             if data.len() % 2 == 1 {
                 data.push(0);
             }
             let sum = internet_checksum(&[&data]).to_be_bytes();
-            // a sum of all ones says the same as one of zero
+            // 0xffff and 0 both represent zero in Internet checksum arithmetic.
             proptest::prop_assert!(matches!(internet_checksum(&[&data, &sum]), 0 | 0xffff));
         }
     }

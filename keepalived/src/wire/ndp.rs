@@ -1,5 +1,5 @@
-//! Neighbour discovery (RFC 4861) in ARP's place: a solicitation as duplicate address detection
-//! sends it (RFC 4862, 5.4.2).
+//! Builds and parses neighbor discovery packets (RFC 4861), the IPv6 equivalent of ARP. A probe is
+//! a neighbor solicitation as in duplicate address detection (RFC 4862, 5.4.2).
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -7,20 +7,21 @@ use super::checksum::{internet_checksum, pseudo_header};
 use super::ip::{on_link, v6_packet};
 use super::{AddressClaim, ClaimKind, MacAddress};
 
-/// IPv6's number for its control messages.
+/// The IP protocol number of `ICMPv6`.
 pub(super) const PROTOCOL: u8 = 58;
 
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// The options with the sender's and the target's hardware address (RFC 4861, 4.6.1).
+/// The type of the option that contains the MAC address of the target (RFC 4861, 4.6.1).
 const TARGET_LINK_LAYER: u8 = 2;
 
-/// A probe: a solicitation from the unspecified address, which is answered to all nodes; and the
-/// group's hardware address that it goes to.
-pub(super) fn build_probe(wanted: Ipv6Addr) -> (MacAddress, Vec<u8>) {
-    let [.., high, low] = wanted.segments();
+/// Builds a probe for `address`, and returns the destination multicast MAC address and the packet.
+/// The probe is a neighbor solicitation from the unspecified address, so the reply goes to all
+/// nodes.
+pub(super) fn build_probe(address: Ipv6Addr) -> (MacAddress, Vec<u8>) {
+    let [.., high, low] = address.segments();
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | (high & 0xff), low);
-    let mut message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &wanted.octets()].concat();
+    let mut message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &address.octets()].concat();
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let sum = internet_checksum(&[
         &pseudo_header(Ipv6Addr::UNSPECIFIED.into(), group.into(), PROTOCOL, length),
@@ -34,12 +35,13 @@ pub(super) fn build_probe(wanted: Ipv6Addr) -> (MacAddress, Vec<u8>) {
     )
 }
 
-/// Reads a claim to the address from a packet that came from `from`: an advertisement of it,
-/// anything sent from it, or somebody else's probe for it.
+/// Returns the claim to `address` that a packet from the MAC address `from` makes, if any. A claim
+/// is a neighbor advertisement for `address`, a solicitation sent from `address`, or another host's
+/// probe for `address`.
 pub(super) fn read_claim(
     packet: &[u8],
     from: MacAddress,
-    wanted: Ipv6Addr,
+    address: Ipv6Addr,
 ) -> Option<AddressClaim> {
     let ip = on_link(packet, PROTOCOL)?;
     let length = u16::try_from(ip.payload.len()).ok()?;
@@ -53,22 +55,22 @@ pub(super) fn read_claim(
     let message: &[u8; 24] = ip.payload.first_chunk()?;
     let target = Ipv6Addr::from(*message[8..].first_chunk::<16>()?);
     match message[0] {
-        ADVERTISEMENT if target == wanted => {
+        ADVERTISEMENT if target == address => {
             let mac = target_link_layer(ip.payload.get(24..)?).unwrap_or(from);
             Some(AddressClaim {
                 mac,
-                how: ClaimKind::Answers,
+                kind: ClaimKind::Holds,
             })
         }
-        SOLICITATION if target == wanted && ip.source == IpAddr::V6(Ipv6Addr::UNSPECIFIED) => {
+        SOLICITATION if target == address && ip.source == IpAddr::V6(Ipv6Addr::UNSPECIFIED) => {
             Some(AddressClaim {
                 mac: from,
-                how: ClaimKind::Probes,
+                kind: ClaimKind::Probes,
             })
         }
-        SOLICITATION if ip.source == IpAddr::V6(wanted) => Some(AddressClaim {
+        SOLICITATION if ip.source == IpAddr::V6(address) => Some(AddressClaim {
             mac: from,
-            how: ClaimKind::Answers,
+            kind: ClaimKind::Holds,
         }),
         _ => None,
     }
@@ -83,7 +85,7 @@ fn target_link_layer(mut options: &[u8]) -> Option<MacAddress> {
                 .first_chunk::<6>()
                 .map(|mac| MacAddress(*mac));
         }
-        // a length of 0 would go on for ever (RFC 4861, 4.6)
+        // An option length of 0 would cause an infinite loop (RFC 4861, 4.6).
         options = options.get(length.max(8)..)?;
     }
     None
@@ -126,40 +128,46 @@ mod tests {
             read_claim(&packet, OTHER, VIP),
             Some(AddressClaim {
                 mac: OTHER,
-                how: ClaimKind::Probes
+                kind: ClaimKind::Probes
             }),
             "a probe from another host is recognized"
         );
     }
 
     #[test]
-    fn an_advertisement_claims() {
-        let with = advertisement(VIP, &[2, 1, 2, 0x79, 0, 0, 0, 3]);
+    fn a_neighbor_advertisement_is_a_claim() {
+        let with_option = advertisement(VIP, &[2, 1, 2, 0x79, 0, 0, 0, 3]);
         assert_eq!(
-            read_claim(&with, OTHER, VIP).unwrap().mac.to_string(),
+            read_claim(&with_option, OTHER, VIP)
+                .unwrap()
+                .mac
+                .to_string(),
             "02:79:00:00:00:03"
         );
         assert_eq!(
             read_claim(&advertisement(VIP, &[]), OTHER, VIP),
             Some(AddressClaim {
                 mac: OTHER,
-                how: ClaimKind::Answers
+                kind: ClaimKind::Holds
             })
         );
-        assert_eq!(read_claim(&with, OTHER, "fd00::1".parse().unwrap()), None);
-        let mut damaged = with.clone();
+        assert_eq!(
+            read_claim(&with_option, OTHER, "fd00::1".parse().unwrap()),
+            None
+        );
+        let mut damaged = with_option.clone();
         damaged[50] ^= 1;
         assert_eq!(read_claim(&damaged, OTHER, VIP), None);
     }
 
     #[test]
-    fn an_option_without_length_ends() {
+    fn a_zero_length_option_does_not_loop() {
         assert_eq!(target_link_layer(&[1, 0, 0, 0, 0, 0, 0, 0, 9]), None);
     }
 
     proptest::proptest! {
         #[test]
-        fn takes_any_bytes(packet: Vec<u8>, options: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(packet: Vec<u8>, options: Vec<u8>) {
             let _ = read_claim(&packet, OTHER, VIP);
             let _ = target_link_layer(&options);
             let _ = read_claim(&advertisement(VIP, &options), OTHER, VIP);

@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::InterfaceName;
-use engine::{Result, folder_entries};
+use engine::{Result, directory_entries};
 
-use super::{AddressClaim, ClaimKind, HeardRouter, MacAddress, ProbePace, who_has};
+use super::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, ProbePace, who_has};
 
 /// Removes the claims that come from another NIC of this host, or from another NIC of a host that
 /// advertises the VIP. Claims to an IPv6 VIP stay unchanged, because only the NIC that has an IPv6
@@ -27,14 +27,14 @@ pub async fn without_sibling_nics(
     interface: &InterfaceName,
     vip: IpAddr,
     mut claims: Vec<AddressClaim>,
-    heard: &[HeardRouter],
+    routers: &[ObservedRouter],
 ) -> Result<Vec<AddressClaim>> {
     if vip.is_ipv6() {
         return Ok(claims);
     }
     let own = own_macs();
     claims.retain(|claim| !own.contains(&claim.mac.to_string()));
-    let advertisers = Advertisers::of(vip, heard);
+    let advertisers = Advertisers::of(vip, routers);
     for source in &advertisers.sources {
         if advertisers.explain_all(&claims) {
             break;
@@ -47,41 +47,43 @@ pub async fn without_sibling_nics(
 
 /// Returns the MAC addresses of all interfaces of this host, as sysfs prints them.
 fn own_macs() -> BTreeSet<String> {
-    folder_entries(Path::new("/sys/class/net"))
+    directory_entries(Path::new("/sys/class/net"))
         .filter_map(|link| fs::read_to_string(link.path().join("address")).ok())
         .map(|mac| mac.trim().to_owned())
         .collect()
 }
 
-/// The hosts that advertise the VIP.
+/// The MAC addresses and IP addresses of the hosts that send VRRP advertisements for the VIP.
 struct Advertisers {
-    /// The MAC addresses that send the advertisements.
+    /// The source MAC addresses of the VRRP advertisements for the VIP.
     macs: BTreeSet<MacAddress>,
-    /// The IP addresses that identify the hosts.
+    /// The source IP addresses of the VRRP advertisements for the VIP, excluding the VIP itself.
     sources: BTreeSet<IpAddr>,
 }
 
 impl Advertisers {
-    fn of(vip: IpAddr, heard: &[HeardRouter]) -> Self {
-        let routers = heard
+    fn of(vip: IpAddr, routers: &[ObservedRouter]) -> Self {
+        let advertisers = routers
             .iter()
-            .filter(|router| router.advert.addresses.contains(&vip));
+            .filter(|router| router.advertisement.addresses.contains(&vip));
         Self {
-            macs: routers.clone().map(|router| router.mac).collect(),
+            macs: advertisers.clone().map(|router| router.mac).collect(),
             // A probe for the VIP itself would attribute every claim to the advertiser.
-            sources: routers
-                .map(|router| router.advert.source)
+            sources: advertisers
+                .map(|router| router.advertisement.source)
                 .filter(|source| *source != vip)
                 .collect(),
         }
     }
 
-    /// Returns true if every reply among the claims comes from an advertising NIC.
+    /// Returns true if every MAC address that holds the VIP according to `claims` also sends VRRP
+    /// advertisements for the VIP.
     fn explain_all(&self, claims: &[AddressClaim]) -> bool {
         replying(claims).all(|mac| self.macs.contains(&mac))
     }
 
-    /// Removes the claims of the other NICs that sent `replies` for the address of an advertiser.
+    /// Removes the VIP claims that come from another NIC of an advertising host. Such a NIC appears
+    /// in `replies`, the ARP replies for the host's own address, but sends no VRRP advertisements.
     fn remove_siblings(&self, claims: &mut Vec<AddressClaim>, replies: &[AddressClaim]) {
         claims.retain(|claim| {
             self.macs.contains(&claim.mac) || !replying(replies).any(|mac| mac == claim.mac)
@@ -92,7 +94,7 @@ impl Advertisers {
 fn replying(claims: &[AddressClaim]) -> impl Iterator<Item = MacAddress> {
     claims
         .iter()
-        .filter(|claim| claim.how == ClaimKind::Answers)
+        .filter(|claim| claim.kind == ClaimKind::Holds)
         .map(|claim| claim.mac)
 }
 
@@ -101,26 +103,26 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::wire::VrrpAdvert;
+    use crate::wire::VrrpAdvertisement;
 
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 10));
 
-    fn claim(nic: u8, how: ClaimKind) -> AddressClaim {
+    fn claim(nic: u8, kind: ClaimKind) -> AddressClaim {
         AddressClaim {
             mac: MacAddress([2, 0x79, 0, 0, 0, nic]),
-            how,
+            kind,
         }
     }
 
     fn reply(nic: u8) -> AddressClaim {
-        claim(nic, ClaimKind::Answers)
+        claim(nic, ClaimKind::Holds)
     }
 
     /// Returns an advertisement for `address` from 10.0.0.`host`, whose NIC has the same number.
-    fn advertisement(host: u8, address: IpAddr) -> HeardRouter {
-        HeardRouter {
+    fn advertisement(host: u8, address: IpAddr) -> ObservedRouter {
+        ObservedRouter {
             mac: reply(host).mac,
-            advert: VrrpAdvert {
+            advertisement: VrrpAdvertisement {
                 source: IpAddr::from([10, 0, 0, host]),
                 version: 3,
                 router_id: 10,
@@ -150,12 +152,12 @@ mod tests {
 
     #[test]
     fn neither_another_virtual_router_nor_the_vip_is_probed() {
-        let heard = [
+        let routers = [
             advertisement(10, VIP),
             advertisement(11, VIP),
             advertisement(12, IpAddr::from([10, 0, 0, 77])),
         ];
         let expected = BTreeSet::from([IpAddr::from([10, 0, 0, 11])]);
-        assert_eq!(Advertisers::of(VIP, &heard).sources, expected);
+        assert_eq!(Advertisers::of(VIP, &routers).sources, expected);
     }
 }

@@ -1,5 +1,6 @@
-//! A packet socket on one interface: the only `unsafe` of the project, since neither the standard
-//! library nor socket2 knows a link-layer address (`sockaddr_ll`, packet(7)).
+//! A packet socket that is bound to one interface. This module contains the only `unsafe` code of
+//! the project, because neither the standard library nor socket2 supports link-layer addresses
+//! (`sockaddr_ll`, packet(7)).
 #![allow(unsafe_code)]
 
 use std::io;
@@ -9,13 +10,13 @@ use std::time::Instant;
 use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 
-use super::MacAddress;
+use super::{BpfInstruction, MacAddress, ReceivedPacket};
 
-/// The largest packet of interest; what is longer is cut off and then fails to parse.
+/// The size of the receive buffer, in bytes. A longer packet is truncated, and then fails to parse.
 const MTU: usize = 2048;
 
-/// Receives and sends packets of one protocol without their link-layer header. It sees what arrives
-/// before any firewall.
+/// A socket that sends and receives packets of one protocol without the link-layer header. The
+/// socket receives packets before any firewall filters the traffic.
 pub(super) struct PacketSocket {
     socket: Socket,
     index: u32,
@@ -23,23 +24,20 @@ pub(super) struct PacketSocket {
     mac: MacAddress,
 }
 
-/// A packet that arrived, and from where.
-pub(super) struct ReceivedPacket {
-    /// The sender's hardware address.
-    pub from: MacAddress,
-    /// From the network layer's header on.
-    pub packet: Vec<u8>,
-}
-
 impl PacketSocket {
-    /// Opens it for an Ethernet protocol (`ETH_P_ARP`, …). With a filter (classic BPF) the kernel
-    /// hands over only what passes it; an empty one passes all.
-    pub fn open(interface: &str, protocol: u16, filter: &[SockFilter]) -> io::Result<Self> {
-        // of no protocol at first: nothing may arrive before the filter is there
+    /// Opens a packet socket on `interface` for an Ethernet protocol such as `ETH_P_ARP`. The
+    /// kernel delivers only the packets that pass the classic BPF `filter`. An empty filter accepts
+    /// all packets.
+    pub fn open(interface: &str, protocol: u16, filter: &[BpfInstruction]) -> io::Result<Self> {
+        // Start with protocol 0, so that no packet arrives before the filter is attached.
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(0)))?;
         let index = name_to_index(&socket, interface)?;
         if !filter.is_empty() {
-            socket.attach_filter(filter)?;
+            let program: Vec<SockFilter> = filter
+                .iter()
+                .map(|&(code, if_true, if_false, k)| SockFilter::new(code, if_true, if_false, k))
+                .collect();
+            socket.attach_filter(&program)?;
         }
         socket.bind(&link_layer(index, protocol, None)?)?;
         let (mac, _) = hardware_address(socket.local_addr()?).ok_or_else(|| {
@@ -56,31 +54,32 @@ impl PacketSocket {
         })
     }
 
-    /// The interface's index.
+    /// Returns the index of the network interface to which the packet socket is bound.
     pub fn index(&self) -> u32 {
         self.index
     }
 
-    /// The interface's own hardware address.
+    /// Returns the MAC address of the network interface to which the packet socket is bound.
     pub fn mac(&self) -> MacAddress {
         self.mac
     }
 
-    /// Sends a packet to a hardware address.
+    /// Sends a packet to a MAC address.
     pub fn send(&self, to: MacAddress, packet: &[u8]) -> io::Result<()> {
         self.socket
             .send_to(packet, &link_layer(self.index, self.protocol, Some(to))?)
             .map(|_| ())
     }
 
-    /// The next packet that arrives from elsewhere; None when none did until then.
-    pub fn receive(&self, until: Instant) -> io::Result<Option<ReceivedPacket>> {
+    /// Returns the next packet from another host, or `None` if no such packet arrives before
+    /// `deadline`.
+    pub fn receive(&self, deadline: Instant) -> io::Result<Option<ReceivedPacket>> {
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(None);
             }
-            self.socket.set_read_timeout(Some(left))?;
+            self.socket.set_read_timeout(Some(remaining))?;
             let mut buffer = [MaybeUninit::<u8>::uninit(); MTU];
             let (length, from) = match self.socket.recv_from(&mut buffer) {
                 Ok(received) => received,
@@ -116,8 +115,8 @@ impl PacketSocket {
 fn link_layer(index: u32, protocol: u16, to: Option<MacAddress>) -> io::Result<SockAddr> {
     let too_large = |_| io::Error::from(io::ErrorKind::InvalidInput);
     let mut storage = SockAddrStorage::zeroed();
-    // SAFETY: sockaddr_ll is a socket address, so it fits into a sockaddr_storage with its
-    // alignment, and all zeroes are a valid one.
+    // SAFETY: sockaddr_ll is a socket address type, so sockaddr_storage has sufficient size and
+    // alignment. All zeroes are a valid sockaddr_ll.
     let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
     address.sll_family = libc::AF_PACKET.try_into().map_err(too_large)?;
     address.sll_protocol = protocol.to_be();
@@ -129,23 +128,24 @@ fn link_layer(index: u32, protocol: u16, to: Option<MacAddress>) -> io::Result<S
     let length = size_of::<libc::sockaddr_ll>()
         .try_into()
         .map_err(too_large)?;
-    // SAFETY: the storage holds a sockaddr_ll of this length, as its family says.
+    // SAFETY: The storage contains a sockaddr_ll of this length, and the family field matches that
+    // type.
     Ok(unsafe { SockAddr::new(storage, length) })
 }
 
-/// The hardware address in a packet socket's address, and what kind of packet it was
-/// (`sll_pkttype`).
+/// Returns the MAC address and the packet type (`sll_pkttype`) from the address of a packet socket.
+/// Returns `None` for another address family, or if there is no 6-byte MAC address.
 fn hardware_address(from: SockAddr) -> Option<(MacAddress, u8)> {
-    // the kernel leaves away what the hardware address does not fill
+    // The kernel omits the unused bytes of `sll_addr` from the length.
     let long_enough =
         usize::try_from(from.len()).is_ok_and(|l| l >= offset_of!(libc::sockaddr_ll, sll_addr) + 6);
     if i32::from(from.family()) != libc::AF_PACKET || !long_enough {
         return None;
     }
     let mut storage = from.as_storage();
-    // SAFETY: the family says that it is a sockaddr_ll, which fits into the storage with its
-    // alignment; all its fields are integers, and what the kernel did not write of them is zero or
-    // left from before, but initialised.
+    // SAFETY: The family is AF_PACKET, so the address is a sockaddr_ll, for which the storage has
+    // sufficient size and alignment. All fields are integers. The bytes that the kernel did not
+    // write are zero or stale, but initialized.
     let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
     let bytes = address.sll_addr.first_chunk::<6>()?;
     (address.sll_halen == 6).then_some((MacAddress(*bytes), address.sll_pkttype))
@@ -156,14 +156,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_comes_back_as_it_went() {
+    fn a_link_layer_address_round_trips() {
         let mac = MacAddress([2, 0x79, 0, 0, 0, 1]);
         let address = link_layer(7, 0x0806, Some(mac)).unwrap();
         assert_eq!(hardware_address(address).unwrap().0, mac);
     }
 
     #[test]
-    fn another_family_is_not_taken_for_one() {
+    fn rejects_a_socket_address_without_a_mac_address() {
         let address = SockAddr::from("127.0.0.1:1".parse::<std::net::SocketAddr>().unwrap());
         assert!(hardware_address(address).is_none());
         assert!(

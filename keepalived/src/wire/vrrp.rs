@@ -1,4 +1,4 @@
-//! VRRP version 2 (RFC 3768) and 3 (RFC 5798) adverts.
+//! Parses advertisements of VRRP version 2 (RFC 3768) and version 3 (RFC 5798).
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,44 +6,45 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::checksum::{internet_checksum, pseudo_header};
 use super::ip::{OnLink, on_link};
 
-/// IP's number for VRRP.
+/// The IP protocol number of VRRP.
 pub(super) const PROTOCOL: u8 = 112;
 
 const ADVERTISEMENT: u8 = 1;
-/// Authentication by a password in clear (RFC 2338, 5.3.6.2; RFC 3768 took it away, keepalived kept
-/// it).
+/// The authentication type for a cleartext password (RFC 2338, 5.3.6.2). RFC 3768 removed this
+/// type, but keepalived still supports the type.
 const PASSWORD: u8 = 1;
 
-/// Advert of a VRRP router.
+/// A parsed VRRP advertisement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VrrpAdvert {
-    /// Address that it came from; for IPv6 mostly a link-local one.
+pub struct VrrpAdvertisement {
+    /// The source IP address of the advertisement. With IPv6, the address is usually link-local.
     pub source: IpAddr,
-    /// 2 or 3.
+    /// The VRRP version, which is 2 or 3.
     pub version: u8,
-    /// The virtual router's id.
+    /// The virtual router ID (VRID).
     pub router_id: u8,
-    /// 1 to 255; 0 = it resigns.
+    /// The VRRP priority of the sender, from 1 to 255. The value 0 means that the sender is giving
+    /// up the master role.
     pub priority: u8,
-    /// Time between adverts, in hundredths of a second.
+    /// The advertisement interval, in centiseconds.
     pub interval: u16,
-    /// The addresses that it announces.
+    /// The virtual IP addresses that the router advertises.
     pub addresses: Vec<IpAddr>,
-    /// Version 2's password.
-    pub password: Option<HeardPassword>,
+    /// The cleartext password of VRRP version 2. `None` if the advertisement has no password.
+    pub password: Option<ObservedPassword>,
 }
 
-/// A password that was heard on the wire. Debug does not show it.
+/// The password from a received VRRP advertisement. `Debug` redacts the password.
 #[derive(Clone, PartialEq, Eq)]
-pub struct HeardPassword([u8; 8]);
+pub struct ObservedPassword([u8; 8]);
 
-impl HeardPassword {
+impl ObservedPassword {
     #[cfg(test)]
     pub(crate) fn of(bytes: [u8; 8]) -> Self {
         Self(bytes)
     }
 
-    /// True if it is this one (shorter ones are filled up with zeroes).
+    /// Returns true if the received password equals `password`, padded with zeroes to 8 bytes.
     pub fn matches(&self, password: &str) -> bool {
         let mut bytes = [0; 8];
         bytes
@@ -54,14 +55,15 @@ impl HeardPassword {
     }
 }
 
-impl fmt::Debug for HeardPassword {
+impl fmt::Debug for ObservedPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Password(redacted)")
     }
 }
 
-/// Reads an IP packet; None when it is not a whole, undamaged advert from this link.
-pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
+/// Parses an IP packet as a VRRP advertisement. Returns `None` unless the packet is a complete
+/// advertisement with a valid checksum from the local link.
+pub(super) fn parse_advertisement(packet: &[u8]) -> Option<VrrpAdvertisement> {
     let ip = on_link(packet, PROTOCOL)?;
     let header: &[u8; 8] = ip.payload.first_chunk()?;
     let (version, kind, count) = (header[0] >> 4, header[0] & 15, usize::from(header[3]));
@@ -85,10 +87,11 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
                 u16::from(header[5]) * 100,
                 password
                     .filter(|_| header[4] == PASSWORD)
-                    .map(|b| HeardPassword(*b)),
+                    .map(|b| ObservedPassword(*b)),
             )
         }
-        // over IPv4 some leave the pseudo header out: RFC 5798, 5.2.8 can be read either way
+        // Some IPv4 implementations omit the pseudo header from the checksum, because RFC 5798,
+        // 5.2.8 is ambiguous.
         3 if has_pseudo_header_checksum(&ip)
             || (ip.source.is_ipv4() && has_plain_checksum(&ip)) =>
         {
@@ -96,7 +99,7 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
         }
         _ => return None,
     };
-    Some(VrrpAdvert {
+    Some(VrrpAdvertisement {
         source: ip.source,
         version,
         router_id: header[1],
@@ -107,12 +110,12 @@ pub(super) fn parse_advert(packet: &[u8]) -> Option<VrrpAdvert> {
     })
 }
 
-/// True if an advert's checksum is right for the advert alone.
+/// Returns true if the checksum of a VRRP advertisement is valid without the IP pseudo header.
 fn has_plain_checksum(ip: &OnLink<'_>) -> bool {
     internet_checksum(&[ip.payload]) == 0
 }
 
-/// True if an advert's checksum is right with IP's pseudo header.
+/// Returns true if the checksum of a VRRP advertisement is valid with the IP pseudo header.
 fn has_pseudo_header_checksum(ip: &OnLink<'_>) -> bool {
     let length = u16::try_from(ip.payload.len()).unwrap_or(u16::MAX);
     internet_checksum(&[
@@ -145,8 +148,8 @@ mod tests {
         .concat()
     }
 
-    /// With its checksum filled in.
-    fn summed(mut payload: Vec<u8>, pseudo: &[u8]) -> Vec<u8> {
+    /// Returns the VRRP payload with the checksum field filled in.
+    fn with_checksum(mut payload: Vec<u8>, pseudo: &[u8]) -> Vec<u8> {
         let sum = internet_checksum(&[pseudo, &payload]).to_be_bytes();
         payload[6..8].copy_from_slice(&sum);
         payload
@@ -165,14 +168,14 @@ mod tests {
         let count = u8::try_from(addresses.len()).unwrap();
         let payload = [&[0x31, 10, 12, count, 0, 10, 0, 0], &addresses.concat()[..]].concat();
         let length = u16::try_from(payload.len()).unwrap();
-        v4_packet(&summed(payload, &v4_pseudo(length)))
+        v4_packet(&with_checksum(payload, &v4_pseudo(length)))
     }
 
     #[test]
     fn version_3() {
         let packet = v3_for(&[[10, 0, 0, 10], [10, 0, 0, 9]]);
-        let advert = parse_advert(&[&packet[..], &[0; 10]].concat()).unwrap();
-        let expected = VrrpAdvert {
+        let advertisement = parse_advertisement(&[&packet[..], &[0; 10]].concat()).unwrap();
+        let expected = VrrpAdvertisement {
             source: "10.0.0.11".parse().unwrap(),
             version: 3,
             router_id: 10,
@@ -181,18 +184,21 @@ mod tests {
             addresses: vec!["10.0.0.10".parse().unwrap(), "10.0.0.9".parse().unwrap()],
             password: None,
         };
-        assert_eq!(advert, expected);
+        assert_eq!(advertisement, expected);
         for n in 20..packet.len() {
             let mut damaged = packet.clone();
             damaged[n] ^= 0x41;
-            assert_eq!(parse_advert(&damaged), None, "byte {n}");
+            assert_eq!(parse_advertisement(&damaged), None, "byte {n}");
         }
     }
 
     #[test]
     fn version_3_with_the_older_checksum() {
-        let payload = summed(vec![0x31, 10, 12, 1, 0, 10, 0, 0, 10, 0, 0, 10], &[]);
-        assert_eq!(parse_advert(&v4_packet(&payload)).unwrap().version, 3);
+        let payload = with_checksum(vec![0x31, 10, 12, 1, 0, 10, 0, 0, 10, 0, 0, 10], &[]);
+        assert_eq!(
+            parse_advertisement(&v4_packet(&payload)).unwrap().version,
+            3
+        );
     }
 
     #[test]
@@ -202,14 +208,18 @@ mod tests {
         let vip: Ipv6Addr = "fd00::10".parse().unwrap();
         let payload = [&[0x31, 77, 12, 1, 0, 100, 0, 0], &vip.octets()[..]].concat();
         let pseudo = pseudo_header(source.into(), group.into(), 112, 24);
-        let packet = v6_packet(source, group, 112, &summed(payload.clone(), &pseudo));
-        let advert = parse_advert(&packet).unwrap();
+        let packet = v6_packet(source, group, 112, &with_checksum(payload.clone(), &pseudo));
+        let advertisement = parse_advertisement(&packet).unwrap();
         assert_eq!(
-            (advert.addresses, advert.interval, advert.router_id),
+            (
+                advertisement.addresses,
+                advertisement.interval,
+                advertisement.router_id
+            ),
             (vec![vip.into()], 100, 77)
         );
         assert_eq!(
-            parse_advert(&v6_packet(source, group, 112, &summed(payload, &[]))),
+            parse_advertisement(&v6_packet(source, group, 112, &with_checksum(payload, &[]))),
             None,
             "IPv6 always sums the pseudo header"
         );
@@ -222,13 +232,17 @@ mod tests {
             b"mypass\0\0",
         ]
         .concat();
-        let advert = parse_advert(&v4_packet(&summed(payload, &[]))).unwrap();
+        let advertisement = parse_advertisement(&v4_packet(&with_checksum(payload, &[]))).unwrap();
         assert_eq!(
-            (advert.version, advert.router_id, advert.interval),
+            (
+                advertisement.version,
+                advertisement.router_id,
+                advertisement.interval
+            ),
             (2, 51, 100)
         );
-        assert!(!format!("{advert:?}").contains("mypass"));
-        let password = advert.password.unwrap();
+        assert!(!format!("{advertisement:?}").contains("mypass"));
+        let password = advertisement.password.unwrap();
         assert!(
             password.matches("mypass")
                 && !password.matches("mypasswd")
@@ -237,27 +251,30 @@ mod tests {
     }
 
     #[test]
-    fn a_router_that_resigns_is_heard() {
-        let payload = summed(
+    fn parses_an_advertisement_with_priority_zero() {
+        let payload = with_checksum(
             vec![0x31, 10, 0, 1, 0, 10, 0, 0, 10, 0, 0, 10],
             &v4_pseudo(12),
         );
-        assert_eq!(parse_advert(&v4_packet(&payload)).unwrap().priority, 0);
+        assert_eq!(
+            parse_advertisement(&v4_packet(&payload)).unwrap().priority,
+            0
+        );
     }
 
     proptest::proptest! {
         #[test]
-        fn takes_any_bytes(packet: Vec<u8>, payload: Vec<u8>) {
-            let _ = parse_advert(&packet);
-            let _ = parse_advert(&v4_packet(&payload));
+        fn arbitrary_bytes_do_not_panic(packet: Vec<u8>, payload: Vec<u8>) {
+            let _ = parse_advertisement(&packet);
+            let _ = parse_advertisement(&v4_packet(&payload));
         }
 
         #[test]
-        fn takes_any_body_with_a_right_checksum(payload in proptest::collection::vec(proptest::num::u8::ANY, 8..64), two: bool) {
+        fn an_arbitrary_body_with_a_valid_checksum_does_not_panic(payload in proptest::collection::vec(proptest::num::u8::ANY, 8..64), is_version_2: bool) {
             let mut payload = payload;
-            payload[0] = if two { 0x21 } else { 0x31 };
+            payload[0] = if is_version_2 { 0x21 } else { 0x31 };
             payload[6..8].fill(0);
-            let _ = parse_advert(&v4_packet(&summed(payload, &[])));
+            let _ = parse_advertisement(&v4_packet(&with_checksum(payload, &[])));
         }
     }
 }

@@ -2,60 +2,66 @@
 
 use std::net::IpAddr;
 
+use cluster::json::{lenient, lenient_list, spec_of, status_of};
 use engine::{Context as _, Result};
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject, ListParams};
 use kube::client::Body;
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::finding::DoctorFinding;
 
 const API: &str = "api";
 const CLOCK: &str = "clock-offset";
 const NODES: &str = "nodes";
-const NOT_A_NODE: &str = "node-ip";
+const NODE_IP: &str = "node-ip";
 
-/// More than this apart, in milliseconds, and certificates and leases go wrong. HTTP tells whole
-/// seconds only.
-const CLOCK_LIMIT: i64 = 5000;
+/// The maximum offset between the clocks of this host and of the API server that `smartup doctor`
+/// accepts, in milliseconds. A larger offset causes problems with certificates and Leases. The HTTP
+/// `Date` header has a resolution of only one second.
+const MAX_CLOCK_OFFSET_MS: i64 = 5000;
 
-/// An answer of the API.
-pub struct ApiAnswer {
-    /// Status code.
+/// The response of the API server to a `/readyz` request.
+pub struct ReadinessResponse {
+    /// The HTTP status code of the API server's response to `/readyz`.
     pub status: u16,
-    /// By how many milliseconds the server's clock is ahead of this host's; None when it does not
-    /// tell.
-    pub ahead: Option<i64>,
+    /// The number of milliseconds by which the API server's clock is ahead of this host's clock.
+    /// `None` if the response has no valid `Date` header.
+    pub offset_ms: Option<i64>,
 }
 
-/// Asks for `/readyz`. `now` is this host's clock in milliseconds since 1970.
+/// Requests `/readyz` from the API server. `now` returns this host's Unix time in milliseconds.
 ///
 /// # Errors
-/// When nobody answers.
-pub async fn ask_api(client: &Client, now: impl Fn() -> i64) -> Result<ApiAnswer> {
+/// Fails if the API server does not respond.
+pub async fn request_readiness(
+    client: &Client,
+    now: impl Fn() -> i64,
+) -> Result<ReadinessResponse> {
     let request = http::Request::get("/readyz")
         .body(Body::empty())
         .context("cannot build the API request")?;
-    let asked = now();
-    let answer = client
+    let sent_at = now();
+    let response = client
         .send(request)
         .await
         .map_err(|e| engine::Error::failed(innermost_error(&e)))?;
-    let answered = now();
-    let date = answer
+    let received_at = now();
+    let date = response
         .headers()
         .get("date")
         .and_then(|d| d.to_str().ok())
         .and_then(|d| jiff::fmt::rfc2822::parse(d).ok());
-    // the second it names has been under way for half of one, on average
-    let ahead = date.map(|d| d.timestamp().as_millisecond() + 500 - i64::midpoint(asked, answered));
-    Ok(ApiAnswer {
-        status: answer.status().as_u16(),
-        ahead,
+    // The header is truncated to whole seconds, so it is 500 ms too early on average.
+    let offset_ms =
+        date.map(|d| d.timestamp().as_millisecond() + 500 - i64::midpoint(sent_at, received_at));
+    Ok(ReadinessResponse {
+        status: response.status().as_u16(),
+        offset_ms,
     })
 }
 
-/// The client's own words repeat each other.
+/// Returns the message of the innermost error. The outer errors of the client repeat that message.
 fn innermost_error(error: &dyn std::error::Error) -> String {
     let mut deepest = error;
     while let Some(next) = deepest.source() {
@@ -64,10 +70,11 @@ fn innermost_error(error: &dyn std::error::Error) -> String {
     deepest.to_string()
 }
 
-/// The checks `api` and `clock-offset`.
-pub fn check_api(answer: &Result<ApiAnswer>, url: &str) -> Vec<DoctorFinding> {
+/// Returns the doctor findings `api` and `clock-offset`, which report whether the API at `url` is
+/// ready and whether this host's clock matches the API server's clock.
+pub fn check_api(response: &Result<ReadinessResponse>, url: &str) -> Vec<DoctorFinding> {
     let hint = "run `smartup status`, and check `journalctl -u 'k3s*'` on the servers";
-    match answer {
+    match response {
         Err(e) => vec![
             DoctorFinding::fail(
                 API,
@@ -80,8 +87,8 @@ pub fn check_api(answer: &Result<ApiAnswer>, url: &str) -> Vec<DoctorFinding> {
                 None,
             ),
         ],
-        Ok(answer) => vec![
-            match answer.status {
+        Ok(response) => vec![
+            match response.status {
                 200 => DoctorFinding::ok(API, format!("the API at {url} is ready")),
                 status => DoctorFinding::fail(
                     API,
@@ -89,20 +96,20 @@ pub fn check_api(answer: &Result<ApiAnswer>, url: &str) -> Vec<DoctorFinding> {
                     hint,
                 ),
             },
-            check_clock_offset(answer.ahead),
+            check_clock_offset(response.offset_ms),
         ],
     }
 }
 
-fn check_clock_offset(ahead: Option<i64>) -> DoctorFinding {
-    match ahead {
+fn check_clock_offset(offset_ms: Option<i64>) -> DoctorFinding {
+    match offset_ms {
         None => DoctorFinding::unknown(CLOCK, "the API response has no valid Date header", None),
-        Some(ms) if ms.abs() > CLOCK_LIMIT => {
-            let way = if ms > 0 { "behind" } else { "ahead of" };
+        Some(ms) if ms.abs() > MAX_CLOCK_OFFSET_MS => {
+            let direction = if ms > 0 { "behind" } else { "ahead of" };
             DoctorFinding::warn(
                 CLOCK,
                 format!(
-                    "the clock of this host is {}s {way} the clock of the API server",
+                    "the clock of this host is {}s {direction} the clock of the API server",
                     ms.abs() / 1000
                 ),
                 "enable time synchronization on all hosts, for example with chrony",
@@ -115,21 +122,23 @@ fn check_clock_offset(ahead: Option<i64>) -> DoctorFinding {
     }
 }
 
-/// A node, as far as it is looked at.
+/// The fields of a Node that the checks `nodes` and `node-ip` use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddresses {
     name: String,
-    /// `True`, `False` or `Unknown`, and why.
+    /// The status of the Ready condition (`True`, `False` or `Unknown`), and the message of that
+    /// condition.
     ready: (String, Option<String>),
     cordoned: bool,
-    /// The addresses that others use to reach it, and where that is said.
+    /// The addresses at which other nodes reach the node, each with the field or annotation that
+    /// contains the address.
     addresses: Vec<(&'static str, String)>,
 }
 
-/// All nodes, by name.
+/// Lists all nodes, ordered by name.
 ///
 /// # Errors
-/// When the API does not answer or refuses.
+/// Fails if the API is unreachable or rejects the request.
 pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
     let kind = ApiResource {
         group: String::new(),
@@ -147,15 +156,58 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
     Ok(list.items.iter().map(NodeAddresses::from_object).collect())
 }
 
+/// The part of the spec of a Node that the checks read.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeSpec {
+    #[serde(deserialize_with = "lenient")]
+    unschedulable: bool,
+}
+
+/// The part of the status of a Node that the checks read.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeStatus {
+    #[serde(deserialize_with = "lenient_list")]
+    conditions: Vec<NodeCondition>,
+    #[serde(deserialize_with = "lenient_list")]
+    addresses: Vec<ReportedAddress>,
+}
+
+/// A condition of a Node, such as `Ready`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeCondition {
+    #[serde(rename = "type", deserialize_with = "lenient")]
+    kind: String,
+    #[serde(deserialize_with = "lenient")]
+    status: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    message: Option<String>,
+}
+
+/// An address in the status of a Node.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReportedAddress {
+    #[serde(rename = "type", deserialize_with = "lenient")]
+    kind: String,
+    #[serde(deserialize_with = "lenient")]
+    address: Option<String>,
+}
+
 impl NodeAddresses {
     fn from_object(object: &DynamicObject) -> Self {
-        let ready = entries_of_type(&object.data["status"]["conditions"], "Ready")
+        let NodeStatus {
+            conditions,
+            addresses,
+        } = status_of(&object.data);
+        let ready = conditions.into_iter().find(|c| c.kind == "Ready");
+        let ready = ready.unwrap_or_default();
+        let internal = addresses
             .into_iter()
-            .next()
-            .unwrap_or_default();
-        let internal = entries_of_type(&object.data["status"]["addresses"], "InternalIP")
-            .into_iter()
-            .filter_map(|a| Some(("InternalIP", json_text(&a["address"])?)));
+            .filter(|a| a.kind == "InternalIP")
+            .filter_map(|a| Some(("InternalIP", a.address?)));
         let mut addresses: Vec<_> = internal.collect();
         let annotations = object.metadata.annotations.as_ref();
         for key in [
@@ -171,32 +223,18 @@ impl NodeAddresses {
         Self {
             name: object.metadata.name.clone().unwrap_or_default(),
             ready: (
-                json_text(&ready["status"]).unwrap_or_else(|| "Unknown".to_owned()),
-                json_text(&ready["message"]),
+                ready.status.unwrap_or_else(|| "Unknown".to_owned()),
+                ready.message,
             ),
-            cordoned: object.data["spec"]["unschedulable"] == true,
+            cordoned: spec_of::<NodeSpec>(&object.data).unschedulable,
             addresses,
         }
     }
 }
 
-/// Entries of a JSON list that have this `type`.
-fn entries_of_type(list: &Value, kind: &str) -> Vec<Value> {
-    list.as_array()
-        .into_iter()
-        .flatten()
-        .filter(|c| c["type"] == kind)
-        .cloned()
-        .collect::<Vec<_>>()
-}
-
-/// Text of a JSON string; None for any other value.
-fn json_text(value: &Value) -> Option<String> {
-    value.as_str().map(str::to_owned)
-}
-
-/// Returns the findings `nodes` and, with a VIP, `node-ip`. `own` is the name of this host's node.
-/// If `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
+/// Returns the doctor findings `nodes` (all nodes are Ready and uncordoned) and, with a VIP,
+/// `node-ip` (no node uses the VIP as its address). `own` is the name of this host's node. If
+/// `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
 pub fn check_nodes(
     nodes: &[NodeAddresses],
     own: &str,
@@ -245,17 +283,17 @@ pub fn check_nodes(
     let Some(vip) = vip.map(|vip| vip.to_string()) else {
         return found;
     };
-    let wrong: Vec<DoctorFinding> = nodes
+    let failures: Vec<DoctorFinding> = nodes
         .iter()
         .flat_map(|n| {
             n.addresses
                 .iter()
                 .filter(|(_, a)| *a == vip)
-                .map(move |(place, _)| (n, *place))
+                .map(move |(field, _)| (n, *field))
         })
-        .map(|(n, place)| {
-            let what = format!(
-                "node {} uses the VIP {vip} as its node address ({place}), which breaks the pod \
+        .map(|(n, field)| {
+            let message = format!(
+                "node {} uses the VIP {vip} as its node address ({field}), which breaks the pod \
                  network on failover",
                 n.name
             );
@@ -263,16 +301,16 @@ pub fn check_nodes(
                 "run {} again for the affected host to set a fixed node IP address",
                 engine::setup_command()
             );
-            DoctorFinding::fail(NOT_A_NODE, what, hint)
+            DoctorFinding::fail(NODE_IP, message, hint)
         })
         .collect();
-    if wrong.is_empty() {
+    if failures.is_empty() {
         found.push(DoctorFinding::ok(
-            NOT_A_NODE,
+            NODE_IP,
             format!("all node addresses differ from the VIP {vip}, as required"),
         ));
     }
-    found.extend(wrong);
+    found.extend(failures);
     found
 }
 
@@ -291,7 +329,7 @@ fn missing_cni(nodes: &[&NodeAddresses]) -> DoctorFinding {
 }
 
 fn not_ready(node: &NodeAddresses) -> DoctorFinding {
-    let what = match node.ready.0.as_str() {
+    let message = match node.ready.0.as_str() {
         "False" => format!(
             "node {} is NotReady: {}",
             node.name,
@@ -304,7 +342,7 @@ fn not_ready(node: &NodeAddresses) -> DoctorFinding {
     };
     DoctorFinding::fail(
         NODES,
-        what,
+        message,
         "check that the node can reach the API address, and read `journalctl -u 'k3s*'` on the \
          node",
     )
@@ -329,7 +367,7 @@ mod tests {
         NodeAddresses::from_object(&serde_json::from_value(object).unwrap())
     }
 
-    fn said(nodes: &[NodeAddresses]) -> Vec<String> {
+    fn problems(nodes: &[NodeAddresses]) -> Vec<String> {
         let found = check_nodes(nodes, "h1", "10.0.0.10".parse().ok(), false);
         found
             .into_iter()
@@ -339,9 +377,9 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_whole() {
+    fn healthy_nodes_pass() {
         assert!(
-            said(&[
+            problems(&[
                 node("h1", "True", "10.0.0.11", "10.0.0.11"),
                 node("h2", "True", "10.0.0.12", "10.0.0.12")
             ])
@@ -350,12 +388,12 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_not_ready_or_have_the_vip() {
+    fn reports_nodes_that_are_not_ready_or_use_the_vip() {
         let nodes = [
             node("h2", "False", "10.0.0.12", "10.0.0.10"),
             node("h3", "Unknown", "10.0.0.10", "10.0.0.13"),
         ];
-        insta::assert_snapshot!(said(&nodes).join("\n"), @"
+        insta::assert_snapshot!(problems(&nodes).join("\n"), @"
         node h2 is NotReady: PLEG is not healthy
         node h3 is NotReady: the kubelet is not posting node status
         node h1 is not registered in the cluster
@@ -366,7 +404,7 @@ mod tests {
             cordoned: true,
             ..node("h1", "True", "10.0.0.11", "10.0.0.11")
         };
-        insta::assert_snapshot!(said(&[cordoned]).join("\n"), @"node h1 is cordoned");
+        insta::assert_snapshot!(problems(&[cordoned]).join("\n"), @"node h1 is cordoned");
     }
 
     #[test]
@@ -402,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks() {
+    fn warns_about_a_clock_offset_above_five_seconds() {
         assert_eq!(check_clock_offset(Some(-5000)).verdict, DoctorVerdict::Ok);
         assert!(check_clock_offset(Some(6100)).message.contains("6s behind"));
         assert!(

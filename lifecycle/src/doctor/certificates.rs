@@ -17,29 +17,31 @@ use super::finding::DoctorFinding;
 const CERTIFICATES: &str = "certificates";
 const API: &str = "api-certificate";
 
-/// k3s renews what has less than 90 days left whenever it starts (k3s, "Certificate Management"):
-/// below this it has not been started for two months.
-const SOON_DAYS: i64 = 30;
+/// The remaining validity of a certificate, in days, below which `smartup doctor` warns. On each
+/// start, k3s renews the certificates that expire within 90 days (k3s, "Certificate Management"). A
+/// certificate below this threshold therefore shows that k3s has not been restarted for two months.
+const EXPIRY_WARNING_DAYS: i64 = 30;
 const DAY: i64 = 86_400;
 
-/// The check `certificates`: none has expired or will within 30 days. `now` in seconds since 1970.
+/// Returns the findings `certificates`. Fails the check if a certificate is not valid, and warns if
+/// a certificate expires within 30 days. `now` is the Unix time in seconds.
 pub fn check_certificates(
     found: &[StoredCertificate],
     unread: &[String],
     now: i64,
 ) -> Vec<DoctorFinding> {
-    let mut said = Vec::new();
+    let mut findings = Vec::new();
     for c in found {
         let file = c.file.display();
         let (not_before, not_after) = (c.not_before.as_second(), c.not_after.as_second());
-        let hint = if c.authority {
+        let hint = if c.is_ca {
             "replace this CA certificate with `k3s certificate rotate-ca`"
         } else {
             "run `smartup certificates renew -f FILE`, or use --local on this host"
         };
         let days = (not_after - now).div_euclid(DAY);
         if now > not_after {
-            said.push(DoctorFinding::fail(
+            findings.push(DoctorFinding::fail(
                 CERTIFICATES,
                 format!(
                     "{file} expired {} ago",
@@ -48,30 +50,30 @@ pub fn check_certificates(
                 hint,
             ));
         } else if now < not_before {
-            let what = format!("{file} is not valid before {}", c.not_before);
-            said.push(DoctorFinding::fail(
+            let message = format!("{file} is not valid before {}", c.not_before);
+            findings.push(DoctorFinding::fail(
                 CERTIFICATES,
-                what,
+                message,
                 "correct the clock of this host",
             ));
-        } else if days < SOON_DAYS {
-            said.push(DoctorFinding::warn(
+        } else if days < EXPIRY_WARNING_DAYS {
+            findings.push(DoctorFinding::warn(
                 CERTIFICATES,
                 format!("{file} expires in {}", cluster::pluralize(days, "day")),
                 hint,
             ));
         }
     }
-    said.dedup();
-    said.extend(
+    findings.dedup();
+    findings.extend(
         unread
             .iter()
-            .map(|why| DoctorFinding::unknown(CERTIFICATES, why, None)),
+            .map(|reason| DoctorFinding::unknown(CERTIFICATES, reason, None)),
     );
     match found.first() {
-        Some(first) if said.is_empty() => {
+        Some(first) if findings.is_empty() => {
             let days = (first.not_after.as_second() - now).div_euclid(DAY);
-            said.push(DoctorFinding::ok(
+            findings.push(DoctorFinding::ok(
                 CERTIFICATES,
                 format!(
                     "{} certificates are valid, and the earliest expiry is in {days} days",
@@ -79,14 +81,14 @@ pub fn check_certificates(
                 ),
             ));
         }
-        None if said.is_empty() => said.push(DoctorFinding::unknown(
+        None if findings.is_empty() => findings.push(DoctorFinding::unknown(
             CERTIFICATES,
             "k3s has not created any certificates on this host yet",
             None,
         )),
         _ => {}
     }
-    said
+    findings
 }
 
 /// Returns the finding `api-certificate`. A TLS handshake with `server` verifies that its
@@ -96,13 +98,13 @@ pub fn check_api_certificate(
     server: SocketAddr,
     api: &ApiAddress,
     now: i64,
-    limit: Duration,
+    timeout: Duration,
 ) -> DoctorFinding {
     let host = api.host();
     let address = format!("the {} {host}", api.kind());
-    match judge_handshake(ca, server, &host, limit) {
-        Ok(end) => {
-            let days = (end - now).div_euclid(DAY);
+    match verify_certificate(ca, server, &host, timeout) {
+        Ok(expiry) => {
+            let days = (expiry - now).div_euclid(DAY);
             DoctorFinding::ok(
                 API,
                 format!(
@@ -112,12 +114,14 @@ pub fn check_api_certificate(
             )
         }
         Err(e) => {
-            let wrong = match e.downcast_ref::<rustls::Error>() {
-                Some(rustls::Error::InvalidCertificate(why)) => certificate_problem(why, &address),
+            let problem = match e.downcast_ref::<rustls::Error>() {
+                Some(rustls::Error::InvalidCertificate(reason)) => {
+                    certificate_problem(reason, &address)
+                }
                 _ => None,
             };
-            match wrong {
-                Some((what, hint)) => DoctorFinding::fail(API, what, hint),
+            match problem {
+                Some((message, hint)) => DoctorFinding::fail(API, message, hint),
                 None => DoctorFinding::unknown(
                     API,
                     format!("cannot get the certificate of {server}: {e}"),
@@ -128,8 +132,8 @@ pub fn check_api_certificate(
     }
 }
 
-fn certificate_problem(why: &CertificateError, address: &str) -> Option<(String, &'static str)> {
-    Some(match why {
+fn certificate_problem(reason: &CertificateError, address: &str) -> Option<(String, &'static str)> {
+    Some(match reason {
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => (
             format!("the API server certificate does not include {address} as a SAN"),
             "run `smartup apply`, or add the address to the k3s setting `tls-san` on one server \
@@ -152,15 +156,16 @@ fn certificate_problem(why: &CertificateError, address: &str) -> Option<(String,
     })
 }
 
-type Boxed = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Ends when the certificate has been judged; answers when it expires.
-fn judge_handshake(
+/// Verifies the certificate of `server` in a TLS handshake, and returns the expiry of the
+/// certificate as Unix time in seconds.
+fn verify_certificate(
     ca: &Path,
     server: SocketAddr,
     host: &ApiHost,
-    limit: Duration,
-) -> Result<i64, Boxed> {
+    timeout: Duration,
+) -> Result<i64, BoxError> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(ca)? {
         roots.add(certificate?)?;
@@ -170,23 +175,23 @@ fn judge_handshake(
         .with_no_client_auth();
     let name = ServerName::try_from(host.to_string())?;
     let mut tls = ClientConnection::new(Arc::new(config), name)?;
-    let mut socket = TcpStream::connect_timeout(&server, limit)?;
-    socket.set_read_timeout(Some(limit))?;
-    socket.set_write_timeout(Some(limit))?;
+    let mut socket = TcpStream::connect_timeout(&server, timeout)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.set_write_timeout(Some(timeout))?;
     while tls.is_handshaking() {
         if let Err(e) = tls.complete_io(&mut socket) {
-            // the reason for a refusal is inside
+            // The I/O error wraps the reason why the certificate was rejected.
             return Err(match e.downcast::<rustls::Error>() {
                 Ok(tls) => Box::new(tls),
                 Err(e) => Box::new(e),
             });
         }
     }
-    let shown = tls
+    let presented = tls
         .peer_certificates()
         .and_then(<[_]>::first)
         .ok_or("the server presented no certificate")?;
-    let (_, certificate) = x509_parser::parse_x509_certificate(shown)?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(presented)?;
     Ok(expiry_time(&certificate))
 }
 
@@ -205,13 +210,13 @@ mod tests {
     use super::super::finding::DoctorVerdict;
     use super::*;
 
-    fn certificate(days: i64, authority: bool) -> StoredCertificate {
+    fn certificate(days: i64, is_ca: bool) -> StoredCertificate {
         StoredCertificate {
             file: format!("/{days}.crt").into(),
             not_before: Timestamp::UNIX_EPOCH,
             not_after: at(NOW + days * DAY),
             issued: Timestamp::UNIX_EPOCH,
-            authority,
+            is_ca,
         }
     }
 
@@ -221,7 +226,7 @@ mod tests {
         Timestamp::from_second(seconds).unwrap()
     }
 
-    fn judged(found: &[StoredCertificate], unread: &[String]) -> String {
+    fn summarize(found: &[StoredCertificate], unread: &[String]) -> String {
         let lines: Vec<String> = check_certificates(found, unread, NOW)
             .into_iter()
             .map(|f| format!("{:?}: {}", f.verdict, f.message))
@@ -230,14 +235,14 @@ mod tests {
     }
 
     #[test]
-    fn days_are_counted() {
-        insta::assert_snapshot!(judged(&[certificate(30, false), certificate(364, false)], &[]), @"Ok: 2 certificates are valid, and the earliest expiry is in 30 days");
-        let young = StoredCertificate {
+    fn reports_the_validity_of_certificates_in_days() {
+        insta::assert_snapshot!(summarize(&[certificate(30, false), certificate(364, false)], &[]), @"Ok: 2 certificates are valid, and the earliest expiry is in 30 days");
+        let not_yet_valid = StoredCertificate {
             not_before: at(NOW + 1),
             ..certificate(300, false)
         };
-        let found = [certificate(-3, false), certificate(29, true), young];
-        insta::assert_snapshot!(judged(&found, &["invalid certificate".into()]), @"
+        let found = [certificate(-3, false), certificate(29, true), not_yet_valid];
+        insta::assert_snapshot!(summarize(&found, &["invalid certificate".into()]), @"
         Fail: /-3.crt expired 3 days ago
         Warn: /29.crt expires in 29 days
         Fail: /300.crt is not valid before 2023-11-14T22:13:21Z
@@ -253,12 +258,12 @@ mod tests {
         ApiAddress::Vip("10.0.0.10".parse().unwrap())
     }
 
-    struct Authority {
+    struct TestCa {
         issuer: Issuer<'static, KeyPair>,
         pem: tempfile::NamedTempFile,
     }
 
-    impl Authority {
+    impl TestCa {
         fn new() -> Self {
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -271,28 +276,28 @@ mod tests {
             }
         }
 
-        /// What is made of a server with a certificate for this address.
-        fn asked(&self, address: &str, until: i32) -> DoctorFinding {
-            self.check(&vip(), address, until)
+        /// Checks the VIP against a server whose certificate includes only `address`.
+        fn check_vip(&self, address: &str, expiry_year: i32) -> DoctorFinding {
+            self.check(&vip(), address, expiry_year)
         }
 
         /// Checks `api` against a server whose certificate includes only `address`.
-        fn check(&self, api: &ApiAddress, address: &str, until: i32) -> DoctorFinding {
+        fn check(&self, api: &ApiAddress, address: &str, expiry_year: i32) -> DoctorFinding {
             let mut params = CertificateParams::new([address.to_owned()]).unwrap();
             (params.not_before, params.not_after) =
-                (date_time_ymd(2020, 1, 1), date_time_ymd(until, 1, 1));
+                (date_time_ymd(2020, 1, 1), date_time_ymd(expiry_year, 1, 1));
             let key = KeyPair::generate().unwrap();
-            let shown = params.signed_by(&key, &self.issuer).unwrap().der().clone();
+            let presented = params.signed_by(&key, &self.issuer).unwrap().der().clone();
             let config = ServerConfig::builder().with_no_client_auth();
             let config = config
-                .with_single_cert(vec![shown], key.serialize_der().try_into().unwrap())
+                .with_single_cert(vec![presented], key.serialize_der().try_into().unwrap())
                 .unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let at = listener.local_addr().unwrap();
             let server = std::thread::spawn(move || {
                 let (mut socket, _) = listener.accept().unwrap();
                 let mut tls = ServerConnection::new(Arc::new(config)).unwrap();
-                // a client that does not like what it sees hangs up
+                // The client closes the connection if it rejects the certificate.
                 while tls.is_handshaking() && tls.complete_io(&mut socket).is_ok() {}
             });
             let found =
@@ -303,29 +308,29 @@ mod tests {
     }
 
     #[test]
-    fn a_server_must_show_a_good_certificate_for_the_vip() {
+    fn requires_a_valid_server_certificate_for_the_vip() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let authority = Authority::new();
-        let found = authority.asked("10.0.0.10", 2100);
+        let ca = TestCa::new();
+        let found = ca.check_vip("10.0.0.10", 2100);
         assert!(
             found.verdict == DoctorVerdict::Ok && found.message.contains("10.0.0.10"),
             "{found:?}"
         );
-        let found = authority.asked("10.0.0.11", 2100);
+        let found = ca.check_vip("10.0.0.11", 2100);
         assert!(
             found.verdict == DoctorVerdict::Fail && found.message.contains("10.0.0.10 as a SAN"),
             "{found:?}"
         );
-        let found = authority.asked("10.0.0.10", 2021);
+        let found = ca.check_vip("10.0.0.10", 2021);
         assert!(
             found.verdict == DoctorVerdict::Fail && found.message.contains("has expired"),
             "{found:?}"
         );
-        let found = Authority {
-            pem: Authority::new().pem,
-            ..authority
+        let found = TestCa {
+            pem: TestCa::new().pem,
+            ..ca
         }
-        .asked("10.0.0.10", 2100);
+        .check_vip("10.0.0.10", 2100);
         assert!(
             found.verdict == DoctorVerdict::Fail && found.message.contains("not signed by the CA"),
             "{found:?}"
@@ -335,21 +340,21 @@ mod tests {
     #[test]
     fn the_certificate_must_include_the_name_of_an_endpoint() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let authority = Authority::new();
+        let ca = TestCa::new();
         let api = ApiAddress::Endpoint("lb.example.org:6443".parse().unwrap());
         let verdicts =
-            ["lb.example.org", "10.0.0.10"].map(|name| authority.check(&api, name, 2100).verdict);
+            ["lb.example.org", "10.0.0.10"].map(|name| ca.check(&api, name, 2100).verdict);
         assert_eq!(verdicts, [DoctorVerdict::Ok, DoctorVerdict::Fail]);
     }
 
     #[test]
-    fn who_shows_nothing_is_unknown() {
+    fn an_unreachable_server_has_an_unknown_certificate() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
         not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let free = not_listening.local_addr().unwrap();
         let found = check_api_certificate(
-            Authority::new().pem.path(),
+            TestCa::new().pem.path(),
             free,
             &vip(),
             NOW,
@@ -359,19 +364,19 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_read_and_what_is_none_is_said() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::copy(Authority::new().pem.path(), folder.path().join("a.crt")).unwrap();
+    fn reads_certificates_and_reports_unreadable_files() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::copy(TestCa::new().pem.path(), directory.path().join("a.crt")).unwrap();
         std::fs::write(
-            folder.path().join("b.crt"),
+            directory.path().join("b.crt"),
             "-----BEGIN CERTIFICATE-----\nnonsense\n-----END CERTIFICATE-----\n",
         )
         .unwrap();
-        std::fs::write(folder.path().join("c.key"), "secret").unwrap();
+        std::fs::write(directory.path().join("c.key"), "secret").unwrap();
         let (found, unread) =
-            k3s::read_certificates(&[folder.path().to_owned(), folder.path().join("none")]);
+            k3s::read_certificates(&[directory.path().to_owned(), directory.path().join("none")]);
         assert!(
-            found.len() == 1 && found[0].authority && found[0].not_after > at(NOW),
+            found.len() == 1 && found[0].is_ca && found[0].not_after > at(NOW),
             "{found:?}"
         );
         assert!(

@@ -1,4 +1,4 @@
-//! etcd's members and their databases.
+//! Checks of the etcd members and their databases.
 
 use k3s::{K3sFlags, MemberHealth, MemberState, Quorum};
 
@@ -9,26 +9,28 @@ const SPACE: &str = "etcd-space";
 const DEFRAG: &str = "etcd-defrag";
 const SECRETS: &str = "secrets-encryption";
 
-/// etcd's default for `--quota-backend-bytes` (etcd, "System limits": 2 GB, which its source has as
-/// 2 GiB). At the quota it takes no more writes.
-const QUOTA: u64 = 2 * 1024 * MIB;
-/// From here on there is little time left, in percent of the quota.
-const FULL: u64 = 80;
-/// A database below this is not worth a defragmentation, which stops the member for a moment.
-const SMALL: u64 = 100 * MIB;
+/// The default of etcd's `--quota-backend-bytes`. The etcd documentation ("System limits") states 2
+/// GB, and the source code has 2 GiB. etcd rejects writes when the quota is reached.
+const DEFAULT_QUOTA: u64 = 2 * 1024 * MIB;
+/// The size of an etcd database, in percent of the quota, at which the doctor check `etcd-space`
+/// warns.
+const WARNING_PERCENT: u64 = 80;
+/// The database size in bytes below which the check never recommends a defragmentation, because a
+/// defragmentation briefly blocks the member.
+const MIN_DEFRAG_SIZE: u64 = 100 * MIB;
 const MIB: u64 = 1024 * 1024;
 
-/// The quota that these flags of k3s's give etcd, in bytes.
+/// Returns the etcd quota in bytes that the given k3s flags configure, or the default of 2 GiB.
 pub fn etcd_quota(flags: &K3sFlags) -> u64 {
     let given = flags
         .iter()
         .filter_map(|f| f.strip_prefix("--etcd-arg=quota-backend-bytes="))
         .filter_map(|n| n.parse().ok());
-    // 0 is etcd's word for the default
-    given.last().filter(|n| *n > 0).unwrap_or(QUOTA)
+    // etcd treats 0 as the default quota.
+    given.last().filter(|n| *n > 0).unwrap_or(DEFAULT_QUOTA)
 }
 
-/// The checks `etcd-members`, `etcd-space` and `etcd-defrag`. `quota` in bytes.
+/// Returns the findings `etcd-members`, `etcd-space` and `etcd-defrag`. `quota` is in bytes.
 pub fn check_etcd(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
     let mut found = vec![check_members(members)];
     found.extend(check_space(members, quota));
@@ -46,8 +48,9 @@ pub fn sqlite_warning() -> DoctorFinding {
     )
 }
 
-/// The check `secrets-encryption`: whoever gets the disk or a snapshot of a server reads no Secret
-/// there. `plain`: how many of `all` are in the clear in etcd.
+/// Returns the finding `secrets-encryption`. `plain` is the number of unencrypted Secrets in etcd,
+/// and `all` is the total number. Unencrypted Secrets can be read from the disk or a snapshot of a
+/// server.
 pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
     if plain == 0 {
         return DoctorFinding::ok(
@@ -62,7 +65,8 @@ pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
     )
 }
 
-/// Checks that every member is a healthy voter. A member with an alarm still counts for the quorum.
+/// Returns the doctor finding `etcd-members`, which passes if every etcd member is a healthy voter.
+/// A member with an alarm still counts for the quorum.
 fn check_members(members: &[MemberState]) -> DoctorFinding {
     let has_leader = |m: &MemberState| m.status.as_ref().is_some_and(|h| h.leader.is_some());
     let quorum = Quorum {
@@ -72,8 +76,8 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
             .count(),
         ..Quorum::of(members)
     };
-    let sum = quorum.to_string();
-    let ill: Vec<String> = members
+    let summary = quorum.to_string();
+    let unhealthy: Vec<String> = members
         .iter()
         .filter(|m| !has_leader(m))
         .map(|m| format!("member {} is {}", member_name(m), m.health()))
@@ -83,14 +87,14 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         .filter(|m| m.learner)
         .map(member_name)
         .collect();
-    if !quorum.is_there() {
-        let what = format!(
-            "etcd has lost quorum and cannot accept writes ({sum}): {}",
-            ill.join("; ")
+    if !quorum.is_met() {
+        let message = format!(
+            "etcd has lost quorum and cannot accept writes ({summary}): {}",
+            unhealthy.join("; ")
         );
         return DoctorFinding::fail(
             MEMBERS,
-            what,
+            message,
             "start k3s on the servers that are down, and check that the servers can reach \
              each other on 2379-2380/tcp. If the servers are permanently lost, restore a \
              snapshot, which discards all later changes: (1) choose a snapshot from `smartup \
@@ -98,18 +102,18 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
              NAME` with `--without HOST` for each lost server",
         );
     }
-    if !ill.is_empty() {
-        let what = format!("etcd is degraded ({sum}): {}", ill.join("; "));
+    if !unhealthy.is_empty() {
+        let message = format!("etcd is degraded ({summary}): {}", unhealthy.join("; "));
         return DoctorFinding::fail(
             MEMBERS,
-            what,
+            message,
             "check `journalctl -u 'k3s*'` on the affected server. If the server cannot be \
              repaired, replace it to restore fault tolerance: (1) run `smartup remove -f FILE \
              HOST` (or `smartup remove --local HOST` on a healthy server), (2) add a new server",
         );
     }
     // The check `etcd-space` reports the NOSPACE alarm.
-    let alarm = answering_members(members)
+    let alarm = reachable_members(members)
         .flat_map(|(_, health)| &health.errors)
         .find(|error| !error.contains("NOSPACE"));
     if let Some(alarm) = alarm {
@@ -120,18 +124,18 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         );
     }
     if !learners.is_empty() {
-        let what = format!(
+        let message = format!(
             "etcd has non-voting members (learners): {}",
             learners.join(", ")
         );
         return DoctorFinding::warn(
             MEMBERS,
-            what,
+            message,
             "wait for the learner (non-voting etcd member) to catch up with the leader. If the \
              learner is not promoted, check `journalctl -u 'k3s*'` on its server",
         );
     }
-    DoctorFinding::ok(MEMBERS, sum)
+    DoctorFinding::ok(MEMBERS, summary)
 }
 
 fn member_name(member: &MemberState) -> &str {
@@ -142,26 +146,26 @@ fn member_name(member: &MemberState) -> &str {
     }
 }
 
-fn answering_members(members: &[MemberState]) -> impl Iterator<Item = (&str, &MemberHealth)> {
+fn reachable_members(members: &[MemberState]) -> impl Iterator<Item = (&str, &MemberHealth)> {
     members
         .iter()
         .filter_map(|m| Some((member_name(m), m.status.as_ref()?)))
 }
 
-/// No database comes near the quota.
+/// Checks that no etcd database is close to the quota.
 fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
     if let Some(error) = k3s::no_space_error(members) {
         return vec![DoctorFinding::fail(
             SPACE,
-            error.what,
+            error.message,
             error.hint.unwrap_or_default(),
         )];
     }
-    let full =
-        answering_members(members).filter(|(_, h)| quota_percent(h, quota) >= u128::from(FULL));
+    let full = reachable_members(members)
+        .filter(|(_, h)| quota_percent(h, quota) >= u128::from(WARNING_PERCENT));
     let found: Vec<DoctorFinding> = full
         .map(|(name, h)| {
-            let what = format!(
+            let message = format!(
                 "the database of member {name} uses {} MiB of the {} MiB quota ({}%)",
                 h.db_size / MIB,
                 quota / MIB,
@@ -173,7 +177,7 @@ fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
                 engine::setup_command(),
                 engine::HostOption::K3sArg.with_value("--etcd-arg=quota-backend-bytes=BYTES")
             );
-            DoctorFinding::warn(SPACE, what, hint)
+            DoctorFinding::warn(SPACE, message, hint)
         })
         .collect();
     or_ok(found, members, SPACE, |h| {
@@ -185,26 +189,26 @@ fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
     })
 }
 
-/// Size of a member's database, in percent of the quota.
+/// Returns the size of a member's database in percent of the quota.
 fn quota_percent(health: &MemberHealth, quota: u64) -> u128 {
-    // in 128 bits nothing is too large to be multiplied
+    // The multiplication cannot overflow in 128 bits.
     u128::from(health.db_size) * 100 / u128::from(quota.max(1))
 }
 
-/// No database is mostly air.
+/// Warns about each large etcd database in which less than half of the space is in use.
 fn check_fragmentation(members: &[MemberState]) -> Vec<DoctorFinding> {
-    let airy = answering_members(members)
-        .filter(|(_, h)| h.db_size > SMALL && h.db_size_in_use < h.db_size / 2);
-    let found: Vec<DoctorFinding> = airy
+    let fragmented = reachable_members(members)
+        .filter(|(_, h)| h.db_size > MIN_DEFRAG_SIZE && h.db_size_in_use < h.db_size / 2);
+    let found: Vec<DoctorFinding> = fragmented
         .map(|(name, h)| {
-            let what = format!(
+            let message = format!(
                 "the database of member {name} is fragmented: {} MiB of {} MiB in use",
                 h.db_size_in_use / MIB,
                 h.db_size / MIB
             );
             DoctorFinding::warn(
                 DEFRAG,
-                what,
+                message,
                 "run `etcdctl defrag` on one member at a time, and on the leader last. \
                  Alternatively, restart k3s, which defragments the etcd member on that server",
             )
@@ -222,13 +226,13 @@ fn or_ok(
     found: Vec<DoctorFinding>,
     members: &[MemberState],
     check: &str,
-    what: impl Fn(&MemberHealth) -> String,
+    message: impl Fn(&MemberHealth) -> String,
 ) -> Vec<DoctorFinding> {
     if !found.is_empty() {
         return found;
     }
-    match answering_members(members).max_by_key(|(_, h)| h.db_size) {
-        Some((_, largest)) => vec![DoctorFinding::ok(check, what(largest))],
+    match reachable_members(members).max_by_key(|(_, h)| h.db_size) {
+        Some((_, largest)) => vec![DoctorFinding::ok(check, message(largest))],
         None => vec![DoctorFinding::unknown(
             check,
             "no etcd member is reachable",
@@ -275,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn one_secret_in_the_clear_is_worth_a_warning() {
+    fn warns_about_a_single_unencrypted_secret() {
         let found = check_secrets_encryption(1, 40);
         assert_eq!(found.verdict, DoctorVerdict::Warn);
         assert!(
@@ -287,14 +291,14 @@ mod tests {
     }
 
     fn verdicts(members: &[MemberState]) -> Vec<DoctorVerdict> {
-        check_etcd(members, QUOTA)
+        check_etcd(members, DEFAULT_QUOTA)
             .iter()
             .map(|f| f.verdict)
             .collect()
     }
 
     #[test]
-    fn a_whole_etcd() {
+    fn healthy_members_pass_and_a_learner_warns() {
         use DoctorVerdict::{Ok, Unknown, Warn};
         assert_eq!(
             verdicts(&[member(1, 20, 9), member(2, 20, 9), member(3, 20, 9)]),
@@ -309,12 +313,12 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_a_failure_with_the_sum() {
-        let found = check_etcd(&[member(1, 1, 1), member(2, 1, 1), dead(3)], QUOTA);
+    fn a_lost_member_fails_with_the_member_counts() {
+        let found = check_etcd(&[member(1, 1, 1), member(2, 1, 1), dead(3)], DEFAULT_QUOTA);
         assert_eq!(found[0].verdict, DoctorVerdict::Fail);
         insta::assert_snapshot!(found[0].message, @"etcd is degraded (3 members, 2 healthy, 2 required): member h3 is unhealthy: no response");
         assert!(
-            check_etcd(&[member(1, 1, 1), dead(2), dead(3)], QUOTA)[0]
+            check_etcd(&[member(1, 1, 1), dead(2), dead(3)], DEFAULT_QUOTA)[0]
                 .message
                 .contains("lost quorum")
         );
@@ -334,7 +338,7 @@ mod tests {
             ("NOSPACE", SPACE, "quota-backend-bytes"),
             ("CORRUPT", MEMBERS, "journalctl"),
         ] {
-            let mut found = check_etcd(&[1, 2, 3].map(|n| with_alarm(n, alarm)), QUOTA);
+            let mut found = check_etcd(&[1, 2, 3].map(|n| with_alarm(n, alarm)), DEFAULT_QUOTA);
             let text = format!("{found:?}");
             assert!(
                 !text.contains("lost quorum") && !text.contains("restore"),
@@ -348,28 +352,28 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_fills_up_or_is_mostly_air() {
+    fn warns_about_full_and_fragmented_databases() {
         let found = check_etcd(
             &[member(1, 1639, 1600), member(2, 101, 50), member(3, 99, 1)],
-            QUOTA,
+            DEFAULT_QUOTA,
         );
-        let said: Vec<&str> = found
+        let warnings: Vec<&str> = found
             .iter()
             .filter(|f| f.verdict == DoctorVerdict::Warn)
             .map(|f| f.message.as_str())
             .collect();
-        insta::assert_snapshot!(said.join("\n"), @"
+        insta::assert_snapshot!(warnings.join("\n"), @"
         the database of member h1 uses 1639 MiB of the 2048 MiB quota (80%)
         the database of member h2 is fragmented: 50 MiB of 101 MiB in use
         ");
     }
 
     #[test]
-    fn the_quota_may_be_given() {
-        assert_eq!(etcd_quota(&K3sFlags::parse("--docker")), QUOTA);
+    fn reads_the_quota_from_the_k3s_flags() {
+        assert_eq!(etcd_quota(&K3sFlags::parse("--docker")), DEFAULT_QUOTA);
         assert_eq!(
             etcd_quota(&K3sFlags::parse("--etcd-arg=quota-backend-bytes=0")),
-            QUOTA
+            DEFAULT_QUOTA
         );
         assert_eq!(
             etcd_quota(&K3sFlags::parse(

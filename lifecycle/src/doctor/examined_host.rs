@@ -1,4 +1,4 @@
-//! The host that is looked at: what it is, or is to be.
+//! The current or planned configuration of the host that `smartup doctor` examines.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,36 +17,42 @@ use tokio_util::sync::CancellationToken;
 use crate::membership::{Membership, node_addresses};
 use crate::setup::{existing_vrrp_settings, generate_token};
 
-/// The host that is looked at.
+/// The host that `smartup doctor` examines, with its current or planned configuration.
 pub struct ExaminedHost {
-    /// The host.
+    /// The facts, the journal and the systemd connection of the host.
     pub host: Host,
-    /// Membership in a cluster, if smartup gave it one.
+    /// The cluster membership that is recorded on the examined host, or `None` if smartup has not
+    /// set up the host.
     pub membership: Option<Membership>,
-    /// Part that it is to play, where a cluster's file says it.
+    /// The configuration that cluster.yaml specifies for the host, or `None` without a
+    /// cluster.yaml.
     pub job: Option<DoctorJob>,
-    /// Place on the network: as it was set up, as the file has it, or the default route's.
+    /// The network interface and the IP address of the node. The values come from the membership,
+    /// or else from cluster.yaml, or else from the default route.
     pub place: Option<(InterfaceName, IpAddr)>,
-    /// Of a server, or of a host that is to be one.
+    /// The keepalived settings of a current or planned server. `None` if the host does not run
+    /// keepalived.
     pub keepalived: Option<keepalived::KeepalivedSettings>,
 }
 
 impl ExaminedHost {
-    /// Looks at this host. Changes nothing.
+    /// Collects the facts, the membership and the keepalived settings of this host for
+    /// `smartup doctor`. Changes nothing.
     ///
     /// # Errors
-    /// When systemd does not answer, or what smartup wrote down about the host is damaged.
+    /// Fails if systemd does not respond, or if the state that smartup recorded on the host is
+    /// corrupt.
     pub async fn this_host(job: Option<DoctorJob>, stop: CancellationToken) -> Result<Self> {
         let membership = Membership::load()?;
         let host = Host::open(EventReporter::default(), stop, Duration::from_secs(60)).await?;
         let place = match (&membership, &job) {
             (Some(m), _) => Some((m.interface.clone(), m.node_ip)),
-            (None, Some(w)) => host
+            (None, Some(planned)) => host
                 .facts
-                .place_node(&w.options, w.options.node_ip)
+                .place_node(&planned.options, planned.options.node_ip)
                 .ok()
                 .map(|(i, own)| (i, own.addr())),
-            (None, None) => default_place(&host),
+            (None, None) => default_route_address(&host),
         };
         let options = job.as_ref().map(|job| &job.options);
         let keepalived = keepalived_settings(&host, membership.as_ref(), options)?;
@@ -59,12 +65,14 @@ impl ExaminedHost {
         })
     }
 
-    /// Returns the options that cluster.yaml specifies for the host.
+    /// Returns the options that cluster.yaml specifies for the examined host, or `None` without a
+    /// cluster.yaml.
     pub fn options(&self) -> Option<&HostOptions> {
         self.job.as_ref().map(|job| &job.options)
     }
 
-    /// The part that it plays, or is to play.
+    /// Returns the recorded role of the examined host (server or agent), or otherwise the role in
+    /// cluster.yaml. Returns `None` if neither exists.
     pub fn role(&self) -> Option<Role> {
         self.membership
             .as_ref()
@@ -78,24 +86,25 @@ impl ExaminedHost {
         membership.is_some_and(|m| m.role == Role::Server && !m.witness)
     }
 
-    /// The membership.
+    /// Returns the cluster membership of the host.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if smartup has not set up this host.
     pub fn member(&self) -> Result<&Membership> {
         self.membership
             .as_ref()
             .ok_or_else(|| Error::failed("smartup has not set up this host"))
     }
 
-    /// An address of the family that the cluster uses.
+    /// Returns the node IP address, or `0.0.0.0` if the host has no usable address.
     pub fn own_address(&self) -> IpAddr {
         self.place
             .as_ref()
             .map_or(Ipv4Addr::UNSPECIFIED.into(), |(_, address)| *address)
     }
 
-    /// The API's port.
+    /// Returns the API port from the membership or from cluster.yaml, or otherwise the default
+    /// port.
     pub fn port(&self) -> TcpPort {
         self.membership
             .as_ref()
@@ -125,7 +134,8 @@ impl ExaminedHost {
         Ok(settings.cluster_network(&settings.predict()?).cidrs)
     }
 
-    /// k3s's settings, with a token that is nowhere valid; None without an address.
+    /// Returns the k3s settings of the host, with `token` as a placeholder token. Returns `None` if
+    /// the host has no usable address.
     pub fn k3s(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
         let mut settings = match &self.membership {
             Some(member) => member.k3s_settings(token, K3sConfig::default(), false),
@@ -165,10 +175,10 @@ impl ExaminedHost {
         })
     }
 
-    /// Firewall rules that the role needs.
+    /// Returns the firewall rules that the role of the host requires.
     ///
     /// # Errors
-    /// When the host has no place on the network.
+    /// Fails if the host has no usable node IP address.
     pub fn rules(&self) -> Result<firewall::FirewallRules> {
         if let Some(membership) = &self.membership {
             return Ok(membership.firewall_rules());
@@ -197,10 +207,10 @@ impl ExaminedHost {
         })
     }
 
-    /// The kubeconfig that k3s wrote for this role.
+    /// Returns the path of the kubeconfig that k3s wrote for the role of the host.
     ///
     /// # Errors
-    /// When this host is no member.
+    /// Fails if smartup has not set up this host.
     pub fn kubeconfig(&self) -> Result<PathBuf> {
         Ok(k3s::paths::kubeconfig(self.member()?.role))
     }
@@ -208,7 +218,7 @@ impl ExaminedHost {
     /// Returns the URL of the API at the VIP or the endpoint.
     ///
     /// # Errors
-    /// When this host is no member.
+    /// Fails if smartup has not set up this host.
     pub fn url(&self) -> Result<String> {
         let m = self.member()?;
         Ok(m.api_url())
@@ -226,8 +236,9 @@ impl ExaminedHost {
     }
 }
 
-/// The interface of the default route, and its first address.
-fn default_place(host: &Host) -> Option<(InterfaceName, IpAddr)> {
+/// Returns the interface of the default route, and its first address in the address family of that
+/// route.
+fn default_route_address(host: &Host) -> Option<(InterfaceName, IpAddr)> {
     host.facts
         .default_routes
         .iter()

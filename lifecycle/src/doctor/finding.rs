@@ -1,33 +1,32 @@
-//! The doctor's checks in their order, and their findings.
+//! The ordered list of the checks of `smartup doctor`, and the type for their findings.
 
 use serde::{Deserialize, Serialize};
 
-/// Part of the whole that a check looks at.
+/// The part of the system that a doctor check inspects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckScope {
-    /// The host by itself.
+    /// The doctor check inspects a single host, independent of any cluster.
     Host,
-    /// The host's part in the cluster.
+    /// The doctor check inspects the configuration of a host as a cluster member.
     Membership,
-    /// The cluster, as one host sees it.
+    /// The doctor check inspects the state of the cluster, as seen from a single host.
     Cluster,
-    /// Several hosts, compared with each other.
+    /// The doctor check inspects the consistency or the connectivity between several hosts.
     BetweenHosts,
 }
 
-/// A check of `smartup doctor`.
+/// The definition of a check of `smartup doctor`: its name, scope and description.
 #[derive(Debug, Clone, Copy)]
 pub struct DoctorCheck {
-    /// Name of the check, in findings and after `--checks`.
+    /// The name of the check, as used in findings and in `--checks`.
     pub name: &'static str,
-    /// Subject of the check.
+    /// The part of the system that the check inspects.
     pub scope: CheckScope,
-    /// Description for `docs/reference/doctor.md`, in Markdown.
+    /// The description of the check for `docs/reference/doctor.md`, in Markdown.
     pub description: &'static str,
 }
 
-/// All checks, in the order in which they are shown: the host, its part in the cluster, the
-/// cluster, what lies between hosts.
+/// All doctor checks in display order: host, membership, cluster, and checks between hosts.
 pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "ssh",
@@ -357,22 +356,22 @@ pub const CHECKS: &[DoctorCheck] = &[
     },
 ];
 
-/// Result of a check. What could not be found out is not a no.
+/// The verdict of a doctor check: ok, warning, failure or unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DoctorVerdict {
-    /// Fine.
+    /// The doctor check passed.
     Ok,
-    /// Worth knowing, or soon a failure.
+    /// The check found a condition that needs attention or can soon cause a failure.
     Warn,
-    /// Not as it must be.
+    /// The doctor check found a problem that counts as a failure.
     Fail,
-    /// The check took too long, or could not be made.
+    /// The doctor check is inconclusive, because it timed out or could not run.
     Unknown,
 }
 
 impl DoctorVerdict {
-    /// In a word.
+    /// Returns the label of the verdict for text output: `ok`, `warn`, `FAIL` or `unknown`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -383,16 +382,16 @@ impl DoctorVerdict {
     }
 }
 
-/// Finding of a check.
+/// A result of a doctor check, with a message and an optional hint.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DoctorFinding {
-    /// Name of one of [`CHECKS`].
+    /// The name of the check, as listed in [`CHECKS`].
     pub check: String,
-    /// Result of the check.
+    /// The verdict of the check: ok, warning, failure or unknown.
     pub verdict: DoctorVerdict,
-    /// The result of the check, or the reason why the check could not run.
+    /// The message that describes what the doctor check found, or why the check could not run.
     pub message: String,
-    /// Advice on what to do.
+    /// The instructions for resolving the problem, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -401,38 +400,38 @@ impl DoctorFinding {
     fn new(
         check: &str,
         verdict: DoctorVerdict,
-        what: impl Into<String>,
+        message: impl Into<String>,
         hint: Option<String>,
     ) -> Self {
         Self {
             check: check.to_owned(),
             verdict,
-            message: what.into(),
+            message: message.into(),
             hint,
         }
     }
 
-    /// Fine.
-    pub fn ok(check: &str, what: impl Into<String>) -> Self {
-        Self::new(check, DoctorVerdict::Ok, what, None)
+    /// Creates a finding for a check that passed.
+    pub fn ok(check: &str, message: impl Into<String>) -> Self {
+        Self::new(check, DoctorVerdict::Ok, message, None)
     }
 
-    /// Worth knowing.
-    pub fn warn(check: &str, what: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::new(check, DoctorVerdict::Warn, what, Some(hint.into()))
+    /// Creates a warning, with a hint on how to resolve the problem.
+    pub fn warn(check: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(check, DoctorVerdict::Warn, message, Some(hint.into()))
     }
 
-    /// Not as it must be.
-    pub fn fail(check: &str, what: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::new(check, DoctorVerdict::Fail, what, Some(hint.into()))
+    /// Creates a finding for a failed check, with a hint on how to resolve the problem.
+    pub fn fail(check: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(check, DoctorVerdict::Fail, message, Some(hint.into()))
     }
 
-    /// A finding for what could not be found out.
-    pub fn unknown(check: &str, why: impl Into<String>, hint: Option<String>) -> Self {
-        Self::new(check, DoctorVerdict::Unknown, why, hint)
+    /// Creates a finding for a check that timed out or could not run.
+    pub fn unknown(check: &str, reason: impl Into<String>, hint: Option<String>) -> Self {
+        Self::new(check, DoctorVerdict::Unknown, reason, hint)
     }
 
-    /// Place of the check among [`CHECKS`].
+    /// Returns the index of the finding's check in [`CHECKS`]. Unlisted checks sort last.
     pub fn rank(&self) -> usize {
         CHECKS
             .iter()
@@ -448,6 +447,6 @@ impl From<engine::PreflightFinding> for DoctorFinding {
             engine::CheckVerdict::Warn => DoctorVerdict::Warn,
             engine::CheckVerdict::Fail => DoctorVerdict::Fail,
         };
-        Self::new(f.check.name(), verdict, f.what, f.hint)
+        Self::new(f.check.name(), verdict, f.message, f.hint)
     }
 }

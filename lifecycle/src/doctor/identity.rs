@@ -4,9 +4,9 @@ use cluster::Role;
 use engine::Result;
 
 use super::{DoctorFinding, ExaminedHost};
-use crate::immutable::{check_cluster_settings, settings_differences};
 use crate::membership::node_addresses;
 use crate::setup::generate_token;
+use crate::setup::immutable::{check_cluster_settings, settings_differences};
 
 const IDENTITY: &str = "identity";
 

@@ -15,11 +15,12 @@ const FILTER: &str = "node-filter";
 const HOST_PORTS: &str = "host-ports";
 const HEALTH: &str = "health-endpoint";
 
-/// Returns the findings `kernel`. `drift` has the changes that a setup would make in the kernel.
+/// Returns the findings of the doctor check `kernel`: a failure for each change in `drift` that the
+/// running kernel needs, or one passing finding.
 pub(super) fn check_kernel(drift: &[StateChange]) -> Vec<DoctorFinding> {
     if drift.is_empty() {
-        let what = "the required kernel modules and sysctls are in effect";
-        return vec![DoctorFinding::ok(KERNEL, what)];
+        let message = "the required kernel modules and sysctls are in effect";
+        return vec![DoctorFinding::ok(KERNEL, message)];
     }
     let failure = |change: &StateChange| {
         DoctorFinding::fail(
@@ -31,7 +32,8 @@ pub(super) fn check_kernel(drift: &[StateChange]) -> Vec<DoctorFinding> {
     drift.iter().map(failure).collect()
 }
 
-/// Returns the finding `node-filter`. `is_loaded` is `None` if the unit is not installed.
+/// Returns the doctor finding `node-filter`. `is_loaded` is true if the nftables rules of the node
+/// filter are loaded, and `None` if its systemd unit is not installed.
 pub(super) fn check_node_filter(is_loaded: Option<bool>) -> DoctorFinding {
     let unit = NodeFilter::UNIT;
     match is_loaded {
@@ -51,7 +53,8 @@ pub(super) fn check_node_filter(is_loaded: Option<bool>) -> DoctorFinding {
     }
 }
 
-/// Returns the finding `host-ports`. `lost` has the pods whose rules are missing.
+/// Returns the doctor finding `host-ports`. `lost` lists the pods whose iptables rules for host
+/// ports are missing.
 pub(super) fn check_host_ports(lost: &[impl Display]) -> DoctorFinding {
     if lost.is_empty() {
         return DoctorFinding::ok(HOST_PORTS, "no pod has lost its hostPort rules");
@@ -86,7 +89,7 @@ pub(super) fn check_health_endpoint(is_ready: Result<bool>) -> DoctorFinding {
             format!("{endpoint} is unreachable: {}", error.chain()),
             format!(
                 "check `journalctl -u {unit}`, and run `systemctl restart {unit}`",
-                unit = health::UNIT
+                unit = health::paths::UNIT
             ),
         ),
     }

@@ -1,4 +1,5 @@
-//! Checks of what smartup set up on this host, and of what others left behind on it.
+//! Checks of the configuration that smartup set up on this host, and of leftovers from earlier
+//! installations.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use firewall::FirewallState;
 
 use super::finding::DoctorFinding;
 
-const SECRET: &str = "agent-token";
+const AGENT_TOKEN: &str = "agent-token";
 const UNITS: &str = "units";
 const FILES: &str = "files";
 const RULES: &str = "firewall-rules";
@@ -15,12 +16,12 @@ const LEFTOVERS: &str = "leftovers";
 
 /// Returns the finding `agent-token`. `agent_token` is the separate token for agent nodes in a
 /// server's k3s settings.
-pub fn check_agent_secret(agent_token: Option<&str>) -> DoctorFinding {
+pub fn check_separate_agent_token(agent_token: Option<&str>) -> DoctorFinding {
     if agent_token.is_some_and(|token| !token.is_empty()) {
-        return DoctorFinding::ok(SECRET, "agent nodes use a separate token");
+        return DoctorFinding::ok(AGENT_TOKEN, "agent nodes use a separate token");
     }
     DoctorFinding::warn(
-        SECRET,
+        AGENT_TOKEN,
         "servers and agent nodes share one token, so root on any agent node can take control of \
          the cluster",
         "run `smartup token rotate -f cluster.yaml` to create separate tokens in the running \
@@ -28,20 +29,21 @@ pub fn check_agent_secret(agent_token: Option<&str>) -> DoctorFinding {
     )
 }
 
-/// The check `units`: they run, start at boot, and systemd knows their files as they are.
+/// Returns the findings `units`: each unit is running and enabled, and systemd has loaded the
+/// current unit files.
 pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
     let mut found = Vec::new();
     for (unit, state) in units {
-        let log = format!(
+        let hint = format!(
             "check `journalctl -u {unit}`, and start the unit with `systemctl start {unit}`"
         );
-        let now = format!("{} ({})", state.active, state.sub);
+        let status = format!("{} ({})", state.active, state.sub);
         match state.active.as_str() {
             "active" => {}
             "activating" | "reloading" => found.push(DoctorFinding::warn(
                 UNITS,
-                format!("{unit} is not active yet: {now}"),
-                log,
+                format!("{unit} is not active yet: {status}"),
+                hint,
             )),
             _ if !state.exists() => {
                 found.push(DoctorFinding::fail(
@@ -52,8 +54,8 @@ pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
             }
             _ => found.push(DoctorFinding::fail(
                 UNITS,
-                format!("{unit} is not running: {now}"),
-                log,
+                format!("{unit} is not running: {status}"),
+                hint,
             )),
         }
         if state.exists() && !state.is_enabled() {
@@ -64,12 +66,12 @@ pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
             ));
         }
         if state.stale {
-            let what = format!(
+            let message = format!(
                 "the unit files of {unit} changed on disk, but systemd has not reloaded them"
             );
             found.push(DoctorFinding::warn(
                 UNITS,
-                what,
+                message,
                 "run `systemctl daemon-reload`, and restart the unit at a convenient time",
             ));
         }
@@ -84,9 +86,9 @@ pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
     found
 }
 
-/// The check `files`: what smartup wrote is as it wrote it.
+/// Returns the findings `files`: the files that smartup wrote exist and are unmodified.
 pub fn check_files(files: &[WrittenFile]) -> Vec<DoctorFinding> {
-    let again = format!("run {} again to restore the file", setup_command());
+    let hint = format!("run {} again to restore the file", setup_command());
     let found: Vec<DoctorFinding> = files
         .iter()
         .filter_map(|f| match f.state {
@@ -94,12 +96,12 @@ pub fn check_files(files: &[WrittenFile]) -> Vec<DoctorFinding> {
             FileDrift::Modified => Some(DoctorFinding::warn(
                 FILES,
                 format!("{} was modified outside of smartup", f.path.display()),
-                again.as_str(),
+                hint.as_str(),
             )),
             FileDrift::Missing => Some(DoctorFinding::fail(
                 FILES,
                 format!("{} is missing", f.path.display()),
-                again.as_str(),
+                hint.as_str(),
             )),
         })
         .collect();
@@ -133,20 +135,20 @@ pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
         )];
     }
     let Some(backend) = state.backend else {
-        let what = "smartup manages no firewall on this host";
-        return vec![DoctorFinding::ok(RULES, what)];
+        let message = "smartup manages no firewall on this host";
+        return vec![DoctorFinding::ok(RULES, message)];
     };
     let found: Vec<DoctorFinding> = rules
         .iter()
         .filter_map(|r| {
             let zone = r.zone.as_ref().map(|zone| format!(" (zone {zone})"));
             let zone = zone.unwrap_or_default();
-            let again = format!("run {} again to add the rule", setup_command());
+            let setup_hint = format!("run {} again to add the rule", setup_command());
             match (r.runtime, r.permanent) {
                 (Some(false), Some(false)) => Some(DoctorFinding::fail(
                     RULES,
                     format!("{backend} does not allow {}{zone}", r.rule),
-                    again.as_str(),
+                    setup_hint.as_str(),
                 )),
                 (Some(false), _) => Some(DoctorFinding::fail(
                     RULES,
@@ -155,7 +157,7 @@ pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
                          runtime{zone}",
                         r.rule
                     ),
-                    again.as_str(),
+                    setup_hint.as_str(),
                 )),
                 (_, Some(false)) => Some(DoctorFinding::warn(
                     RULES,
@@ -163,7 +165,7 @@ pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
                         "{backend} allows {} only until the next reload or reboot{zone}",
                         r.rule
                     ),
-                    again.as_str(),
+                    setup_hint.as_str(),
                 )),
                 _ => None,
             }
@@ -182,8 +184,8 @@ pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
     }
 }
 
-/// Folders that k3s and its pods fill; an empty one is nothing.
-const FOLDERS: [&str; 7] = [
+/// The directories in which k3s and its pods store data. An empty directory is not a leftover.
+const DIRECTORIES: [&str; 7] = [
     "/var/lib/rancher",
     "/etc/rancher",
     "/etc/k3s",
@@ -193,7 +195,8 @@ const FOLDERS: [&str; 7] = [
     "/run/flannel",
 ];
 
-/// Interfaces of the pod network: flannel's bridge and its tunnels, kube-proxy's.
+/// The interfaces of the pod network: the bridge and the tunnels of flannel, and the interface of
+/// kube-proxy.
 const INTERFACES: [&str; 5] = [
     "cni0",
     "flannel.1",
@@ -202,45 +205,46 @@ const INTERFACES: [&str; 5] = [
     "kube-ipvs0",
 ];
 
-/// Leftovers on a host that is no member of a cluster.
+/// The leftovers of an earlier installation on a host that is not a cluster member.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
-    /// The k3s units that exist.
+    /// The k3s systemd units that remain from an earlier installation.
     pub units: Vec<String>,
-    /// Of the folders that k3s fills.
-    pub folders: Vec<PathBuf>,
-    /// Of the pod network.
+    /// The k3s directories that still contain data from an earlier installation.
+    pub directories: Vec<PathBuf>,
+    /// The pod network interfaces, such as `cni0`, that remain from an earlier installation.
     pub interfaces: Vec<String>,
-    /// Changes of smartup's own that were not undone.
+    /// The number of changes in the host's journal that smartup has not reverted.
     pub changes: usize,
 }
 
-/// Those of k3s's folders that hold something, on a disk that begins at `root`.
-pub fn filled_folders(root: &Path) -> Vec<PathBuf> {
-    FOLDERS
+/// Returns the k3s directories that contain data, in the file system at `root`.
+pub fn filled_directories(root: &Path) -> Vec<PathBuf> {
+    DIRECTORIES
         .iter()
         .map(PathBuf::from)
-        .filter(|folder| holds_data(root, folder))
+        .filter(|directory| holds_data(root, directory))
         .collect()
 }
 
-/// True if there is more in a folder than images, which somebody brings to a host without a
-/// registry before there is a k3s.
-fn holds_data(root: &Path, folder: &Path) -> bool {
-    let Ok(entries) = std::fs::read_dir(root.join(folder.strip_prefix("/").unwrap_or(folder)))
+/// Returns true if a directory contains anything other than image archives. Users copy image
+/// archives to air-gapped hosts before k3s is installed.
+fn holds_data(root: &Path, directory: &Path) -> bool {
+    let Ok(entries) =
+        std::fs::read_dir(root.join(directory.strip_prefix("/").unwrap_or(directory)))
     else {
         return false;
     };
     entries
         .flatten()
-        .map(|entry| folder.join(entry.file_name()))
+        .map(|entry| directory.join(entry.file_name()))
         .any(|path| {
             let images = k3s::paths::images();
             !images.starts_with(&path) || path != images && holds_data(root, &path)
         })
 }
 
-/// Those of the interfaces that are the pod network's.
+/// Returns those of `names` that are interfaces of the pod network, such as `cni0`.
 pub fn pod_interfaces<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
     names
         .filter(|n| INTERFACES.contains(n))
@@ -248,17 +252,17 @@ pub fn pod_interfaces<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
         .collect()
 }
 
-/// The check `leftovers`.
-pub fn check_leftovers(left: &Leftovers) -> DoctorFinding {
-    let folders: Vec<String> = left
-        .folders
+/// Returns the finding `leftovers`, which warns about the remains of an earlier installation.
+pub fn check_leftovers(leftovers: &Leftovers) -> DoctorFinding {
+    let directories: Vec<String> = leftovers
+        .directories
         .iter()
         .map(|f| f.display().to_string())
         .collect();
     let parts: Vec<String> = [
-        ("unit", "units", &left.units),
-        ("directory", "directories", &folders),
-        ("interface", "interfaces", &left.interfaces),
+        ("unit", "units", &leftovers.units),
+        ("directory", "directories", &directories),
+        ("interface", "interfaces", &leftovers.interfaces),
     ]
     .into_iter()
     .filter(|(.., names)| !names.is_empty())
@@ -266,15 +270,15 @@ pub fn check_leftovers(left: &Leftovers) -> DoctorFinding {
         let kind = if names.len() == 1 { singular } else { plural };
         format!("{kind} {}", names.join(", "))
     })
-    .chain((left.changes > 0).then(|| {
-        let changes = cluster::pluralize(left.changes, "unreverted change");
+    .chain((leftovers.changes > 0).then(|| {
+        let changes = cluster::pluralize(leftovers.changes, "unreverted change");
         format!("{changes} by smartup")
     }))
     .collect();
     if parts.is_empty() {
         return DoctorFinding::ok(LEFTOVERS, "no previous k3s installation found");
     }
-    let hint = if left.changes > 0 {
+    let hint = if leftovers.changes > 0 {
         "run `smartup reset --local` on this host to revert the changes"
     } else {
         "if this host belongs to a cluster that you still use, keep the files (`smartup adopt` \
@@ -313,7 +317,7 @@ mod tests {
         }
     }
 
-    fn said(found: &[DoctorFinding]) -> String {
+    fn summarize(found: &[DoctorFinding]) -> String {
         let lines: Vec<String> = found
             .iter()
             .map(|f| format!("{:?}: {}", f.verdict, f.message))
@@ -322,10 +326,10 @@ mod tests {
     }
 
     #[test]
-    fn units_that_run_and_that_do_not() {
-        let fine = [("a.service".to_owned(), unit("active", "enabled"))];
-        insta::assert_snapshot!(said(&check_units(&fine)), @"Ok: active and enabled: a.service");
-        let ill = [
+    fn reports_inactive_disabled_missing_and_stale_units() {
+        let healthy = [("a.service".to_owned(), unit("active", "enabled"))];
+        insta::assert_snapshot!(summarize(&check_units(&healthy)), @"Ok: active and enabled: a.service");
+        let unhealthy = [
             ("a.service".to_owned(), unit("inactive", "disabled")),
             ("b.service".to_owned(), unit("activating", "enabled")),
             (
@@ -343,7 +347,7 @@ mod tests {
                 },
             ),
         ];
-        insta::assert_snapshot!(said(&check_units(&ill)), @"
+        insta::assert_snapshot!(summarize(&check_units(&unhealthy)), @"
         Fail: a.service is not running: inactive (x)
         Warn: a.service is not enabled
         Warn: b.service is not active yet: activating (x)
@@ -353,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_changed() {
+    fn reports_modified_and_missing_files() {
         let file = |path: &str, state| WrittenFile {
             path: path.into(),
             state,
@@ -367,14 +371,14 @@ mod tests {
             file("/b", FileDrift::Missing),
             file("/c", FileDrift::Unchanged),
         ];
-        insta::assert_snapshot!(said(&check_files(&files)), @"
+        insta::assert_snapshot!(summarize(&check_files(&files)), @"
         Warn: /a was modified outside of smartup
         Fail: /b is missing
         ");
     }
 
     #[test]
-    fn rules_that_hold_now_later_or_not_at_all() {
+    fn reports_missing_runtime_and_permanent_rules() {
         let needed = firewall::FirewallRules {
             role: Role::Server,
             port: TcpPort::API,
@@ -410,7 +414,7 @@ mod tests {
                 state(3, yes, yes),
             ],
         );
-        insta::assert_snapshot!(said(&found), @"
+        insta::assert_snapshot!(summarize(&found), @"
         Fail: firewalld does not allow VRRP (zone public)
         Fail: firewalld allows 9443/tcp in the permanent configuration, but not at runtime (zone public)
         Warn: firewalld allows 2379-2380/tcp only until the next reload or reboot (zone public)
@@ -425,34 +429,34 @@ mod tests {
             ..state(1, Some(false), Some(false))
         };
         assert_eq!(
-            said(&check(Some(Backend::Ufw), vec![missing])),
+            summarize(&check(Some(Backend::Ufw), vec![missing])),
             "Fail: ufw does not allow 9443/tcp"
         );
     }
 
     #[test]
-    fn what_is_left_is_named() {
+    fn lists_the_leftovers_of_an_earlier_installation() {
         let root = tempfile::tempdir().unwrap();
-        for folder in [
+        for directory in [
             "var/lib/rancher/k3s/agent/images/some",
             "var/lib/kubelet",
             "etc/k3s",
         ] {
-            std::fs::create_dir_all(root.path().join(folder)).unwrap();
+            std::fs::create_dir_all(root.path().join(directory)).unwrap();
         }
         assert!(
-            filled_folders(root.path()).is_empty(),
+            filled_directories(root.path()).is_empty(),
             "preloaded images are not leftovers"
         );
         std::fs::create_dir(root.path().join("var/lib/rancher/k3s/server")).unwrap();
         std::fs::write(root.path().join("etc/k3s/k3s-agent.env"), "").unwrap();
-        let left = Leftovers {
+        let leftovers = Leftovers {
             units: vec!["k3s.service".into()],
-            folders: filled_folders(root.path()),
+            directories: filled_directories(root.path()),
             interfaces: pod_interfaces(["lo", "eth0", "cni0", "flannel.1"].into_iter()),
             changes: 0,
         };
-        let found = check_leftovers(&left);
+        let found = check_leftovers(&leftovers);
         insta::assert_snapshot!(found.message, @"found leftovers of a previous k3s installation: unit k3s.service; directories /var/lib/rancher, /etc/k3s; interfaces cni0, flannel.1");
         assert_eq!(
             check_leftovers(&Leftovers::default()).verdict,

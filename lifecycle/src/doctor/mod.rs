@@ -1,8 +1,7 @@
-//! Checks that find what is wrong, on one host or between several.
+//! The checks of `smartup doctor`, which find problems on a host or between hosts.
 //!
-//! [`examine_host`] makes the checks of this host, each look with a time-out of its own; what is
-//! made of what was seen is pure, and beside it. [`port_probe`] opens and tries the ports between
-//! hosts.
+//! [`examine_host`] runs the probes of this host, each with its own timeout. Pure functions in the
+//! submodules evaluate the collected data. [`port_probe`] tests the connectivity between hosts.
 
 mod api;
 mod certificates;
@@ -24,17 +23,17 @@ use std::time::Duration;
 use cluster::{ContainerRuntime, NodeService, Role};
 use engine::{Error, Result, StepState, written_files};
 use firewall::NodeFilter;
-use keepalived::{KeepalivedSettings, preflight as keepalived_preflight};
+use keepalived::KeepalivedSettings;
 
-use crate::kernel_settings::KernelSettings;
 use crate::membership::Membership;
+use crate::setup::kernel_settings::KernelSettings;
 use crate::setup::{generate_token, has_joined};
 use crate::{health, snapshot};
 pub use examined_host::ExaminedHost;
 pub use finding::{CHECKS, CheckScope, DoctorCheck, DoctorFinding, DoctorVerdict};
 pub(crate) use vrrp::on_link_vip;
 
-/// A question to this host that several checks are answered by.
+/// A query of this host that provides the data for one or more checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DoctorProbe {
     Host,
@@ -52,9 +51,9 @@ enum DoctorProbe {
     HostPorts,
     HealthEndpoint,
     Keepalived,
-    Wire,
+    Vrrp,
     Certificates,
-    AgentSecret,
+    AgentToken,
     Secrets,
     Snapshots,
     Restore,
@@ -83,9 +82,9 @@ impl DoctorProbe {
         Self::HostPorts,
         Self::HealthEndpoint,
         Self::Keepalived,
-        Self::Wire,
+        Self::Vrrp,
         Self::Certificates,
-        Self::AgentSecret,
+        Self::AgentToken,
         Self::Secrets,
         Self::Snapshots,
         Self::Restore,
@@ -97,7 +96,7 @@ impl DoctorProbe {
         Self::Etcd,
     ];
 
-    /// The checks that it answers.
+    /// Returns the names of the checks that the probe covers.
     fn check_names(self) -> &'static [&'static str] {
         match self {
             Self::Host => &[
@@ -132,9 +131,9 @@ impl DoctorProbe {
             Self::HostPorts => &["host-ports"],
             Self::HealthEndpoint => &["health-endpoint"],
             Self::Keepalived => &["keepalived", "keepalived-config"],
-            Self::Wire => &["vip", "vip-duplicate", "router-id", "vrrp-match"],
+            Self::Vrrp => &["vip", "vip-duplicate", "router-id", "vrrp-match"],
             Self::Certificates => &["certificates"],
-            Self::AgentSecret => &["agent-token"],
+            Self::AgentToken => &["agent-token"],
             Self::Secrets => &["secrets-encryption"],
             Self::Snapshots => &["snapshots"],
             Self::Restore => &["restore"],
@@ -148,7 +147,8 @@ impl DoctorProbe {
     }
 
     /// Returns a finding for each check of a probe that failed or timed out. The verdict is a
-    /// failure if the probe queries etcd, the API of the cluster, or the API of this host.
+    /// failure if the probe queries etcd, the API of the cluster, or the API server of this host.
+    /// Otherwise, the verdict is unknown.
     fn error_findings(self, error: &Error, runs_api: bool) -> Vec<DoctorFinding> {
         let is_failure = match self {
             Self::Api | Self::Etcd => true,
@@ -168,18 +168,18 @@ impl DoctorProbe {
         self.check_names().iter().copied().map(finding).collect()
     }
 
-    /// Time limit of the probe. Most take milliseconds; the wire is listened to for more than a
-    /// second, and twice when something seems wrong; a slow disk is written to for a second; a file
-    /// of a hundred megabytes is read.
-    fn time_limit(self) -> Duration {
+    /// Returns the timeout of the probe. Most probes take milliseconds. The VRRP probe listens for
+    /// more than a second, and repeats if a problem is found. The fsync probe writes to a slow disk
+    /// for a second. The file probe reads a file of about 100 MB.
+    fn timeout(self) -> Duration {
         Duration::from_secs(match self {
-            Self::Wire | Self::Files | Self::Snapshots => 20,
+            Self::Vrrp | Self::Files | Self::Snapshots => 20,
             Self::Firewall | Self::Rules | Self::HostPorts | Self::K3s => 15,
             _ => 10,
         })
     }
 
-    /// Checks that the probe makes sense on such a host.
+    /// Checks that the probe applies to the host. The error is the reason why the probe is skipped.
     fn check_applies(self, examined: &ExaminedHost) -> Result<(), &'static str> {
         let role = examined.role();
         let server = examined.membership.is_some() && role == Some(Role::Server);
@@ -192,13 +192,13 @@ impl DoctorProbe {
             Self::Leftovers => {
                 Err("this check applies only to hosts that have not joined a cluster")
             }
-            // whoever knows no role yet may become a server
+            // A host without a known role can become a server.
             Self::Fsync if role != Some(Role::Agent) => Ok(()),
-            Self::Keepalived | Self::Wire if examined.keepalived.is_some() => Ok(()),
-            Self::Keepalived | Self::Wire if !has_vip && examined.api().is_some() => {
+            Self::Keepalived | Self::Vrrp if examined.keepalived.is_some() => Ok(()),
+            Self::Keepalived | Self::Vrrp if !has_vip && examined.api().is_some() => {
                 Err("the cluster uses an endpoint instead of a VIP")
             }
-            Self::Wire if member.is_some_and(|m| on_link_vip(m, facts).is_none()) => {
+            Self::Vrrp if member.is_some_and(|m| on_link_vip(m, facts).is_none()) => {
                 Err("this host is not in the subnet of the VIP")
             }
             Self::Kernel | Self::BootSettings if k3s::Installation::is_adopted() => {
@@ -214,7 +214,7 @@ impl DoctorProbe {
             | Self::Rules
             | Self::NodeFilter
             | Self::HostPorts
-            | Self::Wire
+            | Self::Vrrp
             | Self::Certificates
             | Self::Restore
             | Self::Identity
@@ -234,7 +234,7 @@ impl DoctorProbe {
             Self::Secrets if server && uses_sqlite() => {
                 Err("this check requires etcd, but the server uses SQLite")
             }
-            Self::AgentSecret | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
+            Self::AgentToken | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
                 Ok(())
             }
             Self::Snapshots | Self::SystemPods if examined.runs_api() => Ok(()),
@@ -248,17 +248,17 @@ impl DoctorProbe {
 
     async fn run_probe(self, examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
         match self {
-            Self::Host => Ok(from(engine::host_checks(
+            Self::Host => Ok(to_findings(engine::host_checks(
                 &examined.host,
                 examined.own_address(),
                 k3s::node_name(&examined.host.facts),
             ))),
-            Self::NetworkOverlap => Ok(from([engine::check_network_overlap(
+            Self::NetworkOverlap => Ok(to_findings([engine::check_network_overlap(
                 &examined.host.facts,
                 &examined.networks()?,
                 has_joined(Role::Server) || has_joined(Role::Agent),
             )])),
-            Self::Fsync => Ok(from([k3s::check_fsync(Path::new("/var/lib"))])),
+            Self::Fsync => Ok(to_findings([k3s::check_fsync(Path::new("/var/lib"))])),
             Self::K3s => k3s_findings(examined).await,
             Self::Leftovers => find_leftovers(examined).await,
             Self::Units => find_unit_states(examined).await,
@@ -270,28 +270,13 @@ impl DoctorProbe {
             }
             Self::BootSettings => {
                 let settings = KernelSettings::of(&examined.host.facts, examined.member()?);
-                Ok(from(settings.boot_findings().await))
+                Ok(to_findings(settings.boot_findings().await))
             }
-            Self::Firewall => Ok(from(
+            Self::Firewall => Ok(to_findings(
                 firewall::preflight(&examined.host, &examined.rules()?).await,
             )),
-            Self::Rules => {
-                let mut rules = examined.rules()?;
-                if k3s::Installation::is_adopted() {
-                    rules = rules.for_adopted_host();
-                }
-                let state = firewall::firewall_state(&examined.host, &rules).await?;
-                Ok(local::check_rules(&state))
-            }
-            Self::NodeFilter => {
-                let unit = examined.host.systemd.unit_state(NodeFilter::UNIT).await?;
-                let is_loaded = if unit.exists() {
-                    Some(NodeFilter::is_loaded().await?)
-                } else {
-                    None
-                };
-                Ok(vec![live_state::check_node_filter(is_loaded)])
-            }
+            Self::Rules => firewall_rule_findings(examined).await,
+            Self::NodeFilter => node_filter_findings(examined).await,
             Self::HostPorts => {
                 let lost = k3s::lost_host_ports().await?;
                 Ok(vec![live_state::check_host_ports(&lost)])
@@ -301,22 +286,11 @@ impl DoctorProbe {
                 Ok(vec![live_state::check_health_endpoint(is_ready)])
             }
             Self::Keepalived => keepalived_findings(examined).await,
-            Self::Wire => vrrp_findings(examined).await,
-            Self::Certificates => {
-                let mut folders = vec![k3s::paths::node_certificates()];
-                if examined.role() == Some(Role::Server) {
-                    folders.push(k3s::paths::server_certificates());
-                }
-                let (found, unread) = k3s::read_certificates(&folders);
-                Ok(certificates::check_certificates(
-                    &found,
-                    &unread,
-                    jiff::Timestamp::now().as_second(),
-                ))
-            }
-            Self::AgentSecret => {
+            Self::Vrrp => vrrp_findings(examined).await,
+            Self::Certificates => Ok(certificate_findings(examined)),
+            Self::AgentToken => {
                 let token = k3s::effective_settings(Role::Server)?.agent_token()?;
-                Ok(vec![local::check_agent_secret(token.as_deref())])
+                Ok(vec![local::check_separate_agent_token(token.as_deref())])
             }
             Self::Secrets => {
                 let found = k3s::StoredSecrets::read().await?;
@@ -325,70 +299,19 @@ impl DoctorProbe {
                     found.count,
                 )])
             }
-            Self::Snapshots => {
-                let Some(schedule) = snapshot::load_schedule()? else {
-                    return Ok(Vec::new());
-                };
-                let newest = snapshot::newest_snapshots(&schedule).await?;
-                let now = jiff::Timestamp::now();
-                let findings = newest.into_iter().map(|(url, newest)| {
-                    snapshots::check_store(&url, newest, schedule.every.get(), now)
-                });
-                Ok(findings.collect())
-            }
+            Self::Snapshots => backup_findings().await,
             Self::Identity => identity::check_identity(examined),
             Self::Restore => {
                 let marker = k3s::restore::RestoreMarker::load()?;
                 Ok(vec![snapshots::check_restore(marker.as_ref())])
             }
-            Self::ApiCertificate => {
-                let m = examined.member()?;
-                let (at, now) = (
-                    (m.node_ip, m.port.get()).into(),
-                    jiff::Timestamp::now().as_second(),
-                );
-                Ok(vec![certificates::check_api_certificate(
-                    &k3s::paths::server_ca(),
-                    at,
-                    &m.api,
-                    now,
-                    Duration::from_secs(3),
-                )])
-            }
-            Self::Api => {
-                let url = examined.url()?;
-                let client = k3s::api_client(&examined.kubeconfig()?, Some(&url)).await?;
-                let answer =
-                    api::ask_api(&client, || jiff::Timestamp::now().as_millisecond()).await;
-                Ok(api::check_api(&answer, &url))
-            }
-            Self::Nodes => {
-                let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
-                let nodes = api::list_nodes(&client).await?;
-                Ok(api::check_nodes(
-                    &nodes,
-                    k3s::node_name(&examined.host.facts)?.as_str(),
-                    examined.vip().map(|vip| vip.addr()),
-                    uses_external_cni(examined),
-                ))
-            }
-            Self::SystemPods => {
-                let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
-                let pods = system_pods::list_pods(&client).await?;
-                let nodes = if uses_external_cni(examined) {
-                    k3s::list_nodes(&client).await?
-                } else {
-                    Vec::new()
-                };
-                let now = jiff::Timestamp::now();
-                let mut found = system_pods::check_pods(&pods, &nodes, now);
-                let networks = examined.networks()?;
-                found.extend(system_pods::check_pod_addresses(&pods, &networks));
-                Ok(found)
-            }
+            Self::ApiCertificate => api_certificate_findings(examined),
+            Self::Api => api_findings(examined).await,
+            Self::Nodes => node_findings(examined).await,
+            Self::SystemPods => system_pod_findings(examined).await,
             Self::Etcd if uses_sqlite() => Ok(vec![etcd::sqlite_warning()]),
             Self::Etcd => Ok(etcd::check_etcd(
-                &k3s::etcd_members_patiently().await?,
+                &k3s::etcd_members_with_long_timeout().await?,
                 etcd::etcd_quota(&k3s::effective_settings(Role::Server)?.flags()),
             )),
         }
@@ -411,36 +334,42 @@ fn uses_sqlite() -> bool {
     k3s::Installation::of_role(Role::Server).uses_sqlite()
 }
 
-fn from(found: impl IntoIterator<Item = engine::PreflightFinding>) -> Vec<DoctorFinding> {
+fn to_findings(found: impl IntoIterator<Item = engine::PreflightFinding>) -> Vec<DoctorFinding> {
     found.into_iter().map(DoctorFinding::from).collect()
 }
 
-/// The checks of this host, those named in `only` or all that make sense here, in their order.
+/// Runs the checks that `only` lists, or all applicable checks if `only` is empty. Returns the
+/// findings in the order of [`CHECKS`].
 pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<DoctorFinding> {
-    let named = |check: &str| only.iter().any(|o| o == check);
+    let is_selected = |check: &str| only.iter().any(|o| o == check);
     let mut found = Vec::new();
-    let mut looks = Vec::new();
-    for look in DoctorProbe::ALL
-        .into_iter()
-        .filter(|l| only.is_empty() || l.check_names().iter().any(|c| named(c)))
-    {
-        match look.check_applies(examined) {
-            Ok(()) => looks.push(run_with_limit(look, examined.clone())),
-            Err(why) => found.extend(
-                look.check_names()
+    let mut running = Vec::new();
+    for probe in DoctorProbe::ALL.into_iter().filter(|candidate| {
+        only.is_empty() || candidate.check_names().iter().any(|c| is_selected(c))
+    }) {
+        match probe.check_applies(examined) {
+            Ok(()) => running.push(run_with_timeout(probe, examined.clone())),
+            Err(reason) => found.extend(
+                probe
+                    .check_names()
                     .iter()
-                    .filter(|c| named(c))
-                    .map(|c| DoctorFinding::unknown(c, why, None)),
+                    .filter(|c| is_selected(c))
+                    .map(|c| DoctorFinding::unknown(c, reason, None)),
             ),
         }
     }
-    found.extend(futures::future::join_all(looks).await.into_iter().flatten());
-    found.retain(|f| only.is_empty() || named(&f.check));
-    // who asks by name gets an answer
+    found.extend(
+        futures::future::join_all(running)
+            .await
+            .into_iter()
+            .flatten(),
+    );
+    found.retain(|f| only.is_empty() || is_selected(&f.check));
+    // An explicitly requested check always produces a finding.
     for check in DoctorProbe::ALL
         .iter()
-        .flat_map(|l| l.check_names())
-        .filter(|c| named(c))
+        .flat_map(|candidate| candidate.check_names())
+        .filter(|c| is_selected(c))
     {
         if !found.iter().any(|f| f.check == *check) {
             found.push(DoctorFinding::unknown(
@@ -454,23 +383,24 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
     found
 }
 
-/// Looks, on a thread of its own: a disk that hangs must not hold up the others, nor the end.
-async fn run_with_limit(look: DoctorProbe, examined: Arc<ExaminedHost>) -> Vec<DoctorFinding> {
-    let (answer, answered) = tokio::sync::oneshot::channel();
+/// Runs a probe on its own thread, so that a hung disk blocks neither the other probes nor the exit
+/// of the process.
+async fn run_with_timeout(probe: DoctorProbe, examined: Arc<ExaminedHost>) -> Vec<DoctorFinding> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     let runtime = tokio::runtime::Handle::current();
     let runs_api = examined.runs_api();
-    // nobody waits for it when it is too late
-    std::thread::spawn(move || answer.send(runtime.block_on(look.run_probe(&examined))));
-    let error = match tokio::time::timeout(look.time_limit(), answered).await {
+    // The thread is detached, so nothing waits for the thread after a timeout.
+    std::thread::spawn(move || sender.send(runtime.block_on(probe.run_probe(&examined))));
+    let error = match tokio::time::timeout(probe.timeout(), receiver).await {
         Ok(Ok(Ok(found))) => return found,
         Ok(Ok(Err(e))) => e,
         Ok(Err(_)) => Error::failed("the check crashed").hint("report this as a bug in smartup"),
         Err(_) => Error::failed(format!(
             "the check timed out after {}s",
-            look.time_limit().as_secs()
+            probe.timeout().as_secs()
         )),
     };
-    look.error_findings(&error, runs_api)
+    probe.error_findings(&error, runs_api)
 }
 
 async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
@@ -478,13 +408,12 @@ async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let Some(settings) = examined.k3s(token) else {
         return Err(Error::failed("this host has no usable node IP address"));
     };
-    let mut found = from(k3s::preflight(&examined.host, &settings).await?);
-    // of a host that is nothing yet there is no part to be confirmed; the disk is looked at
-    // elsewhere
-    let known = examined.role().is_some();
+    let mut found = to_findings(k3s::preflight(&examined.host, &settings).await?);
+    // A host without a role has no role to confirm. A separate probe runs the check `fsync`.
+    let has_role = examined.role().is_some();
     found.retain(|f| {
         f.check != "fsync"
-            && (known
+            && (has_role
                 || f.verdict == DoctorVerdict::Fail
                 || !["role", "vendor-unit"].contains(&f.check.as_str()))
     });
@@ -495,7 +424,7 @@ async fn find_leftovers(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let mut units = Vec::new();
     for unit in k3s::paths::known_units() {
         let state = examined.host.systemd.unit_state(&unit).await?;
-        // one that a package ships is nobody's leftover while it rests
+        // A unit from an OS package is not a leftover while the unit is stopped and disabled.
         if state.exists()
             && (state.is_running()
                 || state.is_enabled()
@@ -506,7 +435,7 @@ async fn find_leftovers(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     }
     Ok(vec![local::check_leftovers(&local::Leftovers {
         units,
-        folders: local::filled_folders(Path::new("/")),
+        directories: local::filled_directories(Path::new("/")),
         interfaces: local::pod_interfaces(
             examined.host.facts.links.iter().map(|l| l.name.as_str()),
         ),
@@ -537,12 +466,110 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
     Ok(local::check_units(&states))
 }
 
+/// Compares the firewall of this host with the rules that the cluster needs.
+async fn firewall_rule_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let mut rules = examined.rules()?;
+    if k3s::Installation::is_adopted() {
+        rules = rules.for_adopted_host();
+    }
+    let state = firewall::firewall_state(&examined.host, &rules).await?;
+    Ok(local::check_rules(&state))
+}
+
+/// Checks that the nftables table of the node filter is loaded.
+async fn node_filter_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let unit = examined.host.systemd.unit_state(NodeFilter::UNIT).await?;
+    let is_loaded = if unit.exists() {
+        Some(NodeFilter::is_loaded().await?)
+    } else {
+        None
+    };
+    Ok(vec![live_state::check_node_filter(is_loaded)])
+}
+
+/// Checks the expiry of the k3s certificates on this host.
+fn certificate_findings(examined: &ExaminedHost) -> Vec<DoctorFinding> {
+    let mut directories = vec![k3s::paths::node_certificates()];
+    if examined.role() == Some(Role::Server) {
+        directories.push(k3s::paths::server_certificates());
+    }
+    let (found, unread) = k3s::read_certificates(&directories);
+    certificates::check_certificates(&found, &unread, jiff::Timestamp::now().as_second())
+}
+
+/// Checks the age of the newest snapshot on each backup target.
+async fn backup_findings() -> Result<Vec<DoctorFinding>> {
+    let Some(schedule) = snapshot::load_schedule()? else {
+        return Ok(Vec::new());
+    };
+    let newest = snapshot::newest_snapshots(&schedule).await?;
+    let now = jiff::Timestamp::now();
+    let findings = newest.into_iter().map(|(url, newest)| {
+        snapshots::check_backup_target(&url, newest, schedule.every.get(), now)
+    });
+    Ok(findings.collect())
+}
+
+/// Checks the certificate that the API server on this host presents.
+fn api_certificate_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let m = examined.member()?;
+    let (at, now) = (
+        (m.node_ip, m.port.get()).into(),
+        jiff::Timestamp::now().as_second(),
+    );
+    Ok(vec![certificates::check_api_certificate(
+        &k3s::paths::server_ca(),
+        at,
+        &m.api,
+        now,
+        Duration::from_secs(3),
+    )])
+}
+
+/// Checks the readiness and the clock of the API server behind the API address.
+async fn api_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let url = examined.url()?;
+    let client = k3s::api_client(&examined.kubeconfig()?, Some(&url)).await?;
+    let response =
+        api::request_readiness(&client, || jiff::Timestamp::now().as_millisecond()).await;
+    Ok(api::check_api(&response, &url))
+}
+
+/// Checks that the Nodes are Ready, and that no Node uses the VIP as its address.
+async fn node_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
+    let nodes = api::list_nodes(&client).await?;
+    Ok(api::check_nodes(
+        &nodes,
+        k3s::node_name(&examined.host.facts)?.as_str(),
+        examined.vip().map(|vip| vip.addr()),
+        uses_external_cni(examined),
+    ))
+}
+
+/// Checks that the pods in `kube-system` can start, and that their addresses are in the networks of
+/// the cluster.
+async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
+    let pods = system_pods::list_pods(&client).await?;
+    let nodes = if uses_external_cni(examined) {
+        k3s::list_nodes(&client).await?
+    } else {
+        Vec::new()
+    };
+    let now = jiff::Timestamp::now();
+    let mut found = system_pods::check_pods(&pods, &nodes, now);
+    let networks = examined.networks()?;
+    found.extend(system_pods::check_pod_addresses(&pods, &networks));
+    Ok(found)
+}
+
 async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let Some(settings) = &examined.keepalived else {
         return Ok(Vec::new());
     };
     let host = &examined.host;
-    let mut found = from(keepalived_preflight(host, settings).await);
+    let mut found = to_findings(keepalived::preflight(host, settings).await);
     if examined.membership.is_none() {
         return Ok(found);
     }
@@ -558,8 +585,8 @@ async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     Ok(found)
 }
 
-/// Findings on the wire; what seems wrong is looked at again: the VIP may have been on its way from
-/// one server to another.
+/// Runs the VIP and VRRP checks. Repeats the checks once if they find a problem, because the VIP
+/// may have been moving between servers.
 async fn vrrp_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let found = vrrp_findings_once(examined).await?;
     if found.iter().all(|f| f.verdict == DoctorVerdict::Ok) {
@@ -575,33 +602,37 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
             let Some(vip) = member.vip().map(|vip| vip.addr()) else {
                 return Ok(Vec::new());
             };
-            let seen = vrrp::observe_wire(
+            let observed = vrrp::observe_network(
                 &member.interface,
                 vip,
-                settings.as_ref().map(advert_interval),
+                settings.as_ref().map(advertisement_interval),
             )
             .await?;
-            // asked anew: it may have moved since
-            let here = engine::HostFacts::gather().await?.has_address(vip);
-            let mut found = seen.check_vip(vip, here).to_vec();
-            found.extend(settings.iter().flat_map(|s| seen.check_settings(s, here)));
+            // Read the addresses again, because the VIP can have moved in the meantime.
+            let holds_vip = engine::HostFacts::gather().await?.has_address(vip);
+            let mut found = observed.check_vip(vip, holds_vip).to_vec();
+            found.extend(
+                settings
+                    .iter()
+                    .flat_map(|s| observed.check_settings(s, holds_vip)),
+            );
             Ok(found)
         }
         (None, Some(settings)) => {
-            let seen = vrrp::observe_wire(
+            let observed = vrrp::observe_network(
                 &settings.interface,
                 settings.vip.addr(),
-                Some(advert_interval(settings)),
+                Some(advertisement_interval(settings)),
             )
             .await?;
-            Ok(seen.check_free(settings))
+            Ok(observed.check_free(settings))
         }
         (None, None) => Ok(Vec::new()),
     }
 }
 
-/// Interval between the VRRP advertisements of a server.
-fn advert_interval(settings: &KeepalivedSettings) -> Duration {
+/// Returns the interval between the VRRP advertisements of a server.
+fn advertisement_interval(settings: &KeepalivedSettings) -> Duration {
     settings.vrrp.advert.as_duration()
 }
 
@@ -610,10 +641,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_check_has_one_place() {
+    fn every_check_is_listed_exactly_once() {
         let mut all: Vec<&str> = DoctorProbe::ALL
             .iter()
-            .flat_map(|l| l.check_names())
+            .flat_map(|probe| probe.check_names())
             .copied()
             .chain(["ssh", "same-cluster", "clock-skew", "connectivity"])
             .collect();

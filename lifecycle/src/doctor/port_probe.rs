@@ -6,17 +6,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use cluster::{Role, TcpPort};
-use fleet::protocol::{HostPort, PortProbe, ProbeAnswer, Transport};
+use fleet::protocol::{HostPort, PortProbe, PortProbeResult, Transport};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// etcd, between servers.
+/// The etcd ports, which must be reachable between servers.
 pub const ETCD: [HostPort; 2] = [tcp_port(2379), tcp_port(2380)];
-/// The kubelet, of every node.
+/// The kubelet port, which must be reachable on every node.
 pub const KUBELET: HostPort = tcp_port(10250);
-/// flannel's VXLAN, between all nodes.
+/// The VXLAN port of flannel, which must be reachable between all nodes.
 pub const VXLAN: HostPort = HostPort {
     port: 8472,
     transport: Transport::Udp,
@@ -29,7 +29,7 @@ const fn tcp_port(port: u16) -> HostPort {
     }
 }
 
-/// The API's port.
+/// Returns the API port as a TCP port to probe.
 pub fn api_port(port: TcpPort) -> HostPort {
     tcp_port(port.get())
 }
@@ -48,26 +48,29 @@ pub fn required_ports(role: Role, port: TcpPort, external_cni: bool) -> Vec<Host
     ports
 }
 
-/// Long enough for TCP's second try, after one second (RFC 6298, 2.1), and for the kernel to find
-/// that there is no such neighbour, in three of a second each (`mcast_solicit` and `retrans_time`
-/// in arp(7)).
-pub const LIMIT: Duration = Duration::from_secs(4);
-/// Datagrams get lost: so many are sent, evenly within [`LIMIT`].
-const TRIES: u32 = 5;
+/// The timeout of a port probe. The timeout covers TCP's first retransmission after 1 s (RFC 6298,
+/// 2.1). The timeout also covers the three attempts of 1 s each after which the kernel reports an
+/// unreachable neighbor (`mcast_solicit` and `retrans_time` in arp(7)).
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The number of datagrams that a UDP probe sends to tolerate packet loss. The datagrams are spread
+/// evenly over [`PROBE_TIMEOUT`].
+const UDP_ATTEMPTS: u32 = 5;
 
-/// Temporary listeners on this host. Dropping the value closes the ports.
+/// A set of temporary listeners on this host, which other hosts probe to test connectivity.
+/// Dropping the value closes the ports.
 pub struct OpenPorts {
-    /// Those that could be opened: the others are in use.
+    /// The ports on which a temporary listener was started. Excludes the requested ports that could
+    /// not be bound, such as ports in use.
     pub open: Vec<HostPort>,
-    _keepers: JoinSet<()>,
+    _listeners: JoinSet<()>,
 }
 
 impl OpenPorts {
-    /// Opens these at an address of this host's own. Whoever connects is told the password; whoever
-    /// sends it is sent it back.
+    /// Listens on `ports` at a local `address`. A TCP listener sends `password` to each client. A
+    /// UDP listener echoes each datagram that equals `password`.
     pub async fn open(address: IpAddr, ports: &[HostPort], password: &str) -> Self {
         let mut open = Vec::new();
-        let mut keepers = JoinSet::new();
+        let mut listeners = JoinSet::new();
         for port in ports {
             let at = SocketAddr::new(address, port.port);
             let password = password.as_bytes().to_vec();
@@ -76,36 +79,36 @@ impl OpenPorts {
                     let Ok(listener) = TcpListener::bind(at).await else {
                         continue;
                     };
-                    keepers.spawn(keep_tcp(listener, password));
+                    listeners.spawn(serve_tcp(listener, password));
                 }
                 Transport::Udp => {
                     let Ok(socket) = UdpSocket::bind(at).await else {
                         continue;
                     };
-                    keepers.spawn(keep_udp(socket, password));
+                    listeners.spawn(serve_udp(socket, password));
                 }
             }
             open.push(*port);
         }
         Self {
             open,
-            _keepers: keepers,
+            _listeners: listeners,
         }
     }
 }
 
-async fn keep_tcp(listener: TcpListener, password: Vec<u8>) {
+async fn serve_tcp(listener: TcpListener, password: Vec<u8>) {
     loop {
         match listener.accept().await {
-            // so little fits into the socket's buffer at once
+            // The write does not block, because the password fits into the socket buffer.
             Ok((mut stream, _)) => drop(stream.write_all(&password).await),
-            // out of files: others will be closed
+            // The process is out of file descriptors. Wait until other connections are closed.
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
-async fn keep_udp(socket: UdpSocket, password: Vec<u8>) {
+async fn serve_udp(socket: UdpSocket, password: Vec<u8>) {
     let mut buffer = [0; 128];
     loop {
         match socket.recv_from(&mut buffer).await {
@@ -117,45 +120,45 @@ async fn keep_udp(socket: UdpSocket, password: Vec<u8>) {
 }
 
 /// Probes all ports concurrently, and returns the results in the same order.
-pub async fn probe_ports(at: &[PortProbe], password: &str) -> Vec<ProbeAnswer> {
-    let all = at.iter().map(|probe| async {
-        let asked = async {
+pub async fn probe_ports(probes: &[PortProbe], password: &str) -> Vec<PortProbeResult> {
+    let all = probes.iter().map(|probe| async {
+        let request = async {
             match probe.transport {
                 Transport::Tcp => try_tcp(probe, password.as_bytes()).await,
                 Transport::Udp => try_udp(probe.at, password.as_bytes()).await,
             }
         };
-        match timeout(LIMIT, asked).await {
-            Err(_) => ProbeAnswer::TimedOut,
-            Ok(Ok(answer)) => answer,
-            Ok(Err(e)) => answer_of(&e),
+        match timeout(PROBE_TIMEOUT, request).await {
+            Err(_) => PortProbeResult::TimedOut,
+            Ok(Ok(result)) => result,
+            Ok(Err(e)) => classify_error(&e),
         }
     });
     futures::future::join_all(all).await
 }
 
-fn answer_of(e: &std::io::Error) -> ProbeAnswer {
+fn classify_error(e: &std::io::Error) -> PortProbeResult {
     match e.kind() {
-        ErrorKind::ConnectionRefused => ProbeAnswer::Refused,
-        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => ProbeAnswer::Unreachable,
-        ErrorKind::TimedOut => ProbeAnswer::TimedOut,
-        _ => ProbeAnswer::Failed(e.to_string()),
+        ErrorKind::ConnectionRefused => PortProbeResult::Refused,
+        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => PortProbeResult::Unreachable,
+        ErrorKind::TimedOut => PortProbeResult::TimedOut,
+        _ => PortProbeResult::Failed(e.to_string()),
     }
 }
 
-async fn try_tcp(probe: &PortProbe, password: &[u8]) -> std::io::Result<ProbeAnswer> {
+async fn try_tcp(probe: &PortProbe, password: &[u8]) -> std::io::Result<PortProbeResult> {
     let mut stream = TcpStream::connect(probe.at).await?;
     if !probe.smartup {
-        return Ok(ProbeAnswer::Open);
+        return Ok(PortProbeResult::Open);
     }
-    let mut said = vec![0; password.len()];
-    Ok(match stream.read_exact(&mut said).await {
-        Ok(_) if said == password => ProbeAnswer::Open,
-        _ => ProbeAnswer::UnexpectedPeer,
+    let mut received = vec![0; password.len()];
+    Ok(match stream.read_exact(&mut received).await {
+        Ok(_) if received == password => PortProbeResult::Open,
+        _ => PortProbeResult::UnexpectedPeer,
     })
 }
 
-async fn try_udp(at: SocketAddr, password: &[u8]) -> std::io::Result<ProbeAnswer> {
+async fn try_udp(at: SocketAddr, password: &[u8]) -> std::io::Result<PortProbeResult> {
     let any: IpAddr = if at.is_ipv6() {
         std::net::Ipv6Addr::UNSPECIFIED.into()
     } else {
@@ -164,18 +167,19 @@ async fn try_udp(at: SocketAddr, password: &[u8]) -> std::io::Result<ProbeAnswer
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(at).await?;
     let mut buffer = [0; 128];
-    for _ in 0..TRIES {
+    for _ in 0..UDP_ATTEMPTS {
         socket.send(password).await?;
-        if let Ok(received) = timeout(LIMIT / TRIES, socket.recv(&mut buffer)).await {
+        if let Ok(received) = timeout(PROBE_TIMEOUT / UDP_ATTEMPTS, socket.recv(&mut buffer)).await
+        {
             let n = received?;
             return Ok(if &buffer[..n] == password {
-                ProbeAnswer::Open
+                PortProbeResult::Open
             } else {
-                ProbeAnswer::UnexpectedPeer
+                PortProbeResult::UnexpectedPeer
             });
         }
     }
-    Ok(ProbeAnswer::TimedOut)
+    Ok(PortProbeResult::TimedOut)
 }
 
 #[cfg(test)]
@@ -186,7 +190,7 @@ mod tests {
         "127.0.0.1".parse().unwrap()
     }
 
-    /// A port that nobody has, just now.
+    /// Returns a port that is currently unused.
     async fn free(transport: Transport) -> HostPort {
         let at = (localhost(), 0);
         let port = match transport {
@@ -216,46 +220,49 @@ mod tests {
 
     #[tokio::test]
     async fn a_listener_checks_the_password_and_closes_when_dropped() {
-        let wanted = [free(Transport::Tcp).await, free(Transport::Udp).await];
-        let ports = OpenPorts::open(localhost(), &wanted, "sesame").await;
-        assert_eq!(ports.open, wanted);
-        let probes = wanted.map(at);
+        let requested = [free(Transport::Tcp).await, free(Transport::Udp).await];
+        let ports = OpenPorts::open(localhost(), &requested, "sesame").await;
+        assert_eq!(ports.open, requested);
+        let probes = requested.map(at);
         assert_eq!(
             probe_ports(&probes, "sesame").await,
-            [ProbeAnswer::Open, ProbeAnswer::Open]
+            [PortProbeResult::Open, PortProbeResult::Open]
         );
         // A listener ignores a datagram with the password of another run.
         assert_eq!(
             probe_ports(&probes, "barley").await,
-            [ProbeAnswer::UnexpectedPeer, ProbeAnswer::TimedOut]
+            [PortProbeResult::UnexpectedPeer, PortProbeResult::TimedOut]
         );
         assert!(
-            OpenPorts::open(localhost(), &wanted, "sesame")
+            OpenPorts::open(localhost(), &requested, "sesame")
                 .await
                 .open
                 .is_empty(),
-            "they are in use"
+            "the ports should be in use"
         );
         drop(ports);
-        // the sockets go with their tasks, which end when they are next looked at
-        let gone = async {
+        // The sockets close when their aborted tasks are next polled.
+        let closed = async {
             while probe_ports(&probes, "sesame").await
-                != [ProbeAnswer::Refused, ProbeAnswer::Refused]
+                != [PortProbeResult::Refused, PortProbeResult::Refused]
             {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(Duration::from_secs(10), gone).await.unwrap();
+        timeout(Duration::from_secs(10), closed).await.unwrap();
     }
 
     #[tokio::test]
-    async fn whoever_takes_connections_there_will_do_where_k3s_runs() {
+    async fn any_listener_passes_a_probe_that_does_not_expect_smartup() {
         let listener = TcpListener::bind((localhost(), 0)).await.unwrap();
         let port = tcp_port(listener.local_addr().unwrap().port());
         let plain = PortProbe {
             smartup: false,
             ..at(port)
         };
-        assert_eq!(probe_ports(&[plain], "sesame").await, [ProbeAnswer::Open]);
+        assert_eq!(
+            probe_ports(&[plain], "sesame").await,
+            [PortProbeResult::Open]
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::{SnapshotSchedule, StoreUrl};
+use cluster::{BackupUrl, SnapshotSchedule};
 use engine::Result;
 use jiff::Timestamp;
 use k3s::restore::{RestoreMarker, RestoreStage};
@@ -12,32 +12,32 @@ use super::DoctorFinding;
 const CHECK: &str = "snapshots";
 const RESTORE: &str = "restore";
 
-/// Finding for a store, by its newest snapshot.
-pub(super) fn check_store(
-    url: &StoreUrl,
+/// Returns the finding `snapshots` for a backup target, based on the time of its newest snapshot.
+pub(super) fn check_backup_target(
+    url: &BackupUrl,
     newest: Result<Option<Timestamp>>,
-    every: Duration,
+    interval: Duration,
     now: Timestamp,
 ) -> DoctorFinding {
-    const LOG: &str = "check `journalctl -u smartup-snapshot` on the servers";
+    const LOG_HINT: &str = "check `journalctl -u smartup-snapshot` on the servers";
     match newest {
         Err(e) => {
-            let hint = e.hint.clone().unwrap_or_else(|| LOG.into());
+            let hint = e.hint.clone().unwrap_or_else(|| LOG_HINT.into());
             DoctorFinding::fail(CHECK, e.chain(), hint)
         }
         Ok(None) => DoctorFinding::warn(
             CHECK,
             format!("backup target {url} has no snapshot yet"),
-            LOG,
+            LOG_HINT,
         ),
         Ok(Some(newest)) => {
             let taken = newest.strftime("%Y-%m-%d %H:%M UTC");
-            let what = format!("the latest snapshot in {url} was saved at {taken}");
-            // one that failed is tried again each 10 minutes
-            if SnapshotSchedule::is_overdue(newest, every, now) {
-                DoctorFinding::fail(CHECK, what, LOG)
+            let message = format!("the latest snapshot in {url} was saved at {taken}");
+            // A failed backup is retried every 10 minutes.
+            if SnapshotSchedule::is_overdue(newest, interval, now) {
+                DoctorFinding::fail(CHECK, message, LOG_HINT)
             } else {
-                DoctorFinding::ok(CHECK, what)
+                DoctorFinding::ok(CHECK, message)
             }
         }
     }
@@ -91,11 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn a_store_without_new_snapshots_is_told() {
-        let url: StoreUrl = "ssh://backup@nas/srv".parse().unwrap();
+    fn reports_a_backup_target_without_recent_snapshots() {
+        let url: BackupUrl = "ssh://backup@nas/srv".parse().unwrap();
         let at = |hours: i64| Timestamp::from_second(1_797_964_423 + hours * 3600).unwrap();
-        let verdict =
-            |newest| check_store(&url, newest, Duration::from_secs(12 * 3600), at(0)).verdict;
+        let verdict = |newest| {
+            check_backup_target(&url, newest, Duration::from_secs(12 * 3600), at(0)).verdict
+        };
         assert_eq!(verdict(Ok(Some(at(-13)))), DoctorVerdict::Ok);
         assert_eq!(verdict(Ok(Some(at(-25)))), DoctorVerdict::Fail);
         assert_eq!(verdict(Ok(None)), DoctorVerdict::Warn);

@@ -61,8 +61,8 @@ pub(super) fn check_pods(pods: &[Pod], nodes: &[NodeInfo], now: Timestamp) -> Ve
         .collect();
     if !skipped.is_empty() {
         let count = cluster::pluralize(skipped.len(), "pod");
-        let why = format!("skipped {count} in {NAMESPACE} because the pod network is not ready");
-        found.push(DoctorFinding::unknown(CHECK, why, None));
+        let reason = format!("skipped {count} in {NAMESPACE} because the pod network is not ready");
+        found.push(DoctorFinding::unknown(CHECK, reason, None));
     }
     if found.is_empty() {
         found.push(DoctorFinding::ok(

@@ -1,4 +1,4 @@
-//! The floating address as it is on the wire.
+//! Checks of the VIP and of VRRP, based on the traffic on the layer 2 network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster::InterfaceName;
 use engine::{HostFacts, Result};
-use keepalived::wire::{self, ClaimKind, HeardRouter, MacAddress, ProbePace};
+use keepalived::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
 use keepalived::{KeepalivedSettings, WireObservation};
 
 use super::finding::DoctorFinding;
@@ -15,8 +15,9 @@ use crate::membership::Membership;
 const VIP: &str = "vip";
 const DUPLICATE: &str = "vip-duplicate";
 
-/// Routers announce each second at most, so this hears them all.
-const LISTEN: Duration = Duration::from_millis(1200);
+/// The minimum time to listen for VRRP advertisements. This time detects every router that
+/// advertises at least once per second.
+const MIN_LISTEN_DURATION: Duration = Duration::from_millis(1200);
 
 /// Returns the VIP if this host shares a layer 2 network with the VIP. Other hosts receive neither
 /// VRRP advertisements nor ARP replies for the VIP.
@@ -25,67 +26,75 @@ pub(crate) fn on_link_vip(member: &Membership, facts: &HostFacts) -> Option<IpAd
     (member.vrrp.is_some() || facts.is_on_link(&member.interface, vip)).then_some(vip)
 }
 
-/// Observation of the wire, without this host itself.
-pub struct WireState {
-    /// Hosts that answer for the VIP.
-    answers: BTreeSet<MacAddress>,
-    /// VRRP routers of its family.
-    heard: Vec<HeardRouter>,
+/// The ARP or neighbor discovery replies for the VIP and the VRRP routers that were observed on the
+/// layer 2 network, excluding this host.
+pub struct NetworkState {
+    /// The MAC addresses that reply to ARP or neighbor discovery requests for the VIP.
+    responders: BTreeSet<MacAddress>,
+    /// The VRRP routers that advertise in the address family of the VIP.
+    routers: Vec<ObservedRouter>,
 }
 
-/// Asks who has the VIP, and listens meanwhile.
+/// Probes for the hosts that hold the VIP, and concurrently listens for VRRP advertisements.
 ///
 /// # Errors
-/// When the wire cannot be used.
-pub async fn observe_wire(
+/// Fails if packets cannot be sent or received on the interface.
+pub async fn observe_network(
     interface: &InterfaceName,
     vip: IpAddr,
     interval: Option<Duration>,
-) -> Result<WireState> {
-    let limit = interval.map_or(LISTEN, |i| LISTEN.max(i.mul_f32(1.2)));
-    let (claims, heard) = tokio::try_join!(
+) -> Result<NetworkState> {
+    let duration = interval.map_or(MIN_LISTEN_DURATION, |i| {
+        MIN_LISTEN_DURATION.max(i.mul_f32(1.2))
+    });
+    let (claims, routers) = tokio::try_join!(
         wire::who_has(interface, vip, ProbePace::Careful),
-        wire::listen_for_adverts(interface, vip.is_ipv6(), limit, |_| false)
+        wire::listen_for_advertisements(interface, vip.is_ipv6(), duration, |_| false)
     )?;
-    let claims = wire::without_sibling_nics(interface, vip, claims, &heard).await?;
-    // other hosts may be looking at the same moment: who asks does not have it
-    let answers = claims
+    let claims = wire::without_sibling_nics(interface, vip, claims, &routers).await?;
+    // Other hosts can be probing at the same time. A host that probes for the VIP does not hold the
+    // VIP.
+    let responders = claims
         .into_iter()
-        .filter(|c| c.how == ClaimKind::Answers)
+        .filter(|c| c.kind == ClaimKind::Holds)
         .map(|c| c.mac)
         .collect();
-    Ok(WireState { answers, heard })
+    Ok(NetworkState {
+        responders,
+        routers,
+    })
 }
 
-impl WireState {
-    /// Hosts that announce the VIP, and want to go on doing so.
-    fn vip_announcers(&self, vip: IpAddr) -> BTreeMap<MacAddress, IpAddr> {
-        self.heard
+impl NetworkState {
+    /// Returns the hosts that advertise the VIP. Excludes priority 0, which announces that a host
+    /// is releasing the VIP.
+    fn vip_advertisers(&self, vip: IpAddr) -> BTreeMap<MacAddress, IpAddr> {
+        self.routers
             .iter()
-            .filter(|h| h.advert.addresses.contains(&vip) && h.advert.priority > 0)
-            .map(|h| (h.mac, h.advert.source))
+            .filter(|h| h.advertisement.addresses.contains(&vip) && h.advertisement.priority > 0)
+            .map(|h| (h.mac, h.advertisement.source))
             .collect()
     }
 
-    /// The checks `vip` and `vip-duplicate` on a host of the cluster. `here`: whether this host has
-    /// the VIP.
-    pub fn check_vip(&self, vip: IpAddr, here: bool) -> [DoctorFinding; 2] {
-        let announcers = self.vip_announcers(vip);
+    /// Returns the findings `vip` and `vip-duplicate` for a cluster member. `holds_vip` is true if
+    /// this host holds the VIP.
+    pub fn check_vip(&self, vip: IpAddr, holds_vip: bool) -> [DoctorFinding; 2] {
+        let advertisers = self.vip_advertisers(vip);
         [
-            self.check_holder(vip, here, &announcers),
-            self.check_duplicate(vip, here, &announcers),
+            self.check_holder(vip, holds_vip, &advertisers),
+            self.check_duplicate(vip, holds_vip, &advertisers),
         ]
     }
 
-    /// Exactly one host holds it.
+    /// Checks that exactly one host holds the VIP.
     fn check_holder(
         &self,
         vip: IpAddr,
-        here: bool,
-        announcers: &BTreeMap<MacAddress, IpAddr>,
+        holds_vip: bool,
+        advertisers: &BTreeMap<MacAddress, IpAddr>,
     ) -> DoctorFinding {
-        let others: Vec<String> = announcers.values().map(ToString::to_string).collect();
-        match (here, others.as_slice()) {
+        let others: Vec<String> = advertisers.values().map(ToString::to_string).collect();
+        match (holds_vip, others.as_slice()) {
             (true, []) => DoctorFinding::ok(
                 VIP,
                 format!("this host holds the VIP {vip}, and no other host advertises it"),
@@ -96,10 +105,10 @@ impl WireState {
                 &format!("this host, {}", others.join(", ")),
             ),
             (false, [one]) => DoctorFinding::ok(VIP, format!("the VIP {vip} is held by {one}")),
-            // unicast adverts are not for us to hear
-            (false, []) if !self.answers.is_empty() => DoctorFinding::ok(
+            // This host does not receive the unicast advertisements between other hosts.
+            (false, []) if !self.responders.is_empty() => DoctorFinding::ok(
                 VIP,
-                format!("the VIP {vip} is held by {}", join_macs(&self.answers)),
+                format!("the VIP {vip} is held by {}", join_macs(&self.responders)),
             ),
             (false, []) => DoctorFinding::fail(
                 VIP,
@@ -111,55 +120,62 @@ impl WireState {
         }
     }
 
-    /// Nobody answers for it who does not announce it.
+    /// Checks that every host that responds for the VIP also advertises the VIP with VRRP.
     fn check_duplicate(
         &self,
         vip: IpAddr,
-        here: bool,
-        announcers: &BTreeMap<MacAddress, IpAddr>,
+        holds_vip: bool,
+        advertisers: &BTreeMap<MacAddress, IpAddr>,
     ) -> DoctorFinding {
-        let strangers: BTreeSet<MacAddress> = self
-            .answers
+        let unexpected: BTreeSet<MacAddress> = self
+            .responders
             .iter()
-            .filter(|m| !announcers.contains_key(m))
+            .filter(|m| !advertisers.contains_key(m))
             .copied()
             .collect();
         // Other hosts do not receive unicast advertisements.
-        let holder_is_unknown = !here && announcers.is_empty();
-        if strangers.is_empty() || (holder_is_unknown && strangers.len() == 1) {
+        let holder_is_unknown = !holds_vip && advertisers.is_empty();
+        if unexpected.is_empty() || (holder_is_unknown && unexpected.len() == 1) {
             return DoctorFinding::ok(
                 DUPLICATE,
                 format!("no IP address conflict for the VIP {vip}"),
             );
         }
         if holder_is_unknown {
-            let why = format!(
+            let reason = format!(
                 "several MAC addresses respond for the VIP {vip}, and can belong to one server \
                  with several network interfaces: {}",
-                join_macs(&strangers)
+                join_macs(&unexpected)
             );
             let hint = "run `smartup doctor --local` on the server that holds the VIP";
-            return DoctorFinding::unknown(DUPLICATE, why, Some(hint.to_owned()));
+            return DoctorFinding::unknown(DUPLICATE, reason, Some(hint.to_owned()));
         }
-        let what = format!(
+        let message = format!(
             "IP address conflict: the VIP {vip} is also used by {}",
-            join_macs(&strangers)
+            join_macs(&unexpected)
         );
         DoctorFinding::fail(
             DUPLICATE,
-            what,
+            message,
             "find the host by its MAC address (in `ip neigh` or the MAC table of the switch), and \
              remove the VIP from that host",
         )
     }
 
-    /// The checks `router-id` and `vrrp-match` on a server.
-    pub fn check_settings(&self, settings: &KeepalivedSettings, here: bool) -> Vec<DoctorFinding> {
+    /// Returns the findings `router-id` and `vrrp-match` for a server.
+    pub fn check_settings(
+        &self,
+        settings: &KeepalivedSettings,
+        holds_vip: bool,
+    ) -> Vec<DoctorFinding> {
         let vip = settings.vip.addr();
-        let ours = self.heard.iter().any(|h| h.advert.addresses.contains(&vip));
-        let mut found = self.through_keepalived(settings);
-        if here && !ours {
-            // who holds it hears nobody
+        let is_advertised = self
+            .routers
+            .iter()
+            .any(|h| h.advertisement.addresses.contains(&vip));
+        let mut found = self.run_keepalived_checks(settings);
+        if holds_vip && !is_advertised {
+            // The other servers send no advertisements while this server holds the VIP.
             found.retain(|f| f.check != "vrrp-match");
             found.push(DoctorFinding::ok(
                 "vrrp-match",
@@ -171,46 +187,46 @@ impl WireState {
         found
     }
 
-    /// The checks `vip` and `router-id` on a host that is to be a server.
+    /// Returns the findings `vip` and `router-id` for a host that will become a server.
     pub fn check_free(&self, settings: &KeepalivedSettings) -> Vec<DoctorFinding> {
-        let mut found = self.through_keepalived(settings);
+        let mut found = self.run_keepalived_checks(settings);
         found.retain(|f| f.check != "vrrp-match");
         found
     }
 
-    fn through_keepalived(&self, settings: &KeepalivedSettings) -> Vec<DoctorFinding> {
+    fn run_keepalived_checks(&self, settings: &KeepalivedSettings) -> Vec<DoctorFinding> {
         let claims = self
-            .answers
+            .responders
             .iter()
             .map(|mac| wire::AddressClaim {
                 mac: *mac,
-                how: ClaimKind::Answers,
+                kind: ClaimKind::Holds,
             })
             .collect();
-        let seen = WireObservation {
-            here: false,
+        let observation = WireObservation {
+            has_unmanaged_vip: false,
             claims,
-            heard: self.heard.clone(),
+            routers: self.routers.clone(),
         };
-        keepalived::check_wire(settings, true, &seen)
+        keepalived::check_wire(settings, true, &observation)
             .into_iter()
             .map(DoctorFinding::from)
             .collect()
     }
 }
 
-fn split_brain(vip: IpAddr, count: usize, who: &str) -> DoctorFinding {
+fn split_brain(vip: IpAddr, count: usize, hosts: &str) -> DoctorFinding {
     let hint = "allow VRRP (IP protocol 112) between all servers. The network must forward \
         multicast traffic unless VRRP is configured for unicast";
     DoctorFinding::fail(
         VIP,
-        format!("split brain: {count} hosts hold the VIP {vip} ({who})"),
+        format!("split brain: {count} hosts hold the VIP {vip} ({hosts})"),
         hint,
     )
 }
 
-fn join_macs(of: &BTreeSet<MacAddress>) -> String {
-    of.iter()
+fn join_macs(macs: &BTreeSet<MacAddress>) -> String {
+    macs.iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(", ")
@@ -218,7 +234,7 @@ fn join_macs(of: &BTreeSet<MacAddress>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use keepalived::wire::VrrpAdvert;
+    use keepalived::wire::VrrpAdvertisement;
 
     use super::super::finding::DoctorVerdict;
     use super::*;
@@ -231,11 +247,11 @@ mod tests {
         MacAddress([2, 0x79, 0, 0, 0, n])
     }
 
-    fn announces(n: u8, priority: u8) -> HeardRouter {
+    fn router(n: u8, priority: u8) -> ObservedRouter {
         let source = IpAddr::from([10, 0, 0, n]);
-        HeardRouter {
+        ObservedRouter {
             mac: mac(n),
-            advert: VrrpAdvert {
+            advertisement: VrrpAdvertisement {
                 source,
                 version: 3,
                 router_id: 10,
@@ -247,16 +263,16 @@ mod tests {
         }
     }
 
-    fn judged(
-        here: bool,
-        answers: &[u8],
-        heard: Vec<HeardRouter>,
+    fn evaluate(
+        holds_vip: bool,
+        responders: &[u8],
+        routers: Vec<ObservedRouter>,
     ) -> (DoctorVerdict, DoctorVerdict, String) {
-        let wire = WireState {
-            answers: answers.iter().map(|n| mac(*n)).collect(),
-            heard,
+        let wire = NetworkState {
+            responders: responders.iter().map(|n| mac(*n)).collect(),
+            routers,
         };
-        let [holder, duplicate] = wire.check_vip(vip(), here);
+        let [holder, duplicate] = wire.check_vip(vip(), holds_vip);
         (
             holder.verdict,
             duplicate.verdict,
@@ -265,58 +281,61 @@ mod tests {
     }
 
     #[test]
-    fn one_holder_is_fine_wherever_it_is_seen_from() {
+    fn a_single_vip_owner_passes_on_every_host() {
         use DoctorVerdict::Ok;
-        for (here, answers, heard) in [
+        for (holds_vip, responders, routers) in [
             (true, &[][..], vec![]),
-            (false, &[11], vec![announces(11, 100)]),
-            // unicast
+            (false, &[11], vec![router(11, 100)]),
+            // The servers use unicast VRRP.
             (false, &[11], vec![]),
-            // it has just moved from h12 to h11
-            (false, &[11], vec![announces(11, 100), announces(12, 0)]),
-            (true, &[], vec![announces(12, 0)]),
+            // The VIP has just moved from h12 to h11.
+            (false, &[11], vec![router(11, 100), router(12, 0)]),
+            (true, &[], vec![router(12, 0)]),
         ] {
-            let (holder, duplicate, what) = judged(here, answers, heard);
-            assert_eq!((holder, duplicate), (Ok, Ok), "{what}");
+            let (holder, duplicate, message) = evaluate(holds_vip, responders, routers);
+            assert_eq!((holder, duplicate), (Ok, Ok), "{message}");
         }
     }
 
     #[test]
-    fn two_that_announce_are_a_split_brain_and_one_that_only_answers_is_a_stranger() {
-        let (holder, duplicate, what) = judged(true, &[12], vec![announces(12, 100)]);
+    fn distinguishes_a_split_brain_from_an_address_conflict() {
+        let (holder, duplicate, message) = evaluate(true, &[12], vec![router(12, 100)]);
         assert_eq!(
             (holder, duplicate),
             (DoctorVerdict::Fail, DoctorVerdict::Ok),
-            "{what}"
+            "{message}"
         );
-        assert!(what.contains("10.0.0.10 (this host, 10.0.0.12)"), "{what}");
-        let (holder, duplicate, what) = judged(true, &[99], vec![]);
+        assert!(
+            message.contains("10.0.0.10 (this host, 10.0.0.12)"),
+            "{message}"
+        );
+        let (holder, duplicate, message) = evaluate(true, &[99], vec![]);
         assert_eq!(
             (holder, duplicate),
             (DoctorVerdict::Ok, DoctorVerdict::Fail),
-            "{what}"
+            "{message}"
         );
-        let (holder, duplicate, what) = judged(false, &[11, 99], vec![announces(11, 100)]);
+        let (holder, duplicate, message) = evaluate(false, &[11, 99], vec![router(11, 100)]);
         assert_eq!(
             (holder, duplicate),
             (DoctorVerdict::Ok, DoctorVerdict::Fail),
-            "{what}"
+            "{message}"
         );
-        assert!(what.ends_with(" 02:79:00:00:00:63"), "{what}");
+        assert!(message.ends_with(" 02:79:00:00:00:63"), "{message}");
     }
 
     #[test]
     fn several_replies_without_an_advertisement_prove_no_conflict() {
-        let (holder, duplicate, what) = judged(false, &[11, 61], vec![]);
+        let (holder, duplicate, message) = evaluate(false, &[11, 61], vec![]);
         assert_eq!(
             (holder, duplicate),
             (DoctorVerdict::Ok, DoctorVerdict::Unknown),
-            "{what}"
+            "{message}"
         );
     }
 
     #[test]
-    fn nobody() {
-        assert_eq!(judged(false, &[], vec![]).0, DoctorVerdict::Fail);
+    fn fails_if_no_host_holds_the_vip() {
+        assert_eq!(evaluate(false, &[], vec![]).0, DoctorVerdict::Fail);
     }
 }

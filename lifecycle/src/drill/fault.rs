@@ -8,23 +8,26 @@ use fleet::drill::DrillFault;
 use rustix::process::Signal;
 use serde::Deserialize;
 
-/// The unit that undoes it, whatever becomes of smartup.
-pub const GUARD: &str = "smartup-drill.service";
+/// The systemd unit that reverts a fault, even if smartup is terminated.
+pub const UNDO_UNIT: &str = "smartup-drill.service";
 
-/// Longest time that a fault lasts; then the host itself undoes it. Less than the 40 s after which
-/// Kubernetes takes a node for lost (kube-controller-manager, `--node-monitor-grace-period`).
-pub const BOUND: Duration = Duration::from_secs(30);
-/// Time that the link is down: nobody can say sooner that it is enough.
-pub const LINK: Duration = Duration::from_secs(10);
+/// The maximum duration of a drill fault, after which the host reverts the fault automatically. The
+/// duration is below the 40 s after which Kubernetes marks a node as unhealthy
+/// (kube-controller-manager, `--node-monitor-grace-period`).
+pub const MAX_FAULT_DURATION: Duration = Duration::from_secs(30);
+/// The time for which the fault `link-down` keeps the interface down. The fault cannot be reverted
+/// earlier, because the host is unreachable.
+pub const LINK_DOWN_DURATION: Duration = Duration::from_secs(10);
 
-/// `ip` answers within milliseconds.
-const IP: Duration = Duration::from_secs(10);
+/// The timeout for an `ip` command, which normally finishes within milliseconds.
+const IP_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Injects a fault after arming its automatic undo; returns when it began, by `now`. For a reboot
-/// nothing is armed: the boot undoes it.
+/// Arms the timer that reverts a fault, and then injects the fault. Returns the start time of the
+/// fault according to `now`. A reboot needs no timer.
 ///
 /// # Errors
-/// When something is missing for undoing it, or it cannot be done; then it is undone.
+/// Fails if the automatic revert cannot be prepared, or if the fault cannot be injected. In the
+/// latter case, the armed timer reverts any partial change.
 pub async fn inject_fault(
     host: &Host,
     fault: DrillFault,
@@ -35,20 +38,20 @@ pub async fn inject_fault(
     let k3s = k3s::paths::unit(Role::Server);
     let undo = undo_commands(fault, interface, vip).await?;
     if !undo.is_empty() {
-        let lasts = if fault == DrillFault::LinkDown {
-            LINK
+        let duration = if fault == DrillFault::LinkDown {
+            LINK_DOWN_DURATION
         } else {
-            BOUND
+            MAX_FAULT_DURATION
         };
-        UndoTimer::named(&host.systemd, GUARD)
+        UndoTimer::named(&host.systemd, UNDO_UNIT)
             .arm(
                 &format!("Revert the fault injected by smartup drill ({fault})"),
-                lasts,
+                duration,
                 &undo,
             )
             .await?;
     }
-    let began = now();
+    let started_at = now();
     match fault {
         DrillFault::StopKeepalived => host.systemd.stop_unit(keepalived::paths::UNIT).await?,
         DrillFault::KillK3s => {
@@ -74,10 +77,11 @@ pub async fn inject_fault(
             }
         }
     }
-    Ok(began)
+    Ok(started_at)
 }
 
-/// The commands that undo it, each of which does no harm where there is nothing to undo.
+/// Returns the commands that revert a fault. Each command is harmless if there is nothing to
+/// revert.
 async fn undo_commands(
     fault: DrillFault,
     interface: &InterfaceName,
@@ -91,9 +95,9 @@ async fn undo_commands(
             "--no-block",
             keepalived::paths::UNIT,
         ])],
-        // systemd does it by itself, where the unit says so
+        // systemd also restarts k3s automatically if the unit has a restart policy.
         DrillFault::KillK3s => vec![to_words(&["systemctl", "start", "--no-block", &k3s])],
-        // --kill-whom is its name since systemd 252, which still takes this one
+        // systemd 252 renamed this option to `--kill-whom`, but still accepts the old name.
         DrillFault::FreezeK3s => vec![to_words(&[
             "systemctl",
             "kill",
@@ -104,9 +108,9 @@ async fn undo_commands(
         DrillFault::LinkDown => {
             let name = interface.as_str();
             let links = run_ip(&["-j", "-d", "link", "show"]).await?;
-            if let Some(above) = vlan_on(&links, name)? {
+            if let Some(vlan) = vlan_on(&links, name)? {
                 return Err(Error::refused(format!(
-                    "cannot take down {name}: its VLAN interface {above} would lose its routes"
+                    "cannot take down {name}: its VLAN interface {vlan} would lose its routes"
                 ))
                 .hint("remove `link-down` from --faults"));
             }
@@ -128,7 +132,7 @@ async fn undo_commands(
 }
 
 async fn run_ip(args: &[&str]) -> Result<String> {
-    let out = run_command("ip", args, IP).await?;
+    let out = run_command("ip", args, IP_COMMAND_TIMEOUT).await?;
     if out.success() {
         Ok(out.stdout)
     } else {
@@ -140,12 +144,12 @@ async fn run_ip(args: &[&str]) -> Result<String> {
     }
 }
 
-fn to_words(of: &[&str]) -> Vec<String> {
-    of.iter().map(|w| (*w).to_owned()).collect()
+fn to_words(words: &[&str]) -> Vec<String> {
+    words.iter().map(|w| (*w).to_owned()).collect()
 }
 
-/// The VLAN that lies on an interface, if any: the kernel takes it down too. Tunnels and macvlans
-/// keep their own state.
+/// Returns the name of a VLAN interface on top of `interface`, if there is any. The kernel takes a
+/// VLAN down together with its parent. Tunnels and macvlan interfaces keep their own state.
 fn vlan_on(links: &str, interface: &str) -> Result<Option<String>> {
     #[derive(Deserialize)]
     struct IpLink {
@@ -166,9 +170,11 @@ fn vlan_on(links: &str, interface: &str) -> Result<Option<String>> {
     Ok(vlan.and_then(|l| l.ifname))
 }
 
-/// Taking an interface down takes its IPv6 addresses and all its routes away for good. The kernel
-/// brings back what follows from addresses and router advertisements; the rest is put back as it
-/// was. The VIP is keepalived's to put somewhere.
+/// Returns the commands that bring an interface up and restore its addresses and routes.
+///
+/// Taking an interface down permanently removes its IPv6 addresses and all its routes. The kernel
+/// recreates the entries that derive from addresses and router advertisements, and the commands
+/// restore the other entries. The VIP is excluded, because keepalived manages the VIP.
 fn relink_commands(
     interface: &str,
     vip: Option<Vip>,
@@ -190,11 +196,12 @@ fn relink_commands(
         nodad: bool,
     }
     let mut commands = vec![to_words(&["ip", "link", "set", "dev", interface, "up"])];
-    // where there is none, some versions print nothing at all, and some an empty object
+    // Without any address, some versions of `ip` print nothing, and other versions print an empty
+    // object.
     let v6 = if v6.trim().is_empty() { "[]" } else { v6 };
-    let shown: Vec<IpInterface> =
+    let interfaces: Vec<IpInterface> =
         serde_json::from_str(v6).context("cannot parse the output of `ip -j addr`")?;
-    for address in shown
+    for address in interfaces
         .into_iter()
         .flat_map(|s| s.addr_info)
         .filter(|a| !a.dynamic)
@@ -230,8 +237,8 @@ fn relink_commands(
     Ok(commands)
 }
 
-/// A line of `ip route show dev …` as a command that makes the route, unless the kernel makes it
-/// itself.
+/// Converts a line of `ip route show dev …` into the command that recreates the route. Returns
+/// `None` if the kernel recreates the route automatically.
 fn reroute_command(family: &str, line: &str, interface: &str) -> Option<Vec<String>> {
     let line: Vec<&str> = line
         .split_whitespace()
@@ -253,7 +260,7 @@ fn reroute_command(family: &str, line: &str, interface: &str) -> Option<Vec<Stri
     Some(command)
 }
 
-/// True if the words of a route name this protocol as its origin.
+/// Returns true if the words of a route line contain `proto` followed by `protocol`.
 fn has_route_protocol(line: &[&str], protocol: &str) -> bool {
     line.windows(2).any(|w| w == ["proto", protocol])
 }
@@ -263,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_comes_back_with_all_that_was_on_it() {
+    fn restores_the_addresses_and_routes_of_a_link() {
         let v6 = r#"[{"ifname":"eth0","addr_info":[{"family":"inet6","local":"fd00::11","prefixlen":64,"nodad":true},{"local":"fd00::10","prefixlen":64},
             {"local":"fd01::5","prefixlen":64,"dynamic":true}]},{}]"#;
         let v4 = "default via 10.0.0.1 proto dhcp src 10.0.0.11 metric 100 \n10.0.0.0/24 proto kernel scope link src 10.0.0.11 \n\
@@ -300,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_on_the_link_is_looked_at() {
+    fn detects_a_vlan_on_top_of_an_interface() {
         let vlan = r#"[{"ifname":"eth0"},{},{"ifname":"eth0.7","link":"eth0","linkinfo":{"info_kind":"vlan"}}]"#;
         assert_eq!(vlan_on(vlan, "eth0").unwrap(), Some("eth0.7".to_owned()));
         assert_eq!(vlan_on(vlan, "eth1").unwrap(), None);

@@ -1,6 +1,6 @@
-//! A host's part in a failover drill: it watches its own addresses, asks the API, and is disturbed.
+//! The host side of a failover drill: watches for the VIP, probes the API, and injects faults.
 //!
-//! [`take_part`] follows the orders of the conductor, which runs on the workstation. A server
+//! [`participate_in_drill`] follows the orders of the conductor, which runs on the workstation. A server
 //! reverts its fault by itself, even if the connection to the conductor is lost.
 
 mod fault;
@@ -8,5 +8,5 @@ mod pace;
 mod participant;
 mod survey;
 
-pub use fault::{BOUND, LINK};
-pub use participant::{TICK, take_part};
+pub use fault::{LINK_DOWN_DURATION, MAX_FAULT_DURATION};
+pub use participant::{VIP_POLL_INTERVAL, participate_in_drill};

@@ -6,11 +6,12 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// The longest interval. The conductor treats 500 ms without a response as an outage.
+/// The longest interval between two API requests of a drill. The conductor of the drill treats 500
+/// ms without a response as an outage.
 const MAX_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Spaces requests by twice the latency of the last successful request, so that a responsive server
-/// is idle for half of the time.
+/// A rate limiter for the API requests of a drill. The interval is twice the latency of the last
+/// successful request, so that a responsive server is idle for half of the time.
 ///
 /// Failed requests leave the interval unchanged, so an outage does not reduce the resolution of its
 /// own measurement. Clones share the interval.
@@ -34,7 +35,8 @@ impl Pace {
         *self.latency.lock().unwrap_or_else(PoisonError::into_inner) = latency;
     }
 
-    /// Returns the time to wait before the next request.
+    /// Returns the time to wait before the next API request: twice the last latency, limited to the
+    /// range from `min_interval` to [`MAX_INTERVAL`].
     pub(super) fn interval(&self) -> Duration {
         let latency = *self.latency.lock().unwrap_or_else(PoisonError::into_inner);
         (latency * 2).min(MAX_INTERVAL).max(self.min_interval)

@@ -1,5 +1,5 @@
-//! A host that takes part: it watches its own addresses, asks the API, looks at itself and the
-//! cluster, and is disturbed.
+//! Runs the orders of a failover drill on a host: watches for the VIP, probes the API, checks the
+//! health of the host and the cluster, and injects faults.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use cluster::Role;
 use engine::{Context as _, Error, EventReporter, Host, HostLock, Result, UndoTimer, has_address};
-use fleet::drill::{ApiQuestion, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo};
+use fleet::drill::{
+    ApiRequestKind, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo,
+};
 use fleet::protocol::{ToNode, VrrpWire};
 use k3s::{ApiProbe, ClusterLease};
 use rustix::time::{ClockId, clock_gettime};
@@ -18,46 +20,47 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::fault::{self, GUARD};
+use super::fault::{self, UNDO_UNIT};
 use super::pace::Pace;
 use crate::disruption::acquire_server_lease;
 use crate::doctor::on_link_vip;
 use crate::health;
 use crate::membership::Membership;
 
-/// The shortest interval between two reads.
+/// The shortest interval between two read requests with which a drill probes the API.
 const READ_INTERVAL: Duration = Duration::from_millis(20);
-/// The shortest interval between two writes.
+/// The shortest interval between two write requests with which a drill probes the API.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// A question that has no answer after this has none. Less than the second after which TCP tries
-/// again to connect (RFC 6298, 2.1).
-const ANSWER: Duration = Duration::from_millis(900);
-/// Between two looks at the host's addresses.
-pub const TICK: Duration = Duration::from_millis(5);
+/// The time after which an API request counts as failed. The timeout is below the 1 s after which
+/// TCP retries a connection attempt (RFC 6298, 2.1).
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+/// The interval at which a server checks its addresses for the VIP during a drill.
+pub const VIP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Says something to the control side.
-type Say = Arc<dyn Fn(DrillReply) + Send + Sync>;
+/// A callback that sends a reply to the conductor of the drill.
+type ReplyFn = Arc<dyn Fn(DrillReply) + Send + Sync>;
 
-/// Takes part until the orders end; then what was done to this host is undone.
+/// Runs the drill orders from `incoming` until the orders end, and then reverts any fault on this
+/// host.
 ///
 /// # Errors
-/// When this host is no member of the cluster, another run of smartup is under way on it, or an
-/// order cannot be followed.
-pub async fn take_part(
+/// Fails if this host is not a cluster member, if another smartup run is in progress on this host,
+/// or if an order fails.
+pub async fn participate_in_drill(
     incoming: &mut UnboundedReceiver<ToNode>,
     stop: &CancellationToken,
     reporter: EventReporter,
-    say: impl Fn(DrillReply) + Send + Sync + 'static,
+    report: impl Fn(DrillReply) + Send + Sync + 'static,
 ) -> Result<()> {
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let member = Membership::load()?.ok_or_else(|| {
         Error::failed("smartup has not set up this host").hint("run `smartup apply` first")
     })?;
     let host = Host::open(reporter, stop.clone(), Duration::from_secs(60)).await?;
-    let say: Say = Arc::new(say);
+    let report: ReplyFn = Arc::new(report);
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .context("cannot read the boot ID")?;
-    say(DrillReply::Ready(ParticipantInfo {
+    report(DrillReply::Ready(ParticipantInfo {
         name: k3s::node_name(&host.facts)?.to_string(),
         role: member.role,
         address: member.node_ip,
@@ -67,24 +70,24 @@ pub async fn take_part(
     let _watch = member
         .vip()
         .filter(|_| member.role == Role::Server)
-        .map(|vip| VipWatch::start(vip.addr(), say.clone()));
-    let mut part = DrillParticipant {
+        .map(|vip| VipWatch::start(vip.addr(), report.clone()));
+    let mut participant = DrillParticipant {
         host,
         member,
-        say,
+        report,
         lease: None,
-        asking: None,
-        disturbed: false,
+        api_probes: None,
+        has_fault: false,
     };
-    let done = tokio::select! {
-        done = part.follow_orders(incoming) => done,
+    let result = tokio::select! {
+        result = participant.follow_orders(incoming) => result,
         () = stop.cancelled() => Ok(()),
     };
-    let undone = part.finish_drill().await;
-    done.and(undone)
+    let undone = participant.finish_drill().await;
+    result.and(undone)
 }
 
-/// This host's monotonic clock, in microseconds.
+/// Returns the time of this host's monotonic clock in microseconds.
 fn monotonic_us() -> i64 {
     let t = clock_gettime(ClockId::Monotonic);
     t.tv_sec
@@ -92,22 +95,22 @@ fn monotonic_us() -> i64 {
         .saturating_add(t.tv_nsec / 1000)
 }
 
-/// This host's part in the drill.
+/// The state of this host during a drill.
 struct DrillParticipant {
     host: Host,
     member: Membership,
-    say: Say,
+    report: ReplyFn,
     lease: Option<ClusterLease>,
-    asking: Option<JoinSet<()>>,
-    /// True if there may be something to undo.
-    disturbed: bool,
+    api_probes: Option<JoinSet<()>>,
+    /// True if a fault may have been injected and has not been reverted.
+    has_fault: bool,
 }
 
 impl DrillParticipant {
     async fn follow_orders(&mut self, incoming: &mut UnboundedReceiver<ToNode>) -> Result<()> {
         while let Some(ToNode::Drill(order)) = incoming.recv().await {
-            if let Some(said) = self.follow_order(order).await? {
-                (self.say)(said);
+            if let Some(reply) = self.follow_order(order).await? {
+                (self.report)(reply);
             }
         }
         Ok(())
@@ -124,7 +127,7 @@ impl DrillParticipant {
             }
             DrillOrder::RenewLease => match &self.lease {
                 Some(lease) => {
-                    lease.still_ours().await?;
+                    lease.ensure_held().await?;
                     DrillReply::LeaseHeld
                 }
                 None => {
@@ -139,15 +142,15 @@ impl DrillParticipant {
                 DrillReply::LeaseReleased
             }
             DrillOrder::ProbeApi { on } => {
-                self.asking = if on {
-                    Some(self.ask_api().await?)
+                self.api_probes = if on {
+                    Some(self.start_api_probes().await?)
                 } else {
                     None
                 };
                 return Ok(None);
             }
             DrillOrder::InjectFault { fault } => {
-                self.disturbed = true;
+                self.has_fault = true;
                 DrillReply::FaultInjected {
                     us: fault::inject_fault(
                         &self.host,
@@ -174,17 +177,17 @@ impl DrillParticipant {
         has_address(vip.addr()).context("cannot list the IP addresses of this host")
     }
 
-    /// Health of this host.
+    /// Checks the health of this host, and whether this host holds the VIP.
     async fn observe_host(&self) -> Result<HostHealth> {
         let mut problems = Vec::new();
         let holds = self.holds_vip()?;
-        if !self.disturbed
-            && UndoTimer::named(&self.host.systemd, GUARD)
-                .is_there()
+        if !self.has_fault
+            && UndoTimer::named(&self.host.systemd, UNDO_UNIT)
+                .is_active()
                 .await?
         {
             problems.push(format!(
-                "the fault that a previous drill injected has not been reverted yet ({GUARD})"
+                "the fault that a previous drill injected has not been reverted yet ({UNDO_UNIT})"
             ));
         }
         for unit in [
@@ -201,7 +204,7 @@ impl DrillParticipant {
         }
         // A server that fails its health check cannot take over the traffic of another server.
         let state = std::fs::read_to_string(keepalived::paths::STATE).unwrap_or_default();
-        let verdict = keepalived::Verdict::read(keepalived::paths::VERDICT.as_ref());
+        let verdict = keepalived::TrackFiles::default().read();
         if self.member.vrrp.is_some()
             && (state.trim() != "0" || verdict == keepalived::Verdict::Unhealthy)
         {
@@ -223,7 +226,7 @@ impl DrillParticipant {
         Ok(HostHealth { holds, problems })
     }
 
-    /// Health of the cluster, as seen from here.
+    /// Checks the health of the cluster, as seen from this host.
     async fn survey_cluster(&self) -> Result<fleet::drill::ClusterSurvey> {
         let member = &self.member;
         let vip = on_link_vip(member, &self.host.facts);
@@ -234,7 +237,7 @@ impl DrillParticipant {
             .as_ref()
             .map(VrrpWire::to_settings)
             .transpose()?;
-        let (nodes, members, api, wire) = tokio::join!(
+        let (nodes, members, api, holders) = tokio::join!(
             async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await },
             k3s::etcd_members(),
             k3s::check_api(kubeconfig, &url),
@@ -242,9 +245,9 @@ impl DrillParticipant {
                 Some(keepalived::find_vip_holders(&member.interface, vip?, vrrp.as_ref()).await)
             },
         );
-        // asked last: it may just have moved
-        let here = self.holds_vip()?;
-        let mut survey = super::survey::survey_cluster(nodes, members, wire, here);
+        // Check the local addresses last, because the VIP can have just moved.
+        let is_local = self.holds_vip()?;
+        let mut survey = super::survey::survey_cluster(nodes, members, holders, is_local);
         if let Err(e) = api {
             let kind = member.api.kind();
             let problem = format!("the API is unreachable through the {kind}: {}", e.chain());
@@ -272,52 +275,55 @@ impl DrillParticipant {
     }
 
     /// Probes the API through the VIP or the endpoint until the result is dropped.
-    async fn ask_api(&self) -> Result<JoinSet<()>> {
+    async fn start_api_probes(&self) -> Result<JoinSet<()>> {
         let base = self.member.api_url();
         let reader = ApiProbe::new(
             &k3s::paths::kubeconfig(self.member.role),
             base.clone(),
-            ANSWER,
+            REQUEST_TIMEOUT,
         )
         .await?;
-        let writer = ApiProbe::new(&k3s::paths::kubelet_kubeconfig(), base, ANSWER).await?;
-        let (node, say) = (
+        let writer =
+            ApiProbe::new(&k3s::paths::kubelet_kubeconfig(), base, REQUEST_TIMEOUT).await?;
+        let (node, report) = (
             k3s::node_name(&self.host.facts)?.to_string(),
-            self.say.clone(),
+            self.report.clone(),
         );
         let mut probes = JoinSet::new();
         probes.spawn(send_requests(
-            ApiQuestion::Version,
+            ApiRequestKind::Version,
             Pace::new(READ_INTERVAL),
-            say.clone(),
+            report.clone(),
             move || {
                 let probe = reader.clone();
-                async move { probe.answers("/version").await }
+                async move { probe.responds_ok("/version").await }
             },
         ));
         probes.spawn(send_requests(
-            ApiQuestion::Write,
+            ApiRequestKind::Write,
             Pace::new(WRITE_INTERVAL),
-            say,
+            report,
             move || {
                 let (probe, node) = (writer.clone(), node.clone());
-                async move { probe.writes(&node).await }
+                async move { probe.accepts_write(&node).await }
             },
         ));
         Ok(probes)
     }
 
-    /// Undoes the fault: the guard does it, now.
+    /// Reverts the fault immediately by stopping the undo unit.
     async fn undo_fault(&mut self) -> Result<()> {
-        UndoTimer::named(&self.host.systemd, GUARD).end().await?;
-        self.disturbed = false;
+        UndoTimer::named(&self.host.systemd, UNDO_UNIT)
+            .stop()
+            .await?;
+        self.has_fault = false;
         Ok(())
     }
 
-    /// Undoes and gives back all there is.
+    /// Stops the API probes, reverts any fault, and releases the Lease.
     async fn finish_drill(mut self) -> Result<()> {
-        self.asking = None;
-        let restored = if self.disturbed {
+        self.api_probes = None;
+        let restored = if self.has_fault {
             self.undo_fault().await
         } else {
             Ok(())
@@ -328,8 +334,12 @@ impl DrillParticipant {
 }
 
 /// Sends requests at `pace` and reports the result of each one, until the future is dropped.
-async fn send_requests<F>(kind: ApiQuestion, pace: Pace, report: Say, request: impl Fn() -> F)
-where
+async fn send_requests<F>(
+    kind: ApiRequestKind,
+    pace: Pace,
+    report: ReplyFn,
+    request: impl Fn() -> F,
+) where
     F: Future<Output = bool> + Send + 'static,
 {
     let mut in_flight = JoinSet::new();
@@ -352,38 +362,39 @@ where
     }
 }
 
-/// Looks for the VIP on this host until it is dropped.
+/// A guard for the thread that reports when this host gains or loses the VIP. Dropping the guard
+/// stops the thread.
 struct VipWatch {
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
 }
 
 impl VipWatch {
-    /// On a thread of its own, so that nothing holds it up.
-    fn start(vip: IpAddr, say: Say) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let ends = over.clone();
+    /// Starts the watch on its own thread, so that other tasks cannot delay the watch.
+    fn start(vip: IpAddr, report: ReplyFn) -> Self {
+        let stopped = Arc::new(AtomicBool::new(false));
+        let stop_flag = stopped.clone();
         std::thread::spawn(move || {
             let mut held = has_address(vip).unwrap_or(false);
-            while !ends.load(Ordering::Relaxed) {
-                std::thread::sleep(TICK);
-                // a look that fails tells nothing
+            while !stop_flag.load(Ordering::Relaxed) {
+                std::thread::sleep(VIP_POLL_INTERVAL);
+                // Ignore a failed check, which provides no information about the VIP.
                 if let Ok(holds) = has_address(vip)
                     && holds != held
                 {
                     held = holds;
-                    say(DrillReply::VipChanged {
+                    report(DrillReply::VipChanged {
                         us: monotonic_us(),
                         holds,
                     });
                 }
             }
         });
-        Self { over }
+        Self { stopped }
     }
 }
 
 impl Drop for VipWatch {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
     }
 }

@@ -1,17 +1,18 @@
-//! The cluster as one of its servers sees it, for a drill. Pure.
+//! Evaluates the health of the cluster for a drill, as seen from one server. This module performs
+//! no I/O.
 
 use engine::Result;
 use fleet::drill::ClusterSurvey;
 use k3s::{MemberState, NodeInfo, Quorum};
 use keepalived::VipHolders;
 
-/// Returns the health of the cluster as one server sees it. `here` is true if that server holds the
-/// VIP. `wire` is `None` without a VIP, and outside the subnet of the VIP.
+/// Returns the health of the cluster as one server sees it. `holds_vip` is true if that server holds the
+/// VIP. `holders` is `None` without a VIP, and outside the subnet of the VIP.
 pub fn survey_cluster(
     nodes: Result<Vec<NodeInfo>>,
     members: Result<Vec<MemberState>>,
-    wire: Option<Result<VipHolders>>,
-    here: bool,
+    holders: Option<Result<VipHolders>>,
+    holds_vip: bool,
 ) -> ClusterSurvey {
     let mut survey = ClusterSurvey::default();
     match nodes {
@@ -23,7 +24,7 @@ pub fn survey_cluster(
                     .iter()
                     .filter(|n| n.ready != "True")
                     .map(|n| match &n.reason {
-                        Some(why) => format!("node {} is NotReady: {why}", n.name),
+                        Some(reason) => format!("node {} is NotReady: {reason}", n.name),
                         None => format!("node {} is NotReady", n.name),
                     }),
             ),
@@ -31,8 +32,8 @@ pub fn survey_cluster(
     match members {
         Err(e) => survey.problems.push(e.chain()),
         Ok(members) => {
-            let wrong = members.iter().filter(|m| m.learner || !m.is_healthy());
-            survey.problems.extend(wrong.map(|m| {
+            let unhealthy = members.iter().filter(|m| m.learner || !m.is_healthy());
+            survey.problems.extend(unhealthy.map(|m| {
                 format!(
                     "etcd member {} ({}): {}, {}",
                     m.name,
@@ -46,17 +47,17 @@ pub fn survey_cluster(
             survey.servers = members.into_iter().map(|m| m.address).collect();
         }
     }
-    match wire {
+    match holders {
         None => {}
         Some(Err(e)) => survey.problems.push(e.chain()),
-        Some(Ok(wire)) => {
-            let most = usize::from(!here);
-            if wire.announced_by.len() > most || wire.answered_by.len() > most {
-                let all: Vec<String> = wire
-                    .announced_by
+        Some(Ok(holders)) => {
+            let max_others = usize::from(!holds_vip);
+            if holders.advertised_by.len() > max_others || holders.claimed_by.len() > max_others {
+                let all: Vec<String> = holders
+                    .advertised_by
                     .iter()
                     .map(ToString::to_string)
-                    .chain(wire.answered_by.iter().map(ToString::to_string))
+                    .chain(holders.claimed_by.iter().map(ToString::to_string))
                     .collect();
                 survey.problems.push(format!(
                     "more than one host claims the VIP: {}",
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_server_sees() {
+    fn reports_node_etcd_and_vip_problems() {
         let node = |name: &str, ready: &str| NodeInfo {
             name: name.into(),
             role: Role::Agent,
@@ -92,35 +93,35 @@ mod tests {
             cordoned: false,
             has_file_attributes: false,
         };
-        let wire = |n: u8| VipHolders {
-            announced_by: (0..n).map(|n| IpAddr::from([10, 0, 0, n])).collect(),
-            answered_by: (0..n).map(|n| MacAddress([2, 0, 0, 0, 0, n])).collect(),
+        let holders = |n: u8| VipHolders {
+            advertised_by: (0..n).map(|n| IpAddr::from([10, 0, 0, n])).collect(),
+            claimed_by: (0..n).map(|n| MacAddress([2, 0, 0, 0, 0, n])).collect(),
         };
         let failed = || Err(Error::failed("etcd is not responding"));
-        let said = survey_cluster(
+        let survey = survey_cluster(
             Ok(vec![node("h1", "True"), node("h4", "Unknown")]),
             failed(),
-            Some(Ok(wire(1))),
+            Some(Ok(holders(1))),
             true,
         );
-        insta::assert_snapshot!(said.problems.join("\n"), @"
+        insta::assert_snapshot!(survey.problems.join("\n"), @"
         node h4 is NotReady
         etcd is not responding
         more than one host claims the VIP: 10.0.0.0, 02:00:00:00:00:00
         ");
         assert!(
-            survey_cluster(Ok(vec![]), Ok(vec![]), Some(Ok(wire(1))), false)
+            survey_cluster(Ok(vec![]), Ok(vec![]), Some(Ok(holders(1))), false)
                 .problems
                 .is_empty()
         );
-        // unicast adverts are not heard by others
+        // Other hosts do not receive unicast advertisements.
         assert!(
             survey_cluster(
                 Ok(vec![]),
                 Ok(vec![]),
                 Some(Ok(VipHolders {
-                    announced_by: BTreeSet::new(),
-                    ..wire(1)
+                    advertised_by: BTreeSet::new(),
+                    ..holders(1)
                 })),
                 false
             )

@@ -6,6 +6,7 @@
 //! HTTP. The k3s unit fails the endpoint before k3s stops, whatever requested the stop.
 
 mod monitor;
+pub(crate) mod paths;
 mod state;
 mod steps;
 mod vip;
@@ -25,26 +26,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use self::monitor::ApiMonitor;
+use self::paths::stop_marker;
 use self::state::{ENDPOINT_UNREADY_TIMEOUT, Health};
 pub use self::steps::plan;
 pub(crate) use self::vip::report_to_keepalived;
 use crate::membership::Membership;
 
-/// The unit that serves the health endpoint.
-pub const UNIT: &str = "smartup-health.service";
 /// The time for which the health endpoint fails before k3s stops. A load balancer that checks every
 /// 2 s notices two failures in this time.
-pub const WITHDRAWAL: Duration = Duration::from_secs(5);
+pub const WITHDRAWAL_DELAY: Duration = Duration::from_secs(5);
 
-/// The directory of the stop marker, relative to `/run`.
-const RUNTIME_DIRECTORY: &str = "smartup-health";
-/// The time limit of [`probe`].
+/// The time limit of a request that [`probe`] sends to the health endpoint of a server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns the path of the file that exists from a regular stop of k3s until its next start.
-fn stop_marker() -> String {
-    format!("/run/{RUNTIME_DIRECTORY}/stopping")
-}
 
 /// Serves `GET /readyz` on [`HEALTH_PORT`] until the process is terminated.
 ///
@@ -74,7 +67,8 @@ pub async fn serve() -> Result<()> {
     }
 }
 
-/// Returns the response for a path. The body has no details, because any client can read it.
+/// Returns the HTTP response of the health endpoint for a request path. The body has no details,
+/// because any client can read it.
 fn respond(path: &str, is_healthy: bool, is_stopping: bool) -> ProbeResponse {
     let (status, body) = match path {
         "/readyz" if is_stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping\n"),

@@ -1,8 +1,10 @@
 //! Checks the local API server once per second, over persistent connections.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use futures::future::maybe_done;
 use k3s::ApiProbe;
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -12,6 +14,9 @@ use super::state::{Health, Observation};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for one request to the API server, as in keepalived's check script.
 const API_TIMEOUT: Duration = Duration::from_millis(800);
+/// The time for which the monitor waits for `/readyz` before also requesting the liveness. A healthy
+/// API server responds sooner, and therefore receives only one request per check.
+const LIVENESS_DELAY: Duration = Duration::from_millis(50);
 /// The time after which the monitor connects again. An open connection would hide an API server
 /// that no longer accepts new connections.
 const CONNECTION_TTL: Duration = Duration::from_secs(60);
@@ -19,16 +24,17 @@ const CONNECTION_TTL: Duration = Duration::from_secs(60);
 /// have a second etcd check there, and older releases log each request that excludes that check.
 const LIVENESS_PATH: &str = "/livez?exclude=etcd";
 
-/// Tracks the health of one API server.
+/// A monitor that checks one API server once per second, and tracks its health.
 pub(super) struct ApiMonitor {
     url: String,
     kubeconfig: PathBuf,
     unready_timeout: Duration,
     health: Health,
     ticks: Interval,
-    /// The client of the last check, with its creation time.
+    /// The API client that the last health check used, with the creation time of the client.
     client: Option<(ApiProbe, Instant)>,
-    /// The reason why the last check could not use the kubeconfig.
+    /// The reason why the last health check could not use the kubeconfig, or `None` if the
+    /// kubeconfig was usable.
     kubeconfig_error: Option<String>,
 }
 
@@ -82,15 +88,15 @@ impl ApiMonitor {
         let Some((client, created)) = self.take_client().await else {
             return Observation::Down;
         };
-        // In sequence, the two timeouts would almost double the time to detect a hang.
-        let (is_ready, is_live) =
-            tokio::join!(client.answers("/readyz"), client.answers(LIVENESS_PATH));
-        let observation = match (is_ready, is_live) {
-            (true, _) => Observation::Ready,
-            (false, true) => Observation::Unready,
+        let observation = classify(
+            client.responds_ok("/readyz"),
+            client.responds_ok(LIVENESS_PATH),
+        )
+        .await;
+        if observation == Observation::Down {
             // Drop the client, because a restart of k3s can renew the certificates.
-            (false, false) => return Observation::Down,
-        };
+            return observation;
+        }
         self.client = Some((client, created));
         observation
     }
@@ -115,9 +121,68 @@ impl ApiMonitor {
     }
 }
 
+/// Combines the results of the readiness and liveness requests. The requests overlap, because two
+/// consecutive timeouts would almost double the time to detect a hang.
+async fn classify(
+    readiness: impl Future<Output = bool>,
+    liveness: impl Future<Output = bool>,
+) -> Observation {
+    let mut liveness = pin!(maybe_done(async {
+        tokio::time::sleep(LIVENESS_DELAY).await;
+        liveness.await
+    }));
+    let mut readiness = pin!(readiness);
+    let is_ready = tokio::select! {
+        is_ready = &mut readiness => is_ready,
+        () = &mut liveness => readiness.await,
+    };
+    if is_ready {
+        return Observation::Ready;
+    }
+    liveness.as_mut().await;
+    if liveness.take_output() == Some(true) {
+        Observation::Unready
+    } else {
+        Observation::Down
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn respond(delay: Duration, succeeds: bool) -> bool {
+        tokio::time::sleep(delay).await;
+        succeeds
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ready_server_receives_no_liveness_request() {
+        let readiness = respond(Duration::from_millis(5), true);
+        let liveness = async { panic!("the liveness was requested") };
+        assert_eq!(classify(readiness, liveness).await, Observation::Ready);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_liveness_request_overlaps_a_slow_readiness_request() {
+        let fast = Duration::from_millis(5);
+        for (readiness, liveness, expected) in [
+            ((API_TIMEOUT, true), (fast, false), Observation::Ready),
+            ((API_TIMEOUT, false), (fast, true), Observation::Unready),
+            ((fast, false), (fast, true), Observation::Unready),
+            (
+                (API_TIMEOUT, false),
+                (API_TIMEOUT, false),
+                Observation::Down,
+            ),
+        ] {
+            let started = tokio::time::Instant::now();
+            let readiness = respond(readiness.0, readiness.1);
+            let liveness = respond(liveness.0, liveness.1);
+            assert_eq!(classify(readiness, liveness).await, expected);
+            assert!(started.elapsed() <= API_TIMEOUT + LIVENESS_DELAY);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_missing_kubeconfig_counts_as_down() {

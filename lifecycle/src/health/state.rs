@@ -16,20 +16,21 @@ pub(super) enum Observation {
     Ready,
     /// `/readyz` failed, but `/livez` without etcd succeeded.
     Unready,
-    /// Both requests failed.
+    /// Both `/readyz` and `/livez` without etcd failed on the API server.
     Down,
 }
 
-/// The health of an API server.
+/// The health state of an API server, derived from consecutive checks: healthy, suspect or
+/// unhealthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
     /// The server should receive no traffic until `/readyz` succeeds.
     Unhealthy,
-    /// The last check succeeded.
+    /// The last `/readyz` check of the API server succeeded.
     Healthy,
     /// `/readyz` is failing, but the server still receives traffic.
     Suspect {
-        /// The time of the first failure.
+        /// The time of the first of the consecutive `/readyz` failures.
         since: Instant,
         /// True if the last observation was [`Observation::Down`].
         was_down: bool,

@@ -6,11 +6,9 @@ use async_trait::async_trait;
 use engine::{Context as _, FileStep, Host, OnChange, Result, Step, StepPlan, StepState, UnitStep};
 use templates::health::{HealthService, WithdrawalDropIn};
 
-use super::{RUNTIME_DIRECTORY, UNIT, WITHDRAWAL, stop_marker};
-use crate::program_copy::ProgramCopyStep;
-
-/// The copy of smartup that the unit runs.
-const PROGRAM: &str = "/usr/local/sbin/smartup-health";
+use super::WITHDRAWAL_DELAY;
+use super::paths::{BINARY_PATH, RUNTIME_DIRECTORY, UNIT, stop_marker};
+use crate::binary_copy::BinaryCopyStep;
 
 /// Returns the steps that write the files, and the steps that start the health endpoint. The files
 /// include a drop-in for `k3s_unit`. No step restarts k3s.
@@ -20,13 +18,13 @@ const PROGRAM: &str = "/usr/local/sbin/smartup-health";
 pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
     let internal = "internal error: cannot render the health unit (please report this bug)";
     let service = HealthService {
-        program: PROGRAM,
+        program: BINARY_PATH,
         runtime_directory: RUNTIME_DIRECTORY,
     };
     let drop_in = WithdrawalDropIn {
         directory: &format!("/run/{RUNTIME_DIRECTORY}"),
         stop_marker: &stop_marker(),
-        delay_seconds: WITHDRAWAL.as_secs(),
+        delay_seconds: WITHDRAWAL_DELAY.as_secs(),
     };
     let (service, drop_in) = (
         service.render().context(internal)?,
@@ -35,7 +33,7 @@ pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
     let drop_in_path = format!("/etc/systemd/system/{k3s_unit}.d/10-smartup-health.conf");
 
     let (mut files, mut start) = (StepPlan::default(), StepPlan::default());
-    files.push(ProgramCopyStep::new(PROGRAM, UNIT)?);
+    files.push(BinaryCopyStep::new(BINARY_PATH, UNIT)?);
     files.push(FileStep::new(format!("/etc/systemd/system/{UNIT}"), service).read_by(UNIT));
     files.push(FileStep::new(&drop_in_path, drop_in));
     files.push(LoadDropInStep {
@@ -50,7 +48,8 @@ pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
     Ok((files, start))
 }
 
-/// Makes systemd load a drop-in, so that the drop-in applies to the next stop of a running unit.
+/// A step that makes systemd load a drop-in, so that the drop-in applies to the next stop of a
+/// running unit.
 struct LoadDropInStep {
     unit: String,
     path: PathBuf,

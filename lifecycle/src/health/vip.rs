@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use cluster::{ApiHost, TcpPort};
 use engine::{Context as _, Result};
-use keepalived::Verdict;
+use keepalived::{TrackFiles, Verdict};
 
 use super::monitor::ApiMonitor;
 use super::state::{Health, VIP_UNREADY_TIMEOUT};
@@ -26,7 +26,7 @@ pub(crate) async fn report_to_keepalived(node_ip: IpAddr, port: TcpPort) {
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
     };
     let mut files = VerdictFiles {
-        verdict: keepalived::paths::VERDICT.into(),
+        verdict: TrackFiles::default(),
         heartbeat: keepalived::paths::HEARTBEAT.into(),
         has_decided: false,
     };
@@ -48,16 +48,18 @@ pub(crate) async fn report_to_keepalived(node_ip: IpAddr, port: TcpPort) {
 
 /// The files that the daemon shares with keepalived and its backstop script.
 struct VerdictFiles {
-    verdict: PathBuf,
+    verdict: TrackFiles,
     heartbeat: PathBuf,
-    /// True after this process has reached its first verdict.
+    /// True after this process has found the API server either healthy or unhealthy, and not merely
+    /// suspect.
     has_decided: bool,
 }
 
 impl VerdictFiles {
-    /// Returns the state that keepalived has, so that a restart of the daemon never moves the VIP.
+    /// Returns the API server health that keepalived's verdict files record, so that a restart of
+    /// the daemon never moves the VIP.
     fn initial_health(&self) -> Health {
-        if Verdict::read(&self.verdict) == Verdict::Unhealthy {
+        if self.verdict.read() == Verdict::Unhealthy {
             Health::Unhealthy
         } else {
             Health::Healthy
@@ -72,12 +74,12 @@ impl VerdictFiles {
     fn publish(&mut self, health: Health) -> Result<()> {
         let verdict = match health {
             Health::Healthy => Verdict::Healthy,
-            Health::Suspect { .. } if Verdict::read(&self.verdict) != Verdict::Unhealthy => {
-                Verdict::Unready
-            }
+            Health::Suspect { .. } if self.verdict.read() != Verdict::Unhealthy => Verdict::Unready,
             Health::Suspect { .. } | Health::Unhealthy => Verdict::Unhealthy,
         };
-        write_if_different(&self.verdict, verdict.content())?;
+        for (path, content) in self.verdict.contents(verdict) {
+            write_if_different(path, content)?;
+        }
         self.has_decided |= !matches!(health, Health::Suspect { .. });
         if self.has_decided {
             write_if_different(&self.heartbeat, "alive\n")?;
@@ -86,8 +88,9 @@ impl VerdictFiles {
     }
 }
 
-/// Skips an unchanged file, because each write wakes keepalived. A missing directory is not an
-/// error, because keepalived's unit creates the directory when keepalived starts.
+/// Writes a file unless the file already has `content`, because each write wakes keepalived. A
+/// missing directory is not an error, because keepalived's unit creates the directory when
+/// keepalived starts.
 fn write_if_different(path: &Path, content: &str) -> Result<()> {
     if fs::read(path).is_ok_and(|current| current == content.as_bytes()) {
         return Ok(());
@@ -106,7 +109,7 @@ mod tests {
 
     fn files_in(directory: &Path) -> VerdictFiles {
         VerdictFiles {
-            verdict: directory.join("verdict"),
+            verdict: TrackFiles::in_directory(directory),
             heartbeat: directory.join("heartbeat"),
             has_decided: false,
         }
@@ -131,10 +134,10 @@ mod tests {
         for (text, expected) in [
             ("", Health::Healthy),
             ("0\n", Health::Healthy),
-            ("1\n", Health::Healthy),
-            ("2\n", Health::Unhealthy),
+            ("1\n", Health::Unhealthy),
         ] {
-            fs::write(&files.verdict, text).unwrap();
+            fs::write(&files.verdict.unready, "1\n").unwrap();
+            fs::write(&files.verdict.unhealthy, text).unwrap();
             assert_eq!(files.initial_health(), expected, "{text:?}");
         }
     }
@@ -144,13 +147,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         for (health, expected) in [
-            (Health::Healthy, "0\n"),
-            (suspect(), "1\n"),
-            (Health::Unhealthy, "2\n"),
-            (Health::Healthy, "0\n"),
+            (Health::Healthy, ["0\n", "0\n"]),
+            (suspect(), ["1\n", "0\n"]),
+            (Health::Unhealthy, ["1\n", "1\n"]),
+            (Health::Healthy, ["0\n", "0\n"]),
         ] {
             files.publish(health).unwrap();
-            assert_eq!(read(&files.verdict), expected, "{health:?}");
+            let contents = [read(&files.verdict.unready), read(&files.verdict.unhealthy)];
+            assert_eq!(contents, expected, "{health:?}");
             assert!(!read(&files.heartbeat).is_empty(), "{health:?}");
             fs::write(&files.heartbeat, "").unwrap();
         }
@@ -161,11 +165,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         files.publish(Health::Healthy).unwrap();
-        fs::write(&files.verdict, "2\n").unwrap();
+        fs::write(&files.verdict.unhealthy, "1\n").unwrap();
         files.publish(suspect()).unwrap();
-        assert_eq!(read(&files.verdict), "2\n");
+        assert_eq!(files.verdict.read(), Verdict::Unhealthy);
         files.publish(Health::Healthy).unwrap();
-        assert_eq!(read(&files.verdict), "0\n");
+        assert_eq!(files.verdict.read(), Verdict::Healthy);
     }
 
     #[test]
@@ -173,7 +177,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         files.publish(Health::Healthy).unwrap();
-        let file = fs::File::open(&files.verdict).unwrap();
+        let file = fs::File::open(&files.verdict.unhealthy).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         files.publish(Health::Healthy).unwrap();
         let modified = file.metadata().unwrap().modified().unwrap();
@@ -185,8 +189,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         files.publish(suspect()).unwrap();
-        fs::remove_file(&files.verdict).unwrap();
-        fs::create_dir(&files.verdict).unwrap();
+        fs::remove_file(&files.verdict.unhealthy).unwrap();
+        fs::create_dir(&files.verdict.unhealthy).unwrap();
         assert!(files.publish(Health::Healthy).is_err());
         assert!(!files.heartbeat.exists());
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::{NodeAttributes, NodeName, Role};
 use engine::{Context as _, Result};
 use fleet::apply_status::ApplyStatus;
-use fleet::protocol::{ClusterNode, KubeconfigAnswer, WireSecret};
+use fleet::protocol::{ClusterNode, KubeconfigResponse, WireSecret};
 use k3s::NodeInfo;
 use serde::{Deserialize, Serialize};
 
@@ -16,18 +16,19 @@ use crate::apply_status::write_apply_status;
 use crate::disruption::admin_client;
 use crate::membership::Membership;
 
-/// Returns the administrator's kubeconfig.
+/// A job that returns the administrator's kubeconfig of a server, together with the API address and
+/// port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GetKubeconfig;
 
 impl Job for GetKubeconfig {
-    type Output = KubeconfigAnswer;
+    type Output = KubeconfigResponse;
 
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
         let path = k3s::paths::KUBECONFIG;
         let text = std::fs::read_to_string(path).context(format!("cannot read {path}"))?;
         let membership = Membership::require()?;
-        Ok(KubeconfigAnswer {
+        Ok(KubeconfigResponse {
             text: WireSecret(text),
             api: membership.api,
             port: membership.port,
@@ -36,7 +37,7 @@ impl Job for GetKubeconfig {
     }
 }
 
-/// Lists the nodes through the server's own API.
+/// A job that lists the Nodes through the API of the server that runs the job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListNodes;
 
@@ -48,12 +49,13 @@ impl Job for ListNodes {
     }
 }
 
-/// Sets the labels and taints of cluster.yaml. Returns the changes for each node that changes.
+/// A job that sets the node labels and taints of cluster.yaml. The job returns the changes for each
+/// node that changes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SetAttributes {
-    /// The labels and taints of each node.
+    /// The desired labels and taints, by node name.
     pub nodes: BTreeMap<NodeName, NodeAttributes>,
-    /// If true, the changes are only reported.
+    /// If true, the job only reports the changes to the labels and taints.
     pub dry_run: bool,
 }
 
@@ -63,9 +65,9 @@ impl Job for SetAttributes {
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
         let client = admin_client(None).await?;
         let mut by_node = BTreeMap::new();
-        for (name, wanted) in self.nodes {
+        for (name, desired) in self.nodes {
             let changes =
-                k3s::set_attributes(&client, name.as_str(), &wanted, self.dry_run).await?;
+                k3s::set_attributes(&client, name.as_str(), &desired, self.dry_run).await?;
             if !changes.is_empty() {
                 by_node.insert(name, changes);
             }
@@ -74,7 +76,7 @@ impl Job for SetAttributes {
     }
 }
 
-/// Records the progress of `apply --watch` in the cluster.
+/// A job that records the progress of `smartup apply --watch` in the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WriteApplyStatus(pub ApplyStatus);
 
@@ -92,8 +94,8 @@ pub(super) async fn cluster_nodes(role: Role) -> Vec<ClusterNode> {
     if role != Role::Server || !kubeconfig.exists() {
         return Vec::new();
     }
-    let ask = async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await };
-    let nodes = tokio::time::timeout(Duration::from_secs(3), ask).await;
+    let request = async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await };
+    let nodes = tokio::time::timeout(Duration::from_secs(3), request).await;
     let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
     nodes
         .into_iter()

@@ -35,7 +35,8 @@ const PROXY_VARIABLES: [&str; 9] = [
     "CONTAINERD_NO_PROXY",
 ];
 
-/// Describes the cluster of this server, which another tool installed. Changes nothing.
+/// A job that describes the cluster of a server that another tool installed. The job changes
+/// nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DescribeCluster {
     /// The VIP or the endpoint of the planned adoption. If `None`, the description contains the
@@ -131,7 +132,8 @@ async fn describe_nodes(unit: &str, with_settings: bool) -> Result<Vec<Described
     Ok(nodes)
 }
 
-/// An empty config for such a node would remove all shared settings from cluster.yaml.
+/// Returns the error for a Node whose k3s settings are unknown. Using an empty config instead would
+/// remove all shared settings from cluster.yaml.
 fn no_settings_error(node: &str) -> Error {
     Error::failed(format!(
         "cannot read the k3s settings of the Node {node}: the annotation k3s.io/node-args is \

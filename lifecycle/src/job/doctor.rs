@@ -28,24 +28,24 @@ impl Job for DoctorJob {
         let password = password.unwrap_or_default();
         let listeners = match &examined.place {
             Some((_, address)) if !password.is_empty() && !k3s_runs(&examined.host).await? => {
-                let wanted = port_probe::required_ports(
+                let required = port_probe::required_ports(
                     examined.role().unwrap_or(Role::Agent),
                     examined.port(),
                     doctor::uses_external_cni(&examined),
                 );
-                Some(OpenPorts::open(*address, &wanted, &password).await)
+                Some(OpenPorts::open(*address, &required, &password).await)
             }
             _ => None,
         };
         let open = listeners
             .as_ref()
-            .map(|d| d.open.clone())
+            .map(|ports| ports.open.clone())
             .unwrap_or_default();
         context.send(FromNode::Examined(Box::new(
             describe_examined(&examined, Payload::encode(&findings)?, open).await?,
         )));
-        while let Some(order) = context.incoming.recv().await {
-            match order {
+        while let Some(message) = context.incoming.recv().await {
+            match message {
                 ToNode::Clock => context.send(FromNode::Clock {
                     unix_ms: jiff::Timestamp::now().as_millisecond(),
                 }),
@@ -114,7 +114,7 @@ async fn blocked_ports(
             .collect();
     Ok(listening_ports
         .iter()
-        .filter(|d| missing.iter().any(|r| rule_covers_port(&r.rule, **d)))
+        .filter(|port| missing.iter().any(|r| rule_covers_port(&r.rule, **port)))
         .copied()
         .collect())
 }

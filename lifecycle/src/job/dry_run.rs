@@ -1,6 +1,6 @@
 //! Dry runs of the jobs that change a host or the cluster.
 
-use cluster::JoinTicket;
+use cluster::JoinCredentials;
 use engine::Result;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -10,20 +10,23 @@ use super::removal::{LeaveCluster, RemoveNode, ResetHost};
 use super::secrets::{AdoptTokens, BeginRotation};
 use super::snapshot::{BackUp, RejoinCluster, SaveSnapshot, StopForRestore};
 use super::{DEFAULT_TIMEOUT, Job, JobContext, NamedJob};
+use crate::removal::{node, reset};
 use crate::restart::RestartK3s;
-use crate::{node_removal, operator_image, operator_install, reset, snapshot, token_rotation};
+use crate::secrets::token_rotation;
+use crate::{operator_image, operator_install, snapshot};
 
-/// Runs the checks of a job, and returns the changes that the job would make. A dry run takes no
-/// lock and no Lease, so a dry run never blocks another operation.
+/// A job that runs the checks of the job `J`, and returns the changes that `J` would make. A dry
+/// run takes no lock and no Lease, so a dry run never blocks another operation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DryRun<J>(pub J);
 
 /// A job that supports [`DryRun`].
 pub trait Preview: Serialize + DeserializeOwned {
-    /// Returns one line per change, in the imperative. Must not change anything.
+    /// Returns the changes that the job would make, as one imperative line per change. Must not
+    /// change anything.
     ///
     /// # Errors
-    /// Returns the error with which the checks of the job would fail.
+    /// Fails if a check of the job fails.
     fn preview(self, context: &JobContext) -> impl Future<Output = Result<Vec<String>>>;
 }
 
@@ -56,15 +59,15 @@ impl Preview for ResetHost {
 impl Preview for LeaveCluster {
     async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        node_removal::preview_leave(&host, self.0).await
+        node::preview_leave(&host, self.0).await
     }
 }
 
-/// The preview always covers the complete removal.
+/// Previews the complete removal of the node, regardless of the `part` that the job specifies.
 impl Preview for RemoveNode {
     async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        node_removal::preview_removal(&host, &self.identifiers, self.options).await
+        node::preview_removal(&host, &self.identifiers, self.options).await
     }
 }
 
@@ -77,7 +80,7 @@ impl Preview for BeginRotation {
 impl Preview for AdoptTokens {
     async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        token_rotation::check_join_token(&host, &JoinTicket::parse(&self.join_token.0)?)?;
+        token_rotation::check_join_token(&host, &JoinCredentials::parse(&self.join_token.0)?)?;
         Ok(vec!["install the new tokens".into()])
     }
 }
@@ -106,7 +109,7 @@ impl Preview for StopForRestore {
 impl Preview for RejoinCluster {
     async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
         let host = context.open_host(self.timeout).await?;
-        let token = self.join_token.map(|text| JoinTicket::parse(&text.0));
+        let token = self.join_token.map(|text| JoinCredentials::parse(&text.0));
         snapshot::preview_rejoin(&host, token.transpose()?).await
     }
 }

@@ -11,12 +11,13 @@ use crate::membership::{Membership, host_ca};
 use crate::status::{self, HostStatus};
 use crate::support::{self, SupportFiles};
 
-/// The identity of a host.
+/// The identity of a host: its node name, its addresses, its cluster membership and the state of
+/// its k3s.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostInfo {
     /// The k3s setting `node-name`, or the hostname. `None` if the name is not a valid node name.
     pub node: Option<NodeName>,
-    /// All addresses of the host.
+    /// The IP addresses of all network interfaces of the host.
     pub addresses: Vec<IpAddr>,
     /// The host's membership. `None` if smartup has not set up the host.
     pub member: Option<MemberInfo>,
@@ -32,17 +33,17 @@ pub struct HostInfo {
 /// The membership of a host in a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// The role of the host.
+    /// The role with which the host joined the cluster: server or agent.
     pub role: Role,
     /// The node name with which the host joined.
     pub node: Option<NodeName>,
-    /// The address with which the host joined.
+    /// The node IP address with which the host joined the cluster.
     pub address: IpAddr,
     /// True if the host holds the VIP.
     pub holds_vip: bool,
 }
 
-/// Reports the identity of the host. A host of another cluster refuses this job.
+/// A job that reports the identity of the host. A host of another cluster refuses this job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GetHostInfo;
 
@@ -72,7 +73,7 @@ impl Job for GetHostInfo {
     }
 }
 
-/// Reports the status of the host and of its cluster.
+/// A job that reports the status of the host and of its cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GetStatus;
 
@@ -85,7 +86,7 @@ impl Job for GetStatus {
     }
 }
 
-/// Collects the files of a support bundle, with secrets redacted.
+/// A job that collects the files of a support bundle on the host, with secrets redacted.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CollectSupport;
 

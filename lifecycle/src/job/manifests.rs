@@ -25,16 +25,19 @@ const STEP: &str = "manifests";
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until k3s has applied the manifests. Every API server must already have the files.
+/// A job that waits until k3s has applied the manifests of cluster.yaml, and optionally prunes
+/// removed manifests. Every API server must already have the files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SyncManifests {
     /// The [`manifest_checksum`] of each manifest in cluster.yaml, by Addon name.
     pub checksums: BTreeMap<String, String>,
     /// If true, the objects of manifests that cluster.yaml no longer lists are deleted.
     pub prune: bool,
-    /// If true, the job only compares the checksums.
+    /// If true, the job only compares the checksums of the manifests with the k3s Addons, and
+    /// changes nothing.
     pub dry_run: bool,
-    /// The time limit for all waits together, in seconds.
+    /// The total time in seconds for which the job can wait for the API, and for k3s to apply and
+    /// prune the manifests.
     pub timeout_s: u64,
 }
 
@@ -122,9 +125,9 @@ fn failure<'a>(name: &str, addons: &'a [Addon], written: Timestamp) -> Option<&'
 }
 
 fn modification_time(path: &Path) -> Result<Timestamp> {
-    let what = format!("cannot read the modification time of {}", path.display());
+    let context = format!("cannot read the modification time of {}", path.display());
     let time = path.metadata().and_then(|metadata| metadata.modified());
-    Timestamp::try_from(time.context(&what)?).context(&what)
+    Timestamp::try_from(time.context(&context)?).context(&context)
 }
 
 /// Makes k3s read a manifest again, for example after a user deleted the Addon. k3s skips a file
@@ -142,7 +145,8 @@ fn request_apply(name: &str, addons: &[Addon]) -> Result<()> {
         ))
 }
 
-/// Waits until each Addon has its checksum.
+/// Waits until k3s has applied each manifest, which is when its Addon has the checksum in
+/// `checksums`.
 ///
 /// # Errors
 /// Fails with the messages of k3s if a manifest keeps failing for [`FAILURE_TIMEOUT`].
@@ -176,8 +180,8 @@ async fn wait_until_applied(
             statuses.push(status);
         }
         if !failed.is_empty() {
-            let what = format!("k3s cannot apply the manifest {}", failed.join("; "));
-            return Err(Error::failed(what).hint(
+            let description = format!("k3s cannot apply the manifest {}", failed.join("; "));
+            return Err(Error::failed(description).hint(
                 "fix the manifest, then run the command again. If the manifest depends on a Helm \
                  chart, wait until the chart is installed instead",
             ));

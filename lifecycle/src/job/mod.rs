@@ -8,9 +8,11 @@ pub mod describe;
 mod doctor;
 mod dry_run;
 pub mod host;
+mod log_forwarding;
 pub mod manifests;
 pub mod operator;
 pub mod removal;
+mod restart;
 pub mod secrets;
 mod server;
 mod setup;
@@ -29,10 +31,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use crate::membership::{Membership, host_ca};
 use crate::restart::RestartK3s;
 pub use dry_run::{DryRun, Preview};
+pub use log_forwarding::ForwardingLogWriter;
 pub use server::serve_job;
 
 /// The time that a job may wait for k3s or etcd, unless the job has its own timeout. The value is
@@ -41,7 +45,7 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An operation on one host.
 pub trait Job: NamedJob + Serialize + DeserializeOwned {
-    /// The result of the job.
+    /// The type of the value that the job returns on success.
     type Output: Serialize + DeserializeOwned;
 
     /// If true, a host of another cluster also runs the job. Only diagnostic jobs set this value.
@@ -54,7 +58,8 @@ pub trait Job: NamedJob + Serialize + DeserializeOwned {
     fn run(self, context: &mut JobContext) -> impl Future<Output = Result<Self::Output>>;
 }
 
-/// A job type that `smartup node` accepts. The list in this module implements the trait.
+/// A job type with a name under which `smartup node` accepts the job. The `jobs!` macro implements
+/// the trait.
 pub trait NamedJob {
     /// The name of the job in the protocol and in the audit log.
     const NAME: &'static str;
@@ -145,8 +150,17 @@ pub async fn execute<J: Job>(
     cluster: Option<&ClusterIdentity>,
     context: &mut JobContext,
 ) -> Result<J::Output> {
-    identify_host(cluster, J::RUNS_IN_ANY_CLUSTER).await?;
-    Box::pin(job.run(context)).await
+    let span = job_span(J::NAME);
+    identify_host(cluster, J::RUNS_IN_ANY_CLUSTER)
+        .instrument(span.clone())
+        .await?;
+    Box::pin(job.run(context)).instrument(span).await
+}
+
+/// Returns the span that attributes log events to the job `name`. The span has the debug level, so
+/// the span does not appear in the default output.
+pub fn job_span(name: &str) -> tracing::Span {
+    tracing::debug_span!("job", name = %name)
 }
 
 /// Loads the k3s installation and checks the cluster's identity for [`execute`]. The function is
@@ -177,7 +191,8 @@ async fn execute_request<J: Job>(
     Payload::encode(&execute(job, Some(&request.cluster), context).await?)
 }
 
-/// The environment of a running job.
+/// The environment of a running job: the event reporter, the cancellation token and the channels to
+/// and from the workstation.
 pub struct JobContext {
     reporter: EventReporter,
     stop: CancellationToken,
@@ -215,6 +230,7 @@ impl Job for DrillJob {
         let outgoing = context.outgoing.clone();
         let reply = move |reply| drop(outgoing.send(FromNode::Drill(reply)));
         let reporter = context.reporter.clone();
-        crate::drill::take_part(&mut context.incoming, &context.stop, reporter, reply).await
+        crate::drill::participate_in_drill(&mut context.incoming, &context.stop, reporter, reply)
+            .await
     }
 }

@@ -9,20 +9,22 @@ use serde::{Deserialize, Serialize};
 use super::{Job, JobContext};
 use crate::operator_image::{IMPORT_TIMEOUT, build_id, check_build, install_operator_image};
 use crate::operator_install::{
-    self, DisableResult, EnablePreview, EnableRequest, EnableResult, TIMEOUT,
+    self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
 };
 
-/// Installs the operator's image. Returns true if the image was missing.
+/// A job that installs the operator's container image on the host. The job returns true if the
+/// image was missing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct InstallImage {
-    /// The container runtime. The default is the runtime of the host's setup, or containerd.
+    /// The container runtime that receives the operator's image. `None` selects the runtime of the
+    /// host's setup, or otherwise containerd.
     pub runtime: Option<ContainerRuntime>,
     /// The build ID of the smartup binary that sends the job.
     pub build: String,
 }
 
 impl InstallImage {
-    /// Creates the job for the build of this binary.
+    /// Creates a job that installs the operator's image, with the build ID of this binary.
     pub fn new(runtime: Option<ContainerRuntime>) -> Self {
         Self {
             runtime,
@@ -40,12 +42,12 @@ impl Job for InstallImage {
     }
 }
 
-/// Installs the operator from a server.
+/// A job that runs on a server and installs the operator in the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EnableUpdates {
-    /// The desired installation.
+    /// The desired configuration of the operator installation.
     pub request: EnableRequest,
-    /// The timeout of the installation.
+    /// The time limit for installing the operator.
     pub timeout: Duration,
     /// True if another server started the job and was lost. The cluster then gets time to recover.
     pub resumed: bool,
@@ -63,7 +65,8 @@ impl Job for EnableUpdates {
     }
 }
 
-/// Reports the changes that [`EnableUpdates`] would make.
+/// A job that reports the changes that an installation of the operator with [`EnableUpdates`] would
+/// make.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PreviewUpdates(pub EnableRequest);
 
@@ -77,12 +80,14 @@ impl Job for PreviewUpdates {
     }
 }
 
-/// Uninstalls the operator from a server.
+/// A job that runs on a server and uninstalls the operator from the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DisableUpdates {
-    /// The installed manifest. The default is the server's manifest, or the built-in manifest.
+    /// The manifest with which the operator was installed. `None` selects the manifest on the
+    /// server, or otherwise the built-in manifest.
     pub manifest: Option<String>,
-    /// If true, the job does not wait for updates that are in progress.
+    /// If true, the operator is uninstalled without waiting for the node updates that are in
+    /// progress.
     pub now: bool,
 }
 
@@ -90,12 +95,13 @@ impl Job for DisableUpdates {
     type Output = DisableResult;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let mut host = context.open_host(TIMEOUT).await?;
+        let mut host = context.open_host(DISABLE_TIMEOUT).await?;
         operator_install::disable_updates(&mut host, self.manifest.as_deref(), self.now).await
     }
 }
 
-/// Restores the host's own automatic updates. Returns a description of each change.
+/// A job that restores the automatic updates of the host's operating system. The job returns a
+/// description of each change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReleaseHost;
 
@@ -103,7 +109,7 @@ impl Job for ReleaseHost {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        operator_install::release_host(&context.open_host(TIMEOUT).await?).await
+        operator_install::release_host(&context.open_host(DISABLE_TIMEOUT).await?).await
     }
 }
 

@@ -4,15 +4,17 @@ use engine::{Result, UndoneChange};
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
-use crate::node_removal::{self, Departure, RemovalForecast, RemovalOptions, RemovalPart, SLACK};
-use crate::reset::{self, ResetMode};
+use crate::removal::node::{
+    self, Departure, POST_DRAIN_TIMEOUT, RemovalForecast, RemovalOptions, RemovalPart,
+};
+use crate::removal::reset::{self, ResetMode};
 
-/// Reverts smartup's changes on the host.
+/// A job that reverts smartup's changes on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ResetHost {
     /// If true, the packages that smartup installed are removed.
     pub packages: bool,
-    /// The purpose of the reset.
+    /// The mode that states why the host is reset.
     pub mode: ResetMode,
 }
 
@@ -29,7 +31,7 @@ impl Job for ResetHost {
     }
 }
 
-/// Removes the server that runs the job from its cluster.
+/// A job with which a server removes itself from its cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LeaveCluster(pub RemovalOptions);
 
@@ -37,19 +39,22 @@ impl Job for LeaveCluster {
     type Output = Departure;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let mut host = context.open_host(self.0.timeout + SLACK).await?;
-        node_removal::leave_cluster(&mut host, self.0).await
+        let mut host = context
+            .open_host(self.0.timeout + POST_DRAIN_TIMEOUT)
+            .await?;
+        node::leave_cluster(&mut host, self.0).await
     }
 }
 
-/// Removes another node. Returns a description of each change.
+/// A job with which a server removes another node from the cluster. The job returns a description
+/// of each change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RemoveNode {
-    /// The names and addresses that identify the node.
+    /// The names and addresses that identify the node to remove.
     pub identifiers: Vec<String>,
-    /// The options of the removal.
+    /// The options that control the node removal, such as the timeout.
     pub options: RemovalOptions,
-    /// The part of the removal to run.
+    /// The part of the node removal that the job runs.
     pub part: RemovalPart,
 }
 
@@ -57,12 +62,14 @@ impl Job for RemoveNode {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let host = context.open_host(self.options.timeout + SLACK).await?;
-        node_removal::remove_node(&host, &self.identifiers, self.options, self.part).await
+        let host = context
+            .open_host(self.options.timeout + POST_DRAIN_TIMEOUT)
+            .await?;
+        node::remove_node(&host, &self.identifiers, self.options, self.part).await
     }
 }
 
-/// Predicts the result of removing nodes one at a time.
+/// A job that predicts the result of removing nodes from the cluster one at a time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ForecastRemovals {
     /// The names of the nodes, in the order of their removal.
@@ -77,6 +84,6 @@ impl Job for ForecastRemovals {
     type Output = Vec<RemovalForecast>;
 
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        node_removal::forecast_removals(&self.nodes, self.joining, self.force).await
+        node::forecast_removals(&self.nodes, self.joining, self.force).await
     }
 }

@@ -2,21 +2,21 @@
 
 use std::path::Path;
 
-use cluster::{AgeRecipient, JoinTicket, Role};
+use cluster::{AgeRecipient, JoinCredentials, Role};
 use engine::{HostLock, Result};
 use fleet::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
-use crate::certificate_renewal::{self, CertificateSurvey};
 use crate::membership::Membership;
 use crate::restart::RestartK3s;
-use crate::secrets_encryption::{self, EncryptionSurvey};
+use crate::secrets::certificate_renewal::{self, CertificateSurvey};
+use crate::secrets::encryption::{self, EncryptionSurvey};
+use crate::secrets::join_token::issue_join_token;
+use crate::secrets::token_rotation::{self, TokenSurvey};
 use crate::snapshot::{parse_token, server_membership};
-use crate::ticket::issue_ticket;
-use crate::token_rotation::{self, TokenSurvey};
 
-/// Reports the progress of a token rotation.
+/// A job that reports the progress of a token rotation on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SurveyTokens;
 
@@ -28,10 +28,11 @@ impl Job for SurveyTokens {
     }
 }
 
-/// Gives the cluster new tokens. Returns the join token for the other servers.
+/// A job that starts a token rotation by giving the cluster new tokens. The job returns the join
+/// token for the other servers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BeginRotation {
-    /// The new server token. The default is a random token.
+    /// The new server token for the rotation. `None` selects a random token.
     pub token: Option<WireSecret>,
     /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
     /// host's recorded recipients are used.
@@ -52,10 +53,10 @@ impl Job for BeginRotation {
     }
 }
 
-/// Writes new tokens for the next start of k3s.
+/// A job that writes the rotated tokens on the host for the next start of k3s.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct AdoptTokens {
-    /// A join token for the host's role.
+    /// The join token that contains the rotated tokens for the host's role.
     pub join_token: WireSecret,
     /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
     /// host's recorded recipients are used.
@@ -66,17 +67,17 @@ impl Job for AdoptTokens {
     type Output = ();
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let ticket = JoinTicket::parse(&self.join_token.0)?;
-        token_rotation::adopt_ticket(
+        let credentials = JoinCredentials::parse(&self.join_token.0)?;
+        token_rotation::adopt_join_token(
             &context.open_host(DEFAULT_TIMEOUT).await?,
-            &ticket,
+            &credentials,
             &self.recipients,
         )
         .await
     }
 }
 
-/// Creates a join token for agent nodes.
+/// A job that creates a join token for agent nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct IssueAgentToken;
 
@@ -84,12 +85,12 @@ impl Job for IssueAgentToken {
     type Output = WireSecret;
 
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        let ticket = issue_ticket(&Membership::require()?, Role::Agent).await?;
-        Ok(WireSecret(ticket.expose()?))
+        let credentials = issue_join_token(&Membership::require()?, Role::Agent).await?;
+        Ok(WireSecret(credentials.expose()?))
     }
 }
 
-/// Deletes the record of a token rotation after all servers have the new tokens.
+/// A job that deletes the record of a token rotation after all servers have the new tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FinishRotation;
 
@@ -101,7 +102,7 @@ impl Job for FinishRotation {
     }
 }
 
-/// Reports when the certificates of k3s expire.
+/// A job that reports when the k3s certificates of the host expire.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SurveyCertificates;
 
@@ -113,7 +114,8 @@ impl Job for SurveyCertificates {
     }
 }
 
-/// Restarts k3s, and verifies that k3s has renewed its certificates.
+/// A job that restarts k3s to renew its certificates, and verifies that no certificate is still
+/// expired.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RenewCertificates(pub RestartK3s);
 
@@ -127,7 +129,8 @@ impl Job for RenewCertificates {
     }
 }
 
-/// Reports whether the server encrypts Secrets.
+/// A job that reports whether the server encrypts Secrets, and returns the prepared encryption key,
+/// if any.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SurveyEncryption;
 
@@ -144,14 +147,16 @@ impl Job for SurveyEncryption {
     }
 }
 
-/// Runs one phase of enabling the encryption of Secrets on a server.
+/// A job that runs one phase of enabling the encryption of Secrets on a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ChangeEncryption {
-    /// Writes the key for the next start of k3s. Without a key, k3s reads the key from etcd.
+    /// Writes the encryption key for Secrets for the next start of k3s. With `None`, k3s reads the
+    /// key from etcd.
     Prepare(Option<WireSecret>),
-    /// Makes k3s encrypt new writes. All servers must have the key.
+    /// Makes k3s encrypt the Secrets that are written from now on. All servers must have the
+    /// encryption key.
     Enable,
-    /// Rewrites the Secrets that are not encrypted.
+    /// Rewrites the unencrypted Secrets in etcd, so that they are stored encrypted.
     Rewrite,
     /// Records that all Secrets are encrypted.
     Finish,
@@ -165,12 +170,12 @@ impl Job for ChangeEncryption {
         let membership = server_membership()?;
         let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
         match self {
-            Self::Prepare(key) => secrets_encryption::prepare(&host, key.as_ref()).await,
+            Self::Prepare(key) => encryption::prepare(&host, key.as_ref()).await,
             Self::Enable => {
                 k3s::enable_secrets_encryption(membership.node_ip, membership.port).await
             }
             Self::Rewrite => k3s::encrypt_stored_secrets(&host).await,
-            Self::Finish => secrets_encryption::finish(),
+            Self::Finish => encryption::finish(),
         }
     }
 }

@@ -10,6 +10,7 @@ use fleet::protocol::{FromNode, ToNode};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
+use super::log_forwarding::start_forwarding;
 use super::{JobContext, dispatch};
 
 /// Runs the job that arrives on stdin. `sender` names the user and the workstation for the audit
@@ -26,6 +27,9 @@ pub async fn serve_job(sender: Option<&str>) -> ExitCode {
     };
     let result = match context.incoming.recv().await {
         Some(ToNode::Job(request)) => {
+            if request.forward_logs {
+                start_forwarding(&context.outgoing);
+            }
             let result = Box::pin(dispatch(&request, &mut context)).await;
             let command = format!("smartup node: {}", request.job);
             engine::log_run(&command, sender, result.as_ref().err()).await;
@@ -64,12 +68,13 @@ fn spawn_writer() -> (UnboundedSender<FromNode>, std::thread::JoinHandle<()>) {
     (sender, thread)
 }
 
-/// The workstation sends [`ToNode::Keepalive`] every 10 s. Without this timeout, a job whose workstation
-/// has lost power would hold the host's lock until TCP times out.
-const SILENCE: Duration = Duration::from_secs(60);
+/// The maximum time without a message from the workstation, which sends [`ToNode::Keepalive`] every
+/// 10 s. Without this timeout, a job whose workstation has lost power would hold the host's lock
+/// until TCP times out.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads messages from stdin. The token is canceled at the end of the input, after a stop message,
-/// after [`SILENCE`], and after an invalid line.
+/// Reads messages from stdin. The returned cancellation token is canceled at the end of the input,
+/// after a stop message, after [`IDLE_TIMEOUT`] without a message, and after an invalid line.
 fn spawn_reader() -> (UnboundedReceiver<ToNode>, CancellationToken) {
     let (lines, mut read) = unbounded_channel::<String>();
     std::thread::spawn(move || {
@@ -84,7 +89,7 @@ fn spawn_reader() -> (UnboundedReceiver<ToNode>, CancellationToken) {
     let stop = CancellationToken::new();
     let token = stop.clone();
     tokio::spawn(async move {
-        while let Ok(Some(line)) = tokio::time::timeout(SILENCE, read.recv()).await {
+        while let Ok(Some(line)) = tokio::time::timeout(IDLE_TIMEOUT, read.recv()).await {
             match serde_json::from_str(&line) {
                 Ok(ToNode::Keepalive) => {}
                 Ok(ToNode::Stop) | Err(_) => break,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::{
-    ApiAddress, AuthPass, HostOptions, JoinTicket, JoinToken, K3sSource, PreflightCheck,
+    ApiAddress, AuthPass, HostOptions, JoinCredentials, JoinToken, K3sSource, PreflightCheck,
     RegistriesConfig, Role,
 };
 use engine::{
@@ -24,11 +24,11 @@ use crate::disruption::{Disruption, is_disruptive};
 use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
 use crate::operator_image::check_build;
-use crate::planned_installation::{is_adopting, node_address};
-use crate::reset::roll_back_adoption;
-use crate::secrets_encryption;
+use crate::removal::reset::roll_back_adoption;
+use crate::secrets::encryption;
+use crate::secrets::join_token::issue_tokens_for_all_roles;
+use crate::setup::planned_installation::{is_adopting, node_address};
 use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
-use crate::ticket::issue_tickets;
 
 impl Job for SetupJob {
     type Output = ();
@@ -48,7 +48,8 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let is_first_adoption = Installation::is_adopted() && Membership::load()?.is_none();
     let upgrade = pending_upgrade(&job).await?;
     if upgrade.is_some() {
-        // Only the upgrade replaces the binary. All other steps are checked with the installed one.
+        // Only the upgrade replaces the binary. All other steps are checked with the installed
+        // binary.
         job.options.k3s = K3sSource::File(k3s::paths::binary());
     }
     if let K3sSource::Sent { sha256, size, .. } = &job.options.k3s
@@ -60,13 +61,13 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     }
     context.send(FromNode::State(host_state(&host, &job.options).await?));
 
-    let begin = match next_order(context).await {
+    let begin = match next_message(context).await {
         Some(ToNode::Begin(begin)) => Some(begin),
         Some(ToNode::Measure { servers }) => {
             context.send(FromNode::Measured(
                 k3s::measure_etcd_timing(&servers).await?,
             ));
-            match next_order(context).await {
+            match next_message(context).await {
                 Some(ToNode::Begin(begin)) => Some(begin),
                 _ => None,
             }
@@ -74,7 +75,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
         _ => None,
     };
     let Some(begin) = begin else {
-        return Err(control_gone());
+        return Err(session_closed_error());
     };
     let ignore = job.ignore.clone();
     let plan_only = job.plan;
@@ -104,7 +105,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     if let Some(steps) = unsurveyed {
         parts.cluster_api = steps;
     }
-    let needs_join_token = setup.awaits_ticket;
+    let needs_join_token = setup.awaits_join_token;
     let adopts_without_restart = setup.k3s.adopts && !is_disruptive(&host, &parts).await?;
     context.send(FromNode::Surveyed(SetupSurvey {
         changed: found.changed + usize::from(needs_upgrade),
@@ -118,8 +119,8 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
         return Ok(());
     }
 
-    let Some(ToNode::Go { issue_join_tokens }) = next_order(context).await else {
-        return Err(control_gone());
+    let Some(ToNode::Go { issue_join_tokens }) = next_message(context).await else {
+        return Err(session_closed_error());
     };
     receive_images(&mut host, &setup.k3s.images.archives, context).await?;
     host.deadline = Instant::now() + timeout;
@@ -169,9 +170,9 @@ async fn pending_upgrade(job: &SetupJob) -> Result<Option<StateChange>> {
     let (Some(target), Some(membership)) = (&job.upgrade_to, Membership::load()?) else {
         return Ok(None);
     };
-    let installed = k3s::version_to_upgrade(membership.role, &target.parse()?).await;
+    let installed = k3s::version_to_upgrade(membership.role, target).await;
     Ok(installed.map(|installed| {
-        StateChange::new(if installed.as_str() == target {
+        StateChange::new(if installed == *target {
             format!("finish the interrupted upgrade to k3s {target}")
         } else {
             format!("upgrade k3s from {installed} to {target}")
@@ -179,8 +180,9 @@ async fn pending_upgrade(job: &SetupJob) -> Result<Option<StateChange>> {
     }))
 }
 
-/// Changes the host. A joining host waits for its join token after the preparation. With
-/// `servers`, the addresses of all listed servers, an API server also issues join tokens.
+/// Runs the setup steps that change the host. A joining host waits for its join token after the
+/// preparation steps. If `servers` has the addresses of all listed servers, an API server also
+/// issues join tokens.
 async fn apply(
     host: &mut Host,
     setup: &mut HostSetup,
@@ -193,12 +195,12 @@ async fn apply(
     let mut run = StepRun::new(host, RunMode::Apply, parts.total());
     run.run_part(&parts.prepare).await?;
     let prepared = run.summary();
-    if setup.awaits_ticket {
+    if setup.awaits_join_token {
         host.report_waiting("join token", "waiting for a join token from a server");
-        let Some(ToNode::Join { token: ticket }) = next_order(context).await else {
-            return Err(control_gone());
+        let Some(ToNode::Join { token: join_token }) = next_message(context).await else {
+            return Err(session_closed_error());
         };
-        setup.accept_ticket(JoinTicket::parse(&ticket.0)?)?;
+        setup.accept_join_token(JoinCredentials::parse(&join_token.0)?)?;
         setup::enforce_preflight(host, &setup.cluster_preflight(host).await?, ignore)?;
         // The remaining steps need the token.
         parts = setup.plan_parts(host).await?;
@@ -214,27 +216,30 @@ async fn apply(
     run.run_part(&parts.cluster_api).await?;
     if setup.membership.runs_api() {
         context.send(match servers {
-            Some(servers) => FromNode::Joined(issue_tickets(&setup.membership, servers).await?),
+            Some(servers) => {
+                FromNode::Joined(issue_tokens_for_all_roles(&setup.membership, servers).await?)
+            }
             None => FromNode::ApiReady,
         });
     }
     run.run_part(&parts.node).await
 }
 
-/// Returns the next order from the workstation, and serves requests for join tokens meanwhile.
-async fn next_order(context: &mut JobContext) -> Option<ToNode> {
+/// Returns the next message from the workstation, or `None` if the session is closed. Serves
+/// requests for join tokens while waiting.
+async fn next_message(context: &mut JobContext) -> Option<ToNode> {
     loop {
         match context.incoming.recv().await? {
             ToNode::GetJoinTokens { servers } => {
                 let membership = Membership::load().and_then(|m| {
                     m.ok_or_else(|| Error::failed("smartup has not set up this host"))
                 });
-                let tickets = match membership {
-                    Ok(membership) => issue_tickets(&membership, &servers).await,
+                let join_tokens = match membership {
+                    Ok(membership) => issue_tokens_for_all_roles(&membership, &servers).await,
                     Err(e) => Err(e),
                 };
-                context.send(match tickets {
-                    Ok(tickets) => FromNode::Joined(tickets),
+                context.send(match join_tokens {
+                    Ok(join_tokens) => FromNode::Joined(join_tokens),
                     Err(e) => FromNode::NoJoinTokens((&e).into()),
                 });
             }
@@ -245,32 +250,33 @@ async fn next_order(context: &mut JobContext) -> Option<ToNode> {
 
 /// Returns the error for a closed session. The workstation also closes the session of a host that
 /// needs no change.
-fn control_gone() -> Error {
+fn session_closed_error() -> Error {
     Error::failed("lost the connection to the smartup process that started this run")
         .hint("run the same command again to resume")
 }
 
-/// Requests a missing file from the workstation. The wait ends if the workstation disconnects.
+/// Requests a file from the workstation unless `path` exists, and waits until the file arrives. The
+/// wait ends if the workstation disconnects.
 pub(super) async fn receive_file(
     host: &mut Host,
-    what: &str,
+    description: &str,
     path: &Path,
     sha256: &str,
     context: &JobContext,
 ) -> Result<()> {
-    const LONG: Duration = Duration::from_secs(24 * 60 * 60);
+    const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
     if path.exists() {
         return Ok(());
     }
     context.send(FromNode::NeedsFile {
         sha256: sha256.to_owned(),
     });
-    host.deadline = Instant::now() + LONG;
-    host.wait_for("files", what, async || {
+    host.deadline = Instant::now() + TRANSFER_TIMEOUT;
+    host.wait_for("files", description, async || {
         Ok(if path.exists() {
             ProbeResult::Done(())
         } else {
-            ProbeResult::still_missing(format!("receiving {what}"))
+            ProbeResult::still_missing(format!("receiving {description}"))
         })
     })
     .await
@@ -285,7 +291,7 @@ pub(super) async fn receive_images(
         receive_file(
             host,
             "an image archive",
-            &archive.sent,
+            &archive.upload_path,
             &archive.sha256,
             context,
         )
@@ -322,8 +328,8 @@ async fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
     })
 }
 
-/// Returns the membership of this host, also if smartup did not install k3s. The caller sets
-/// `lacks_vip_san`.
+/// Returns the cluster membership of this host, even if smartup did not install k3s. The caller
+/// must set `lacks_vip_san`.
 pub(super) fn member_of(
     host: &Host,
     saved: Option<&Membership>,
@@ -351,7 +357,7 @@ pub(super) fn member_of(
         } else {
             None
         },
-        encrypts_secrets: role == Role::Server && secrets_encryption::is_complete(),
+        encrypts_secrets: role == Role::Server && encryption::is_complete(),
     }))
 }
 
@@ -370,7 +376,7 @@ pub(super) fn image_archives(images: Vec<protocol::ImageArchiveWire>) -> Vec<Ima
     images
         .into_iter()
         .map(|image| ImageArchive {
-            sent: image.path,
+            upload_path: image.path,
             sha256: image.sha256,
             suffix: image.suffix,
         })
@@ -460,6 +466,6 @@ mod tests {
         let mut context = JobContext::local(engine::EventReporter::default(), stop);
         let error = Box::pin(job.run(&mut context)).await.unwrap_err();
         assert_eq!(error.kind, engine::ErrorKind::Refused);
-        assert!(error.what.contains("0123456789ab"), "{error}");
+        assert!(error.message.contains("0123456789ab"), "{error}");
     }
 }

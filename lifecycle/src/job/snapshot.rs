@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, JoinTicket, NodeName};
+use cluster::{AgeRecipient, JoinCredentials, NodeName};
 use engine::Result;
 use fleet::protocol::WireSecret;
 use k3s::SnapshotName;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
 
-/// The snapshots on a server.
+/// The etcd snapshots on a server, with the ID of the server's cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ServerSnapshots {
     /// The ID of the server's cluster in the names of stored snapshots. `None` if k3s has no CA yet.
@@ -21,10 +21,10 @@ pub struct ServerSnapshots {
     pub snapshots: Vec<ListedSnapshot>,
 }
 
-/// Saves a snapshot and its token on the server.
+/// A job that saves an etcd snapshot and its token on the server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SaveSnapshot {
-    /// The prefix of the name.
+    /// The prefix of the snapshot name.
     pub name: SnapshotName,
     /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
     /// host's recorded recipients are used.
@@ -39,7 +39,8 @@ impl Job for SaveSnapshot {
     }
 }
 
-/// Saves, verifies and uploads a snapshot. Returns `None` if no backup is due.
+/// A job that saves an etcd snapshot, verifies the snapshot, and uploads it to the backup targets.
+/// The job returns `None` if no backup is due.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackUp {
     /// If true, the backup runs only if it is due, and only on the server that is responsible for
@@ -55,7 +56,7 @@ impl Job for BackUp {
     }
 }
 
-/// Lists the snapshots on the server.
+/// A job that lists the etcd snapshots on the server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListSnapshots;
 
@@ -64,18 +65,20 @@ impl Job for ListSnapshots {
 
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
         Ok(ServerSnapshots {
-            cluster: snapshot::cluster_digits(&snapshot::server_membership()?).ok(),
+            cluster: snapshot::cluster_id(&snapshot::server_membership()?).ok(),
             snapshots: snapshot::list_snapshots()?,
         })
     }
 }
 
-/// Reports what a restore would find on the host.
+/// A job that reports the state of the host and of the etcd snapshot before a restore. The job
+/// changes nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ExamineRestore {
-    /// The name or path of the snapshot.
+    /// The name or path of the etcd snapshot to check before the restore.
     pub snapshot: String,
-    /// The token of the snapshot. The default is the stored token, or the host's token.
+    /// The server token for restoring the snapshot. `None` selects the token that is stored with
+    /// the snapshot, or otherwise the host's token.
     pub token: Option<WireSecret>,
 }
 
@@ -93,7 +96,7 @@ impl Job for ExamineRestore {
     }
 }
 
-/// Stops k3s on a server until another server has been restored.
+/// A job that stops k3s on a server until another server has been restored from a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StopForRestore;
 
@@ -105,19 +108,20 @@ impl Job for StopForRestore {
     }
 }
 
-/// Restores a server as a cluster with one member.
+/// A job that restores an etcd snapshot on a server, which becomes the only etcd member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSnapshot {
-    /// The name or path of the snapshot.
+    /// The name or path of the etcd snapshot to restore.
     pub snapshot: String,
-    /// The token of the snapshot. The default is the stored token, or the host's token.
+    /// The server token for restoring the snapshot. `None` selects the token that is stored with
+    /// the snapshot, or otherwise the host's token.
     pub token: Option<WireSecret>,
     /// If true, the job also removes the restore marker, so [`FinishRestore`] is not needed.
     pub finish: bool,
     /// The addresses of the servers that rejoin. These servers need an admission if the snapshot
     /// lacks their Nodes.
     pub servers: Vec<IpAddr>,
-    /// The timeout of the job.
+    /// The time limit for restoring the snapshot on the server.
     pub timeout: Duration,
 }
 
@@ -131,14 +135,15 @@ impl Job for RestoreSnapshot {
     }
 }
 
-/// Joins a server to the restored cluster, or restarts an agent node.
+/// A job that joins a server to the restored cluster, or restarts k3s on an agent node after a
+/// restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RejoinCluster {
     /// A join token of the restored cluster. The default is the host's current token.
     pub join_token: Option<WireSecret>,
     /// If true, the job also removes the restore marker, so [`FinishRestore`] is not needed.
     pub finish: bool,
-    /// The timeout of the job.
+    /// The time limit for the host to rejoin the restored cluster.
     pub timeout: Duration,
 }
 
@@ -147,15 +152,16 @@ impl Job for RejoinCluster {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
-        let ticket = self
+        let credentials = self
             .join_token
-            .map(|text| JoinTicket::parse(&text.0))
+            .map(|text| JoinCredentials::parse(&text.0))
             .transpose()?;
-        snapshot::rejoin_cluster(&host, ticket, self.finish).await
+        snapshot::rejoin_cluster(&host, credentials, self.finish).await
     }
 }
 
-/// Removes the restore marker from a server.
+/// A job that finishes a snapshot restore by deleting the stale Nodes and removing the restore
+/// marker from a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FinishRestore {
     /// The nodes to delete, because their hosts were reinstalled after the snapshot.

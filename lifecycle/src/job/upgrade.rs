@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::{K3sSource, NodeName, Role};
+use cluster::{K3sSource, K3sVersion, NodeName, Role};
 use engine::{Error, Result, RunSummary, StepPlan, run_plans};
 use fleet::protocol::ImageArchiveWire;
 use k3s::ImagesStep;
@@ -13,12 +13,13 @@ use super::{Job, JobContext};
 use crate::lock::lock_host;
 use crate::upgrade::{HostUpgrade, UpgradeRequest};
 
-/// The phase of an upgrade.
+/// The phase of a k3s upgrade on a host: dry run, check or apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpgradePhase {
-    /// Reports the changes.
+    /// Reports the changes that the k3s upgrade would make, without changing the host.
     DryRun,
-    /// Reports the changes, and refuses if another run is in progress on the host.
+    /// Reports the changes that the k3s upgrade would make, and refuses if another smartup run is
+    /// in progress on the host.
     Check,
     /// Upgrades k3s.
     Apply,
@@ -27,30 +28,32 @@ pub enum UpgradePhase {
 /// The result of [`UpgradeK3s`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UpgradeResult {
-    /// The node name.
+    /// The name of the node on which the k3s upgrade job ran.
     pub node: NodeName,
-    /// The number of steps that changed the host, or that would change the host.
+    /// The summary of the upgrade steps, including the number of steps that changed or would change
+    /// the host.
     pub summary: RunSummary,
     /// True if the upgrade drains the node.
     pub drains: bool,
 }
 
-/// Replaces k3s with another version, and rolls back if that version does not start.
+/// A job that replaces k3s on the host with another version, and rolls back if that version does
+/// not start.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UpgradeK3s {
-    /// The phase to run.
+    /// The phase of the k3s upgrade that the job runs: dry run, check or apply.
     pub phase: UpgradePhase,
     /// The host's role in cluster.yaml, or `None` if only this host is upgraded.
     pub role: Option<Role>,
-    /// The source of the new binary.
+    /// The source of the k3s binary to upgrade to.
     pub source: K3sSource,
-    /// The new version, such as `v1.31.2+k3s1`.
-    pub version: String,
+    /// The k3s version to upgrade to, such as `v1.31.2+k3s1`.
+    pub version: K3sVersion,
     /// If true, the node is drained before its minor version changes.
     pub drain: bool,
-    /// The image archives of an air-gapped host.
+    /// The image archives that an air-gapped host needs for the new k3s version.
     pub images: Vec<ImageArchiveWire>,
-    /// The time that the node may take to become healthy.
+    /// The time that the node may take to become healthy after the k3s upgrade.
     pub timeout: Duration,
 }
 
@@ -62,7 +65,7 @@ impl Job for UpgradeK3s {
         let _lock = lock_host(&host, self.phase == UpgradePhase::DryRun)?;
         let request = UpgradeRequest {
             source: self.source.clone(),
-            version: self.version.parse()?,
+            version: self.version.clone(),
             ordered: self.role.is_some(),
             drain: self.drain,
             within_update: false,
@@ -70,8 +73,9 @@ impl Job for UpgradeK3s {
         let upgrade = HostUpgrade::of_this_host(&host, request).await?;
         let (role, drains) = (upgrade.membership.role, upgrade.drains);
         if let Some(listed) = self.role.filter(|listed| *listed != role) {
-            let what = format!("the host has the role {role}, but cluster.yaml specifies {listed}");
-            return Err(Error::refused(what).hint("correct the role in cluster.yaml"));
+            let description =
+                format!("the host has the role {role}, but cluster.yaml specifies {listed}");
+            return Err(Error::refused(description).hint("correct the role in cluster.yaml"));
         }
         let summary = if self.phase == UpgradePhase::Apply {
             if self.role.is_some() && upgrade.replaces_binary(&host).await? {
@@ -86,7 +90,7 @@ impl Job for UpgradeK3s {
                 images.push(ImagesStep { archives, unit });
                 run_plans(&host, &[&images]).await?;
             }
-            upgrade.carry_out(&mut host, self.timeout).await?
+            upgrade.run(&mut host, self.timeout).await?
         } else {
             upgrade.survey_changes(&host).await?
         };

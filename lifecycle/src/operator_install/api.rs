@@ -1,44 +1,48 @@
-//! Objects of any kind in the API, as a manifest names them.
+//! Applies, reads and deletes the objects of a manifest through the Kubernetes API.
 
 use std::time::{Duration, Instant};
 
-use engine::{Error, Host, ProbeResult, Result};
+use cluster::json::{lenient, lenient_list, status_of};
+use engine::{Error, Host, ProbeResult, Result, RetryPolicy};
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
-use kube::core::GroupVersionKind;
+use kube::core::{GroupVersion, GroupVersionKind};
 use kube::discovery::{self, ApiGroup, Scope, pinned_kind, verbs};
 use kube::error::DiscoveryError;
 use kube::{Client, ResourceExt as _};
+use serde::Deserialize;
 use serde_json::Value;
 use updates::names;
 
 use super::manifest::ManifestObject;
 use super::ownership::is_foreign;
 
-/// Time that a kind may take to be served once its definition is established.
-const SERVED: Duration = Duration::from_secs(30);
+/// The time that the API may take to serve a kind after the CRD is established.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which the discovery of an API group is retried before the group is skipped.
+const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The API, asked until it can answer.
+/// A Kubernetes client for objects of any kind. The client retries requests after transient errors.
 pub struct ApiObjects<'a> {
-    /// The host that asks.
+    /// The host whose deadline limits the retries, and that reports the progress.
     pub host: &'a Host,
-    /// The API.
+    /// The client for the Kubernetes API.
     pub client: Client,
 }
 
-/// Result of applying an object.
+/// The result of applying a Kubernetes object: changed or unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Applied {
-    /// The object was not there, or not so.
+    /// The object was created or updated.
     Changed,
-    /// The object was so already.
+    /// The object already had the desired content.
     Unchanged,
 }
 
 /// The predicted result of applying an object.
 #[derive(Debug)]
 pub enum DryRun {
-    /// The object does not exist.
+    /// The Kubernetes object does not exist, and would be created.
     Create,
     /// The object would change to this content. The content is `None` for a Job that must be
     /// recreated.
@@ -47,50 +51,74 @@ pub enum DryRun {
     Unchanged,
 }
 
+/// The conditions of a CRD.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CrdStatus {
+    #[serde(deserialize_with = "lenient_list")]
+    conditions: Vec<CrdCondition>,
+}
+
+/// A condition of a CRD, such as `Established`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CrdCondition {
+    #[serde(rename = "type", deserialize_with = "lenient")]
+    kind: String,
+    #[serde(deserialize_with = "lenient")]
+    status: String,
+}
+
 impl ApiObjects<'_> {
-    /// Asks the API, again while it cannot answer.
+    /// Sends an API request, and retries the request after transient errors. `description` describes the
+    /// request in error messages.
     ///
     /// # Errors
-    /// What the API refuses; or, at the deadline, that it does not answer.
-    pub async fn ask_api<T>(
+    /// Fails if the API rejects the request, or if the API is still unavailable at the host's
+    /// deadline.
+    pub async fn retry_request<T>(
         &self,
-        what: &str,
-        mut ask: impl AsyncFnMut() -> kube::Result<T>,
+        description: &str,
+        mut request: impl AsyncFnMut() -> kube::Result<T>,
     ) -> Result<T> {
         self.host
-            .wait_for("API", "the Kubernetes API", async || match ask().await {
-                Ok(answer) => Ok(ProbeResult::Done(answer)),
-                Err(e) if k3s::is_transient(&e) => Ok(ProbeResult::still_missing(format!(
-                    "API request failed while {what}: {}",
-                    k3s::describe_api_error(&e)
-                ))),
-                Err(e) => Err(Error::failed(format!(
-                    "API request failed while {what}: {}",
-                    k3s::describe_api_error(&e)
-                ))),
+            .wait_for("API", "the Kubernetes API", async || {
+                match request().await {
+                    Ok(response) => Ok(ProbeResult::Done(response)),
+                    Err(e) if k3s::is_transient(&e) => Ok(ProbeResult::still_missing(format!(
+                        "API request failed while {description}: {}",
+                        k3s::describe_api_error(&e)
+                    ))),
+                    Err(e) => Err(Error::failed(format!(
+                        "API request failed while {description}: {}",
+                        k3s::describe_api_error(&e)
+                    ))),
+                }
             })
             .await
     }
 
-    /// Resource under which the API serves a kind, and whether its objects are in namespaces; None
-    /// = it does not.
+    /// Returns the API resource and the scope (cluster or namespace) of a kind, or `None` if the
+    /// API does not serve the kind.
     ///
     /// # Errors
-    /// When the API does not say.
+    /// Fails if the discovery request fails.
     pub async fn served_kind(
         &self,
         gvk: &GroupVersionKind,
     ) -> Result<Option<(ApiResource, Scope)>> {
-        let what = format!("discovering the kind {} in {}", gvk.kind, gvk.api_version());
-        self.ask_api(&what, async || served_as(&self.client, gvk).await)
-            .await
+        let description = format!("discovering the kind {} in {}", gvk.kind, gvk.api_version());
+        self.retry_request(&description, async || {
+            discover_kind(&self.client, gvk).await
+        })
+        .await
     }
 
-    /// API under which an object is, or would be. An object that names no namespace is in
-    /// `default`, as kubectl has it.
+    /// Returns the client for the kind and the namespace of an object, or `None` if the API does
+    /// not serve the kind. As in kubectl, the namespace defaults to `default`.
     ///
     /// # Errors
-    /// When the API does not say.
+    /// Fails if the discovery request fails.
     pub async fn object_api(&self, object: &ManifestObject) -> Result<Option<Api<DynamicObject>>> {
         Ok(self
             .served_kind(&object.gvk)
@@ -105,22 +133,25 @@ impl ApiObjects<'_> {
             }))
     }
 
-    /// Like [`object_api`](Self::object_api), but waits until the API serves the kind.
+    /// Waits until the API serves the kind of an object, and returns the client for that kind and
+    /// the object's namespace.
     ///
     /// # Errors
-    /// When it is not.
+    /// Fails if the API does not serve the kind within 30 seconds.
     pub async fn await_served(&self, object: &ManifestObject) -> Result<Api<DynamicObject>> {
-        let began = Instant::now();
+        let started = Instant::now();
         self.host
             .wait_for(
                 "API",
                 &format!("the API to serve {object}"),
                 async || match self.object_api(object).await? {
                     Some(api) => Ok(ProbeResult::Done(api)),
-                    None if began.elapsed() < SERVED => Ok(ProbeResult::still_missing(format!(
-                        "the API does not serve the kind {} yet",
-                        object.gvk.kind
-                    ))),
+                    None if started.elapsed() < DISCOVERY_TIMEOUT => {
+                        Ok(ProbeResult::still_missing(format!(
+                            "the API does not serve the kind {} yet",
+                            object.gvk.kind
+                        )))
+                    }
                     None => Err(Error::failed(format!(
                         "the API does not serve the kind {} in {}",
                         object.gvk.kind,
@@ -135,24 +166,51 @@ impl ApiObjects<'_> {
             .await
     }
 
-    /// Applies an object by the server's own means, so that fields of others stay theirs.
+    /// Waits until a CRD has the condition `Established`.
     ///
     /// # Errors
-    /// What the API has against it.
+    /// Fails if the CRD cannot be read, or if the CRD is not established by the host's deadline.
+    pub async fn await_established(&self, crd: &ManifestObject) -> Result<()> {
+        let api = self.await_served(crd).await?;
+        self.host
+            .wait_for("CRDs", &format!("{crd} to be established"), async || {
+                let description = format!("reading {crd}");
+                let found = self
+                    .retry_request(&description, async || api.get(&crd.name).await)
+                    .await?;
+                let is_established = status_of::<CrdStatus>(&found.data)
+                    .conditions
+                    .iter()
+                    .any(|c| c.kind == "Established" && c.status == "True");
+                Ok(if is_established {
+                    ProbeResult::Done(())
+                } else {
+                    ProbeResult::still_missing(format!("CRD {} is not established yet", crd.name))
+                })
+            })
+            .await
+    }
+
+    /// Applies an object with a forced server-side apply. Overwrites the fields that the object
+    /// sets, even if another field manager owns them, and preserves the other fields of other
+    /// managers. Recreates a Job that cannot be updated.
+    ///
+    /// # Errors
+    /// Fails if the API rejects the object.
     pub async fn apply(&self, object: &ManifestObject) -> Result<Applied> {
         let api = self.await_served(object).await?;
         let before = self
-            .ask_api(&format!("reading {object}"), async || {
+            .retry_request(&format!("reading {object}"), async || {
                 api.get_opt(&object.name).await
             })
             .await?;
-        let how = PatchParams::apply(names::FIELD_MANAGER).force();
+        let params = PatchParams::apply(names::FIELD_MANAGER).force();
         let patch = async || match api
-            .patch(&object.name, &how, &Patch::Apply(&object.value))
+            .patch(&object.name, &params, &Patch::Apply(&object.value))
             .await
         {
-            Ok(now) => Ok(Some(now)),
-            // a Job's pods cannot be changed
+            Ok(after) => Ok(Some(after)),
+            // The pod template of a Job is immutable, so the Job must be recreated.
             Err(kube::Error::Api(status))
                 if status.code == 422 && object.is_kind("batch", "Job") && before.is_some() =>
             {
@@ -160,20 +218,20 @@ impl ApiObjects<'_> {
             }
             Err(e) => Err(e),
         };
-        let what = format!("applying {object}");
-        let now = if let Some(now) = self.ask_api(&what, patch).await? {
-            now
+        let description = format!("applying {object}");
+        let after = if let Some(after) = self.retry_request(&description, patch).await? {
+            after
         } else {
             self.delete(object).await?;
-            self.await_gone(object).await?;
-            self.ask_api(&what, async || {
-                api.patch(&object.name, &how, &Patch::Apply(&object.value))
+            self.await_deleted(object).await?;
+            self.retry_request(&description, async || {
+                api.patch(&object.name, &params, &Patch::Apply(&object.value))
                     .await
             })
             .await?
         };
         Ok(
-            if before.is_some_and(|before| is_same_content(&before, &now)) {
+            if before.is_some_and(|before| is_same_content(&before, &after)) {
                 Applied::Unchanged
             } else {
                 Applied::Changed
@@ -209,7 +267,8 @@ impl ApiObjects<'_> {
                 Err(e) => Err(e),
             }
         };
-        self.ask_api(&format!("checking {object}"), predict).await
+        self.retry_request(&format!("checking {object}"), predict)
+            .await
     }
 
     /// Changes an existing object with a merge patch.
@@ -223,12 +282,12 @@ impl ApiObjects<'_> {
             ..PatchParams::default()
         };
         let before = self
-            .ask_api(&format!("reading {object}"), async || {
+            .retry_request(&format!("reading {object}"), async || {
                 api.get(&object.name).await
             })
             .await?;
         let after = self
-            .ask_api(&format!("patching {object}"), async || {
+            .retry_request(&format!("patching {object}"), async || {
                 api.patch(&object.name, &params, &Patch::Merge(patch)).await
             })
             .await?;
@@ -239,15 +298,16 @@ impl ApiObjects<'_> {
         })
     }
 
-    /// Deletes an object, and with it what it has made; answers whether it was there.
+    /// Deletes an object and its dependents with foreground cascading deletion. Returns true if the
+    /// object existed.
     ///
     /// # Errors
-    /// What the API has against it.
+    /// Fails if the API rejects the deletion.
     pub async fn delete(&self, object: &ManifestObject) -> Result<bool> {
         let Some(api) = self.object_api(object).await? else {
             return Ok(false);
         };
-        self.ask_api(&format!("deleting {object}"), async || {
+        self.retry_request(&format!("deleting {object}"), async || {
             match api.delete(&object.name, &DeleteParams::foreground()).await {
                 Ok(_) => Ok(true),
                 Err(kube::Error::Api(status)) if status.code == 404 => Ok(false),
@@ -257,19 +317,19 @@ impl ApiObjects<'_> {
         .await
     }
 
-    /// Waits until an object is gone.
+    /// Waits until an object no longer exists.
     ///
     /// # Errors
-    /// At the deadline, with the finalizers that hold it.
-    pub async fn await_gone(&self, object: &ManifestObject) -> Result<()> {
+    /// Fails if the object still exists at the deadline. The error lists the remaining finalizers.
+    pub async fn await_deleted(&self, object: &ManifestObject) -> Result<()> {
         let Some(api) = self.object_api(object).await? else {
             return Ok(());
         };
-        let what = format!("{object} to be deleted");
+        let description = format!("{object} to be deleted");
         self.host
-            .wait_for("deletion", &what, async || {
+            .wait_for("deletion", &description, async || {
                 let found = self
-                    .ask_api(&format!("reading {object}"), async || {
+                    .retry_request(&format!("reading {object}"), async || {
                         api.get_opt(&object.name).await
                     })
                     .await?;
@@ -287,18 +347,19 @@ impl ApiObjects<'_> {
             .await
     }
 
-    /// The deployment Jobs in a namespace, but the one that is called so: those of other versions.
+    /// Returns the operator's deployment Jobs in a namespace, except for the Job named `except`.
+    /// The other Jobs belong to other versions of the operator.
     ///
     /// # Errors
-    /// When the API does not say.
+    /// Fails if the Jobs cannot be listed.
     pub async fn other_jobs(
         &self,
         namespace: &str,
-        but: Option<&str>,
+        except: Option<&str>,
     ) -> Result<Vec<ManifestObject>> {
         let api = Api::<Job>::namespaced(self.client.clone(), namespace);
         let all = self
-            .ask_api(&format!("listing the Jobs in {namespace}"), async || {
+            .retry_request(&format!("listing the Jobs in {namespace}"), async || {
                 api.list_metadata(&ListParams::default())
                     .await
                     .map(|l| l.items)
@@ -307,46 +368,48 @@ impl ApiObjects<'_> {
         let others = all
             .iter()
             .map(kube::ResourceExt::name_any)
-            .filter(|name| name.starts_with(names::JOB_PREFIX) && Some(name.as_str()) != but);
+            .filter(|name| name.starts_with(names::JOB_PREFIX) && Some(name.as_str()) != except);
         Ok(others
             .map(|name| ManifestObject::job(name, namespace))
             .collect())
     }
 
-    /// Objects that somebody keeps in a namespace, in words.
+    /// Returns the kind and name of each object that a user or another tool has created in a
+    /// namespace.
     ///
     /// # Errors
-    /// When the API does not say.
+    /// Fails if the API groups or the objects cannot be listed.
     pub async fn foreign_objects(&self, namespace: &str) -> Result<Vec<String>> {
-        let what = format!("listing the objects in namespace {namespace}");
+        let description = format!("listing the objects in namespace {namespace}");
         let mut groups = vec![
-            self.ask_api(&what, async || {
+            self.retry_request(&description, async || {
                 discovery::group(&self.client, ApiGroup::CORE_GROUP).await
             })
             .await?,
         ];
         let listed = self
-            .ask_api(&what, async || self.client.list_api_groups().await)
+            .retry_request(&description, async || self.client.list_api_groups().await)
             .await?;
         for version in listed
             .groups
             .iter()
             .filter_map(|g| g.preferred_version.as_ref().or(g.versions.first()))
         {
-            // a group that is just going, or whose server is down, cannot be looked into
+            // Discovery keeps failing for a group that is being deleted or whose API server is
+            // down. Such a group is skipped.
             if let Ok(version) = version.group_version.parse()
-                && let Ok(group) = discovery::pinned_group(&self.client, &version).await
+                && let Ok(group) = discover_group(&self.client, &version).await
             {
                 groups.push(group);
             }
         }
         let mut found = Vec::new();
-        for (resource, abilities) in groups.iter().flat_map(ApiGroup::recommended_resources) {
-            // what cannot be deleted is not kept by anybody: metrics, reviews
-            let kept = [verbs::LIST, verbs::DELETE]
+        for (resource, capabilities) in groups.iter().flat_map(ApiGroup::recommended_resources) {
+            // Resources that cannot be deleted, such as metrics and reviews, hold no user data.
+            let is_stored = [verbs::LIST, verbs::DELETE]
                 .iter()
-                .all(|v| abilities.supports_operation(v));
-            if abilities.scope == Scope::Cluster || !kept {
+                .all(|v| capabilities.supports_operation(v));
+            if capabilities.scope == Scope::Cluster || !is_stored {
                 continue;
             }
             let api =
@@ -356,30 +419,31 @@ impl ApiObjects<'_> {
                 Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
                 Err(e) => Err(e),
             };
-            let all = self.ask_api(&what, list).await?;
-            let theirs = all
+            let all = self.retry_request(&description, list).await?;
+            let foreign = all
                 .iter()
                 .filter(|o| is_foreign(&resource.kind, &o.metadata));
-            found.extend(theirs.map(|o| format!("{} {}", resource.kind, o.name_any())));
+            found.extend(foreign.map(|o| format!("{} {}", resource.kind, o.name_any())));
         }
         found.sort();
         found.dedup();
         Ok(found)
     }
 
-    /// Deletes all objects of a kind, in whatever namespace, and waits until those that there were
-    /// are gone; answers how many.
+    /// Deletes all objects of a kind in all namespaces, and waits until the deleted objects no
+    /// longer exist. Returns the number of deleted objects.
     ///
     /// # Errors
-    /// At the deadline, with the finalizers that hold one.
+    /// Fails if an object still exists at the deadline. The error lists the finalizers of that
+    /// object.
     pub async fn delete_all(&self, gvk: &GroupVersionKind) -> Result<usize> {
         let Some((resource, scope)) = self.served_kind(gvk).await? else {
             return Ok(0);
         };
         let all = Api::<DynamicObject>::all_with(self.client.clone(), &resource);
-        let what = format!("listing {} objects", gvk.kind);
+        let description = format!("listing {} objects", gvk.kind);
         let list = async || all.list(&ListParams::default()).await.map(|l| l.items);
-        let found = self.ask_api(&what, list).await?;
+        let found = self.retry_request(&description, list).await?;
         for object in &found {
             let api = match (&scope, object.namespace()) {
                 (Scope::Namespaced, Some(namespace)) => {
@@ -388,7 +452,7 @@ impl ApiObjects<'_> {
                 _ => all.clone(),
             };
             let name = object.name_any();
-            self.ask_api(&format!("deleting {} {name}", gvk.kind), async || match api
+            self.retry_request(&format!("deleting {} {name}", gvk.kind), async || match api
                 .delete(&name, &DeleteParams::default())
                 .await
             {
@@ -400,16 +464,16 @@ impl ApiObjects<'_> {
         let awaited = format!("all {} objects to be deleted", gvk.kind);
         self.host
             .wait_for("deletion", &awaited, async || {
-                let now = self.ask_api(&what, list).await?;
-                let left = now
+                let current = self.retry_request(&description, list).await?;
+                let remaining = current
                     .iter()
                     .find(|o| found.iter().any(|f| f.uid() == o.uid()));
-                Ok(match left {
+                Ok(match remaining {
                     None => ProbeResult::Done(()),
-                    Some(left) => ProbeResult::still_missing(format!(
+                    Some(remaining) => ProbeResult::still_missing(format!(
                         "{} still exists (finalizers: [{}])",
-                        left.name_any(),
-                        left.finalizers().join(", ")
+                        remaining.name_any(),
+                        remaining.finalizers().join(", ")
                     )),
                 })
             })
@@ -418,12 +482,14 @@ impl ApiObjects<'_> {
     }
 }
 
-/// True if two states of an object are the same but for what the server writes down about it.
-fn is_same_content(before: &DynamicObject, now: &DynamicObject) -> bool {
-    desired_content(before) == desired_content(now)
+/// Returns true if two versions of an object are equal, ignoring `status`, `managedFields` and
+/// `resourceVersion`.
+fn is_same_content(before: &DynamicObject, after: &DynamicObject) -> bool {
+    desired_content(before) == desired_content(after)
 }
 
-/// Content of an object, without what the server writes down about it.
+/// Returns an object without the fields that the server maintains: `status`, `managedFields` and
+/// `resourceVersion`.
 fn desired_content(object: &DynamicObject) -> Value {
     let mut value = serde_json::to_value(object).unwrap_or_default();
     if let Value::Object(fields) = &mut value {
@@ -436,7 +502,17 @@ fn desired_content(object: &DynamicObject) -> Value {
     value
 }
 
-async fn served_as(
+/// Discovers the resources of an API group. Retries transient errors only briefly, because an
+/// aggregated API such as metrics-server can be permanently unavailable.
+async fn discover_group(client: &Client, version: &GroupVersion) -> kube::Result<ApiGroup> {
+    let discover = || discovery::pinned_group(client, version);
+    RetryPolicy::every(Duration::from_secs(1))
+        .with_timeout(GROUP_TIMEOUT)
+        .run(discover, k3s::is_transient)
+        .await
+}
+
+async fn discover_kind(
     client: &Client,
     gvk: &GroupVersionKind,
 ) -> kube::Result<Option<(ApiResource, Scope)>> {
@@ -463,28 +539,46 @@ mod tests {
     use super::super::ADMISSION_POLICY;
     use super::*;
 
-    /// What an API says of admissionregistration.k8s.io/v1.
-    async fn asked(code: u16, says: Value) -> kube::Result<Option<(ApiResource, Scope)>> {
+    /// Discovers the kind `ValidatingAdmissionPolicy` from a fake API that responds with `code` and
+    /// `body` for admissionregistration.k8s.io/v1.
+    async fn discover_policy(code: u16, body: Value) -> kube::Result<Option<(ApiResource, Scope)>> {
         let service = tower::service_fn(move |request: Request<Body>| {
             assert_eq!(
                 request.uri().path(),
                 "/apis/admissionregistration.k8s.io/v1"
             );
-            let answer = Response::builder()
+            let response = Response::builder()
                 .status(code)
-                .body(Body::from(says.to_string().into_bytes()));
-            std::future::ready(Ok::<_, Infallible>(answer.unwrap()))
+                .body(Body::from(body.to_string().into_bytes()));
+            std::future::ready(Ok::<_, Infallible>(response.unwrap()))
         });
         let [group, version, kind] = ADMISSION_POLICY;
-        served_as(
+        discover_kind(
             &Client::new(service, "default"),
             &GroupVersionKind::gvk(group, version, kind),
         )
         .await
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn group_discovery_is_retried_for_a_limited_time() {
+        let fake = fake_api::FakeApi::default();
+        let mut failures = 0..2_u32;
+        fake.on(move |_, _| {
+            let list = json!({ "groupVersion": "apps/v1", "resources": [] });
+            let failure = failures.next().map(|_| fake_api::status(503, "starting"));
+            failure.or(Some((200, list)))
+        });
+        let (client, version) = (fake.client(), GroupVersion::gv("apps", "v1"));
+        let group = discover_group(&client, &version).await.unwrap();
+        assert_eq!(group.name(), "apps");
+
+        fake.fail("GET", "/apis/apps/v1", 503);
+        assert!(discover_group(&client, &version).await.is_err());
+    }
+
     #[tokio::test]
-    async fn the_cluster_itself_says_whether_it_has_admission_policies() {
+    async fn detects_admission_policies_through_discovery() {
         let resource = |plural: &str, kind: &str| json!({ "name": plural, "singularName": "", "namespaced": false, "kind": kind, "verbs": ["get"] });
         let list = |more: &[Value]| {
             let hooks = [resource(
@@ -495,19 +589,22 @@ mod tests {
             json!({ "kind": "APIResourceList", "groupVersion": "admissionregistration.k8s.io/v1", "resources": all })
         };
         let policies = resource("validatingadmissionpolicies", "ValidatingAdmissionPolicy");
-        let (found, scope) = asked(200, list(&[policies])).await.unwrap().unwrap();
+        let (found, scope) = discover_policy(200, list(&[policies]))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(
             (found.plural.as_str(), scope),
             ("validatingadmissionpolicies", Scope::Cluster)
         );
         assert!(
-            asked(200, list(&[])).await.unwrap().is_none(),
-            "Kubernetes 1.20 has the group, but not this"
+            discover_policy(200, list(&[])).await.unwrap().is_none(),
+            "Kubernetes 1.20 serves the group, but not the kind"
         );
-        let no = |code: u16| json!({ "kind": "Status", "metadata": {}, "status": "Failure", "message": "no", "reason": "", "code": code });
-        assert!(asked(404, no(404)).await.unwrap().is_none());
+        let failure = |code: u16| json!({ "kind": "Status", "metadata": {}, "status": "Failure", "message": "no", "reason": "", "code": code });
+        assert!(discover_policy(404, failure(404)).await.unwrap().is_none());
         assert!(
-            asked(503, no(503)).await.is_err(),
+            discover_policy(503, failure(503)).await.is_err(),
             "an unavailable API does not mean that the object is absent"
         );
     }

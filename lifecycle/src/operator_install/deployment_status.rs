@@ -1,44 +1,49 @@
-//! Meaning of the state of a Job, its pods, a cluster and an `UpdateManager`. Pure.
+//! Evaluates the status of the operator's deployment Job and pods, of the cluster, and of the
+//! `UpdateManager`. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster::json::{lenient, lenient_list, status_of};
 use k3s::{MemberState, NodeInfo};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodStatus};
 use kube::ResourceExt as _;
+use serde::Deserialize;
 use serde_json::Value;
 
-/// Number of waiting pods that are named.
-const SHOWN: usize = 3;
-/// A container that waits for one of these waits in vain.
-const NO_IMAGE: [&str; 4] = [
+/// The maximum number of waiting pods that a progress message lists.
+const MAX_LISTED_PODS: usize = 3;
+/// The reasons for a waiting container that indicate that the image is unavailable.
+const IMAGE_ERROR_REASONS: [&str; 4] = [
     "ErrImageNeverPull",
     "ErrImagePull",
     "ImagePullBackOff",
     "InvalidImageName",
 ];
 
-/// Status of the deployment.
+/// The progress of the Job that deploys the operator: complete, failed or in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeploymentStatus {
-    /// The Job is Complete.
+    /// The deployment Job has the condition `Complete`.
     Complete,
-    /// The Job will not be complete.
+    /// The deployment Job has failed or cannot complete.
     Failed {
-        /// Reason why not.
-        why: String,
-        /// The pod whose log may say more.
+        /// The message that explains why the deployment of the operator failed.
+        message: String,
+        /// The name of the pod whose log may explain the failure, if any.
         pod: Option<String>,
-        /// True if a host lacks an image that nobody pulls.
+        /// True if a node lacks the image, and the pull policy forbids pulling the image
+        /// (`ErrImageNeverPull`).
         no_image: bool,
     },
-    /// The deployment goes on; the text says what is awaited.
-    Going(String),
+    /// The deployment is in progress. The text contains the number of ready pods and lists waiting
+    /// pods.
+    InProgress(String),
 }
 
-/// Judges the Job by itself, its own pods, and those pods of its namespace that are made of the
-/// manifest's images. `warnings`: what is said of a pod that does not start.
+/// Returns the status of the deployment, based on the Job, the Job's pods, and the other `pods`
+/// that use the manifest's `images`. `warnings` explains why a pod does not start.
 pub fn deployment_status(
     job: &Job,
     pods: &[Pod],
@@ -49,66 +54,73 @@ pub fn deployment_status(
         return DeploymentStatus::Complete;
     }
     let own = own_pods(job, pods);
-    if let Some(why) = true_condition(job, "Failed") {
+    if let Some(message) = true_condition(job, "Failed") {
         let last = own
             .iter()
             .max_by_key(|p| p.metadata.creation_timestamp.as_ref().map(|t| t.0));
         return DeploymentStatus::Failed {
-            why: format!("the Job failed: {why}"),
+            message: format!("the Job failed: {message}"),
             pod: last.map(|p| p.name_any()),
             no_image: false,
         };
     }
-    let ours = pods.iter().filter(|p| is_alive(p) && made_of(p, images));
-    let lacking = own
+    let operator_pods = pods
+        .iter()
+        .filter(|p| is_alive(p) && uses_any_image(p, images));
+    let image_failure = own
         .iter()
         .copied()
-        .chain(ours.clone())
-        .find_map(|p| Some((p, no_image(p)?)));
-    if let Some((pod, (reason, why))) = lacking {
-        let why = format!("{}: {why}", pod_place(pod));
+        .chain(operator_pods.clone())
+        .find_map(|p| Some((p, image_error(p)?)));
+    if let Some((pod, (reason, message))) = image_failure {
+        let message = format!("{}: {message}", pod_with_node(pod));
         return DeploymentStatus::Failed {
-            why,
+            message,
             pod: Some(pod.name_any()),
             no_image: reason == "ErrImageNeverPull",
         };
     }
-    if let Some((pod, why)) = own.iter().find_map(|p| Some((p, unschedulable_reason(p)?))) {
+    if let Some((pod, message)) = own.iter().find_map(|p| Some((p, unschedulable_reason(p)?))) {
         return DeploymentStatus::Failed {
-            why: format!("pod {} is unschedulable: {why}", pod.name_any()),
+            message: format!("pod {} is unschedulable: {message}", pod.name_any()),
             pod: None,
             no_image: false,
         };
     }
-    let all: Vec<&Pod> = ours.collect();
+    let all: Vec<&Pod> = operator_pods.collect();
     let waiting: Vec<String> = all
         .iter()
         .filter_map(|pod| describe_waiting_pod(pod, warnings))
         .collect();
     let mut text = format!("{} of {} pods ready", all.len() - waiting.len(), all.len());
-    for line in waiting.iter().take(SHOWN) {
+    for line in waiting.iter().take(MAX_LISTED_PODS) {
         text.push_str("; ");
         text.push_str(line);
     }
-    if waiting.len() > SHOWN {
+    if waiting.len() > MAX_LISTED_PODS {
         text.push_str("; …");
     }
-    DeploymentStatus::Going(text)
+    DeploymentStatus::InProgress(text)
 }
 
-/// Line that says what a pod waits for; None = it does not wait.
+/// Returns a line that describes why a pod is not ready, or `None` if the pod is ready or has
+/// succeeded.
 fn describe_waiting_pod(pod: &Pod, warnings: &Warnings) -> Option<String> {
-    let why = warnings
+    let message = warnings
         .get(&pod.name_any())
-        .map(|why| format!(" ({why})"))
+        .map(|message| format!(" ({message})"))
         .unwrap_or_default();
-    Some(format!("{}: {}{why}", pod_place(pod), waits_for(pod)?))
+    Some(format!(
+        "{}: {}{message}",
+        pod_with_node(pod),
+        waiting_reason(pod)?
+    ))
 }
 
-/// The last warning about each pod, by its name.
+/// The message of the latest Warning Event of each pod, by pod name.
 pub type Warnings = BTreeMap<String, String>;
 
-/// Last warning about each pod, from the events.
+/// Returns the message of the latest of `events` for each pod, by pod name.
 pub fn last_warnings(mut events: Vec<Event>) -> Warnings {
     events.sort_by_key(event_time);
     events
@@ -117,7 +129,7 @@ pub fn last_warnings(mut events: Vec<Event>) -> Warnings {
         .collect()
 }
 
-/// Time at which an event was last seen.
+/// Returns the time at which an Event last occurred.
 fn event_time(event: &Event) -> Option<jiff::Timestamp> {
     event
         .last_timestamp
@@ -126,9 +138,10 @@ fn event_time(event: &Event) -> Option<jiff::Timestamp> {
         .or(event.event_time.as_ref().map(|t| t.0))
 }
 
-/// True if the Job stands in the way of this manifest's: it has failed, waits for an image in vain,
-/// or is of none of these images. A Job's pods cannot be changed.
-pub fn is_in_the_way(job: &Job, pods: &[Pod], images: &BTreeSet<String>) -> bool {
+/// Returns true if an existing deployment Job must be recreated, because the pod template of a Job
+/// is immutable. The result is true if the Job has failed, uses an image that is not in `images`,
+/// or is incomplete and has a pod that is unschedulable or cannot get its image.
+pub fn must_recreate_job(job: &Job, pods: &[Pod], images: &BTreeSet<String>) -> bool {
     let containers = job
         .spec
         .iter()
@@ -144,13 +157,13 @@ pub fn is_in_the_way(job: &Job, pods: &[Pod], images: &BTreeSet<String>) -> bool
         && (true_condition(job, "Failed").is_some()
             || own_pods(job, pods)
                 .iter()
-                .any(|p| no_image(p).is_some() || unschedulable_reason(p).is_some()))
+                .any(|p| image_error(p).is_some() || unschedulable_reason(p).is_some()))
 }
 
-/// The pods that wait for an image in vain.
+/// Returns the pods that use any of `images` and cannot start because an image is unavailable.
 pub fn pods_without_image<'a>(pods: &'a [Pod], images: &BTreeSet<String>) -> Vec<&'a Pod> {
     pods.iter()
-        .filter(|p| is_alive(p) && made_of(p, images) && no_image(p).is_some())
+        .filter(|p| is_alive(p) && uses_any_image(p, images) && image_error(p).is_some())
         .collect()
 }
 
@@ -159,13 +172,13 @@ fn true_condition(job: &Job, kind: &str) -> Option<String> {
     let found = conditions
         .iter()
         .find(|c| c.type_ == kind && c.status == "True")?;
-    let words: Vec<&str> = [&found.reason, &found.message]
+    let parts: Vec<&str> = [&found.reason, &found.message]
         .into_iter()
         .flatten()
         .map(String::as_str)
         .filter(|w| !w.is_empty())
         .collect();
-    Some(words.join(": "))
+    Some(parts.join(": "))
 }
 
 fn own_pods<'a>(job: &Job, pods: &'a [Pod]) -> Vec<&'a Pod> {
@@ -179,7 +192,7 @@ fn is_alive(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none()
 }
 
-fn made_of(pod: &Pod, images: &BTreeSet<String>) -> bool {
+fn uses_any_image(pod: &Pod, images: &BTreeSet<String>) -> bool {
     pod.spec.as_ref().is_some_and(|s| {
         s.containers
             .iter()
@@ -194,14 +207,15 @@ fn container_statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStat
         .flatten()
 }
 
-/// The reason, and in words with the image.
-fn no_image(pod: &Pod) -> Option<(String, String)> {
+/// Returns the reason of a container whose image is unavailable, and a message that names the
+/// image. Returns `None` if the pod has no such container.
+fn image_error(pod: &Pod) -> Option<(String, String)> {
     container_statuses(pod.status.as_ref()?).find_map(|c| {
         let waiting = c.state.as_ref()?.waiting.as_ref()?;
         let reason = waiting
             .reason
             .clone()
-            .filter(|r| NO_IMAGE.contains(&r.as_str()))?;
+            .filter(|r| IMAGE_ERROR_REASONS.contains(&r.as_str()))?;
         let message = waiting
             .message
             .as_ref()
@@ -226,8 +240,8 @@ fn unschedulable_reason(pod: &Pod) -> Option<String> {
     )
 }
 
-/// Reason why a pod does not run; None = it runs, or has done its work.
-fn waits_for(pod: &Pod) -> Option<String> {
+/// Returns the reason why a pod is not ready, or `None` if the pod is ready or has succeeded.
+fn waiting_reason(pod: &Pod) -> Option<String> {
     let status = pod.status.clone().unwrap_or_default();
     let phase = status.phase.clone().unwrap_or_else(|| "Pending".into());
     if phase == "Succeeded" {
@@ -241,29 +255,29 @@ fn waits_for(pod: &Pod) -> Option<String> {
         .or_else(|| unready_reason(&status))
 }
 
-/// Reason to wait for a pod of which a container is not ready.
+/// Returns the text "not ready" if any container of a pod is not ready.
 fn unready_reason(status: &PodStatus) -> Option<String> {
     container_statuses(status)
         .any(|c| !c.ready)
         .then(|| "not ready".to_owned())
 }
 
-fn pod_place(pod: &Pod) -> String {
+fn pod_with_node(pod: &Pod) -> String {
     match pod.spec.as_ref().and_then(|s| s.node_name.as_ref()) {
         Some(node) => format!("{} on {node}", pod.name_any()),
         None => pod.name_any(),
     }
 }
 
-/// Time until the wait is given up, in the unit that says enough.
-pub fn time_left(time: Duration) -> String {
+/// Formats the time until a timeout in whole minutes.
+pub fn format_time_left(time: Duration) -> String {
     match time.as_secs() {
         s if s >= 120 => format!("timeout in {}m", s / 60),
         _ => "timeout in less than 2m".into(),
     }
 }
 
-/// Problems of the cluster's nodes and members; empty = none.
+/// Returns a description of each node that is not Ready and of each unhealthy etcd member.
 pub fn cluster_problems(nodes: &[NodeInfo], members: &[MemberState]) -> Vec<String> {
     let unready = nodes.iter().filter(|n| n.ready != "True");
     let unready = unready.map(|n| {
@@ -273,28 +287,48 @@ pub fn cluster_problems(nodes: &[NodeInfo], members: &[MemberState]) -> Vec<Stri
             n.reason.as_deref().unwrap_or("no reason reported")
         )
     });
-    let ill = members.iter().filter(|m| !m.is_healthy());
+    let unhealthy = members.iter().filter(|m| !m.is_healthy());
     unready
-        .chain(ill.map(|m| format!("etcd member {} ({}) is {}", m.name, m.address, m.health())))
+        .chain(
+            unhealthy.map(|m| format!("etcd member {} ({}) is {}", m.name, m.address, m.health())),
+        )
         .collect()
 }
 
-/// The nodes that an `UpdateManager` says nothing about yet, in words; None = there is none.
+/// The nodes in the status of an `UpdateManager`, which a vendor's operator may have written.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ManagerStatus {
+    #[serde(deserialize_with = "lenient_list")]
+    nodes: Vec<ReportedNode>,
+}
+
+/// A node that has reported its update status.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReportedNode {
+    #[serde(deserialize_with = "lenient")]
+    id: Option<String>,
+}
+
+/// Returns a message that lists the nodes that are missing from the status of an `UpdateManager`.
+/// Returns `None` if all nodes have reported.
 pub fn unreported_nodes(manager: &Value, nodes: &[String]) -> Option<String> {
-    let of = manager["status"]["nodes"].as_array().into_iter().flatten();
-    let said: BTreeSet<&str> = of.filter_map(|n| n["id"].as_str()).collect();
+    let status: ManagerStatus = status_of(manager);
+    let entries = status.nodes.iter();
+    let reported: BTreeSet<&str> = entries.filter_map(|n| n.id.as_deref()).collect();
     let missing: Vec<&str> = nodes
         .iter()
         .map(String::as_str)
-        .filter(|n| !said.contains(n))
+        .filter(|n| !reported.contains(n))
         .collect();
-    // an operator of somebody else's may call them otherwise
-    if missing.is_empty() || said.len() >= nodes.len() {
+    // A vendor's operator may use other IDs than the node names, so a matching count is sufficient.
+    if missing.is_empty() || reported.len() >= nodes.len() {
         return None;
     }
     Some(format!(
         "{} of {} reported, missing: {}",
-        said.len(),
+        reported.len(),
         cluster::pluralize(nodes.len(), "node"),
         missing.join(", ")
     ))
@@ -317,7 +351,7 @@ mod tests {
         .unwrap()
     }
 
-    /// A pod of the Job if `own`, else one of the others, in this state.
+    /// Returns a pod with the given status. If `own` is true, the deployment Job owns the pod.
     fn pod(name: &str, own: bool, status: &Value) -> Pod {
         let owner = if own {
             json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "job", "uid": "j"}])
@@ -346,7 +380,7 @@ mod tests {
         ]})
     }
 
-    fn judged(job: &Job, pods: &[Pod]) -> String {
+    fn describe_status(job: &Job, pods: &[Pod]) -> String {
         let event = |at: &str, pod: &str, message: &str| {
             let value = json!({"metadata": {}, "lastTimestamp": at, "involvedObject": {"kind": "Pod", "name": pod}, "message": message});
             serde_json::from_value::<Event>(value).unwrap()
@@ -366,58 +400,62 @@ mod tests {
             &last_warnings(events.into()),
         ) {
             DeploymentStatus::Complete => "Complete".into(),
-            DeploymentStatus::Failed { why, pod, no_image } => {
-                format!("Failed: {why} (pod {pod:?}, no image {no_image})")
+            DeploymentStatus::Failed {
+                message,
+                pod,
+                no_image,
+            } => {
+                format!("Failed: {message} (pod {pod:?}, no image {no_image})")
             }
-            DeploymentStatus::Going(text) => text,
+            DeploymentStatus::InProgress(text) => text,
         }
     }
 
     #[test]
-    fn says_what_is_awaited_and_fails_as_soon_as_it_is_in_vain() {
-        let going = job(&json!([]));
+    fn reports_progress_and_fails_early_on_permanent_errors() {
+        let active = job(&json!([]));
         let failed = job(
             &json!([{"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "too often"}]),
         );
         let complete = job(&json!([{"type": "Complete", "status": "True"}]));
-        let mut dying = pod("dying", false, &waiting("ErrImagePull"));
-        dying.metadata.deletion_timestamp = Some(
+        let mut terminating = pod("dying", false, &waiting("ErrImagePull"));
+        terminating.metadata.deletion_timestamp = Some(
             k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(jiff::Timestamp::UNIX_EPOCH),
         );
-        let mut strange = pod("strange", false, &waiting("ErrImagePull"));
-        strange.spec = None;
-        let said = [
-            judged(&going, &[]),
-            judged(
-                &going,
+        let mut unrelated = pod("strange", false, &waiting("ErrImagePull"));
+        unrelated.spec = None;
+        let statuses = [
+            describe_status(&active, &[]),
+            describe_status(
+                &active,
                 &[
                     pod("a", false, &running(true)),
                     pod("j", true, &running(true)),
-                    dying,
-                    strange,
+                    terminating,
+                    unrelated,
                 ],
             ),
-            judged(
-                &going,
+            describe_status(
+                &active,
                 &[
                     pod("a", false, &waiting("ContainerCreating")),
                     pod("b", false, &running(false)),
                     pod("c", false, &unschedulable_reason()),
                 ],
             ),
-            judged(
-                &going,
+            describe_status(
+                &active,
                 &[
                     pod("a", false, &waiting("ErrImageNeverPull")),
                     pod("j", true, &running(true)),
                 ],
             ),
-            judged(&going, &[pod("j", true, &waiting("ImagePullBackOff"))]),
-            judged(&going, &[pod("j", true, &unschedulable_reason())]),
-            judged(&failed, &[pod("j", true, &json!({"phase": "Failed"}))]),
-            judged(&complete, &[pod("a", false, &waiting("ErrImagePull"))]),
+            describe_status(&active, &[pod("j", true, &waiting("ImagePullBackOff"))]),
+            describe_status(&active, &[pod("j", true, &unschedulable_reason())]),
+            describe_status(&failed, &[pod("j", true, &json!({"phase": "Failed"}))]),
+            describe_status(&complete, &[pod("a", false, &waiting("ErrImagePull"))]),
         ];
-        insta::assert_snapshot!(said.join("\n"), @r#"
+        insta::assert_snapshot!(statuses.join("\n"), @r#"
         0 of 0 pods ready
         2 of 2 pods ready
         0 of 3 pods ready; a on h1: ContainerCreating (cannot pull the sandbox's image); b on h1: not ready; c on h1: 0/4 nodes are available
@@ -430,28 +468,34 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_cannot_complete_any_more_is_in_the_way() {
-        let (going, failed) = (
+    fn a_job_that_cannot_complete_must_be_recreated() {
+        let (active, failed) = (
             job(&json!([])),
             job(&json!([{"type": "Failed", "status": "True"}])),
         );
         let complete = job(&json!([{"type": "Complete", "status": "True"}]));
         let stuck = [pod("j", true, &waiting("ErrImagePull"))];
         let images = BTreeSet::from([IMAGE.to_owned()]);
-        let is = |job: &Job, pods: &[Pod]| is_in_the_way(job, pods, &images);
-        assert!(is(&failed, &[]) && is(&going, &stuck));
-        assert!(!is(&complete, &stuck) && !is(&going, &[pod("j", true, &running(true))]));
-        let of = |image: &str| {
+        let must_recreate = |job: &Job, pods: &[Pod]| must_recreate_job(job, pods, &images);
+        assert!(must_recreate(&failed, &[]) && must_recreate(&active, &stuck));
+        assert!(
+            !must_recreate(&complete, &stuck)
+                && !must_recreate(&active, &[pod("j", true, &running(true))])
+        );
+        let job_with_image = |image: &str| {
             let mut job = job(&json!([{"type": "Complete", "status": "True"}]));
             let spec = json!({"template": {"spec": {"containers": [{"name": "deployment", "image": image}]}}});
             job.spec = serde_json::from_value(spec).unwrap();
             job
         };
-        assert!(is(&of("another"), &[]) && !is(&of(IMAGE), &[]));
+        assert!(
+            must_recreate(&job_with_image("another"), &[])
+                && !must_recreate(&job_with_image(IMAGE), &[])
+        );
     }
 
     #[test]
-    fn names_what_is_not_well() {
+    fn reports_unhealthy_nodes_and_etcd_members() {
         let node = |name: &str, ready: &str| NodeInfo {
             name: name.into(),
             role: Role::Server,
@@ -463,21 +507,21 @@ mod tests {
             cordoned: false,
             has_file_attributes: false,
         };
-        let member = |name: &str, trouble: Option<&str>| MemberState {
+        let member = |name: &str, error: Option<&str>| MemberState {
             id: MemberId(1),
             name: name.into(),
             address: "10.0.0.1".into(),
             learner: false,
             leader: false,
             status: None,
-            error: trouble.map(Into::into),
+            error: error.map(Into::into),
         };
         assert!(cluster_problems(&[node("a", "True")], &[member("a", None)]).is_empty());
-        let said = cluster_problems(
+        let problems = cluster_problems(
             &[node("a", "True"), node("b", "Unknown")],
             &[member("b", Some("no answer"))],
         );
-        insta::assert_snapshot!(said.join("\n"), @"
+        insta::assert_snapshot!(problems.join("\n"), @"
         node b is NotReady: the kubelet is silent
         etcd member b (10.0.0.1) is unhealthy: no answer
         ");
@@ -486,19 +530,22 @@ mod tests {
     #[test]
     fn a_status_is_complete_when_it_has_every_node() {
         let nodes = ["a", "b"].map(str::to_owned);
-        let of = |ids: &[&str]| json!({"status": {"nodes": ids.iter().map(|i| json!({"id": i})).collect::<Vec<_>>()}});
-        assert_eq!(unreported_nodes(&of(&["a", "b", "gone"]), &nodes), None);
-        insta::assert_snapshot!(unreported_nodes(&of(&["b"]), &nodes).unwrap(), @"1 of 2 nodes reported, missing: a");
+        let manager_with = |ids: &[&str]| json!({"status": {"nodes": ids.iter().map(|i| json!({"id": i})).collect::<Vec<_>>()}});
+        assert_eq!(
+            unreported_nodes(&manager_with(&["a", "b", "gone"]), &nodes),
+            None
+        );
+        insta::assert_snapshot!(unreported_nodes(&manager_with(&["b"]), &nodes).unwrap(), @"1 of 2 nodes reported, missing: a");
         insta::assert_snapshot!(unreported_nodes(&json!({}), &nodes).unwrap(), @"0 of 2 nodes reported, missing: a, b");
         assert_eq!(
-            unreported_nodes(&of(&["node-uid-1", "node-uid-2"]), &nodes),
+            unreported_nodes(&manager_with(&["node-uid-1", "node-uid-2"]), &nodes),
             None
         );
     }
 
     #[test]
     fn time_left_in_minutes() {
-        insta::assert_snapshot!(time_left(Duration::from_secs(3599)), @"timeout in 59m");
-        insta::assert_snapshot!(time_left(Duration::from_secs(119)), @"timeout in less than 2m");
+        insta::assert_snapshot!(format_time_left(Duration::from_secs(3599)), @"timeout in 59m");
+        insta::assert_snapshot!(format_time_left(Duration::from_secs(119)), @"timeout in less than 2m");
     }
 }

@@ -1,9 +1,10 @@
-//! The operator goes, with all that came with it.
+//! Uninstalls the operator and all objects that were installed with the operator.
 
 use crate::operator_install::choose_manifest;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cluster::json::{lenient, lenient_list, spec_of};
 use engine::{Error, Host, ProbeResult, Result, RunMode};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -17,62 +18,66 @@ use updates::names;
 
 use super::api::ApiObjects;
 use super::has_admission_policies;
-use super::labels::{UpdateLabels, sort_labels};
+use super::labels::{UpdateLabels, classify_labels};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::current_namespace;
 use crate::disruption;
 
-/// Result of disabling smart updates.
+/// The result of disabling smart updates.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DisableResult {
-    /// Objects that are gone.
+    /// A description of each deleted object, label, taint and cordon.
     pub deleted: Vec<String>,
-    /// Objects that are left because they are somebody else's, and whose.
+    /// A description of each namespace and node label that was kept, because a user or another tool
+    /// uses the item. Each description names the remaining objects or the field manager.
     pub kept: Vec<String>,
 }
 
-/// Time that all that belongs to the operator may take to go.
-pub const TIMEOUT: Duration = Duration::from_secs(600);
-/// Time that nodes that are being updated may take to be done.
-const UPDATES: Duration = Duration::from_secs(3600);
+/// The timeout for deleting all objects of the operator.
+pub const DISABLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout for node updates in progress to finish.
+const UPDATE_FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Takes the operator out of the cluster, from a server. `named` is the text of the manifest that
-/// brought it, if the user has another than the one on this host or ours. Nodes in the middle of an
-/// update are let finish, unless it is to be `now`.
+/// Uninstalls the operator. The function must run on a server.
+///
+/// `custom_manifest` is the text of the manifest from which the operator was installed. The default
+/// is the vendor's manifest on this host, or the built-in manifest. Unless `no_wait` is true, the
+/// function first waits for node updates in progress to finish.
 ///
 /// # Errors
-/// Refused when another operation is under way; failed when an update is not over within an hour,
-/// or when something does not go, with what holds it.
+/// Refuses if another operation is in progress. Fails if an update does not finish within an hour,
+/// or if an object cannot be deleted. The error lists the finalizers that block the deletion.
 pub async fn disable_updates(
     host: &mut Host,
-    named: Option<&str>,
-    now: bool,
+    custom_manifest: Option<&str>,
+    no_wait: bool,
 ) -> Result<DisableResult> {
     let client = disruption::admin_client(None).await?;
-    if !now {
-        host.deadline = Instant::now() + UPDATES;
-        let_finish(&ApiObjects {
+    if !no_wait {
+        host.deadline = Instant::now() + UPDATE_FINISH_TIMEOUT;
+        suspend_and_await_updates(&ApiObjects {
             host,
             client: client.clone(),
         })
         .await?;
     }
-    host.deadline = Instant::now() + TIMEOUT;
+    host.deadline = Instant::now() + DISABLE_TIMEOUT;
     let host = &*host;
     let objects = ApiObjects {
         host,
         client: client.clone(),
     };
-    let manifest = installed_manifest(&objects, named).await?;
+    let manifest = installed_manifest(&objects, custom_manifest).await?;
     let lease = disruption::acquire_cluster_lease(host, &client, "disabling smart updates").await?;
-    let done = async {
-        let mut done = DisableResult::default();
-        // while their controller lives: what it has put finalizers on, it takes off again
-        for definition in manifest.definitions() {
-            let api = objects.await_served(definition).await?;
+    let result = async {
+        let mut result = DisableResult::default();
+        // Custom resources are deleted first, because the controller must still be running to
+        // remove its finalizers.
+        for crd in manifest.crds() {
+            let api = objects.await_served(crd).await?;
             let found = objects
-                .ask_api(&format!("reading {definition}"), async || {
-                    api.get_opt(&definition.name).await
+                .retry_request(&format!("reading {crd}"), async || {
+                    api.get_opt(&crd.name).await
                 })
                 .await?;
             let Some(gvk) = found.and_then(|d| defined_kind(&d.data)) else {
@@ -80,45 +85,49 @@ pub async fn disable_updates(
             };
             match objects.delete_all(&gvk).await? {
                 0 => {}
-                n => done.deleted.push(cluster::pluralize(n, &gvk.kind)),
+                n => result.deleted.push(cluster::pluralize(n, &gvk.kind)),
             }
         }
-        // an agent that ends asks whether all do, and has to be allowed to
-        let (at_work, others) = manifest
-            .things_backwards()
+        // Workloads are deleted before the RBAC objects. A terminating update agent needs its
+        // permissions to check whether the DaemonSet is being deleted.
+        let (workloads, others) = manifest
+            .in_deletion_order()
             .partition(|o| matches!(o.gvk.group.as_str(), "apps" | "batch"));
-        delete_objects(&objects, at_work, &mut done).await?;
-        delete_objects(&objects, others, &mut done).await?;
+        delete_objects(&objects, workloads, &mut result).await?;
+        delete_objects(&objects, others, &mut result).await?;
         let old = objects.other_jobs(names::NAMESPACE, None).await?;
-        delete_objects(&objects, old.iter().collect(), &mut done).await?;
-        delete_objects(&objects, manifest.definitions().collect(), &mut done).await?;
+        delete_objects(&objects, old.iter().collect(), &mut result).await?;
+        delete_objects(&objects, manifest.crds().collect(), &mut result).await?;
         for namespace in manifest.namespaces() {
             match objects.foreign_objects(&namespace.name).await? {
-                theirs if theirs.is_empty() => {
-                    delete_objects(&objects, vec![namespace], &mut done).await?;
+                foreign if foreign.is_empty() => {
+                    delete_objects(&objects, vec![namespace], &mut result).await?;
                 }
-                theirs => done.kept.push(format!(
+                foreign => result.kept.push(format!(
                     "{namespace} (still contains {})",
-                    theirs.join(", ")
+                    foreign.join(", ")
                 )),
             }
         }
-        leave_nodes(&objects, RunMode::Apply, &mut done).await?;
-        Ok(done)
+        clean_up_nodes(&objects, RunMode::Apply, &mut result).await?;
+        Ok(result)
     };
-    let done = done.await;
+    let result = result.await;
     lease.release().await;
-    done
+    result
 }
 
 /// Returns the changes that [`disable_updates`] would make.
-pub(crate) async fn preview_disable(host: &Host, named: Option<&str>) -> Result<Vec<String>> {
+pub(crate) async fn preview_disable(
+    host: &Host,
+    custom_manifest: Option<&str>,
+) -> Result<Vec<String>> {
     let client = disruption::admin_client(None).await?;
     let objects = ApiObjects { host, client };
-    let manifest = installed_manifest(&objects, named).await?;
+    let manifest = installed_manifest(&objects, custom_manifest).await?;
     let old_jobs = objects.other_jobs(names::NAMESPACE, None).await?;
-    let candidates = (manifest.things_backwards().chain(&old_jobs))
-        .chain(manifest.definitions())
+    let candidates = (manifest.in_deletion_order().chain(&old_jobs))
+        .chain(manifest.crds())
         .chain(manifest.namespaces());
     let mut changes = Vec::new();
     for object in candidates {
@@ -126,8 +135,10 @@ pub(crate) async fn preview_disable(host: &Host, named: Option<&str>) -> Result<
             continue;
         };
         let read = async || api.get_opt(&object.name).await;
-        let found = objects.ask_api(&format!("reading {object}"), read).await?;
-        let change = if object.is_definition() {
+        let found = objects
+            .retry_request(&format!("reading {object}"), read)
+            .await?;
+        let change = if object.is_crd() {
             format!("delete {object} and all its custom resources")
         } else if object.is_namespace() {
             format!("delete {object}, unless other objects remain in the namespace")
@@ -139,7 +150,7 @@ pub(crate) async fn preview_disable(host: &Host, named: Option<&str>) -> Result<
         }
     }
     let mut nodes = DisableResult::default();
-    leave_nodes(&objects, RunMode::DryRun, &mut nodes).await?;
+    clean_up_nodes(&objects, RunMode::DryRun, &mut nodes).await?;
     changes.extend(
         nodes
             .deleted
@@ -149,82 +160,115 @@ pub(crate) async fn preview_disable(host: &Host, named: Option<&str>) -> Result<
     Ok(changes)
 }
 
-/// Returns the manifest whose objects are deleted.
+/// Returns the operator manifest whose objects are deleted when the operator is uninstalled.
 async fn installed_manifest(
     objects: &ApiObjects<'_>,
-    named: Option<&str>,
+    custom_manifest: Option<&str>,
 ) -> Result<OperatorManifest> {
     let options = ManifestOptions {
         admission_policy: has_admission_policies(objects).await?,
-        // the controller's rights to them; Plans themselves stay
+        // With this option, the manifest includes the controller's permissions for upgrade Plans.
+        // The Plans are not deleted.
         plans: current_namespace(objects).await?,
         ..ManifestOptions::default()
     };
-    choose_manifest(named, &options, placeholder_image)
+    choose_manifest(custom_manifest, &options, placeholder_image)
 }
 
-/// Stand-in for the operator's image: which one it was does not matter for what is to go.
+/// Returns a placeholder for the operator's image. The image does not affect which objects are
+/// deleted.
 fn placeholder_image() -> Result<operator::image::ImageReference> {
     "smartup.local/operator:any"
         .parse()
         .map_err(|e: cluster::InvalidInput| Error::failed(e.to_string()))
 }
 
-/// Deletes objects, then waits until they are gone.
+/// Deletes objects, waits until the objects no longer exist, and records each deletion in `result`.
 async fn delete_objects(
     objects: &ApiObjects<'_>,
-    some: Vec<&ManifestObject>,
-    done: &mut DisableResult,
+    targets: Vec<&ManifestObject>,
+    result: &mut DisableResult,
 ) -> Result<()> {
-    let mut going = Vec::new();
-    for object in some {
+    let mut deleting = Vec::new();
+    for object in targets {
         if objects.delete(object).await? {
-            going.push(object);
+            deleting.push(object);
         }
     }
-    for object in going {
-        objects.await_gone(object).await?;
-        done.deleted.push(object.to_string());
+    for object in deleting {
+        objects.await_deleted(object).await?;
+        result.deleted.push(object.to_string());
     }
     Ok(())
 }
 
-/// The kind that a definition defines, in a version that is served.
-fn defined_kind(definition: &Value) -> Option<GroupVersionKind> {
-    let spec = &definition["spec"];
-    let version = spec["versions"]
-        .as_array()?
-        .iter()
-        .find(|v| v["served"] == true)?;
+/// The fields of a CRD that identify the defined kind.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CrdSpec {
+    #[serde(deserialize_with = "lenient")]
+    group: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    names: CrdNames,
+    #[serde(deserialize_with = "lenient_list")]
+    versions: Vec<CrdVersion>,
+}
+
+/// The name of the kind that a CRD defines.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CrdNames {
+    #[serde(deserialize_with = "lenient")]
+    kind: Option<String>,
+}
+
+/// An API version of a CRD.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CrdVersion {
+    #[serde(deserialize_with = "lenient")]
+    name: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    served: bool,
+}
+
+/// Returns the kind that a CRD defines, with the first served version. Returns `None` if no version
+/// is served.
+fn defined_kind(crd: &Value) -> Option<GroupVersionKind> {
+    let spec: CrdSpec = spec_of(crd);
+    let version = spec.versions.iter().find(|v| v.served)?;
     Some(GroupVersionKind::gvk(
-        spec["group"].as_str()?,
-        version["name"].as_str()?,
-        spec["names"]["kind"].as_str()?,
+        spec.group.as_deref()?,
+        version.name.as_deref()?,
+        spec.names.kind.as_deref()?,
     ))
 }
 
-/// Lets no update start any more, and those that have touched their nodes come to their end. Broken
-/// ones do not by themselves.
-async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
-    // a vendor's operator does not say what is under way
+/// Suspends updates in the `UpdateManager`, and waits for the updates that have already changed
+/// their nodes to finish. The function does not wait for updates in the phase `Broken`, which never
+/// finish on their own.
+async fn suspend_and_await_updates(objects: &ApiObjects<'_>) -> Result<()> {
+    // A vendor's operator does not serve these kinds, so its updates in progress cannot be
+    // detected.
     let (Some(managers), Some(updates)) = (
         operator_api(objects, "UpdateManager").await?,
         operator_api(objects, "NodeUpdate").await?,
     ) else {
         return Ok(());
     };
-    let (how, suspend) = (
+    let (params, suspend) = (
         PatchParams::default(),
         Patch::Merge(json!({ "spec": { "suspend": true, "abortOnSuspend": true } })),
     );
-    let suspended = objects.ask_api("suspending updates", async || {
-        match managers.patch(names::INSTANCE, &how, &suspend).await {
+    let suspended = objects.retry_request("suspending updates", async || {
+        match managers.patch(names::INSTANCE, &params, &suspend).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
             other => other.map(drop),
         }
     });
     suspended.await?;
-    // each node that is being updated has one: they are few, and small
+    // Each node that is being updated holds a Lease. Listing the Leases is cheap, because the
+    // Leases are few and small.
     let leases = Api::<Lease>::namespaced(objects.client.clone(), names::NAMESPACE);
     objects
         .host
@@ -233,8 +277,8 @@ async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
             "updates in progress to finish (use --no-wait to skip)",
             async || {
                 let busy = objects
-                    .ask_api("listing the updates in progress", async || {
-                        updates_under_way(&leases, &updates).await
+                    .retry_request("listing the updates in progress", async || {
+                        updates_in_progress(&leases, &updates).await
                     })
                     .await?;
                 Ok(if busy.is_empty() {
@@ -247,7 +291,8 @@ async fn let_finish(objects: &ApiObjects<'_>) -> Result<()> {
         .await
 }
 
-/// API of one of the operator's own kinds; None where that is not served.
+/// Returns the client for one of the operator's custom resource kinds, or `None` if the API does
+/// not serve the kind.
 async fn operator_api(objects: &ApiObjects<'_>, kind: &str) -> Result<Option<Api<DynamicObject>>> {
     let found = objects
         .served_kind(&GroupVersionKind::gvk(names::GROUP, names::VERSION, kind))
@@ -257,8 +302,8 @@ async fn operator_api(objects: &ApiObjects<'_>, kind: &str) -> Result<Option<Api
     }))
 }
 
-/// Nodes whose updates go on by themselves, in words.
-async fn updates_under_way(
+/// Returns a description of each node update that is in progress and not `Broken`.
+async fn updates_in_progress(
     leases: &Api<Lease>,
     updates: &Api<DynamicObject>,
 ) -> kube::Result<Vec<String>> {
@@ -282,7 +327,8 @@ async fn updates_under_way(
     Ok(busy)
 }
 
-/// The phase that a `NodeUpdate` is in, if it goes on by itself.
+/// Returns the phase of a `NodeUpdate`, or `None` if no update is in progress or the phase is
+/// `Broken`.
 fn active_phase(update: &Value) -> Option<&str> {
     update
         .pointer("/spec/transaction/phase")?
@@ -290,50 +336,51 @@ fn active_phase(update: &Value) -> Option<&str> {
         .filter(|phase| *phase != "Broken")
 }
 
-/// Takes from the nodes the labels that smartup has set, and the cordons of updates that do not go
-/// on any more.
-async fn leave_nodes(
+/// Removes the labels that smartup has set from all nodes, and removes the operator's cordons and
+/// taints. A dry run only records the changes in `result`.
+async fn clean_up_nodes(
     objects: &ApiObjects<'_>,
     mode: RunMode,
-    done: &mut DisableResult,
+    result: &mut DisableResult,
 ) -> Result<()> {
     let api = Api::<Node>::all(objects.client.clone());
     let nodes = objects
-        .ask_api("listing the nodes", async || {
+        .retry_request("listing the nodes", async || {
             api.list(&ListParams::default()).await
         })
         .await?;
     for node in &nodes.items {
         let name = node.name_any();
-        let UpdateLabels { ours, others } = sort_labels(&node.metadata);
+        let UpdateLabels { ours, others } = classify_labels(&node.metadata);
         if mode == RunMode::Apply && !ours.is_empty() {
-            let none: Map<String, Value> = ours.iter().map(|l| (l.clone(), Value::Null)).collect();
-            let patch = Patch::Merge(json!({ "metadata": { "labels": none } }));
-            let how = PatchParams {
+            let removals: Map<String, Value> =
+                ours.iter().map(|l| (l.clone(), Value::Null)).collect();
+            let patch = Patch::Merge(json!({ "metadata": { "labels": removals } }));
+            let params = PatchParams {
                 field_manager: Some(names::FIELD_MANAGER.into()),
                 ..PatchParams::default()
             };
             objects
-                .ask_api(&format!("removing labels from node {name}"), async || {
-                    api.patch_metadata(&name, &how, &patch).await
+                .retry_request(&format!("removing labels from node {name}"), async || {
+                    api.patch_metadata(&name, &params, &patch).await
                 })
                 .await?;
         }
         if node
             .annotations()
             .get(k3s::CORDON)
-            .is_some_and(|why| why == operator::CORDONED_FOR)
+            .is_some_and(|reason| reason == operator::UPDATE_CORDON_REASON)
         {
             if mode == RunMode::Apply {
                 k3s::uncordon_for(
                     &objects.client,
                     &name,
                     node.metadata.uid.as_deref(),
-                    operator::CORDONED_FOR,
+                    operator::UPDATE_CORDON_REASON,
                 )
                 .await?;
             }
-            done.deleted.push(format!("cordon on node {name}"));
+            result.deleted.push(format!("cordon on node {name}"));
         }
         let taints = node.spec.as_ref().and_then(|s| s.taints.as_ref());
         if let Some(uid) = &node.metadata.uid
@@ -342,14 +389,15 @@ async fn leave_nodes(
             if mode == RunMode::Apply {
                 operator::set_pending_taint(&objects.client, &name, uid, false).await?;
             }
-            done.deleted.push(format!("taint on node {name}"));
+            result.deleted.push(format!("taint on node {name}"));
         }
-        done.deleted
+        result
+            .deleted
             .extend(ours.iter().map(|l| format!("label {l} on node {name}")));
-        done.kept.extend(
+        result.kept.extend(
             others
                 .iter()
-                .map(|(l, who)| format!("label {l} on node {name} (set by {who})")),
+                .map(|(l, manager)| format!("label {l} on node {name} (set by {manager})")),
         );
     }
     Ok(())
@@ -376,10 +424,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goes_on_is_waited_for() {
-        let of = |phase: &str| json!({ "spec": { "transaction": { "phase": phase } } });
-        assert_eq!(active_phase(&of("Installing")), Some("Installing"));
-        assert_eq!(active_phase(&of("Broken")), None, "it may take for ever");
+    fn only_updates_in_progress_have_an_active_phase() {
+        let update_in = |phase: &str| json!({ "spec": { "transaction": { "phase": phase } } });
+        assert_eq!(active_phase(&update_in("Installing")), Some("Installing"));
+        assert_eq!(
+            active_phase(&update_in("Broken")),
+            None,
+            "a broken update never finishes on its own"
+        );
         assert_eq!(active_phase(&json!({ "spec": {} })), None);
     }
 }

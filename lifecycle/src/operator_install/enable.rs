@@ -1,4 +1,4 @@
-//! The operator is brought into the cluster, and works when this ends.
+//! Installs the operator in a cluster, and waits until the operator is ready.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -8,46 +8,23 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{Api, DeleteParams, DynamicObject, ListParams, LogParams};
 use kube::{Client, ResourceExt as _};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use updates::names;
 
 use super::api::{ApiObjects, Applied};
 use super::deployment_status::{self, DeploymentStatus};
+use super::enable_result::EnableResult;
 use super::installation::{EnableRequest, Installation, windows_patch, with_windows};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::{apply_plan_objects, revoke_plans};
 use crate::disruption;
 
-/// Number of a pod's last lines that are shown when it has failed.
-const LINES: i64 = 10;
+/// The number of log lines that are shown for a failed pod.
+const LOG_TAIL_LINES: i64 = 10;
 
-/// Result of enabling smart updates.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct EnableResult {
-    /// The objects that were made or changed.
-    pub changed: Vec<String>,
-    /// The Jobs of other versions, which have done their work.
-    pub deleted: Vec<String>,
-    /// Number of objects that were so already.
-    pub unchanged: usize,
-    /// The deployment Job, which is Complete.
-    pub job: String,
-    /// The nodes, each of which has a status.
-    pub nodes: Vec<String>,
-}
-
-impl EnableResult {
-    pub(super) fn note_applied(&mut self, object: &ManifestObject, applied: Applied) {
-        match applied {
-            Applied::Changed => self.changed.push(object.to_string()),
-            Applied::Unchanged => self.unchanged += 1,
-        }
-    }
-}
-
-/// Installs the operator from a server, and waits until every node has a status. If `resumed` is
-/// true, another server started the installation and was lost, so the cluster gets time to recover.
+/// Installs the operator in the cluster, and waits until every node has reported its update status.
+/// The function must run on a server. If `resumed` is true, another server started the installation
+/// and was lost, so the cluster gets time to recover.
 ///
 /// If `awaits_cni` is true, nodes without a CNI plugin count as healthy. The operator's pods cannot
 /// start on such nodes, so the function returns after it has applied the objects.
@@ -71,7 +48,7 @@ pub async fn enable_updates(
     let (manifest, options) = (&installation.manifest, &installation.options);
     let job = manifest.job()?.clone();
     let lease = disruption::acquire_cluster_lease(host, &client, "enabling smart updates").await?;
-    let done = async {
+    let result = async {
         let mut enabled = EnableResult {
             job: job.name.clone(),
             ..EnableResult::default()
@@ -98,11 +75,11 @@ pub async fn enable_updates(
         }
         let file = installation.manager.as_ref();
         let manager = update_manager(&objects, file, request, &mut enabled).await?;
-        let reduced = installation.manifest_with_fewer_rights(&objects, request);
+        let reduced = installation.manifest_with_fewer_permissions(&objects, request);
         if let Some(reduced) = reduced.await? {
             for object in reduced.in_order() {
                 if objects.apply(object).await? == Applied::Changed {
-                    enabled.note_applied(object, Applied::Changed);
+                    enabled.record_applied(object, Applied::Changed);
                 }
             }
         }
@@ -111,19 +88,20 @@ pub async fn enable_updates(
         }
         Ok(enabled)
     };
-    let done = done.await;
+    let result = result.await;
     lease.release().await;
-    done
+    result
 }
 
-/// Checks that the cluster is well; with `waits`, waits until it is.
+/// Refuses if the cluster is unhealthy. If `wait` is true, waits for the cluster to become healthy
+/// instead.
 async fn check_cluster_health(
     host: &Host,
     client: &Client,
-    waits: bool,
+    wait: bool,
     awaits_cni: bool,
 ) -> Result<()> {
-    if waits {
+    if wait {
         return host
             .wait_for("cluster", "the cluster to become healthy", async || {
                 Ok(match find_cluster_problems(client, awaits_cni).await {
@@ -148,11 +126,11 @@ async fn check_cluster_health(
     ))
 }
 
-/// Problems of the cluster's nodes and of etcd's members, in words.
+/// Returns a description of each node that is not Ready and of each unhealthy etcd member.
 async fn find_cluster_problems(client: &Client, awaits_cni: bool) -> Result<Vec<String>> {
     let mut nodes = k3s::list_nodes(client).await?;
     nodes.retain(|node| !(awaits_cni && node.awaits_cni()));
-    // a cluster that smartup has not made may keep its data elsewhere
+    // A cluster that smartup did not create may use another datastore than embedded etcd.
     let uses_sqlite = k3s::Installation::of_role(cluster::Role::Server).uses_sqlite();
     let members = if k3s::paths::etcd().exists() && !uses_sqlite {
         k3s::etcd_members().await?
@@ -162,7 +140,7 @@ async fn find_cluster_problems(client: &Client, awaits_cni: bool) -> Result<Vec<
     Ok(deployment_status::cluster_problems(&nodes, &members))
 }
 
-/// The operator's pods: their namespace and images.
+/// The namespace and the images that identify the operator's pods, with a client to read the pods.
 struct OperatorPods {
     client: Client,
     namespace: String,
@@ -178,15 +156,17 @@ impl OperatorPods {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// None where they cannot be read: they only explain.
+    /// Returns the latest warning of each pod. The result is empty if the Events cannot be listed,
+    /// because the warnings are only informational.
     async fn pod_warnings(&self) -> deployment_status::Warnings {
         let events = Api::<Event>::namespaced(self.client.clone(), &self.namespace);
-        // each pod that starts fails its first probes; that it is not ready is said anyway
-        let of_pods =
+        // `Unhealthy` Events are omitted, because every starting pod fails its first probes. The
+        // progress message already shows which pods are not ready.
+        let params =
             ListParams::default().fields("type=Warning,involvedObject.kind=Pod,reason!=Unhealthy");
         deployment_status::last_warnings(
             events
-                .list(&of_pods)
+                .list(&params)
                 .await
                 .map(|list| list.items)
                 .unwrap_or_default(),
@@ -195,7 +175,7 @@ impl OperatorPods {
 
     async fn list_pods(&self, objects: &ApiObjects<'_>) -> Result<Vec<Pod>> {
         objects
-            .ask_api("listing the operator's pods", async || {
+            .retry_request("listing the operator's pods", async || {
                 self.pods_api()
                     .list(&ListParams::default())
                     .await
@@ -205,8 +185,8 @@ impl OperatorPods {
     }
 }
 
-/// Applies all objects. What waits for an image in vain from an earlier attempt is made anew: the
-/// kubelet looks again only after minutes.
+/// Applies all objects of the manifest. Recreates the deployment Job and the pods that could not
+/// get their image in an earlier attempt, because the kubelet retries only after several minutes.
 async fn apply_manifest(
     objects: &ApiObjects<'_>,
     manifest: &OperatorManifest,
@@ -216,24 +196,24 @@ async fn apply_manifest(
     let before = pods.list_pods(objects).await?;
     let job = manifest.job()?;
     let old = objects
-        .ask_api(&format!("reading {job}"), async || {
+        .retry_request(&format!("reading {job}"), async || {
             pods.jobs_api().get_opt(&job.name).await
         })
         .await?;
-    if old.is_some_and(|old| deployment_status::is_in_the_way(&old, &before, &pods.images)) {
+    if old.is_some_and(|old| deployment_status::must_recreate_job(&old, &before, &pods.images)) {
         objects.delete(job).await?;
-        objects.await_gone(job).await?;
+        objects.await_deleted(job).await?;
     }
     for object in manifest.in_order() {
-        enabled.note_applied(object, objects.apply(object).await?);
-        if object.is_definition() {
-            await_established(objects, object).await?;
+        enabled.record_applied(object, objects.apply(object).await?);
+        if object.is_crd() {
+            objects.await_established(object).await?;
         }
     }
     for pod in deployment_status::pods_without_image(&before, &pods.images) {
         let name = pod.name_any();
         objects
-            .ask_api(&format!("deleting pod {name}"), async || {
+            .retry_request(&format!("deleting pod {name}"), async || {
                 match pods
                     .pods_api()
                     .delete(&name, &DeleteParams::default())
@@ -248,42 +228,7 @@ async fn apply_manifest(
     Ok(())
 }
 
-pub(super) async fn await_established(
-    objects: &ApiObjects<'_>,
-    definition: &ManifestObject,
-) -> Result<()> {
-    let api = objects.await_served(definition).await?;
-    objects
-        .host
-        .wait_for(
-            "CRDs",
-            &format!("{definition} to be established"),
-            async || {
-                let what = format!("reading {definition}");
-                let found = objects
-                    .ask_api(&what, async || api.get(&definition.name).await)
-                    .await?;
-                let conditions = found.data["status"]["conditions"]
-                    .as_array()
-                    .cloned()
-                    .unwrap_or_default();
-                let is = conditions
-                    .iter()
-                    .any(|c| c["type"] == "Established" && c["status"] == "True");
-                Ok(if is {
-                    ProbeResult::Done(())
-                } else {
-                    ProbeResult::still_missing(format!(
-                        "CRD {} is not established yet",
-                        definition.name
-                    ))
-                })
-            },
-        )
-        .await
-}
-
-/// Waits for the deployment Job.
+/// Waits until the deployment Job is complete. Fails as soon as the Job cannot complete.
 async fn await_job(
     objects: &ApiObjects<'_>,
     job: &ManifestObject,
@@ -295,7 +240,7 @@ async fn await_job(
         &format!("Job {} to complete", job.name),
         async || {
             let found = objects
-                .ask_api(&format!("reading {job}"), async || {
+                .retry_request(&format!("reading {job}"), async || {
                     pods.jobs_api().get_opt(&job.name).await
                 })
                 .await?;
@@ -310,13 +255,17 @@ async fn await_job(
                 &pods.pod_warnings().await,
             ) {
                 DeploymentStatus::Complete => Ok(ProbeResult::Done(())),
-                DeploymentStatus::Going(text) => {
-                    let left = deployment_status::time_left(
+                DeploymentStatus::InProgress(text) => {
+                    let remaining = deployment_status::format_time_left(
                         host.deadline.saturating_duration_since(Instant::now()),
                     );
-                    Ok(ProbeResult::Missing(format!("{text} ({left})")))
+                    Ok(ProbeResult::Missing(format!("{text} ({remaining})")))
                 }
-                DeploymentStatus::Failed { why, pod, no_image } => {
+                DeploymentStatus::Failed {
+                    message,
+                    pod,
+                    no_image,
+                } => {
                     let log = match pod {
                         Some(pod) => last_lines(pods, &pod).await,
                         None => String::new(),
@@ -334,7 +283,7 @@ async fn await_job(
                         )
                     };
                     Err(Error::failed(format!(
-                        "cannot deploy the operator (Job {}): {why}{log}",
+                        "cannot deploy the operator (Job {}): {message}{log}",
                         job.name
                     ))
                     .hint(hint))
@@ -345,14 +294,15 @@ async fn await_job(
     .await
 }
 
-/// Empty where there are none: a pod that never started has no log.
+/// Returns the last log lines of a pod for an error message. The result is empty if there is no
+/// log, for example because the pod never started.
 async fn last_lines(pods: &OperatorPods, pod: &str) -> String {
     let log = pods
         .pods_api()
         .logs(
             pod,
             &LogParams {
-                tail_lines: Some(LINES),
+                tail_lines: Some(LOG_TAIL_LINES),
                 ..LogParams::default()
             },
         )
@@ -366,31 +316,31 @@ async fn last_lines(pods: &OperatorPods, pod: &str) -> String {
     }
 }
 
-/// Creates the `UpdateManager`. An existing object changes only if the request contains a manifest
-/// or maintenance windows.
+/// Creates or updates the `UpdateManager`, and returns its manifest object. An existing
+/// `UpdateManager` changes only if the request contains a manifest or maintenance windows.
 async fn update_manager(
     objects: &ApiObjects<'_>,
     file: Option<&OperatorManifest>,
     request: &EnableRequest,
     enabled: &mut EnableResult,
 ) -> Result<ManifestObject> {
-    let ours;
+    let empty;
     let file = if let Some(file) = file {
         file
     } else {
-        ours = nothing_special(objects).await?;
-        &ours
+        empty = empty_update_manager(objects).await?;
+        &empty
     };
     for object in file.in_order() {
         let api = objects.await_served(object).await?;
-        let there = objects
-            .ask_api(&format!("reading {object}"), async || {
+        let existing = objects
+            .retry_request(&format!("reading {object}"), async || {
                 api.get_opt(&object.name).await
             })
             .await?;
         let windows = request.windows.as_deref();
         let windows = windows.filter(|_| object.is_kind(names::GROUP, "UpdateManager"));
-        let replaces_spec = request.update_manager.is_some() || there.is_none();
+        let replaces_spec = request.update_manager.is_some() || existing.is_none();
         let applied = match (replaces_spec, windows) {
             (true, Some(windows)) => objects.apply(&with_windows(object, windows)).await?,
             (true, None) => objects.apply(object).await?,
@@ -398,15 +348,15 @@ async fn update_manager(
             (false, Some(windows)) => objects.merge(object, &windows_patch(windows)).await?,
             (false, None) => Applied::Unchanged,
         };
-        enabled.note_applied(object, applied);
+        enabled.record_applied(object, applied);
     }
     file.update_manager().cloned()
 }
 
-/// An empty `UpdateManager`, in the version that the operator serves.
-async fn nothing_special(objects: &ApiObjects<'_>) -> Result<OperatorManifest> {
+/// Returns a manifest with an empty `UpdateManager`, in the API version that the operator serves.
+async fn empty_update_manager(objects: &ApiObjects<'_>) -> Result<OperatorManifest> {
     let group = objects
-        .ask_api("discovering the kind UpdateManager", async || {
+        .retry_request("discovering the kind UpdateManager", async || {
             kube::discovery::group(&objects.client, names::GROUP).await
         })
         .await?;
@@ -424,7 +374,7 @@ async fn nothing_special(objects: &ApiObjects<'_>) -> Result<OperatorManifest> {
     )
 }
 
-/// Waits until each node has a status; answers their names.
+/// Waits until every node has reported its update status, and returns the names of the nodes.
 async fn await_reports(objects: &ApiObjects<'_>, manager: &ManifestObject) -> Result<Vec<String>> {
     let api = objects.await_served(manager).await?;
     objects
@@ -433,9 +383,9 @@ async fn await_reports(objects: &ApiObjects<'_>, manager: &ManifestObject) -> Re
             "status",
             "every node to report its update status",
             async || {
-                let what = format!("reading {manager}");
+                let description = format!("reading {manager}");
                 let found = objects
-                    .ask_api(&what, async || api.get(&manager.name).await)
+                    .retry_request(&description, async || api.get(&manager.name).await)
                     .await?;
                 let nodes: Vec<String> = match k3s::list_nodes(&objects.client).await {
                     Ok(nodes) => nodes.into_iter().map(|n| n.name).collect(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use cluster::json::{lenient, spec_of};
 use engine::{Error, Host, Result, StateChange};
 use kube::api::{Api, DynamicObject};
 use operator::ManifestOptions;
@@ -12,28 +13,31 @@ use updates::{MaintenanceWindow, PlanNamespace, names};
 use super::api::{ApiObjects, DryRun};
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
 use super::plans::{PlansRequest, current_namespace};
-use super::{choose_manifest, has_admission_policies, named_or_vendors};
+use super::{choose_manifest, has_admission_policies, read_custom_manifest};
 use crate::disruption;
 use crate::operator_image::operator_image;
 
-/// The desired installation of the operator.
+/// A request to install the operator, with the manifests, the maintenance windows and the setting
+/// for upgrade Plans.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EnableRequest {
-    /// The namespace whose upgrade Plans the operator runs.
+    /// The requested setting for upgrade Plans: unchanged, disabled, or enabled in one namespace.
     pub plans: PlansRequest,
-    /// The operator's manifest. The default is the server's manifest, or the built-in manifest.
+    /// The text of a custom operator manifest. `None` selects the vendor's manifest on the server,
+    /// or otherwise the built-in manifest.
     pub manifest: Option<String>,
     /// The manifest of the `UpdateManager`. Without a manifest, an existing object is kept, and a
     /// new object comes from the server's manifest or is empty.
     pub update_manager: Option<String>,
-    /// Replaces the maintenance windows. An empty list allows updates at any time.
+    /// The maintenance windows that replace those of the `UpdateManager`. An empty list allows
+    /// updates at any time, and `None` replaces nothing.
     pub windows: Option<Vec<MaintenanceWindow>>,
 }
 
-/// The predicted result of an installation.
+/// The predicted result of installing the operator.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EnablePreview {
-    /// The changes to the cluster.
+    /// The changes that installing the operator would make to the cluster.
     pub changes: Vec<StateChange>,
     /// The spec of the `UpdateManager` after the installation.
     pub spec: Value,
@@ -42,7 +46,8 @@ pub struct EnablePreview {
 }
 
 impl EnablePreview {
-    /// Returns the preview for a cluster that does not exist yet.
+    /// Returns the preview of the operator installation for a cluster that does not exist yet.
+    /// `spec` is the spec of the `UpdateManager`.
     pub fn for_new_cluster(spec: Value) -> Self {
         let changes = vec![
             StateChange::new("install the operator"),
@@ -56,43 +61,48 @@ impl EnablePreview {
     }
 }
 
-/// A request combined with the current state of the cluster.
+/// A planned installation of the operator, which combines the request with the current state of the
+/// cluster.
 pub(super) struct Installation {
-    /// The operator's objects.
+    /// The operator manifest whose objects the installation applies.
     pub manifest: OperatorManifest,
-    /// The options with which `manifest` was rendered.
+    /// The options with which the operator manifest was rendered.
     pub options: ManifestOptions,
     /// The manifest of the `UpdateManager`, from the request or from the server.
     pub manager: Option<OperatorManifest>,
-    /// The namespace whose upgrade Plans the operator runs before the installation.
+    /// The namespace whose upgrade Plans the operator runs before the installation, or `None` if
+    /// upgrade Plans are disabled.
     pub previous_plans: Option<PlanNamespace>,
     current_manager: Option<Value>,
 }
 
 impl Installation {
-    /// Reads the cluster's state without changing it.
+    /// Plans the installation of the operator from the request and the state of the cluster.
+    /// Changes nothing.
     ///
     /// # Errors
     /// Fails with an invalid-input error if nothing specifies when updates can start.
     pub async fn prepare(objects: &ApiObjects<'_>, request: &EnableRequest) -> Result<Self> {
-        let named_manager = request.update_manager.as_deref();
-        let manager = named_or_vendors(named_manager, names::UPDATE_MANAGER_MANIFEST)?
+        let custom_manager = request.update_manager.as_deref();
+        let manager = read_custom_manifest(custom_manager, names::UPDATE_MANAGER_MANIFEST)?
             .map(|text| OperatorManifest::parse(&text))
             .transpose()?;
-        let wanted = manager.as_ref().map(OperatorManifest::update_manager);
-        let wanted = wanted.transpose()?.map(|manager| &manager.value.data);
+        let desired = manager.as_ref().map(OperatorManifest::update_manager);
+        let desired = desired.transpose()?.map(|manager| &manager.value.data);
         let current = current_manager(objects).await?;
-        require_schedule(request, wanted.or(current.as_ref()))?;
+        require_schedule(request, desired.or(current.as_ref()))?;
         // The server's manifest never overrides an existing object.
-        let wanted = wanted.filter(|_| named_manager.is_some() || current.is_none());
+        let desired = desired.filter(|_| custom_manager.is_some() || current.is_none());
         let previous_plans = current_namespace(objects).await?;
         let plans = match &request.plans {
             PlansRequest::Unchanged => previous_plans.clone(),
             PlansRequest::None => None,
             PlansRequest::In(namespace) => Some(namespace.clone()),
         };
-        let named = request.manifest.as_deref();
-        if plans.is_some() && named_or_vendors(named, names::OPERATOR_MANIFEST)?.is_some() {
+        let custom_manifest = request.manifest.as_deref();
+        if plans.is_some()
+            && read_custom_manifest(custom_manifest, names::OPERATOR_MANIFEST)?.is_some()
+        {
             return Err(Error::refused(
                 "upgrade Plans (the system-upgrade-controller API) are not supported with a \
                  custom operator manifest",
@@ -102,7 +112,7 @@ impl Installation {
         let options = ManifestOptions {
             admission_policy: has_admission_policies(objects).await?,
             plans,
-            ..controller_rights(&current.iter().chain(wanted).collect::<Vec<_>>())
+            ..controller_permissions(&current.iter().chain(desired).collect::<Vec<_>>())
         };
         let manifest = operator_manifest(request, &options)?;
         manifest.job()?;
@@ -118,13 +128,13 @@ impl Installation {
     /// Returns the manifest without the permissions that only the previous `UpdateManager` needed,
     /// or `None` if the controller has no such permissions. Call this method after the new
     /// `UpdateManager` is applied.
-    pub async fn manifest_with_fewer_rights(
+    pub async fn manifest_with_fewer_permissions(
         &self,
         objects: &ApiObjects<'_>,
         request: &EnableRequest,
     ) -> Result<Option<OperatorManifest>> {
         let manager = current_manager(objects).await?;
-        let needed = controller_rights(&manager.iter().collect::<Vec<_>>());
+        let needed = controller_permissions(&manager.iter().collect::<Vec<_>>());
         let granted = &self.options;
         if (needed.pod_deletion, needed.job_hooks) == (granted.pod_deletion, granted.job_hooks) {
             return Ok(None);
@@ -154,12 +164,12 @@ impl Installation {
                     Some(objects.dry_run(object).await?)
                 };
                 match (result, current) {
-                    (Some(DryRun::Update(Some(after))), _) => after["spec"].clone(),
-                    (Some(DryRun::Unchanged), Some(current)) => current["spec"].clone(),
-                    _ => object.value.data["spec"].clone(),
+                    (Some(DryRun::Update(Some(after))), _) => spec_of::<Value>(&after),
+                    (Some(DryRun::Unchanged), Some(current)) => spec_of(current),
+                    _ => spec_of(&object.value.data),
                 }
             }
-            (_, Some(current)) => current["spec"].clone(),
+            (_, Some(current)) => spec_of(current),
             (_, None) => Value::Null,
         };
         if let Some(windows) = &request.windows {
@@ -169,7 +179,7 @@ impl Installation {
     }
 }
 
-/// The field of the spec that holds the maintenance windows.
+/// The name of the field in the `UpdateManager` spec that holds the maintenance windows.
 const WINDOWS: &str = "maintenanceWindows";
 
 /// Returns the changes that `enable_updates` would make. The cluster need not be healthy.
@@ -187,7 +197,7 @@ pub async fn preview_updates(host: &Host, request: &EnableRequest) -> Result<Ena
             DryRun::Create => "create",
             DryRun::Update(_) => "update",
         };
-        crds_change |= object.is_definition();
+        crds_change |= object.is_crd();
         changes.push(StateChange::new(format!("{verb} {object}")));
     }
     let (before, after) = (&installation.previous_plans, &installation.options.plans);
@@ -207,7 +217,8 @@ pub async fn preview_updates(host: &Host, request: &EnableRequest) -> Result<Ena
         .predict_spec(&objects, request, crds_change)
         .await?;
     let current = installation.current_manager.as_ref();
-    let current = current.map(|manager| &manager["spec"]);
+    let current_spec = current.map(spec_of::<Value>);
+    let current = current_spec.as_ref();
     if current != Some(&spec) {
         // Without a dry run, `spec` lacks the fields that the manifest does not set.
         let comparable = current.map(|current| {
@@ -236,7 +247,9 @@ async fn has_custom_operator(
             continue;
         };
         let read = async || api.get_opt(&object.name).await;
-        let found = objects.ask_api(&format!("reading {object}"), read).await?;
+        let found = objects
+            .retry_request(&format!("reading {object}"), read)
+            .await?;
         if found.as_ref().is_some_and(is_marked_custom) {
             return Ok(true);
         }
@@ -253,7 +266,7 @@ fn fields_of(spec: &Value, other: &Value) -> Value {
         .collect()
 }
 
-/// Describes a change of the spec, with one diff line for each old and new value.
+/// Describes a change of the `UpdateManager` spec, with one diff line for each old and new value.
 fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
     let verb = if before.is_some() { "update" } else { "create" };
     let before = before.unwrap_or(&Value::Null);
@@ -283,7 +296,7 @@ pub(super) fn with_windows(
     manager: &ManifestObject,
     windows: &[MaintenanceWindow],
 ) -> ManifestObject {
-    let mut spec = manager.value.data["spec"].clone();
+    let mut spec: Value = spec_of(&manager.value.data);
     set_field(&mut spec, WINDOWS, json!(windows));
     let mut manager = manager.clone();
     set_field(&mut manager.value.data, "spec", spec);
@@ -323,7 +336,8 @@ fn operator_manifest(
     Ok(manifest)
 }
 
-/// Returns the cluster's `UpdateManager`. A vendor's operator can serve another API version.
+/// Returns the cluster's `UpdateManager`, or `None` if there is none. Discovers the API version,
+/// because a vendor's operator can serve another version.
 async fn current_manager(objects: &ApiObjects<'_>) -> Result<Option<Value>> {
     let discover = async || match kube::discovery::group(&objects.client, names::GROUP).await {
         Ok(group) => Ok(group.recommended_kind("UpdateManager")),
@@ -331,26 +345,48 @@ async fn current_manager(objects: &ApiObjects<'_>) -> Result<Option<Value>> {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         Err(e) => Err(e),
     };
-    let served = objects.ask_api("discovering the UpdateManager API", discover);
+    let served = objects.retry_request("discovering the UpdateManager API", discover);
     let Some((resource, _)) = served.await? else {
         return Ok(None);
     };
     let api =
         Api::<DynamicObject>::namespaced_with(objects.client.clone(), names::NAMESPACE, &resource);
     let found = objects
-        .ask_api("reading the UpdateManager", async || {
+        .retry_request("reading the UpdateManager", async || {
             api.get_opt(names::INSTANCE).await
         })
         .await?;
     Ok(found.map(|manager| manager.data))
 }
 
+/// The settings of an `UpdateManager` that require additional permissions for the controller.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PermissionSettings {
+    #[serde(deserialize_with = "lenient")]
+    drain: DrainMethod,
+    #[serde(deserialize_with = "lenient")]
+    pre_drain_job: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    post_update_job: Option<String>,
+}
+
+/// The drain setting that selects the deletion of pods instead of their eviction.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct DrainMethod {
+    #[serde(deserialize_with = "lenient")]
+    disable_eviction: bool,
+}
+
 /// Returns the permissions that the controller needs for any of these `UpdateManager` objects.
-fn controller_rights(managers: &[&Value]) -> ManifestOptions {
-    let any = |asks: fn(&Value) -> bool| managers.iter().any(|manager| asks(&manager["spec"]));
+fn controller_permissions(managers: &[&Value]) -> ManifestOptions {
+    let specs: Vec<PermissionSettings> = managers.iter().copied().map(spec_of).collect();
     ManifestOptions {
-        pod_deletion: any(|spec| spec["drain"]["disableEviction"] == true),
-        job_hooks: any(|spec| spec["preDrainJob"].is_string() || spec["postUpdateJob"].is_string()),
+        pod_deletion: specs.iter().any(|spec| spec.drain.disable_eviction),
+        job_hooks: specs
+            .iter()
+            .any(|spec| spec.pre_drain_job.is_some() || spec.post_update_job.is_some()),
         ..ManifestOptions::default()
     }
 }
@@ -362,17 +398,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_controller_gets_the_rights_that_are_asked_for() {
-        let rights = |specs: &[Value]| {
+    fn the_controller_gets_only_the_required_permissions() {
+        let permissions = |specs: &[Value]| {
             let managers: Vec<_> = specs.iter().map(|spec| json!({ "spec": spec })).collect();
-            let rights = controller_rights(&managers.iter().collect::<Vec<_>>());
-            (rights.pod_deletion, rights.job_hooks)
+            let permissions = controller_permissions(&managers.iter().collect::<Vec<_>>());
+            (permissions.pod_deletion, permissions.job_hooks)
         };
         let (empty, deletes) = (json!({}), json!({ "drain": { "disableEviction": true } }));
-        assert_eq!(rights(&[]), (false, false));
-        assert_eq!(rights(&[empty.clone(), deletes]), (true, false));
+        assert_eq!(permissions(&[]), (false, false));
+        assert_eq!(permissions(&[empty.clone(), deletes]), (true, false));
         assert_eq!(
-            rights(&[json!({ "postUpdateJob": "go-on" }), empty]),
+            permissions(&[json!({ "postUpdateJob": "go-on" }), empty]),
             (false, true)
         );
     }

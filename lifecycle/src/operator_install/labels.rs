@@ -1,19 +1,39 @@
-//! Labels of a node that smartup has set. Pure.
+//! Determines which smart update labels of a node were set by smartup. This module does no I/O.
 
+use cluster::json::{lenient, read_or_default};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 use updates::names;
 
-/// A node's labels of smart updates.
+/// The smart update labels of a node, grouped by field manager.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct UpdateLabels {
-    /// Those that smartup has set.
+    /// The keys of the labels that smartup has set.
     pub ours: Vec<String>,
-    /// Those that somebody else has set, with who it was.
+    /// The key and the field manager of each label that another client has set.
     pub others: Vec<(String, String)>,
 }
 
-/// Tells them apart by who owns the field (Kubernetes, "Server-Side Apply", managedFields).
-pub fn sort_labels(meta: &ObjectMeta) -> UpdateLabels {
+/// The fields that a field manager owns, in the `FieldsV1` format.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OwnedFields {
+    #[serde(rename = "f:metadata", deserialize_with = "lenient")]
+    metadata: OwnedMetadata,
+}
+
+/// The labels that a field manager owns. Each key has the form `f:LABEL`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OwnedMetadata {
+    #[serde(rename = "f:labels", deserialize_with = "lenient")]
+    labels: Map<String, Value>,
+}
+
+/// Groups the smart update labels of a node by the field manager that owns each label. See
+/// `managedFields` in "Server-Side Apply" in the Kubernetes documentation.
+pub fn classify_labels(meta: &ObjectMeta) -> UpdateLabels {
     let mut found = UpdateLabels::default();
     let prefix = format!("{}/", names::GROUP);
     for label in meta
@@ -24,11 +44,11 @@ pub fn sort_labels(meta: &ObjectMeta) -> UpdateLabels {
         .filter(|l| l.starts_with(&prefix))
     {
         let field = format!("f:{label}");
-        let owns = meta.managed_fields.iter().flatten().filter(|m| {
-            let fields = m.fields_v1.as_ref().map(|f| &f.0["f:metadata"]["f:labels"]);
-            fields.is_some_and(|f| f.get(&field).is_some())
+        let entries = meta.managed_fields.iter().flatten().filter(|m| {
+            let fields: Option<OwnedFields> = m.fields_v1.as_ref().map(|f| read_or_default(&f.0));
+            fields.is_some_and(|f| f.metadata.labels.contains_key(&field))
         });
-        let owners: Vec<&str> = owns.filter_map(|m| m.manager.as_deref()).collect();
+        let owners: Vec<&str> = entries.filter_map(|m| m.manager.as_deref()).collect();
         if owners.contains(&names::FIELD_MANAGER) {
             found.ours.push(label.clone());
         } else {
@@ -52,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_labels_of_smart_updates_and_by_who_set_them() {
+    fn groups_smart_update_labels_by_field_manager() {
         let field = |manager: &str, label: &str| json!({"manager": manager, "operation": "Update", "fieldsV1": {"f:metadata": {"f:labels": {format!("f:{label}"): {}}}}});
         let meta: ObjectMeta = serde_json::from_value(json!({
             "labels": {names::POLICY_LABEL: "fast", names::SUSPEND_LABEL: "", "maintenance.virtuozzo.io/x": "", "mine": "1"},
@@ -64,10 +84,10 @@ mod tests {
             ("maintenance.virtuozzo.io/x", "an unknown client"),
         ];
         let others = others
-            .map(|(l, who)| (l.to_owned(), who.to_owned()))
+            .map(|(l, owner)| (l.to_owned(), owner.to_owned()))
             .to_vec();
         assert_eq!(
-            sort_labels(&meta),
+            classify_labels(&meta),
             UpdateLabels {
                 ours: vec![names::POLICY_LABEL.to_owned()],
                 others

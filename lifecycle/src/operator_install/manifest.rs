@@ -1,10 +1,13 @@
-//! A manifest's objects, and the order in which they come and go. Pure.
+//! Parses a manifest, and orders the objects for installation and deletion. This module does no
+//! I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+use cluster::json::{lenient, lenient_list, spec_of};
 use engine::{Context as _, Error, Result};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use serde::Deserialize;
 use serde_json::Value;
 use updates::names;
 
@@ -12,32 +15,66 @@ use updates::names;
 /// annotation when the default manifest replaces an object.
 const CUSTOM_ANNOTATION: &str = "smartup/custom-manifest";
 
+/// The spec of a workload, such as a Job or a Deployment.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WorkloadSpec {
+    #[serde(deserialize_with = "lenient")]
+    template: PodTemplate,
+}
+
+/// The pod template of a workload.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodTemplate {
+    #[serde(deserialize_with = "lenient")]
+    spec: PodContainers,
+}
+
+/// The containers in the spec of a pod.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodContainers {
+    #[serde(deserialize_with = "lenient_list")]
+    init_containers: Vec<ContainerImage>,
+    #[serde(deserialize_with = "lenient_list")]
+    containers: Vec<ContainerImage>,
+}
+
+/// The image of a container.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ContainerImage {
+    #[serde(deserialize_with = "lenient")]
+    image: Option<String>,
+}
+
 /// Returns true if [`OperatorManifest::mark_custom`] has annotated the object.
 pub(super) fn is_marked_custom(object: &DynamicObject) -> bool {
     let annotations = object.metadata.annotations.as_ref();
     annotations.is_some_and(|annotations| annotations.contains_key(CUSTOM_ANNOTATION))
 }
 
-/// An object that says what it is and how it is called.
+/// A Kubernetes object from a manifest, with a validated API version, kind and name.
 #[derive(Debug, Clone)]
 pub struct ManifestObject {
-    /// Group, version and kind.
+    /// The group, version and kind of the object.
     pub gvk: GroupVersionKind,
-    /// Name.
+    /// The `metadata.name` of the object in the manifest.
     pub name: String,
-    /// The namespace that it names.
+    /// The value of `metadata.namespace`, or `None` if the manifest does not set the field.
     pub namespace: Option<String>,
-    /// All of it.
+    /// The complete Kubernetes object, as parsed from the manifest.
     pub value: DynamicObject,
 }
 
 impl ManifestObject {
     fn parse(value: Value) -> Result<Self> {
-        let no_object = "not a Kubernetes object";
+        let not_an_object = "not a Kubernetes object";
         if !value.is_object() {
-            return Err(Error::invalid(no_object));
+            return Err(Error::invalid(not_an_object));
         }
-        let value: DynamicObject = serde_json::from_value(value).context(no_object)?;
+        let value: DynamicObject = serde_json::from_value(value).context(not_an_object)?;
         let types = value
             .types
             .as_ref()
@@ -58,7 +95,7 @@ impl ManifestObject {
         })
     }
 
-    /// The Job of this name.
+    /// Returns an object without a spec that identifies the Job with the given name and namespace.
     pub fn job(name: String, namespace: &str) -> Self {
         let gvk = GroupVersionKind::gvk("batch", "v1", "Job");
         let value = DynamicObject::new(&name, &ApiResource::from_gvk(&gvk)).within(namespace);
@@ -70,17 +107,17 @@ impl ManifestObject {
         }
     }
 
-    /// True if it is of this kind, whatever its version.
+    /// Returns true if the object has the given group and kind, in any API version.
     pub fn is_kind(&self, group: &str, kind: &str) -> bool {
         self.gvk.group == group && self.gvk.kind == kind
     }
 
-    /// True if it defines a kind.
-    pub fn is_definition(&self) -> bool {
+    /// Returns true if the object is a `CustomResourceDefinition`.
+    pub fn is_crd(&self) -> bool {
         self.is_kind("apiextensions.k8s.io", "CustomResourceDefinition")
     }
 
-    /// True if it is a namespace.
+    /// Returns true if the object is a Namespace.
     pub fn is_namespace(&self) -> bool {
         self.is_kind("", "Namespace")
     }
@@ -92,15 +129,16 @@ impl fmt::Display for ManifestObject {
     }
 }
 
-/// The objects of a manifest, in its order.
+/// The objects of a manifest, in document order.
 #[derive(Debug, Clone)]
 pub struct OperatorManifest(Vec<ManifestObject>);
 
 impl OperatorManifest {
-    /// Reads YAML documents; empty ones are left out.
+    /// Parses a manifest that consists of YAML documents. Empty documents are skipped.
     ///
     /// # Errors
-    /// Which document cannot be, and why; or that there is none.
+    /// Fails if the text is not valid YAML, if a document is not a Kubernetes object, or if the
+    /// manifest contains no objects.
     pub fn parse(text: &str) -> Result<Self> {
         let documents: Vec<Value> = serde_saphyr::from_multiple(text)
             .map_err(|e| Error::invalid("the manifest is not valid YAML").because(e))?;
@@ -133,36 +171,37 @@ impl OperatorManifest {
         }
     }
 
-    /// Objects in the order in which they are applied: what others are in or are made of first, the
-    /// rest as the manifest has it.
+    /// Returns the objects in the order in which to apply them. Namespaces and CRDs come first,
+    /// because other objects depend on both. The remaining objects follow in document order.
     pub fn in_order(&self) -> Vec<&ManifestObject> {
         let mut all: Vec<&ManifestObject> = self.0.iter().collect();
-        all.sort_by_key(|o| !(o.is_namespace() || o.is_definition()));
+        all.sort_by_key(|o| !(o.is_namespace() || o.is_crd()));
         all
     }
 
-    /// The definitions of kinds.
-    pub fn definitions(&self) -> impl Iterator<Item = &ManifestObject> {
-        self.0.iter().filter(|o| o.is_definition())
+    /// Returns the CRDs of the manifest.
+    pub fn crds(&self) -> impl Iterator<Item = &ManifestObject> {
+        self.0.iter().filter(|o| o.is_crd())
     }
 
-    /// Those that are neither definitions nor namespaces, the last one first: as they go.
-    pub fn things_backwards(&self) -> impl Iterator<Item = &ManifestObject> {
+    /// Returns all objects except CRDs and Namespaces in reverse document order, which is the order
+    /// of deletion.
+    pub fn in_deletion_order(&self) -> impl Iterator<Item = &ManifestObject> {
         self.0
             .iter()
             .rev()
-            .filter(|o| !o.is_definition() && !o.is_namespace())
+            .filter(|o| !o.is_crd() && !o.is_namespace())
     }
 
-    /// The namespaces.
+    /// Returns the Namespaces of the manifest.
     pub fn namespaces(&self) -> impl Iterator<Item = &ManifestObject> {
         self.0.iter().filter(|o| o.is_namespace())
     }
 
-    /// The Job that says that the operator is ready.
+    /// Returns the deployment Job, which completes when the operator is ready.
     ///
     /// # Errors
-    /// When there is none, or more than one.
+    /// Fails unless the manifest contains exactly one deployment Job.
     pub fn job(&self) -> Result<&ManifestObject> {
         let mut jobs = self
             .0
@@ -182,10 +221,10 @@ impl OperatorManifest {
         }
     }
 
-    /// The `UpdateManager` in it.
+    /// Returns the first `UpdateManager` of the manifest.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the manifest contains no `UpdateManager`.
     pub fn update_manager(&self) -> Result<&ManifestObject> {
         let found = self
             .0
@@ -199,22 +238,14 @@ impl OperatorManifest {
         })
     }
 
-    /// The images that its pods are made of.
+    /// Returns the images of all containers and init containers in the pod templates of the
+    /// manifest.
     pub fn images(&self) -> BTreeSet<String> {
-        let pods = self
-            .0
+        self.0
             .iter()
-            .map(|o| &o.value.data["spec"]["template"]["spec"]);
-        let containers = pods.flat_map(|p| {
-            ["initContainers", "containers"]
-                .map(|c| p[c].as_array())
-                .into_iter()
-                .flatten()
-                .flatten()
-        });
-        containers
-            .filter_map(|c| c["image"].as_str())
-            .map(str::to_owned)
+            .map(|o| spec_of::<WorkloadSpec>(&o.value.data).template.spec)
+            .flat_map(|pod| pod.init_containers.into_iter().chain(pod.containers))
+            .filter_map(|container| container.image)
             .collect()
     }
 }
@@ -223,7 +254,7 @@ impl OperatorManifest {
 mod tests {
     use super::*;
 
-    fn ours() -> OperatorManifest {
+    fn builtin_manifest() -> OperatorManifest {
         let image = "registry.example.com/operator:1".parse().unwrap();
         OperatorManifest::parse(
             &operator::render_manifest(&image, &operator::ManifestOptions::default()).unwrap(),
@@ -232,27 +263,38 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_and_definitions_come_first_and_go_last() {
-        let ours = ours();
-        let names: Vec<String> = ours.in_order().iter().map(ToString::to_string).collect();
+    fn namespaces_and_crds_are_applied_first_and_deleted_last() {
+        let manifest = builtin_manifest();
+        let names: Vec<String> = manifest
+            .in_order()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         insta::assert_snapshot!(names[..4].join("\n"), @"
         Namespace vz-maintenance-operator
         CustomResourceDefinition updatemanagers.maintenance.virtuozzo.io
         CustomResourceDefinition nodeupdates.maintenance.virtuozzo.io
         ServiceAccount smartup-controller
         ");
-        let gone: Vec<String> = ours.things_backwards().map(ToString::to_string).collect();
-        insta::assert_snapshot!(gone[..3].join("\n"), @"
+        let deleted: Vec<String> = manifest
+            .in_deletion_order()
+            .map(ToString::to_string)
+            .collect();
+        insta::assert_snapshot!(deleted[..3].join("\n"), @"
         Job vz-maintenance-deployment-job-v0.1.0
         DaemonSet smartup-agent
         Deployment smartup-controller
         ");
-        assert_eq!(gone.len() + 3, names.len(), "each comes, and each goes");
-        // also where a vendor has them in another order
-        let text = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, namespace: b}\n---\n---\napiVersion: v1\nkind: Namespace\nmetadata: {name: b}\n";
-        let vendors = OperatorManifest::parse(text).unwrap();
         assert_eq!(
-            vendors
+            deleted.len() + 3,
+            names.len(),
+            "every applied object must also be deleted"
+        );
+        // Namespaces also come first if a vendor's manifest lists the objects in another order.
+        let text = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, namespace: b}\n---\n---\napiVersion: v1\nkind: Namespace\nmetadata: {name: b}\n";
+        let vendor_manifest = OperatorManifest::parse(text).unwrap();
+        assert_eq!(
+            vendor_manifest
                 .in_order()
                 .iter()
                 .map(|o| o.name.as_str())
@@ -263,7 +305,7 @@ mod tests {
 
     #[test]
     fn only_a_custom_manifest_is_marked() {
-        let mut manifest = ours();
+        let mut manifest = builtin_manifest();
         assert!(!manifest.0.iter().any(|o| is_marked_custom(&o.value)));
         manifest.mark_custom();
         assert!(manifest.0.iter().all(|o| is_marked_custom(&o.value)));
@@ -271,18 +313,18 @@ mod tests {
 
     #[test]
     fn the_job_and_the_images_are_found() {
-        let ours = ours();
-        assert!(ours.job().unwrap().name.starts_with(names::JOB_PREFIX));
+        let manifest = builtin_manifest();
+        assert!(manifest.job().unwrap().name.starts_with(names::JOB_PREFIX));
         assert_eq!(
-            ours.images().into_iter().collect::<Vec<_>>(),
+            manifest.images().into_iter().collect::<Vec<_>>(),
             ["registry.example.com/operator:1"]
         );
-        assert!(ours.update_manager().is_err());
+        assert!(manifest.update_manager().is_err());
     }
 
     #[test]
-    fn what_cannot_be_is_named() {
-        let said = [
+    fn reports_why_a_manifest_is_invalid() {
+        let errors = [
             "",
             "a: [",
             "kind: Job",
@@ -293,7 +335,7 @@ mod tests {
             OperatorManifest::parse(t)
                 .map_or_else(|e| e.to_string(), |m| format!("{} objects", m.0.len()))
         });
-        insta::assert_snapshot!(said.join("\n"), @"
+        insta::assert_snapshot!(errors.join("\n"), @"
         the manifest contains no objects
         the manifest is not valid YAML
         invalid document 1 in the manifest: missing apiVersion or kind

@@ -1,9 +1,10 @@
-//! Installation of the maintenance operator in a cluster, and its removal.
+//! Installs and uninstalls the operator that runs smart updates.
 
 mod api;
 mod deployment_status;
 mod disable;
 mod enable;
+mod enable_result;
 mod installation;
 mod labels;
 mod manifest;
@@ -11,8 +12,9 @@ mod ownership;
 mod plans;
 
 pub(crate) use disable::preview_disable;
-pub use disable::{DisableResult, TIMEOUT, disable_updates, release_host};
-pub use enable::{EnableResult, enable_updates};
+pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates, release_host};
+pub use enable::enable_updates;
+pub use enable_result::EnableResult;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
@@ -28,38 +30,40 @@ use updates::names;
 /// files exist for `kubectl apply`, and must not replace the defaults of this binary.
 const PACKAGED_HEADER: &[u8] = b"# Packaged with smartup";
 
-/// The manifest's text: what the user named, else a vendor's that is on this host. None = ours.
-fn named_or_vendors(named: Option<&str>, vendors: &str) -> Result<Option<String>> {
-    if let Some(text) = named {
+/// Returns the text that the user passed in `custom`, or else the vendor's manifest at
+/// `vendor_path` on this host. Returns `None` if the built-in manifest applies.
+fn read_custom_manifest(custom: Option<&str>, vendor_path: &str) -> Result<Option<String>> {
+    if let Some(text) = custom {
         return Ok(Some(text.to_owned()));
     }
-    let file = read_optional(Path::new(vendors))?;
+    let file = read_optional(Path::new(vendor_path))?;
     let file = file.filter(|file| !file.content.starts_with(PACKAGED_HEADER));
-    file.map(|f| String::from_utf8(f.content).context(format!("{vendors} is not valid UTF-8")))
+    file.map(|f| String::from_utf8(f.content).context(format!("{vendor_path} is not valid UTF-8")))
         .transpose()
 }
 
-/// The manifest that holds: the named one, else the vendor's, else ours with this image.
+/// Returns the effective operator manifest. The order of precedence is the user's manifest, the
+/// vendor's manifest, and the built-in manifest with the given options and image.
 fn choose_manifest(
-    named: Option<&str>,
+    custom: Option<&str>,
     options: &ManifestOptions,
     image: impl FnOnce() -> Result<operator::image::ImageReference>,
 ) -> Result<OperatorManifest> {
-    match named_or_vendors(named, names::OPERATOR_MANIFEST)? {
+    match read_custom_manifest(custom, names::OPERATOR_MANIFEST)? {
         Some(text) => OperatorManifest::parse(&text),
         None => OperatorManifest::parse(&operator::render_manifest(&image()?, options)?),
     }
 }
 
-/// The kind with which the API can say that an agent writes of its own node only: from Kubernetes
-/// 1.30 on.
+/// The group, version and kind of the admission policy that restricts an update agent to writing
+/// the data of its own node. Kubernetes 1.30 and later serve this kind.
 const ADMISSION_POLICY: [&str; 3] = [
     "admissionregistration.k8s.io",
     "v1",
     "ValidatingAdmissionPolicy",
 ];
 
-/// True if the API has admission policies.
+/// Returns true if the API serves the kind `ValidatingAdmissionPolicy`.
 async fn has_admission_policies(objects: &api::ApiObjects<'_>) -> Result<bool> {
     let [group, version, kind] = ADMISSION_POLICY;
     Ok(objects
@@ -77,7 +81,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |text: &str| {
             std::fs::write(file.path(), text).unwrap();
-            named_or_vendors(None, file.path().to_str().unwrap()).unwrap()
+            read_custom_manifest(None, file.path().to_str().unwrap()).unwrap()
         };
         let packaged = include_str!("../../../deploy/package/update-manager.yaml");
         assert_eq!(read(packaged), None);

@@ -1,9 +1,11 @@
-//! Objects that somebody else keeps in a namespace that is to go. Pure.
+//! Detects objects of users and other tools in a namespace that is about to be deleted. This module
+//! does no I/O.
 
 use kube::api::ObjectMeta;
 
-/// True if an object in a namespace is somebody's own: neither made for another object, nor what
-/// Kubernetes puts into every namespace, nor what comes and goes by itself.
+/// Returns true if a user or another tool created a namespaced object. Returns false for objects
+/// with an owner reference, for the objects that Kubernetes creates in every namespace, and for
+/// transient objects such as Events and Leases.
 pub fn is_foreign(kind: &str, meta: &ObjectMeta) -> bool {
     if matches!(kind, "Event" | "Lease" | "Endpoints" | "EndpointSlice")
         || meta
@@ -20,7 +22,7 @@ pub fn is_foreign(kind: &str, meta: &ObjectMeta) -> bool {
     }
 }
 
-/// True if a Secret is the token of a service account.
+/// Returns true if a Secret contains the token of a service account.
 fn is_service_account_token(meta: &ObjectMeta) -> bool {
     meta.annotations
         .as_ref()
@@ -34,32 +36,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_kubernetes_makes_by_itself_is_nobodys() {
-        let is = |kind: &str, meta: serde_json::Value| {
+    fn objects_created_by_kubernetes_are_not_foreign() {
+        let foreign = |kind: &str, meta: serde_json::Value| {
             is_foreign(kind, &serde_json::from_value(meta).unwrap())
         };
         assert!(
-            is("ConfigMap", json!({"name": "mine"}))
-                && is("Secret", json!({"name": "mine"}))
-                && is("ServiceAccount", json!({"name": "mine"}))
+            foreign("ConfigMap", json!({"name": "mine"}))
+                && foreign("Secret", json!({"name": "mine"}))
+                && foreign("ServiceAccount", json!({"name": "mine"}))
         );
         assert!(
-            !is("ConfigMap", json!({"name": "kube-root-ca.crt"}))
-                && !is("ServiceAccount", json!({"name": "default"}))
+            !foreign("ConfigMap", json!({"name": "kube-root-ca.crt"}))
+                && !foreign("ServiceAccount", json!({"name": "default"}))
         );
-        assert!(!is(
+        assert!(!foreign(
             "Secret",
             json!({"name": "default-token-x", "annotations": {"kubernetes.io/service-account.name": "default"}})
         ));
         assert!(
-            !is("Event", json!({"name": "e"}))
-                && !is("Lease", json!({"name": "smartup-controller"}))
+            !foreign("Event", json!({"name": "e"}))
+                && !foreign("Lease", json!({"name": "smartup-controller"}))
         );
         let owner =
             json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "u"}]);
         assert!(
-            !is("Pod", json!({"name": "p", "ownerReferences": owner}))
-                && is("Pod", json!({"name": "p"}))
+            !foreign("Pod", json!({"name": "p", "ownerReferences": owner}))
+                && foreign("Pod", json!({"name": "p"}))
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Prerequisites for the operator to carry out Plans of system-upgrade-controller.
+//! Installs and removes the objects that the operator needs to run upgrade Plans (the
+//! system-upgrade-controller API).
 
 use engine::Result;
 use k8s_openapi::api::rbac::v1::Role;
@@ -9,44 +10,47 @@ use updates::{PlanNamespace, names};
 
 use super::api::ApiObjects;
 use super::choose_manifest;
-use super::enable::{EnableResult, await_established};
+use super::enable_result::EnableResult;
 use super::manifest::OperatorManifest;
 use crate::operator_image::operator_image;
 
-/// Name of the controller's role in the Plans' namespace.
+/// The name of the controller's Role in the namespace of the upgrade Plans.
 const ROLE: &str = "smartup-controller";
-/// Other namespaces in which it has a role of that name.
-const OTHERS: [&str; 3] = [names::NAMESPACE, "kube-system", "default"];
+/// The namespaces in which the controller has a Role named [`ROLE`] for other purposes than upgrade
+/// Plans.
+const NON_PLAN_NAMESPACES: [&str; 3] = [names::NAMESPACE, "kube-system", "default"];
 
-/// Choice of the Plans that the operator is to carry out.
+/// The requested setting for the upgrade Plans that the operator runs: unchanged, none, or those of
+/// one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum PlansRequest {
-    /// Those that it carries out now.
+    /// Keeps the current setting for upgrade Plans.
     Unchanged,
-    /// None.
+    /// The operator runs no upgrade Plans.
     None,
-    /// Those in this namespace.
+    /// The operator runs the upgrade Plans in the given namespace.
     In(PlanNamespace),
 }
 
-/// Namespace whose Plans the operator carries out now.
+/// Returns the namespace whose upgrade Plans the operator currently runs, or `None` if upgrade
+/// Plans are disabled.
 pub(super) async fn current_namespace(objects: &ApiObjects<'_>) -> Result<Option<PlanNamespace>> {
     let roles = Api::<Role>::all(objects.client.clone());
-    let ours = ListParams::default().fields(&format!("metadata.name={ROLE}"));
+    let params = ListParams::default().fields(&format!("metadata.name={ROLE}"));
     let found = objects
-        .ask_api("listing the Roles for upgrade Plans", async || {
-            roles.list_metadata(&ours).await
+        .retry_request("listing the Roles for upgrade Plans", async || {
+            roles.list_metadata(&params).await
         })
         .await?;
     let namespaces = found.items.into_iter().filter_map(|r| r.metadata.namespace);
-    let of_plans = namespaces
+    let plan_namespace = namespaces
         .into_iter()
-        .find(|name| !OTHERS.contains(&name.as_str()));
-    Ok(of_plans.map(|name| name.parse()).transpose()?)
+        .find(|name| !NON_PLAN_NAMESPACES.contains(&name.as_str()));
+    Ok(plan_namespace.map(|name| name.parse()).transpose()?)
 }
 
-/// Makes what Plans need beside the operator. A definition of the Plan that is somebody else's
-/// stays as it is.
+/// Applies the objects that upgrade Plans need in addition to the operator. A Plan CRD that another
+/// tool installed is not changed.
 pub(super) async fn apply_plan_objects(
     objects: &ApiObjects<'_>,
     namespace: &PlanNamespace,
@@ -54,34 +58,34 @@ pub(super) async fn apply_plan_objects(
 ) -> Result<()> {
     let manifest = OperatorManifest::parse(&operator::render_plans_manifest(namespace)?)?;
     for object in manifest.in_order() {
-        if object.is_definition() && is_foreign_definition(objects, &object.name).await? {
+        if object.is_crd() && is_foreign_crd(objects, &object.name).await? {
             continue;
         }
-        enabled.note_applied(object, objects.apply(object).await?);
-        if object.is_definition() {
-            await_established(objects, object).await?;
+        enabled.record_applied(object, objects.apply(object).await?);
+        if object.is_crd() {
+            objects.await_established(object).await?;
         }
     }
     Ok(())
 }
 
-async fn is_foreign_definition(objects: &ApiObjects<'_>, name: &str) -> Result<bool> {
-    let definitions = Api::<CustomResourceDefinition>::all(objects.client.clone());
+async fn is_foreign_crd(objects: &ApiObjects<'_>, name: &str) -> Result<bool> {
+    let crds = Api::<CustomResourceDefinition>::all(objects.client.clone());
     let found = objects
-        .ask_api(&format!("reading CRD {name}"), async || {
-            definitions.get_metadata_opt(name).await
+        .retry_request(&format!("reading CRD {name}"), async || {
+            crds.get_metadata_opt(name).await
         })
         .await?;
-    Ok(found.is_some_and(|definition| {
-        let managers = definition.metadata.managed_fields.unwrap_or_default();
+    Ok(found.is_some_and(|crd| {
+        let managers = crd.metadata.managed_fields.unwrap_or_default();
         !managers
             .iter()
             .any(|field| field.manager.as_deref() == Some(names::FIELD_MANAGER))
     }))
 }
 
-/// Takes from the operator the rights that it had for the Plans in a namespace; what people wrote
-/// there stays. `options` are those of the manifest that holds now.
+/// Revokes the operator's permissions for the upgrade Plans in a namespace. Objects that users
+/// created in the namespace are kept. `options` contains the options of the current manifest.
 pub(super) async fn revoke_plans(
     objects: &ApiObjects<'_>,
     namespace: PlanNamespace,
@@ -89,20 +93,20 @@ pub(super) async fn revoke_plans(
     enabled: &mut EnableResult,
 ) -> Result<()> {
     let image = || operator_image().map(|own| own.reference().clone());
-    let with = ManifestOptions {
+    let previous = ManifestOptions {
         plans: Some(namespace),
         ..options.clone()
     };
-    let (with, now) = (
-        choose_manifest(None, &with, image)?,
+    let (previous, current) = (
+        choose_manifest(None, &previous, image)?,
         choose_manifest(None, options, image)?,
     );
-    for object in with.things_backwards() {
-        let stays = now.things_backwards().any(|other| {
+    for object in previous.in_deletion_order() {
+        let is_still_needed = current.in_deletion_order().any(|other| {
             (&other.gvk, &other.name, &other.namespace)
                 == (&object.gvk, &object.name, &object.namespace)
         });
-        if !stays && objects.delete(object).await? {
+        if !is_still_needed && objects.delete(object).await? {
             enabled.deleted.push(object.to_string());
         }
     }

@@ -15,19 +15,21 @@ use crate::Membership;
 type Variables = BTreeMap<String, EnvVariable>;
 
 const HEADER: &str = "# Managed by smartup. `smartup reset` removes this file.\n";
-/// The variables that enable a proxy in Go programs.
+/// The environment variables that enable an HTTP proxy in Go binaries such as k3s.
 const PROXY_VARIABLES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"];
-/// The environment of login sessions, which systemd does not pass to services.
+/// The path of the file with the environment variables of login sessions, which systemd does not
+/// pass to services.
 const LOGIN_ENVIRONMENT: &str = "/etc/environment";
-/// The prefix of a line with a secret value. systemd ignores leading whitespace.
+/// The indentation that marks a secret variable in smartup's environment file for k3s. systemd
+/// ignores leading whitespace.
 const SECRET_INDENT: &str = "  ";
 
-/// Returns the systemd drop-in that adds [`ENV_FILE`] to a unit.
+/// Returns the path of the systemd drop-in that adds [`ENV_FILE`] to a unit.
 pub(super) fn drop_in_path(unit: &str) -> PathBuf {
     format!("/etc/systemd/system/{unit}.d/20-smartup-env.conf").into()
 }
 
-/// Returns the steps that give k3s the `desired` variables.
+/// Returns the steps that set the `desired` environment variables for the k3s unit.
 pub(super) fn plan(
     host: &Host,
     membership: &Membership,
@@ -106,9 +108,9 @@ fn warn_about_login_proxy(host: &Host) {
 
 /// Returns the addresses and networks that k3s must reach without a proxy.
 ///
-/// The subnets of the interface stand for the addresses of the other nodes, so adding a node does
-/// not restart the existing nodes. The result does not depend on which server holds the VIP.
-/// The administrator must list the subnets of routed nodes in `NO_PROXY`.
+/// The subnets of the interface cover the addresses of the other nodes, so adding a node does not
+/// restart the existing nodes. The result does not depend on which server holds the VIP. The
+/// administrator must list the subnets of routed nodes in `NO_PROXY`.
 fn direct_destinations(
     api: &ApiHost,
     node_ip: IpAddr,
@@ -150,7 +152,8 @@ fn complete_no_proxy(variables: &mut Variables, own: &EffectiveSettings, direct:
     variables.insert("NO_PROXY".to_owned(), completed);
 }
 
-/// Returns the variables whose values the host's own settings lack.
+/// Returns the `desired` environment variables that the host's own k3s settings do not already set
+/// to the same value.
 ///
 /// # Errors
 /// Returns `Invalid` if k3s would ignore a variable in favor of a config key or a flag.
@@ -177,8 +180,8 @@ fn missing_variables(desired: Variables, own: &EffectiveSettings) -> Result<Vari
     Ok(missing)
 }
 
-/// Returns the text of [`ENV_FILE`]. Secret variables follow the line `# secrets`. They are also
-/// indented, because [`mask`] sees one line at a time.
+/// Returns the text of [`ENV_FILE`]. Secret variables follow the line `# secrets`. Secret variables
+/// are also indented, because [`mask`] receives one line at a time.
 fn render(variables: &Variables) -> String {
     let (mut plain, mut secrets) = (EnvFile::default(), EnvFile::default());
     for (name, variable) in variables {
@@ -205,8 +208,8 @@ fn mask(line: &str) -> String {
     }
 }
 
-/// Reloads systemd if the drop-in was added or removed. systemd does not always report a unit as
-/// outdated if the drop-in directory is new.
+/// A step that reloads systemd if the drop-in for the k3s environment was added or removed. systemd
+/// does not always report a unit as outdated if the drop-in directory is new.
 struct LoadDropInStep {
     unit: String,
     drop_in: PathBuf,
@@ -314,7 +317,7 @@ mod tests {
         let desired = variables(&[("AWS_SECRET_ACCESS_KEY", "hunter3")]);
         let error = missing_variables(desired, &own).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Invalid);
-        assert!(error.what.contains("/etc/rancher/k3s/config.yaml"));
+        assert!(error.message.contains("/etc/rancher/k3s/config.yaml"));
         assert!(!error.chain_with_hint().contains("hunter"));
     }
 

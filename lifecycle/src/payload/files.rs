@@ -57,7 +57,7 @@ pub(super) async fn plan(installation: &Installation, files: &[HostFile]) -> Res
             .with_mode(file.mode)
             .with_owner(uid, gid)
             .read_by(&installation.unit);
-        let present = read_optional(&file.path)?.map_or(0, |now| now.content.len());
+        let present = read_optional(&file.path)?.map_or(0, |existing| existing.content.len());
         if file.secret || present + content.len() > MAX_DIFF_INPUT {
             step = step.with_hidden_diff();
         }

@@ -57,7 +57,8 @@ pub(crate) fn delivered_manifests(
     }
     let mut delivered = Vec::new();
     for (path, (before, after)) in last_records {
-        // A removal is recorded before it happens, so the file can still be there after a crash.
+        // A removal is recorded before the file is deleted, so the file can still exist after a
+        // crash.
         if !after.is_empty() || (before.is_some() && read_optional(path)? == *before) {
             delivered.push(path.clone());
         }
@@ -74,11 +75,13 @@ fn mentions_secret(text: &str) -> bool {
     })
 }
 
-/// Writes a manifest. k3s detects the change without a restart.
+/// A step that writes a manifest file to the manifests directory of k3s. k3s detects the change
+/// without a restart.
 pub(crate) struct WriteManifestStep(FileStep);
 
 impl WriteManifestStep {
-    /// Creates the step. The diff is hidden if the old or the new content has a Secret.
+    /// Creates a step that writes the manifest of `addon`. The diff is hidden if the old or the new
+    /// content has a Secret, or if both together exceed `MAX_DIFF_INPUT`.
     pub(crate) fn new(addon: &str, content: &str) -> Result<Self> {
         let path = manifest_path(addon);
         let present = read_optional(&path)?.map_or_else(Vec::new, |file| file.content);
@@ -123,7 +126,7 @@ impl Step for WriteManifestStep {
     }
 }
 
-/// Removes the file of a manifest that smartup wrote.
+/// A step that removes the file of a manifest that smartup wrote.
 pub(crate) struct RemoveManifestStep {
     pub(crate) path: PathBuf,
 }

@@ -14,7 +14,8 @@ use crate::Membership;
 /// A diff travels to the workstation in a single protocol message.
 const MAX_DIFF_INPUT: usize = 1 << 20;
 
-/// Returns the steps that write the payload, and that remove the items that an earlier payload had.
+/// Returns the steps that write the `env`, `files` and `manifests` of cluster.yaml to this host,
+/// and that remove the items that cluster.yaml no longer lists.
 ///
 /// The steps must run after the unit file and the record of the k3s data exist, and before k3s
 /// starts. A changed variable or file marks the k3s unit for a restart. A changed manifest does not.

@@ -1,13 +1,15 @@
-//! A snapshot that is kept away from the servers: taken, tried, encrypted, and put into each store;
-//! the oldest go.
+//! Backs up etcd to the backup targets. A backup saves a snapshot, verifies the snapshot with a
+//! trial restore, encrypts and uploads the snapshot, and then deletes the oldest stored snapshots.
 
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{JoinToken, Role, SnapshotSchedule, SnapshotStore, StoreUrl};
-use engine::{Context as _, Error, ErrorKind, ErrorReason, Host, HostFacts, HostLock, Result};
+use cluster::{BackupTarget, BackupUrl, JoinToken, Role, SnapshotSchedule};
+use engine::{
+    Context as _, Error, ErrorKind, ErrorReason, Host, HostFacts, HostLock, Result, RetryPolicy,
+};
 use jiff::{SignedDuration, Timestamp};
 use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, NodeInfo};
@@ -16,46 +18,50 @@ use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use tokio::time::Instant;
 
-use super::schedule::{FOLDER, load_schedule};
+use super::schedule::{DIRECTORY, load_schedule};
 use super::sealed_archive::seal_snapshot;
 use super::store::{OpenStore, StoredName, StoredSnapshot};
 use super::{own_token, server_membership};
 use crate::disruption::admin_client;
 use crate::membership::Membership;
 
-/// Keeps two of these apart; others may work on the host meanwhile.
+/// The lock file that prevents concurrent backups. The file is separate from the host lock, so that
+/// other operations can run during a backup.
 const LOCK: &str = "/run/smartup-snapshot.lock";
-/// Prefix of such a snapshot as long as it is on the server.
+/// The name prefix of the temporary snapshot that a backup saves on the server.
 const PREFIX: &str = "smartup-scheduled";
-/// The `ConfigMap` in `kube-system` whose UID provides [`StoredName::lineage`].
+/// The name of the `ConfigMap` in `kube-system` whose UID identifies the backup lineage
+/// ([`StoredName::lineage`]).
 const LINEAGE: &str = "smartup-backup-lineage";
 /// The time for which [`start_new_lineage`] retries after transient API errors.
 const LINEAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const LINEAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Result of a snapshot that was kept away from the servers.
+/// The result of a backup that reached at least one backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupReport {
-    /// Name in the stores.
+    /// The name of the snapshot in the backup targets.
     pub name: String,
-    /// The stores that have it.
-    pub targets: Vec<StoreUrl>,
-    /// Problems that came up all the same: with other stores, or with the trial.
+    /// The backup targets that received the snapshot.
+    pub targets: Vec<BackupUrl>,
+    /// The errors that did not prevent the backup: failures of other backup targets, a failure to
+    /// delete old snapshots, or a skipped trial restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<String>,
 }
 
-/// Store that gets a snapshot.
+/// A backup target that is due for a new snapshot.
 struct DueStore<'a> {
-    url: &'a StoreUrl,
+    url: &'a BackupUrl,
     open: OpenStore,
-    /// This cluster's snapshots there, the oldest first.
+    /// The snapshots of this cluster's current lineage in the backup target, oldest first.
     listed: Vec<StoredSnapshot>,
 }
 
-/// Takes a snapshot, tries it, and puts it into the stores of this server's schedule.
+/// Saves a snapshot, verifies the snapshot with a trial restore, and uploads the snapshot to the
+/// backup targets in this server's schedule.
+///
 /// With `only_if_due`, only one server runs the backup, and only for the targets whose newest
 /// snapshot is old enough. Returns `None` if this server has nothing to do.
 ///
@@ -67,7 +73,7 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
         return Ok(None);
     };
     let _lock = HostLock::acquire(Path::new(LOCK))?;
-    let cluster = cluster_digits(&membership)?;
+    let cluster = cluster_id(&membership)?;
     let lineage = ensure_lineage(&config_maps().await?).await?;
     let StoreSurvey {
         due,
@@ -75,7 +81,7 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
         mut failures,
     } = survey_stores(&schedule, &cluster, &lineage, only_if_due).await;
     if due.is_empty() {
-        note_newest(&schedule, &newest);
+        record_newest(&schedule, &newest);
         return join_failures(&failures).map(|()| None);
     }
     let name = StoredName {
@@ -89,7 +95,7 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     engine::remove_file(&snapshot.path)?;
     let stores = sent?;
     newest.extend(stores.iter().map(|_| name.taken));
-    note_newest(&schedule, &newest);
+    record_newest(&schedule, &newest);
     if stores.is_empty() {
         join_failures(&failures)?;
     }
@@ -100,19 +106,20 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     }))
 }
 
-/// Checks that this server can run a backup. Returns `None` if a scheduled backup is skipped here.
+/// Checks that this server can run a backup, and returns the membership, the backup schedule and
+/// the host facts. Returns `None` if this server skips a scheduled backup.
 async fn check_backup(
     only_if_due: bool,
 ) -> Result<Option<(Membership, SnapshotSchedule, HostFacts)>> {
     let membership = server_membership()?;
     // Until a restore is complete, the restored data can contain the original cluster's lineage.
     if RestoreMarker::load()?.is_some() {
-        let what = "cannot back up while a restore is in progress on this server";
+        let description = "cannot back up while a restore is in progress on this server";
         if only_if_due {
-            tracing::warn!("{what}");
+            tracing::warn!("{description}");
             return Ok(None);
         }
-        return Err(Error::refused(what).hint("complete the restore first"));
+        return Err(Error::refused(description).hint("complete the restore first"));
     }
     let schedule = load_schedule()?.ok_or_else(|| {
         Error::refused("no backup target is configured on this server")
@@ -125,8 +132,8 @@ async fn check_backup(
     Ok(Some((membership, schedule, facts)))
 }
 
-/// Returns true if this server holds the VIP, or is the [`backup_server`] of a cluster with an
-/// endpoint.
+/// Returns true if this server is responsible for scheduled backups: the server holds the VIP, or
+/// is the [`backup_server`] of a cluster with an endpoint.
 async fn runs_scheduled_backups(membership: &Membership, facts: &HostFacts) -> Result<bool> {
     if membership.vip().is_some() {
         return Ok(membership.holds_vip(facts));
@@ -142,7 +149,9 @@ async fn runs_scheduled_backups(membership: &Membership, facts: &HostFacts) -> R
     }
 }
 
-/// Returns the lowest name of the API servers that are Ready or only wait for a CNI plugin.
+/// Returns the name of the server that runs scheduled backups: the alphabetically first server that
+/// is not a witness and that is Ready or only waits for a CNI plugin. Returns `None` if there is no
+/// such server.
 fn backup_server(nodes: &[NodeInfo]) -> Option<&str> {
     nodes
         .iter()
@@ -156,7 +165,7 @@ pub(crate) async fn preview_backup(only_if_due: bool) -> Result<Vec<String>> {
     let Some((membership, schedule, _)) = check_backup(only_if_due).await? else {
         return Ok(Vec::new());
     };
-    let cluster = cluster_digits(&membership)?;
+    let cluster = cluster_id(&membership)?;
     // Before the first backup there is no lineage, and the empty lineage matches no snapshot.
     let lineage = read_lineage(&config_maps().await?).await?;
     let survey = survey_stores(
@@ -176,9 +185,10 @@ pub(crate) async fn preview_backup(only_if_due: bool) -> Result<Vec<String>> {
     Ok(survey.due.iter().map(upload).collect())
 }
 
-/// Notes up to when all stores have snapshots. `newest` has a time for each store that is up to
-/// date; where one is not, the note stays as it is, and grows old.
-fn note_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
+/// Records the time up to which all backup targets have snapshots. `newest` contains one time for
+/// each target that is up to date. If any target is not up to date, the recorded time is left
+/// unchanged, so that the backup eventually appears overdue.
+fn record_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
     let path = Path::new(SnapshotSchedule::NEWEST_PATH);
     if newest.len() == schedule.targets.len()
         && let Some(time) = newest.iter().min()
@@ -188,8 +198,8 @@ fn note_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
     }
 }
 
-/// Takes a snapshot that stays on the server only until it is elsewhere, so its token is not kept
-/// with it.
+/// Saves a temporary snapshot for a backup. The server token is not stored with the snapshot,
+/// because the snapshot is deleted from the server after the upload.
 async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     engine::audit_changes();
@@ -197,15 +207,16 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
     k3s::save_snapshot(&prefix, membership.port).await
 }
 
-/// Returns the value of [`StoredName::cluster`] for this server's cluster.
+/// Returns the ID that identifies this cluster in the names of backups ([`StoredName::cluster`]):
+/// eight hex digits of a hash of the server CA certificate and the API host.
 ///
 /// # Errors
 /// Fails if the server CA certificate cannot be read.
-pub fn cluster_digits(membership: &Membership) -> Result<String> {
-    let mut whose =
+pub fn cluster_id(membership: &Membership) -> Result<String> {
+    let mut identity =
         fs::read(k3s::paths::server_ca()).context("cannot read the cluster CA certificate")?;
-    whose.extend(membership.api.host().to_string().bytes());
-    let mut digits = engine::encode_hex(&Sha256::digest(whose));
+    identity.extend(membership.api.host().to_string().bytes());
+    let mut digits = engine::encode_hex(&Sha256::digest(identity));
     digits.truncate(8);
     Ok(digits)
 }
@@ -216,9 +227,9 @@ async fn config_maps() -> Result<Api<ConfigMap>> {
 }
 
 fn lineage_error(verb: &str, error: &kube::Error) -> Error {
-    let why = k3s::describe_api_error(error);
+    let message = k3s::describe_api_error(error);
     Error::failed(format!(
-        "cannot {verb} ConfigMap kube-system/{LINEAGE}: {why}"
+        "cannot {verb} ConfigMap kube-system/{LINEAGE}: {message}"
     ))
     .hint("check the Kubernetes API with `smartup status`, then run the command again")
 }
@@ -229,14 +240,16 @@ fn lineage_of(config_map: &ConfigMap) -> Result<String> {
     digits.ok_or_else(|| Error::failed(format!("ConfigMap kube-system/{LINEAGE} has no UID")))
 }
 
-/// Returns the current lineage, or `None` if no backup has run since the setup or the last restore.
+/// Returns the ID of the current backup lineage, or `None` if no backup has run since the setup or
+/// the last restore.
 async fn read_lineage(api: &Api<ConfigMap>) -> Result<Option<String>> {
     let found = api.get_opt(LINEAGE).await;
     let found = found.map_err(|e| lineage_error("read", &e))?;
     found.as_ref().map(lineage_of).transpose()
 }
 
-/// Returns the current lineage, and creates the `ConfigMap` if it is missing.
+/// Returns the ID of the current backup lineage, and creates the lineage `ConfigMap` if it is
+/// missing.
 async fn ensure_lineage(api: &Api<ConfigMap>) -> Result<String> {
     if let Some(lineage) = read_lineage(api).await? {
         return Ok(lineage);
@@ -257,8 +270,9 @@ async fn ensure_lineage(api: &Api<ConfigMap>) -> Result<String> {
     }
 }
 
-/// Deletes the lineage that a restore brought back, so that the next backup starts a new lineage.
-/// Call this function on the restored server before the restore marker is cleared.
+/// Deletes the backup lineage `ConfigMap` that a restore brought back, so that the next backup
+/// starts a new lineage. Call this function on the restored server before the restore marker is
+/// cleared.
 ///
 /// # Errors
 /// Fails if the API rejects the request or remains unavailable for two minutes.
@@ -267,67 +281,67 @@ pub async fn start_new_lineage() -> Result<()> {
 }
 
 async fn delete_lineage(api: &Api<ConfigMap>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        match api.delete(LINEAGE, &DeleteParams::default()).await {
-            Ok(_) => return Ok(()),
-            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(()),
-            Err(e) if k3s::is_transient(&e) && started.elapsed() < LINEAGE_TIMEOUT => {
-                tokio::time::sleep(LINEAGE_RETRY_INTERVAL).await;
-            }
-            Err(e) => return Err(lineage_error("delete", &e)),
-        }
+    let params = DeleteParams::default();
+    let deleted = RetryPolicy::every(LINEAGE_RETRY_INTERVAL)
+        .with_timeout(LINEAGE_TIMEOUT)
+        .run(|| api.delete(LINEAGE, &params), k3s::is_transient)
+        .await;
+    match deleted {
+        Ok(_) => Ok(()),
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+        Err(e) => Err(lineage_error("delete", &e)),
     }
 }
 
-/// Returns the time of the current lineage's newest snapshot in each backup location. This function
-/// changes nothing.
+/// Returns, for each backup target, the time of the newest snapshot in the current lineage, or
+/// `None` if the target has no such snapshot. This function changes nothing.
 ///
 /// # Errors
 /// Fails if the cluster or its lineage cannot be determined.
 pub async fn newest_snapshots(
     schedule: &SnapshotSchedule,
-) -> Result<Vec<(StoreUrl, Result<Option<Timestamp>>)>> {
-    let cluster = cluster_digits(&server_membership()?)?;
+) -> Result<Vec<(BackupUrl, Result<Option<Timestamp>>)>> {
+    let cluster = cluster_id(&server_membership()?)?;
     let lineage = read_lineage(&config_maps().await?).await?;
-    let asked = schedule.targets.iter().map(async |store| {
+    let requests = schedule.targets.iter().map(async |store| {
         let (_, listed) = list_own(store, &cluster, lineage.as_deref()).await?;
         Ok(listed.last().map(|snapshot| snapshot.name.taken))
     });
-    let answers = futures::future::join_all(asked).await;
+    let results = futures::future::join_all(requests).await;
     let urls = schedule.targets.iter().map(|store| store.url.clone());
-    Ok(urls.zip(answers).collect())
+    Ok(urls.zip(results).collect())
 }
 
-/// Opens a backup location and lists the snapshots of one lineage, oldest first.
+/// Opens a backup target, and lists the snapshots of `cluster` and `lineage`, oldest first.
 async fn list_own(
-    store: &SnapshotStore,
+    store: &BackupTarget,
     cluster: &str,
     lineage: Option<&str>,
 ) -> Result<(OpenStore, Vec<StoredSnapshot>)> {
-    let open = OpenStore::new(store, Path::new(FOLDER))?;
+    let open = OpenStore::new(store, Path::new(DIRECTORY))?;
     let mut listed = open.list().await?;
     listed.retain(|snapshot| is_own(&snapshot.name, cluster, lineage));
     Ok((open, listed))
 }
 
-/// Returns true if a stored snapshot counts for this cluster's retention and schedule.
+/// Returns true if a stored snapshot belongs to `cluster` and `lineage`, and therefore counts for
+/// the retention limit and the backup schedule.
 fn is_own(name: &StoredName, cluster: &str, lineage: Option<&str>) -> bool {
     name.cluster == cluster && lineage == Some(name.lineage.as_str())
 }
 
-/// Result of asking all stores.
+/// The result of checking which backup targets are due for a snapshot.
 #[derive(Default)]
 struct StoreSurvey<'a> {
-    /// Stores that get a snapshot now.
+    /// The backup targets that are due for a snapshot.
     due: Vec<DueStore<'a>>,
-    /// Time of the newest snapshot in each store that needs none.
+    /// The time of the newest snapshot in each backup target that is not due.
     newest: Vec<Timestamp>,
-    /// Errors of the others.
+    /// The errors of the backup targets that could not be checked.
     failures: Vec<Error>,
 }
 
-/// Asks each store whether it needs a snapshot.
+/// Lists the snapshots in each backup target to determine whether the target is due for a snapshot.
 async fn survey_stores<'a>(
     schedule: &'a SnapshotSchedule,
     cluster: &str,
@@ -362,19 +376,21 @@ async fn survey_stores<'a>(
     survey
 }
 
-/// Difference between the clocks of two servers that counts for nothing.
-const SKEW: SignedDuration = SignedDuration::from_mins(10);
+/// The maximum time by which a stored snapshot can be dated in the future and still count. The
+/// tolerance covers clock differences between servers.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
 
-/// Leaves out snapshots of a server whose clock was ahead: they would be the newest for years.
+/// Filters out snapshots that are dated in the future, because the clock of a server was ahead.
+/// Such a snapshot could otherwise count as the newest snapshot for years.
 ///
 /// # Errors
-/// Refused when most are from the future: then it is this server's clock that is wrong, and what it
-/// takes for old would go.
+/// Refuses if most snapshots are dated in the future. The clock of this server is then probably
+/// wrong, and pruning would delete the wrong snapshots.
 fn without_future(listed: Vec<StoredSnapshot>, now: Timestamp) -> Result<Vec<StoredSnapshot>> {
     let all = listed.len();
     let past: Vec<StoredSnapshot> = listed
         .into_iter()
-        .filter(|snapshot| snapshot.name.taken <= now + SKEW)
+        .filter(|snapshot| snapshot.name.taken <= now + MAX_CLOCK_SKEW)
         .collect();
     if past.len() * 2 < all {
         return Err(Error::refused(format!(
@@ -389,28 +405,30 @@ fn without_future(listed: Vec<StoredSnapshot>, now: Timestamp) -> Result<Vec<Sto
     Ok(past)
 }
 
-/// True if the next snapshot is to be taken.
+/// Returns true if a backup is due: there is no snapshot, or the newest snapshot is at least as old
+/// as the interval `every`.
 fn is_due(newest: Option<Timestamp>, every: Duration, now: Timestamp) -> bool {
     newest.is_none_or(|newest| {
         Duration::try_from(now.duration_since(newest)).is_ok_and(|age| age >= every)
     })
 }
 
-/// Tries the snapshot, and puts it into the stores. Answers those that have it.
+/// Verifies a snapshot with a trial restore, and uploads the encrypted snapshot to the `due` backup
+/// targets. Returns the targets that received the snapshot. Appends non-fatal errors to `failures`.
 async fn send_snapshot(
     snapshot: &EtcdSnapshot,
     schedule: &SnapshotSchedule,
     name: &StoredName,
     due: &[DueStore<'_>],
     failures: &mut Vec<Error>,
-) -> Result<Vec<StoreUrl>> {
+) -> Result<Vec<BackupUrl>> {
     let token = own_token()?.ok_or_else(|| {
         Error::failed("k3s has not written the server token yet")
             .hint("wait until k3s is ready (see `smartup status --local`), and try again")
     })?;
-    let is_tried = match k3s::restore::try_snapshot(&snapshot.path, &token).await {
+    let is_verified = match k3s::restore::try_snapshot(&snapshot.path, &token).await {
         Ok(()) => true,
-        // not tried, which is better than none
+        // The trial restore could not run. An unverified backup is better than no backup.
         Err(e) if e.kind == ErrorKind::Refused => {
             failures.push(e);
             false
@@ -418,19 +436,22 @@ async fn send_snapshot(
         Err(e) => return Err(e),
     };
     let sealed = Path::new(Host::STATE).join("snapshot.tar.age");
-    let made = seal(snapshot, token, schedule, &sealed).await;
+    let seal_result = seal(snapshot, token, schedule, &sealed).await;
     let mut stores = Vec::new();
-    if made.is_ok() {
+    if seal_result.is_ok() {
         for store in due {
-            let prune = if is_tried { schedule.keep } else { u16::MAX };
-            match put_and_prune(store, name, &sealed, prune).await {
-                Ok(()) => stores.push(store.url.clone()),
+            let keep = if is_verified { schedule.keep } else { u16::MAX };
+            match put_and_prune(store, name, &sealed, keep).await {
+                Ok(prune_error) => {
+                    stores.push(store.url.clone());
+                    failures.extend(prune_error);
+                }
                 Err(e) => failures.push(e),
             }
         }
     }
     engine::remove_file(&sealed)?;
-    made.map(|()| stores)
+    seal_result.map(|()| stores)
 }
 
 async fn seal(
@@ -441,25 +462,31 @@ async fn seal(
 ) -> Result<()> {
     let (from, to) = (snapshot.path.clone(), target.to_owned());
     let recipients = schedule.recipients.clone();
-    let done =
+    let result =
         tokio::task::spawn_blocking(move || seal_snapshot(&from, &token, &recipients, &to)).await;
-    done.context("cannot encrypt the snapshot")?
+    result.context("cannot encrypt the snapshot")?
 }
 
+/// Uploads a snapshot, and then deletes the oldest snapshots beyond `keep`. Fails only if the upload
+/// fails. Returns the error of a failed deletion as a value.
 async fn put_and_prune(
     store: &DueStore<'_>,
     name: &StoredName,
     sealed: &Path,
     keep: u16,
-) -> Result<()> {
+) -> Result<Option<Error>> {
     store.open.put(name, sealed).await?;
     for old in surplus(&store.listed, keep) {
-        store.open.remove(&old.name).await?;
+        if let Err(e) = store.open.remove(&old.name).await {
+            let description = format!("cannot delete the old snapshot {}", old.name);
+            return Ok(Some(e.within(description)));
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
-/// Snapshots that go, so that so many are left with a new one.
+/// Returns the oldest snapshots, which must be deleted so that `keep` snapshots remain after a new
+/// upload.
 fn surplus(listed: &[StoredSnapshot], keep: u16) -> &[StoredSnapshot] {
     let count = (listed.len() + 1).saturating_sub(keep.into());
     &listed[..count.min(listed.len())]
@@ -507,7 +534,7 @@ mod tests {
         assert!(is_due(None, every, at(0)));
         assert!(!is_due(Some(at(0)), every, at(11)));
         assert!(is_due(Some(at(0)), every, at(12)));
-        assert!(!is_due(Some(at(0)), every, at(0) - SKEW));
+        assert!(!is_due(Some(at(0)), every, at(0) - MAX_CLOCK_SKEW));
     }
 
     #[test]
@@ -531,15 +558,15 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_wrong_costs_no_snapshot() {
+    fn a_wrong_clock_does_not_cause_snapshots_to_be_pruned() {
         let (now, future) = (stored(4).name.taken, stored(9000));
         let mut listed: Vec<_> = (0..5).map(stored).collect();
         let past = listed.clone();
         listed.push(future);
         assert_eq!(without_future(listed.clone(), now).unwrap(), past);
         let long_ago = stored(-9000).name.taken;
-        let why = without_future(listed, long_ago).unwrap_err();
-        assert_eq!(why.kind, ErrorKind::Refused);
+        let error = without_future(listed, long_ago).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
         assert!(without_future(Vec::new(), now).unwrap().is_empty());
     }
 
@@ -553,7 +580,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lineage_lasts_until_a_restore() {
+    async fn a_lineage_persists_until_a_restore() {
         let fake = FakeApi::default();
         let api: Api<ConfigMap> = Api::namespaced(fake.client(), "kube-system");
         let mut created = 0_u32;
@@ -597,8 +624,11 @@ mod tests {
 
         bucket.corrupt_next_upload();
         let failed = put_and_prune(&store, &new, archive.path(), 1).await;
-        let what = failed.unwrap_err().what;
-        assert!(what.contains("wrong checksum and was deleted"), "{what}");
+        let description = failed.unwrap_err().message;
+        assert!(
+            description.contains("wrong checksum and was deleted"),
+            "{description}"
+        );
         assert_eq!(bucket.names(), [old.to_string()]);
 
         put_and_prune(&store, &new, archive.path(), 1)
@@ -607,8 +637,26 @@ mod tests {
         assert_eq!(bucket.names(), [new.to_string()]);
     }
 
+    #[tokio::test]
+    async fn an_upload_succeeds_even_if_pruning_fails() {
+        let new = stored(1).name;
+        let archive = tempfile::NamedTempFile::new().unwrap();
+        fs::write(archive.path(), "new").unwrap();
+        // The bucket rejects the deletion, because the listed snapshot does not exist.
+        let bucket = FakeS3::start();
+        let store = DueStore {
+            url: &bucket.url,
+            open: bucket.open(),
+            listed: vec![stored(0)],
+        };
+        let uploaded = put_and_prune(&store, &new, archive.path(), 1).await;
+        let error = uploaded.unwrap().unwrap().chain();
+        assert!(error.contains("cannot delete the old snapshot"), "{error}");
+        assert_eq!(bucket.names(), [new.to_string()]);
+    }
+
     #[test]
-    fn the_oldest_go() {
+    fn the_oldest_snapshots_are_pruned() {
         let listed: Vec<_> = (0..5).map(stored).collect();
         assert!(surplus(&listed, 6).is_empty());
         assert_eq!(surplus(&listed, 4), &listed[..2]);

@@ -1,5 +1,5 @@
-//! Snapshots of etcd and the restore from one, on this host: for the commands and for
-//! `smartup node` alike.
+//! Saves and restores etcd snapshots on this host. Both the local commands and `smartup node` use
+//! this module.
 
 mod backup;
 mod report;
@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, ApiHost, HostOptions, JoinTicket, JoinToken, NodeName, Role};
+use cluster::{AgeRecipient, ApiHost, HostOptions, JoinCredentials, JoinToken, NodeName, Role};
 use engine::{Error, ErrorReason, Host, HostLock, Result, StepPlan, read_optional, run_plans};
 use fleet::protocol::WireSecret;
 use k3s::restore::{
@@ -25,18 +25,18 @@ use k3s::{
 use kube::Client;
 
 pub(crate) use backup::preview_backup;
-pub use backup::{BackupReport, back_up, cluster_digits, newest_snapshots, start_new_lineage};
+pub use backup::{BackupReport, back_up, cluster_id, newest_snapshots, start_new_lineage};
 pub use report::{
-    FittingToken, FoundSnapshot, ListedSnapshot, RestoreResult, RestoreState, TokenKeeping,
+    FoundSnapshot, ListedSnapshot, MatchingToken, RestoreResult, RestoreState, TokenStorage,
 };
 pub use schedule::{load_schedule, schedule_plan};
 pub use sealed_archive::{OpenedSnapshot, open_snapshot};
-pub use token_store::{KeptToken, SnapshotTokensStep};
+pub use token_store::{SnapshotTokensStep, StoredToken};
 
 use crate::disruption::acquire_cluster_lease;
 use crate::membership::Membership;
+use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::{HostSetup, SetupParts, SetupRequest, VrrpChoice};
-use crate::ticket::issue_tickets;
 
 fn own_membership() -> Result<Membership> {
     Membership::load()?.ok_or_else(|| {
@@ -45,7 +45,7 @@ fn own_membership() -> Result<Membership> {
     })
 }
 
-/// Membership of this server.
+/// Returns the membership record that the setup saved on this server.
 ///
 /// # Errors
 /// Refuses if this host is not a server with etcd.
@@ -72,7 +72,8 @@ fn require_etcd() -> Result<()> {
     Ok(())
 }
 
-/// The token that this server's k3s has.
+/// Returns the current server token of k3s on this server, or `None` if k3s has not written the
+/// token file.
 pub(crate) fn own_token() -> Result<Option<JoinToken>> {
     let Some(file) = read_optional(&k3s::paths::node_token())? else {
         return Ok(None);
@@ -82,11 +83,11 @@ pub(crate) fn own_token() -> Result<Option<JoinToken>> {
     ))?))
 }
 
-/// Takes a snapshot, and keeps the token with it, encrypted for these recipients, or else for those
-/// that this server was told.
+/// Saves an etcd snapshot, and stores the server token with the snapshot. The token is encrypted
+/// for `recipients`, or for the server's recorded recipients if the list is empty.
 ///
 /// # Errors
-/// When k3s cannot take one, or something cannot be written.
+/// Fails if k3s cannot save the snapshot, or if a file cannot be written.
 pub async fn save_snapshot(
     name: &SnapshotName,
     recipients: &[AgeRecipient],
@@ -96,10 +97,11 @@ pub async fn save_snapshot(
     save_with_token(&membership, name, recipients).await
 }
 
-/// The same for an operation that has the host's lock.
+/// Saves an etcd snapshot and the server token, like [`save_snapshot`]. The caller must hold the
+/// host lock.
 ///
 /// # Errors
-/// As [`save_snapshot`].
+/// Fails if k3s cannot save the snapshot, or if a file cannot be written.
 pub(crate) async fn save_with_token(
     membership: &Membership,
     name: &SnapshotName,
@@ -108,9 +110,9 @@ pub(crate) async fn save_with_token(
     let token = require_own_token()?;
     engine::audit_changes();
     let snapshot = k3s::save_snapshot(name, membership.port).await?;
-    let recipients = or_saved(recipients, membership);
+    let recipients = recipients_or_saved(recipients, membership);
     let token = token_store::store_token(&snapshot.path, &token, recipients)?;
-    token_store::tidy_tokens(&k3s::snapshot_folder()?, &membership.snapshot_recipients)?;
+    token_store::reconcile_tokens(&k3s::snapshot_directory()?, &membership.snapshot_recipients)?;
     Ok(ListedSnapshot { snapshot, token })
 }
 
@@ -131,59 +133,63 @@ pub(crate) fn preview_save(name: &SnapshotName) -> Result<Vec<String>> {
     Ok(vec![format!(
         "save a snapshot with the prefix {} in {}",
         String::from(name.clone()),
-        k3s::snapshot_folder()?.display()
+        k3s::snapshot_directory()?.display()
     )])
 }
 
-fn or_saved<'a>(given: &'a [AgeRecipient], membership: &'a Membership) -> &'a [AgeRecipient] {
-    if given.is_empty() {
+fn recipients_or_saved<'a>(
+    provided: &'a [AgeRecipient],
+    membership: &'a Membership,
+) -> &'a [AgeRecipient] {
+    if provided.is_empty() {
         &membership.snapshot_recipients
     } else {
-        given
+        provided
     }
 }
 
-/// Keeps the token that the cluster has had until now with each snapshot that has none beside it:
-/// k3s's own ones, which nobody could restore without. For whom it is encrypted: as with
-/// [`save_snapshot`].
+/// Stores the cluster's previous server token for each snapshot that has no stored token. The
+/// snapshots that k3s saves on its own cannot be restored without that token. The token is
+/// encrypted for `recipients`, or for the server's recorded recipients if the list is empty.
 ///
 /// # Errors
-/// When it cannot be written.
-pub fn keep_token_of_snapshots(
+/// Fails if a token file cannot be written.
+pub fn store_missing_snapshot_tokens(
     token: &JoinToken,
     recipients: &[AgeRecipient],
     membership: &Membership,
 ) -> Result<()> {
-    let recipients = or_saved(recipients, membership);
+    let recipients = recipients_or_saved(recipients, membership);
     for snapshot in k3s::list_snapshots()? {
-        if KeptToken::of(&snapshot.path)?.keeping() == TokenKeeping::None {
+        if StoredToken::of(&snapshot.path)?.storage() == TokenStorage::None {
             token_store::store_token(&snapshot.path, token, recipients)?;
         }
     }
-    token_store::tidy_tokens(&k3s::snapshot_folder()?, &membership.snapshot_recipients)
+    token_store::reconcile_tokens(&k3s::snapshot_directory()?, &membership.snapshot_recipients)
 }
 
-/// The snapshots on this host, and how their tokens are kept.
+/// Returns the etcd snapshots on this server, each with the way in which its server token is
+/// stored.
 ///
 /// # Errors
-/// When they cannot be read.
+/// Fails if the snapshots or the token files cannot be read.
 pub fn list_snapshots() -> Result<Vec<ListedSnapshot>> {
     server_membership()?;
     k3s::list_snapshots()?
         .into_iter()
         .map(|s| {
             Ok(ListedSnapshot {
-                token: KeptToken::of(&s.path)?.keeping(),
+                token: StoredToken::of(&s.path)?.storage(),
                 snapshot: s,
             })
         })
         .collect()
 }
 
-/// Examines what a restore of this snapshot would find here. Changes nothing.
+/// Returns the state of this host and of the snapshot before a restore. Changes nothing.
 ///
 /// # Errors
-/// When this host cannot be looked at.
+/// Fails if the state of this host cannot be read.
 pub async fn examine_restore(
     host: &Host,
     snapshot: &str,
@@ -233,34 +239,37 @@ pub async fn examine_restore(
     })
 }
 
-fn examine_snapshot(snapshot: EtcdSnapshot, given: Option<&JoinToken>) -> Result<FoundSnapshot> {
-    let kept = KeptToken::of(&snapshot.path)?;
+fn examine_snapshot(snapshot: EtcdSnapshot, provided: Option<&JoinToken>) -> Result<FoundSnapshot> {
+    let stored = StoredToken::of(&snapshot.path)?;
     let read = SnapshotFile::read(&snapshot.path);
     let own = own_token()?;
-    let plain = if let KeptToken::Plain(token) = &kept {
+    let plain = if let StoredToken::Plain(token) = &stored {
         Some(token)
     } else {
         None
     };
     let (error, token) = match &read {
-        Ok(file) => (None, fitting_token(file, given, plain, own.as_ref())),
-        Err(e) => (Some(e.chain()), FittingToken::None),
+        Ok(file) => (
+            None,
+            find_matching_token(file, provided, plain, own.as_ref()),
+        ),
+        Err(e) => (Some(e.chain()), MatchingToken::None),
     };
-    let fitting = match token {
-        FittingToken::Provided => given,
-        FittingToken::Stored => plain,
-        FittingToken::Current => own.as_ref(),
-        FittingToken::None => None,
+    let matching = match token {
+        MatchingToken::Provided => provided,
+        MatchingToken::Stored => plain,
+        MatchingToken::Current => own.as_ref(),
+        MatchingToken::None => None,
     };
-    let same_cluster = match (&read, fitting) {
+    let same_cluster = match (&read, matching) {
         (Ok(file), Some(token)) => file.belongs_to_this_cluster(&snapshot.path, token)?,
         _ => false,
     };
-    let changed_settings = match (&read, fitting) {
+    let changed_settings = match (&read, matching) {
         (Ok(file), Some(token)) => find_changes(file, &snapshot.path, token, own.as_ref())?,
         _ => Vec::new(),
     };
-    let encrypted_token = if let KeptToken::Sealed(text) = kept {
+    let encrypted_token = if let StoredToken::Sealed(text) = stored {
         Some(text)
     } else {
         None
@@ -295,7 +304,7 @@ fn find_changes(
         changes.push(KeptSetting::Token);
     }
     // Without an agent token, agent nodes use the server token.
-    if let Some(agent) = file.agents_secret(path, token)?
+    if let Some(agent) = file.stored_agent_token(path, token)?
         && differs(&agent, own_agent.as_ref().or(own))
     {
         changes.push(KeptSetting::AgentToken);
@@ -306,31 +315,38 @@ fn find_changes(
     Ok(changes)
 }
 
-/// The token that is the snapshot's. Where the file does not tell, the nearest is taken.
-fn fitting_token(
+/// Returns which server token matches the snapshot. If a token is provided, only that token is
+/// checked. If the snapshot contains no token hash, the stored token takes precedence over the
+/// current token.
+fn find_matching_token(
     file: &SnapshotFile,
-    given: Option<&JoinToken>,
-    kept: Option<&JoinToken>,
+    provided: Option<&JoinToken>,
+    stored: Option<&JoinToken>,
     own: Option<&JoinToken>,
-) -> FittingToken {
-    let all = match given {
-        Some(token) => vec![(FittingToken::Provided, Some(token))],
-        None => vec![(FittingToken::Stored, kept), (FittingToken::Current, own)],
+) -> MatchingToken {
+    let candidates = match provided {
+        Some(token) => vec![(MatchingToken::Provided, Some(token))],
+        None => vec![
+            (MatchingToken::Stored, stored),
+            (MatchingToken::Current, own),
+        ],
     };
-    all.into_iter()
+    candidates
+        .into_iter()
         .find(|(_, token)| token.is_some_and(|token| file.accepts_token(token) != Some(false)))
-        .map_or(FittingToken::None, |(which, _)| which)
+        .map_or(MatchingToken::None, |(source, _)| source)
 }
 
-/// Stops k3s on this server, until another one has been restored.
+/// Stops k3s on this server until another server has been restored. Returns a description of each
+/// change.
 ///
 /// # Errors
-/// Refused when another operation is under way; when k3s does not stop.
+/// Refuses if another operation is in progress. Fails if k3s does not stop.
 pub async fn stop_for_restore(host: &Host) -> Result<Vec<String>> {
     server_membership()?;
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     if let Ok(client) = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await {
-        nothing_else(host, &client).await?;
+        check_no_other_operation(host, &client).await?;
     }
     let mut plan = StepPlan::default();
     plan.push(WriteMarkerStep(RestoreMarker::begin_now(
@@ -346,8 +362,9 @@ pub async fn stop_for_restore(host: &Host) -> Result<Vec<String>> {
     )])
 }
 
-/// Checks, where the API answers, that no other operation of smartup's is under way.
-async fn nothing_else(host: &Host, client: &Client) -> Result<()> {
+/// Refuses if another smartup operation is in progress. The check is skipped if the API is
+/// unavailable.
+async fn check_no_other_operation(host: &Host, client: &Client) -> Result<()> {
     let lease = acquire_cluster_lease(host, client, "restoring a snapshot");
     match tokio::time::timeout(Duration::from_secs(30), lease).await {
         Ok(Ok(lease)) => {
@@ -357,19 +374,20 @@ async fn nothing_else(host: &Host, client: &Client) -> Result<()> {
         Ok(Err(e)) if e.kind == engine::ErrorKind::Refused => Err(e),
         // A restore must also work if the damaged data makes the API deny the request.
         Ok(Err(e)) if !e.is(ErrorReason::ApiUnavailable) => {
-            let what = format!(
+            let description = format!(
                 "continuing without the Lease that blocks other smartup \
                 operations: {}",
                 e.chain()
             );
-            host.reporter.warn(what, None);
+            host.reporter.warn(description, None);
             Ok(())
         }
         Ok(Err(_)) | Err(_) => Ok(()),
     }
 }
 
-/// Request that sets this host up as it was, in its new place in the cluster.
+/// Returns the request that sets up this host with its recorded options after a restore. `first` is
+/// true for the server on which the snapshot was restored.
 fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>) -> SetupRequest {
     SetupRequest {
         options: HostOptions {
@@ -397,20 +415,86 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
     }
 }
 
-/// Restores this server: a cluster of one, with the data of the snapshot. All other servers must
-/// have been stopped. `servers` contains the addresses of the servers that rejoin afterwards.
+/// Restores this server from a snapshot as a cluster with one member. All other servers must have
+/// been stopped. `servers` contains the addresses of the servers that rejoin afterwards. If
+/// `finish` is true, the function also removes the restore marker.
 ///
 /// # Errors
-/// Refused when another server serves the cluster, or no token goes with the snapshot; invalid when
-/// the snapshot is none.
+/// Refuses if another server still serves the cluster, or if no server token matches the snapshot.
+/// Returns `Invalid` if the file is not a snapshot.
 pub async fn restore_snapshot(
     host: &Host,
     snapshot: &str,
     token: Option<JoinToken>,
     servers: &[IpAddr],
-    last: bool,
+    finish: bool,
 ) -> Result<RestoreResult> {
     let membership = server_membership()?;
+    refuse_witness(&membership)?;
+    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+    let state = examine_restore(host, snapshot, token.as_ref()).await?;
+    if let Some(found) = &state.found {
+        found.check_settings(&state)?;
+    }
+    let found = EtcdSnapshot::find(snapshot)?;
+    let Some(FoundSnapshot {
+        error: None,
+        token: token_source,
+        encrypted_secrets,
+        ..
+    }) = state.found
+    else {
+        SnapshotFile::read(&found.path)?;
+        return Err(Error::failed(format!(
+            "cannot restore {}",
+            found.path.display()
+        )));
+    };
+    let token = snapshot_token(&found.path, token_source, token)?;
+    check_no_other_server(host, &membership, &state).await?;
+
+    let marker = resume_or_begin_restore(host, &found.path, state.marker).await?;
+    let started_at = marker.started_at;
+    let is_restored = matches!(marker.stage, RestoreStage::Restored { .. });
+    // The first server uses the token without a CA hash, because the CA comes from the snapshot.
+    let bare_token = JoinToken::parse(token.password())?;
+    let before = if is_restored {
+        StepPlan::default()
+    } else {
+        cluster_reset_plan(&found.path, marker, &bare_token, encrypted_secrets)?
+    };
+    run_plans(host, &[&before]).await?;
+    let setup =
+        HostSetup::resolve(host, rejoin_request(&membership, true, Some(bare_token))).await?;
+    let SetupParts {
+        prepare,
+        start,
+        api,
+        node,
+        ..
+    } = setup.plan_parts(host).await?;
+    run_plans(host, &[&prepare, &start, &api, &node]).await?;
+    start_new_lineage().await?;
+    if finish {
+        RestoreMarker::clear()?;
+    }
+    let name = k3s::node_name(&host.facts)?;
+    Ok(RestoreResult {
+        changes: vec![if is_restored {
+            format!(
+                "{name}: resumed and completed the interrupted restore from {}",
+                found.path.display()
+            )
+        } else {
+            format!("{name}: restored from {}", found.path.display())
+        }],
+        old_data_dirs: old_data(started_at),
+        tickets: issue_tokens_for_all_roles(&setup.membership, servers).await?,
+    })
+}
+
+/// Refuses a restore on a witness, which cannot serve the Kubernetes API.
+fn refuse_witness(membership: &Membership) -> Result<()> {
     if membership.witness {
         return Err(Error::refused(
             "cannot restore on a witness (etcd-only server): the restored cluster would have no \
@@ -421,104 +505,86 @@ pub async fn restore_snapshot(
              then run `smartup snapshot rejoin` on this host",
         ));
     }
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let seen = examine_restore(host, snapshot, token.as_ref()).await?;
-    if let Some(found) = &seen.found {
-        found.check_settings(&seen)?;
-    }
-    let found = EtcdSnapshot::find(snapshot)?;
-    let Some(FoundSnapshot {
-        error: None,
-        token: fit,
-        encrypted_secrets,
-        ..
-    }) = seen.found
-    else {
-        SnapshotFile::read(&found.path)?;
-        return Err(Error::failed(format!(
-            "cannot restore {}",
-            found.path.display()
-        )));
-    };
-    let token = match (fit, token, KeptToken::of(&found.path)?) {
-        (FittingToken::Provided, Some(token), _)
-        | (FittingToken::Stored, _, KeptToken::Plain(token)) => Some(token),
-        (FittingToken::Current, ..) => own_token()?,
+    Ok(())
+}
+
+/// Returns the server token of a snapshot, from the location that `source` names. Refuses if no
+/// token matches the snapshot.
+fn snapshot_token(
+    snapshot: &Path,
+    source: MatchingToken,
+    provided: Option<JoinToken>,
+) -> Result<JoinToken> {
+    let token = match (source, provided, StoredToken::of(snapshot)?) {
+        (MatchingToken::Provided, Some(token), _)
+        | (MatchingToken::Stored, _, StoredToken::Plain(token)) => Some(token),
+        (MatchingToken::Current, ..) => own_token()?,
         _ => None,
     };
-    let token = token.ok_or_else(|| report::no_token(&found.path))?;
-    check_alone(host, &membership, &seen).await?;
+    token.ok_or_else(|| report::token_mismatch_error(snapshot))
+}
 
-    let whole = RestoreStage::Restored {
-        snapshot: found.path.clone(),
+/// Returns the restore marker for restoring `snapshot`. Reuses `existing` if that marker belongs to
+/// an interrupted restore of the same snapshot. Otherwise, stops the cluster reset of any earlier
+/// run and returns a new marker.
+async fn resume_or_begin_restore(
+    host: &Host,
+    snapshot: &Path,
+    existing: Option<RestoreMarker>,
+) -> Result<RestoreMarker> {
+    let restored = RestoreStage::Restored {
+        snapshot: snapshot.to_owned(),
     };
-    let begun = RestoreStage::Restoring {
-        snapshot: found.path.clone(),
+    let restoring = RestoreStage::Restoring {
+        snapshot: snapshot.to_owned(),
     };
-    let mark = match seen.marker {
-        Some(mark) if mark.stage == whole || mark.stage == begun => mark,
+    match existing {
+        Some(marker) if marker.stage == restored || marker.stage == restoring => Ok(marker),
         _ => {
-            ClusterResetStep::forget_earlier_run(host).await?;
-            RestoreMarker::begin_now(begun)
+            ClusterResetStep::stop_earlier_run(host).await?;
+            Ok(RestoreMarker::begin_now(restoring))
         }
-    };
-    let (at, through) = (mark.started_at, mark.stage == whole);
-    // the first server's token is the bare secret: its CA is the one in the snapshot
-    let bare = JoinToken::parse(token.password())?;
-    let mut before = StepPlan::default();
-    if !through {
-        let agent_token = SnapshotFile::read(&found.path)?.agents_secret(&found.path, &bare)?;
-        before.push(WriteMarkerStep(mark));
-        before.push(StopUnitStep {
-            unit: k3s::paths::unit(Role::Server),
-        });
-        before.append(restore_env_step(
-            true,
-            Some(bare.clone()),
-            agent_token,
-            Some(encrypted_secrets),
-        ));
-        before.push(ClusterResetStep {
-            snapshot: found.path.clone(),
-            encrypted_secrets,
-        });
     }
-    run_plans(host, &[&before]).await?;
-    let setup = HostSetup::resolve(host, rejoin_request(&membership, true, Some(bare))).await?;
-    let SetupParts {
-        prepare,
-        start,
-        api,
-        node,
-        ..
-    } = setup.plan_parts(host).await?;
-    run_plans(host, &[&prepare, &start, &api, &node]).await?;
-    start_new_lineage().await?;
-    if last {
-        RestoreMarker::clear()?;
-    }
-    let name = k3s::node_name(&host.facts)?;
-    Ok(RestoreResult {
-        changes: vec![if through {
-            format!(
-                "{name}: resumed and completed the interrupted restore from {}",
-                found.path.display()
-            )
-        } else {
-            format!("{name}: restored from {}", found.path.display())
-        }],
-        old_data_dirs: old_data(at),
-        tickets: issue_tickets(&setup.membership, servers).await?,
-    })
+}
+
+/// Returns the steps that write the restore marker, stop k3s and reset etcd to the snapshot.
+/// `token` is the server token of the snapshot, without a CA hash.
+fn cluster_reset_plan(
+    snapshot: &Path,
+    marker: RestoreMarker,
+    token: &JoinToken,
+    encrypted_secrets: bool,
+) -> Result<StepPlan> {
+    let agent_token = SnapshotFile::read(snapshot)?.stored_agent_token(snapshot, token)?;
+    let mut plan = StepPlan::default();
+    plan.push(WriteMarkerStep(marker));
+    plan.push(StopUnitStep {
+        unit: k3s::paths::unit(Role::Server),
+    });
+    plan.append(restore_env_step(
+        true,
+        Some(token.clone()),
+        agent_token,
+        Some(encrypted_secrets),
+    ));
+    plan.push(ClusterResetStep {
+        snapshot: snapshot.to_owned(),
+        encrypted_secrets,
+    });
+    Ok(plan)
 }
 
 /// Checks that no other server still runs the old cluster. Both clusters would use one API address
 /// and the same agents.
-async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) -> Result<()> {
-    if !seen.healthy.is_empty() {
+async fn check_no_other_server(
+    host: &Host,
+    membership: &Membership,
+    state: &RestoreState,
+) -> Result<()> {
+    if !state.healthy.is_empty() {
         return Err(other_servers_error(format!(
             "cannot restore while other etcd members are running: {}",
-            seen.healthy.join(", ")
+            state.healthy.join(", ")
         )));
     }
     let is_served_elsewhere = match membership.vip() {
@@ -534,7 +600,7 @@ async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) 
             let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
             let own = ApiHost::Ip(membership.node_ip).url(membership.port);
             let endpoint = membership.api_url();
-            let is_ready_here = seen.running && k3s::check_api(kubeconfig, &own).await.is_ok();
+            let is_ready_here = state.running && k3s::check_api(kubeconfig, &own).await.is_ok();
             !is_ready_here && k3s::check_api(kubeconfig, &endpoint).await.is_ok()
         }
     };
@@ -548,42 +614,44 @@ async fn check_alone(host: &Host, membership: &Membership, seen: &RestoreState) 
     Ok(())
 }
 
-/// Refusal of a restore beside other servers that run.
-fn other_servers_error(what: String) -> Error {
-    Error::refused(what).hint("run `smartup snapshot stop` on every other server first")
+/// Returns the error that refuses a restore while other servers are running.
+fn other_servers_error(description: String) -> Error {
+    Error::refused(description).hint("run `smartup snapshot stop` on every other server first")
 }
 
-/// Brings this host into the restored cluster: a server's old data is set aside, and it joins; an
-/// agent starts anew.
+/// Joins this host to the restored cluster. A server archives its old data and then joins. An agent
+/// node restarts k3s. If `finish` is true, a server also removes its restore marker. Returns a
+/// description of each change.
 ///
 /// # Errors
-/// Refused on a server that was not stopped for a restore; when the cluster does not take it.
+/// Refuses on a server that was not stopped for a restore. Fails if the cluster does not admit the
+/// host.
 pub async fn rejoin_cluster(
     host: &Host,
-    ticket: Option<JoinTicket>,
-    last: bool,
+    credentials: Option<JoinCredentials>,
+    finish: bool,
 ) -> Result<Vec<String>> {
     let membership = own_membership()?;
     let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
     let name = k3s::node_name(&host.facts)?;
-    let setup = rejoin_setup(host, &membership, ticket).await?;
+    let setup = rejoin_setup(host, &membership, credentials).await?;
     if membership.role == Role::Agent {
         if Installation::is_adopted() && !accepts_own_agent_token(&setup).await? {
             let plan = k3s::token_step(Role::Agent, setup.k3s.token.clone(), None);
             run_plans(host, &[&plan]).await?;
         }
         engine::mark_changed(&k3s::paths::unit(Role::Agent))?;
-        return settle_in(host, &setup)
+        return run_setup(host, &setup)
             .await
             .map(|()| vec![format!("{name}: restarted k3s")]);
     }
-    let mark = stopped_marker(&name)?;
-    let folder = ArchiveDataStep::archive_folder(mark.started_at);
-    if mark.stage == RestoreStage::Stopped {
-        let joined = setup.k3s.join_target().ask_cluster(Role::Server).await?;
+    let marker = stopped_marker(&name)?;
+    let directory = ArchiveDataStep::archive_directory(marker.started_at);
+    if marker.stage == RestoreStage::Stopped {
+        let joined = setup.k3s.join_target().query_cluster(Role::Server).await?;
         k3s::check_etcd_access(&setup.k3s).await?;
-        let here = read_optional(&k3s::paths::server_ca())?;
-        let identity = here.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
+        let local_ca = read_optional(&k3s::paths::server_ca())?;
+        let identity = local_ca.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
         let mut before = StepPlan::default();
         before.push(StopUnitStep {
             unit: k3s::paths::unit(Role::Server),
@@ -598,32 +666,33 @@ pub async fn rejoin_cluster(
         run_plans(host, &[&before]).await?;
     }
     write_rejoin_drop_in(host, &membership.api_url()).await?;
-    settle_in(host, &setup).await?;
+    run_setup(host, &setup).await?;
     remove_rejoin_drop_in(host).await?;
-    if last {
+    if finish {
         RestoreMarker::clear()?;
     } else {
         RestoreMarker {
-            started_at: mark.started_at,
+            started_at: marker.started_at,
             stage: RestoreStage::Rejoined,
         }
         .save()?;
     }
     Ok(vec![format!(
         "{name}: rejoined the cluster (previous data moved to {})",
-        folder.display()
+        directory.display()
     )])
 }
 
-/// True if the restored cluster accepts the token that this agent node already has. An adopted
-/// agent node keeps such a token, because smartup cannot change a token on the command line.
+/// Returns true if the restored cluster accepts the token that this agent node already has. An
+/// adopted agent node keeps such a token, because smartup cannot change a token on the command line
+/// of k3s.
 async fn accepts_own_agent_token(setup: &HostSetup) -> Result<bool> {
     let Some(text) = k3s::effective_settings(Role::Agent)?.token()? else {
         return Ok(false);
     };
     let mut target = setup.k3s.join_target();
     target.token = JoinToken::parse(&text)?;
-    match target.ask_cluster(Role::Agent).await {
+    match target.query_cluster(Role::Agent).await {
         Ok(_) => Ok(true),
         Err(e) if e.kind == engine::ErrorKind::Invalid => Ok(false),
         Err(e) => Err(e),
@@ -631,16 +700,19 @@ async fn accepts_own_agent_token(setup: &HostSetup) -> Result<bool> {
 }
 
 /// Runs the checks of [`rejoin_cluster`], and returns the changes that rejoining would make.
-pub(crate) async fn preview_rejoin(host: &Host, ticket: Option<JoinTicket>) -> Result<Vec<String>> {
+pub(crate) async fn preview_rejoin(
+    host: &Host,
+    credentials: Option<JoinCredentials>,
+) -> Result<Vec<String>> {
     let membership = own_membership()?;
-    let setup = rejoin_setup(host, &membership, ticket).await?;
+    let setup = rejoin_setup(host, &membership, credentials).await?;
     let mut changes = Vec::new();
     if membership.role == Role::Server {
         let marker = stopped_marker(&k3s::node_name(&host.facts)?)?;
         if marker.stage == RestoreStage::Stopped {
-            setup.k3s.join_target().ask_cluster(Role::Server).await?;
+            setup.k3s.join_target().query_cluster(Role::Server).await?;
             k3s::check_etcd_access(&setup.k3s).await?;
-            let directory = ArchiveDataStep::archive_folder(marker.started_at);
+            let directory = ArchiveDataStep::archive_directory(marker.started_at);
             changes.push(format!("move the etcd data to {}", directory.display()));
         }
     }
@@ -648,17 +720,18 @@ pub(crate) async fn preview_rejoin(host: &Host, ticket: Option<JoinTicket>) -> R
     Ok(changes)
 }
 
-/// Returns the setup with which this host rejoins. Fails if the host has no token.
+/// Returns the setup with which this host rejoins the restored cluster. Fails if the host has no
+/// token for that cluster.
 async fn rejoin_setup(
     host: &Host,
     membership: &Membership,
-    ticket: Option<JoinTicket>,
+    credentials: Option<JoinCredentials>,
 ) -> Result<HostSetup> {
     let mut setup = HostSetup::resolve(host, rejoin_request(membership, false, None)).await?;
-    if let Some(ticket) = ticket {
-        setup.accept_ticket(ticket)?;
+    if let Some(credentials) = credentials {
+        setup.accept_join_token(credentials)?;
     }
-    if setup.awaits_ticket {
+    if setup.awaits_join_token {
         return Err(
             Error::invalid("this host has no token for the restored cluster").hint(format!(
                 "run `smartup token create --role {}` on the restored server, and then `smartup \
@@ -690,34 +763,36 @@ fn stopped_marker(name: &NodeName) -> Result<RestoreMarker> {
         })
 }
 
-async fn settle_in(host: &Host, setup: &HostSetup) -> Result<()> {
+async fn run_setup(host: &Host, setup: &HostSetup) -> Result<()> {
     let parts = setup.plan_parts(host).await?;
     run_plans(host, &parts.all()).await
 }
 
-/// The restore is through. Forgets nodes that are new hosts now: their passwords would be refused.
+/// Completes a restore, and removes the restore marker. Deletes the Nodes in `stale_nodes`, whose
+/// hosts were reinstalled after the snapshot, because k3s would reject their new node passwords.
+/// Returns a description of each change.
 ///
 /// # Errors
-/// When the API does not do it.
-pub async fn finish_restore(host: &Host, forget: &[NodeName]) -> Result<Vec<String>> {
-    let mut done = Vec::new();
-    if !forget.is_empty() {
+/// Fails if a Node cannot be deleted.
+pub async fn finish_restore(host: &Host, stale_nodes: &[NodeName]) -> Result<Vec<String>> {
+    let mut changes = Vec::new();
+    if !stale_nodes.is_empty() {
         let client = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await?;
-        for name in forget {
+        for name in stale_nodes {
             if k3s::delete_node_with_password(host, &client, name.as_str()).await? {
-                done.push(format!("deleted node {name} and its node password Secret"));
+                changes.push(format!("deleted node {name} and its node password Secret"));
             }
         }
     }
     remove_rejoin_drop_in(host).await?;
     RestoreMarker::clear()?;
-    Ok(done)
+    Ok(changes)
 }
 
-/// A secret that came as text.
+/// Parses an optional server token from a protocol message.
 ///
 /// # Errors
-/// When it is no token.
+/// Fails if the text is not a valid token.
 pub fn parse_token(secret: Option<WireSecret>) -> Result<Option<JoinToken>> {
     Ok(secret.map(|s| JoinToken::parse(&s.0)).transpose()?)
 }

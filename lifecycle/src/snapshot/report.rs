@@ -1,103 +1,111 @@
-//! A host's reports on its snapshots, and on what a restore would find.
+//! The reports that a host sends about its snapshots and about its state before and after a
+//! restore.
 
 use std::path::{Path, PathBuf};
 
 use cluster::{NodeName, Role};
 use engine::{Error, Result};
-use fleet::protocol::JoinTickets;
+use fleet::protocol::JoinTokens;
 use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, KeptSetting, Quorum};
 use serde::{Deserialize, Serialize};
 
-/// A snapshot, and how its token is kept.
+/// An etcd snapshot on a server, with the way in which the snapshot's server token is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedSnapshot {
-    /// The snapshot.
+    /// The etcd snapshot file.
     #[serde(flatten)]
     pub snapshot: EtcdSnapshot,
-    /// Way in which its token is kept.
-    pub token: TokenKeeping,
+    /// The way in which the server token of the snapshot is stored.
+    pub token: TokenStorage,
 }
 
-/// Way in which the token of a snapshot is kept.
+/// The way in which the server token of a snapshot is stored on a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TokenKeeping {
-    /// In a file that only root can read.
+pub enum TokenStorage {
+    /// The server token of the snapshot is stored unencrypted in a file that only root can read.
     Plain,
-    /// Encrypted with age.
+    /// The server token of the snapshot is stored encrypted with age.
     Encrypted,
-    /// Not at all.
+    /// No server token is stored with the snapshot.
     None,
 }
 
-/// State of a host before a restore.
+/// The state of a host before a restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreState {
-    /// The node name.
+    /// The node name of the host that was examined for the restore.
     pub node: NodeName,
-    /// Part in the cluster; None = smartup has not set it up.
+    /// The role of the host in the cluster (server or agent), or `None` if smartup has not set up
+    /// the host.
     pub role: Option<Role>,
-    /// True if its k3s runs.
+    /// True if k3s is running on the host.
     pub running: bool,
-    /// Number of members that its etcd counts; None = it does not answer.
+    /// The numbers of voting and healthy etcd members, or `None` if etcd does not respond on the
+    /// host.
     pub quorum: Option<Quorum>,
-    /// Other members of its etcd that are healthy, by name.
+    /// The names of the other voting etcd members that are healthy.
     pub healthy: Vec<String>,
-    /// Progress of a restore here.
+    /// The progress of a restore on the host, or `None` if no restore is in progress.
     pub marker: Option<RestoreMarker>,
-    /// The snapshot, if this host has it.
+    /// The result of inspecting the snapshot to restore, or `None` if the host is not a server or
+    /// does not have the snapshot.
     pub found: Option<FoundSnapshot>,
     /// The k3s settings that smartup cannot change on this server.
     pub fixed_settings: Vec<KeptSetting>,
 }
 
-/// A snapshot that could be restored.
+/// The result of inspecting a snapshot file before a restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FoundSnapshot {
-    /// The snapshot.
+    /// The etcd snapshot file.
     pub snapshot: EtcdSnapshot,
-    /// Reason why it cannot be restored; None = it can.
+    /// The reason why the snapshot cannot be restored, or `None` if the file is a readable
+    /// snapshot.
     pub error: Option<String>,
-    /// The token that goes with it.
-    pub token: FittingToken,
-    /// True if the snapshot contains the private key of this server's CA.
+    /// The source of the server token that matches the snapshot.
+    pub token: MatchingToken,
+    /// True if the snapshot comes from this server's cluster, which means that the snapshot
+    /// contains the private key of this server's CA.
     pub same_cluster: bool,
-    /// True if Secrets are encrypted in it.
+    /// True if the Secrets in the snapshot are encrypted.
     pub encrypted_secrets: bool,
-    /// The encrypted token that is kept with it, in base64.
+    /// The age-encrypted server token that is stored with the snapshot, in base64. `None` if no
+    /// encrypted token is stored.
     pub encrypted_token: Option<String>,
     /// The k3s settings that every server must change to run with the data of the snapshot.
     pub changed_settings: Vec<KeptSetting>,
 }
 
-/// The token that goes with a snapshot.
+/// The source of the server token that matches a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FittingToken {
-    /// The one that was given.
+pub enum MatchingToken {
+    /// The token that the caller provided matches the snapshot.
     Provided,
-    /// The one beside it.
+    /// The unencrypted server token that is stored with the snapshot matches the snapshot.
     Stored,
-    /// This host's own.
+    /// The current server token of the host matches the snapshot.
     Current,
-    /// None of them: it was taken with another one.
+    /// No available server token matches the snapshot, or the snapshot is unreadable.
     None,
 }
 
-/// A server that has been restored.
+/// The result of restoring a server from a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreResult {
-    /// A description of each change.
+    /// A description of each change that the restore made on the server.
     pub changes: Vec<String>,
-    /// Folders into which k3s moved the old data.
+    /// The directories into which k3s moved the previous etcd data during the restore.
     pub old_data_dirs: Vec<PathBuf>,
-    /// Tickets with which the others join.
-    pub tickets: JoinTickets,
+    /// The join tokens with which the other nodes rejoin the restored cluster.
+    pub tickets: JoinTokens,
 }
 
 impl FoundSnapshot {
-    /// Checks that `server` can get the settings that the snapshot requires.
+    /// Checks that smartup can change every k3s setting on `server` for which the snapshot requires
+    /// another value.
     ///
     /// # Errors
     /// Refuses if a setting must change that smartup cannot change on that server.
@@ -114,27 +122,29 @@ impl FoundSnapshot {
         }
     }
 
-    /// Checks that it can be restored.
+    /// Checks that the snapshot can be restored.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns `Invalid` if the file is not a readable snapshot. Refuses if no server token matches
+    /// the snapshot.
     pub fn check_usable(&self) -> Result<()> {
         match (&self.error, self.token) {
-            (Some(why), _) => Err(Error::invalid(why.clone())),
-            (None, FittingToken::None) if self.encrypted_token.is_some() => {
-                Err(no_token(&self.snapshot.path).hint(
+            (Some(reason), _) => Err(Error::invalid(reason.clone())),
+            (None, MatchingToken::None) if self.encrypted_token.is_some() => {
+                Err(token_mismatch_error(&self.snapshot.path).hint(
                     "pass --identity FILE to decrypt the server token that is stored with the \
                  snapshot, or pass the server token directly with --token-file FILE",
                 ))
             }
-            (None, FittingToken::None) => Err(no_token(&self.snapshot.path)),
+            (None, MatchingToken::None) => Err(token_mismatch_error(&self.snapshot.path)),
             (None, _) => Ok(()),
         }
     }
 }
 
-/// k3s could not read the cluster's keys.
-pub fn no_token(snapshot: &Path) -> Error {
+/// Returns the error for a snapshot without a matching server token. Without the token, k3s cannot
+/// decrypt the cluster's keys.
+pub fn token_mismatch_error(snapshot: &Path) -> Error {
     Error::refused(format!(
         "cannot restore {}: the snapshot was saved with a different server token",
         snapshot.display()

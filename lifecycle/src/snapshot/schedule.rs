@@ -1,4 +1,4 @@
-//! The schedule of snapshots that are kept away from the servers: its files and its timer.
+//! Manages the configuration files and the systemd timer for scheduled backups.
 
 use std::path::{Path, PathBuf};
 
@@ -10,21 +10,21 @@ use engine::{
 use fleet::snapshot::ScheduleWire;
 use templates::snapshot::{BackupService, BackupTimer};
 
-use crate::program_copy::ProgramCopyStep;
+use crate::binary_copy::BinaryCopyStep;
 
-/// Folder of the schedule and of the keys of its stores.
-pub(crate) const FOLDER: &str = "/etc/smartup";
-/// Path of the schedule.
+/// The directory that contains the backup schedule and the credentials of the backup targets.
+pub(crate) const DIRECTORY: &str = "/etc/smartup";
+/// The path of the backup schedule file.
 const SCHEDULE: &str = SnapshotSchedule::PATH;
-const PROGRAM: &str = "/usr/local/sbin/smartup-snapshot";
+const BINARY: &str = "/usr/local/sbin/smartup-snapshot";
 const SERVICE: &str = "smartup-snapshot.service";
 /// The systemd timer that starts scheduled backups.
 pub(crate) const TIMER: &str = "smartup-snapshot.timer";
 
-/// The schedule of this server; None where there is none.
+/// Returns the backup schedule of this server, or `None` if no schedule is configured.
 ///
 /// # Errors
-/// When it cannot be read or is damaged.
+/// Fails if the schedule file cannot be read or parsed.
 pub fn load_schedule() -> Result<Option<SnapshotSchedule>> {
     let Some(file) = read_optional(Path::new(SCHEDULE))? else {
         return Ok(None);
@@ -39,21 +39,22 @@ pub fn load_schedule() -> Result<Option<SnapshotSchedule>> {
 }
 
 fn key_file(store: usize) -> PathBuf {
-    Path::new(FOLDER).join(format!("snapshot-target-{store}.key"))
+    Path::new(DIRECTORY).join(format!("snapshot-target-{store}.key"))
 }
 
-/// The steps that give this server the schedule of cluster.yaml, or take away the one that it had.
+/// Returns the steps that install the backup schedule from cluster.yaml on this server. If
+/// `desired` is `None`, the steps remove the existing schedule.
 ///
 /// # Errors
-/// None in practice.
-pub fn schedule_plan(sent: Option<&ScheduleWire>) -> Result<StepPlan> {
+/// Fails if the schedule or the systemd units cannot be generated.
+pub fn schedule_plan(desired: Option<&ScheduleWire>) -> Result<StepPlan> {
     let mut plan = StepPlan::default();
-    let keys = sent.map_or(0, |sent| sent.keys.len());
+    let keys = desired.map_or(0, |desired| desired.keys.len());
     let leftover = (keys..).map(key_file).take_while(|path| path.exists());
-    let mut unwanted: Vec<PathBuf> = leftover.collect();
-    if let Some(sent) = sent {
-        let mut schedule = sent.schedule.clone();
-        for (index, (store, key)) in schedule.targets.iter_mut().zip(&sent.keys).enumerate() {
+    let mut obsolete: Vec<PathBuf> = leftover.collect();
+    if let Some(desired) = desired {
+        let mut schedule = desired.schedule.clone();
+        for (index, (store, key)) in schedule.targets.iter_mut().zip(&desired.keys).enumerate() {
             store.key_file = key_file(index);
             let key = FileStep::new(key_file(index), key.0.as_str());
             plan.push(key.with_mode(0o600).with_hidden_diff());
@@ -63,9 +64,9 @@ pub fn schedule_plan(sent: Option<&ScheduleWire>) -> Result<StepPlan> {
         plan.push(FileStep::new(SCHEDULE, text + "\n").with_mode(0o600));
         plan.append(timer_plan()?);
     } else if Path::new(SCHEDULE).exists() {
-        unwanted.push(SCHEDULE.into());
+        obsolete.push(SCHEDULE.into());
     }
-    for path in unwanted {
+    for path in obsolete {
         let read_by = SERVICE.to_owned();
         plan.push(RestoreFileStep { path, read_by });
     }
@@ -75,12 +76,12 @@ pub fn schedule_plan(sent: Option<&ScheduleWire>) -> Result<StepPlan> {
 fn timer_plan() -> Result<StepPlan> {
     let k3s_unit = k3s::paths::unit(Role::Server);
     let service = BackupService {
-        program: PROGRAM,
+        program: BINARY,
         schedule: SCHEDULE,
         k3s_unit: &k3s_unit,
     };
     let mut plan = StepPlan::default();
-    plan.push(ProgramCopyStep::new(PROGRAM, SERVICE)?);
+    plan.push(BinaryCopyStep::new(BINARY, SERVICE)?);
     for (unit, text) in [
         (SERVICE, service.render()?),
         (TIMER, BackupTimer {}.render()?),

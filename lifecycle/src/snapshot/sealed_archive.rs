@@ -1,5 +1,5 @@
-//! A snapshot on its way to a store: with its token in an archive of tar's, encrypted with age.
-//! Without smartup: `age -d -i KEY FILE | tar x`.
+//! The backup format: a tar archive that contains a snapshot and its server token, encrypted with
+//! age. To extract an archive without smartup, run `age -d -i KEY FILE | tar x`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Cursor, Read};
@@ -13,50 +13,52 @@ use tempfile::TempDir;
 
 use crate::age::{self, AgeIdentity};
 
-/// Name of the token in the archive: that of the snapshot with this at its end, as
-/// `snapshot restore` looks for it.
-const TOKEN: &str = ".token";
-/// Size of a block of tar's, in bytes.
-const BLOCK: u64 = 512;
+/// The suffix that is appended to the snapshot name to name the token file in the archive.
+/// `snapshot restore` searches for a token file with this suffix.
+const TOKEN_SUFFIX: &str = ".token";
+/// The size of a tar block, in bytes.
+const BLOCK_SIZE: u64 = 512;
 
 /// A decrypted snapshot in a private temporary directory. Dropping the value deletes the directory.
 #[derive(Debug)]
 pub struct OpenedSnapshot {
-    /// File of the snapshot.
+    /// The path of the decrypted snapshot file.
     pub path: PathBuf,
-    /// The token that it was taken with.
+    /// The server token that the cluster had when the snapshot was saved.
     pub token: JoinToken,
     _directory: TempDir,
 }
 
-/// Writes a snapshot and its token, encrypted for the recipients, to `target`.
+/// Writes a backup archive to `target`: a tar archive of the snapshot and its server token,
+/// encrypted with age for `recipients`.
 ///
 /// # Errors
-/// When something cannot be read or written.
+/// Fails if the snapshot cannot be read, or if the archive cannot be written.
 pub fn seal_snapshot(
     snapshot: &Path,
     token: &JoinToken,
     recipients: &[AgeRecipient],
     target: &Path,
 ) -> Result<()> {
-    let what = format!("cannot read {}", snapshot.display());
+    let context = format!("cannot read {}", snapshot.display());
     let name = snapshot.file_name().unwrap_or_default().to_string_lossy();
-    let file = File::open(snapshot).context(&what)?;
-    let size = file.metadata().context(&what)?.len();
+    let file = File::open(snapshot).context(&context)?;
+    let size = file.metadata().context(&context)?.len();
     let text = format!("{}\n", token.expose()).into_bytes();
-    let token_size = u64::try_from(text.len()).context(&what)?;
-    let token_name = format!("{name}{TOKEN}");
+    let token_size = u64::try_from(text.len()).context(&context)?;
+    let token_name = format!("{name}{TOKEN_SUFFIX}");
     let archive = archive_entry(&name, size, BufReader::new(file))?
         .chain(archive_entry(&token_name, token_size, Cursor::new(text))?)
-        .chain(io::repeat(0).take(2 * BLOCK));
-    let what = format!("cannot write {}", target.display());
+        .chain(io::repeat(0).take(2 * BLOCK_SIZE));
+    let context = format!("cannot write {}", target.display());
     let mut options = fs::OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let sealed = BufWriter::new(options.open(target).context(&what)?);
+    let sealed = BufWriter::new(options.open(target).context(&context)?);
     age::encrypt_stream(archive, sealed, recipients)
 }
 
-/// A file as it is in an archive: its header, its content, and zeros to the end of a block.
+/// Returns a reader for one tar entry: the header, the content, and zero padding to the end of the
+/// block.
 fn archive_entry(name: &str, size: u64, content: impl Read) -> Result<impl Read> {
     let mut header = Header::new_gnu();
     header
@@ -66,13 +68,14 @@ fn archive_entry(name: &str, size: u64, content: impl Read) -> Result<impl Read>
     header.set_mode(0o600);
     header.set_cksum();
     let head = Cursor::new(header.as_bytes().to_vec());
-    let padding = size.next_multiple_of(BLOCK) - size;
+    let padding = size.next_multiple_of(BLOCK_SIZE) - size;
     Ok(head
         .chain(content.take(size))
         .chain(io::repeat(0).take(padding)))
 }
 
-/// Decrypts an archive. Only the current user can read the snapshot, and the token stays in memory.
+/// Decrypts a backup archive, and extracts the snapshot into a temporary directory that only the
+/// current user can read. The server token stays in memory.
 ///
 /// # Errors
 /// Fails if the archive is corrupt, if no identity matches, or if the snapshot cannot be written.
@@ -88,7 +91,7 @@ pub fn open_snapshot(sealed: &Path, identities: &[AgeIdentity]) -> Result<Opened
     let mut token = None;
     for entry in archive.entries().context(UNPACK_FAILED)? {
         let mut entry = entry.context(UNPACK_FAILED)?;
-        if entry.path_bytes().ends_with(TOKEN.as_bytes()) {
+        if entry.path_bytes().ends_with(TOKEN_SUFFIX.as_bytes()) {
             let text = io::read_to_string(&mut entry).context(UNPACK_FAILED)?;
             token = Some(JoinToken::parse(text.trim())?);
         } else {
@@ -118,14 +121,15 @@ pub(super) mod tests {
     use crate::age::tests::{IDENTITY, RECIPIENT};
 
     /// The size of a plaintext chunk in the age format, in bytes.
-    const CHUNK: usize = 64 << 10;
+    const CHUNK_SIZE: usize = 64 << 10;
 
-    /// Returns data that spans several age chunks.
+    /// Returns test data that spans several age chunks.
     pub(crate) fn content() -> Vec<u8> {
         (0..50_001_u32).flat_map(u32::to_le_bytes).collect()
     }
 
-    /// Returns an archive with a snapshot named `smartup-h1-1797964423` and the token `s3cret`.
+    /// Returns an encrypted test archive with a snapshot named `smartup-h1-1797964423` and the
+    /// token `s3cret`.
     pub(crate) fn sealed(content: &[u8]) -> NamedTempFile {
         let directory = tempfile::tempdir().unwrap();
         let snapshot = directory.path().join("smartup-h1-1797964423");
@@ -155,7 +159,7 @@ pub(super) mod tests {
     fn truncation_after_the_tar_end_marker_is_detected() {
         // Two headers, the token and the first end marker take four blocks. The last chunk then
         // contains only the second end marker.
-        let archive = sealed(&vec![7; CHUNK - 4 * 512]);
+        let archive = sealed(&vec![7; CHUNK_SIZE - 4 * 512]);
         let identities = AgeIdentity::parse_all(IDENTITY).unwrap();
         open_snapshot(archive.path(), &identities).unwrap();
         let size = fs::metadata(archive.path()).unwrap().len();

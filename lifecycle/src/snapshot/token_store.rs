@@ -1,5 +1,5 @@
-//! The token that belongs to a snapshot: without it nobody can restore the snapshot, since k3s
-//! encrypts the cluster's keys with it.
+//! Stores the server token of each snapshot. A snapshot cannot be restored without the token,
+//! because k3s encrypts the cluster's keys with the token.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -13,79 +13,88 @@ use engine::{
     Context as _, Host, Result, Step, StepState, read_optional, remove_file, write_atomically,
 };
 
-use super::report::TokenKeeping;
+use super::report::TokenStorage;
 use crate::age;
 
-/// Path under which the token of a snapshot is kept: in a folder beside k3s's. In that one k3s
-/// takes every file for a snapshot.
+/// Returns the path of a snapshot's token file, without the suffix. Tokens are stored in a sibling
+/// of the snapshot directory, because k3s treats every file in the snapshot directory as a
+/// snapshot.
 fn token_path(snapshot: &Path) -> PathBuf {
     let name = snapshot.file_name().unwrap_or_default();
     snapshot
         .parent()
         .unwrap_or(Path::new("/"))
-        .with_file_name(FOLDER)
+        .with_file_name(DIRECTORY)
         .join(name)
 }
 
-/// Folder of the tokens, beside the snapshots' folder.
-const FOLDER: &str = "snapshot-tokens";
-const PLAIN: &str = ".token";
-const SEALED: &str = ".token.age";
+/// The name of the directory that stores the server tokens of snapshots. The directory is a sibling
+/// of the snapshot directory.
+const DIRECTORY: &str = "snapshot-tokens";
+const PLAIN_SUFFIX: &str = ".token";
+const SEALED_SUFFIX: &str = ".token.age";
 
-fn with_suffix(path: &Path, end: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut path = path.as_os_str().to_owned();
-    path.push(end);
+    path.push(suffix);
     path.into()
 }
 
-/// Keeps the token, for root alone; encrypted if there is somebody to encrypt it for.
+/// Stores the server token of a snapshot in a file that only root can read. The token is encrypted
+/// with age unless `recipients` is empty.
 ///
 /// # Errors
-/// When it cannot be written.
+/// Fails if the token file cannot be written.
 pub fn store_token(
     snapshot: &Path,
     token: &JoinToken,
     recipients: &[AgeRecipient],
-) -> Result<TokenKeeping> {
-    let place = token_path(snapshot);
-    let folder = place.parent().unwrap_or(Path::new("/"));
+) -> Result<TokenStorage> {
+    let base_path = token_path(snapshot);
+    let directory = base_path.parent().unwrap_or(Path::new("/"));
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(folder)
-        .context(format!("cannot create {}", folder.display()))?;
+        .create(directory)
+        .context(format!("cannot create {}", directory.display()))?;
     let text = format!("{}\n", token.expose());
     if recipients.is_empty() {
-        write_atomically(&with_suffix(&place, PLAIN), text.as_bytes(), 0o600)?;
-        return Ok(TokenKeeping::Plain);
+        write_atomically(
+            &with_suffix(&base_path, PLAIN_SUFFIX),
+            text.as_bytes(),
+            0o600,
+        )?;
+        return Ok(TokenStorage::Plain);
     }
     let sealed = age::encrypt(text.as_bytes(), recipients)?;
-    write_atomically(&with_suffix(&place, SEALED), &sealed, 0o600)?;
-    Ok(TokenKeeping::Encrypted)
+    write_atomically(&with_suffix(&base_path, SEALED_SUFFIX), &sealed, 0o600)?;
+    Ok(TokenStorage::Encrypted)
 }
 
-/// A kept token that is not as it should be.
+/// A file with the server token of a snapshot that must be deleted or encrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum StaleToken {
-    /// A token whose snapshot is gone.
+    /// A token file whose snapshot no longer exists. The file must be deleted.
     Orphan(PathBuf),
-    /// A token in the clear, though there is somebody to encrypt it for.
+    /// A token file that is unencrypted, although age recipients are configured. The file must be
+    /// encrypted.
     Plain(PathBuf),
 }
 
-/// The tokens beside this folder of snapshots that are not right.
+/// Returns the token files that must be deleted or encrypted. `snapshots` is the snapshot
+/// directory.
 fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<StaleToken>> {
-    let there = file_names(snapshots)?;
-    if there.is_empty() {
-        // its file system may not be mounted
+    let existing = file_names(snapshots)?;
+    if existing.is_empty() {
+        // The file system of the snapshot directory may not be mounted.
         return Ok(Vec::new());
     }
-    let folder = snapshots.with_file_name(FOLDER);
-    let judge = |name: String| {
-        let plain = name.strip_suffix(PLAIN);
-        let snapshot = plain.or_else(|| name.strip_suffix(SEALED))?;
-        let path = folder.join(&name);
-        if !there.iter().any(|s| s == snapshot) {
+    let directory = snapshots.with_file_name(DIRECTORY);
+    let classify = |name: String| {
+        let plain = name.strip_suffix(PLAIN_SUFFIX);
+        let snapshot = plain.or_else(|| name.strip_suffix(SEALED_SUFFIX))?;
+        let path = directory.join(&name);
+        if !existing.iter().any(|s| s == snapshot) {
             Some(StaleToken::Orphan(path))
         } else if plain.is_some() && !recipients.is_empty() {
             Some(StaleToken::Plain(path))
@@ -93,27 +102,37 @@ fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<Sta
             None
         }
     };
-    Ok(file_names(&folder)?.into_iter().filter_map(judge).collect())
+    Ok(file_names(&directory)?
+        .into_iter()
+        .filter_map(classify)
+        .collect())
 }
 
-/// Names of the files in a folder; none where it is not there.
-fn file_names(folder: &Path) -> Result<Vec<String>> {
-    let what = format!("cannot read {}", folder.display());
-    match fs::read_dir(folder) {
+/// Returns the names of the files in a directory. The result is empty if the directory does not
+/// exist.
+fn file_names(directory: &Path) -> Result<Vec<String>> {
+    let context = format!("cannot read {}", directory.display());
+    match fs::read_dir(directory) {
         Ok(entries) => entries
-            .map(|entry| Ok(entry.context(&what)?.file_name().to_string_lossy().into()))
+            .map(|entry| {
+                Ok(entry
+                    .context(&context)?
+                    .file_name()
+                    .to_string_lossy()
+                    .into())
+            })
             .collect(),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(e) => Err(e).context(&what),
+        Err(e) => Err(e).context(&context),
     }
 }
 
-/// Removes the tokens of snapshots that are gone, and encrypts those that are in the clear where
-/// there is somebody to encrypt them for.
+/// Deletes the tokens of snapshots that no longer exist. Also encrypts unencrypted tokens, unless
+/// `recipients` is empty.
 ///
 /// # Errors
-/// When a file cannot be read, written or removed.
-pub fn tidy_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<()> {
+/// Fails if a file cannot be read, written or deleted.
+pub fn reconcile_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<()> {
     for stale in stale_tokens(snapshots, recipients)? {
         match stale {
             StaleToken::Orphan(path) => remove_file(&path)?,
@@ -128,9 +147,11 @@ pub fn tidy_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<()> 
     Ok(())
 }
 
-/// The tokens that a server keeps with its snapshots are as they should be: see [`tidy_tokens`].
+/// The step that deletes orphaned snapshot tokens and encrypts unencrypted tokens. See
+/// [`reconcile_tokens`].
 pub struct SnapshotTokensStep {
-    /// Recipients for whom the tokens are encrypted; nobody = they are not.
+    /// The age recipients for which the tokens are encrypted. If the list is empty, the step
+    /// encrypts no tokens.
     pub recipients: Vec<AgeRecipient>,
 }
 
@@ -141,7 +162,7 @@ impl Step for SnapshotTokensStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let stale = stale_tokens(&k3s::snapshot_folder()?, &self.recipients)?;
+        let stale = stale_tokens(&k3s::snapshot_directory()?, &self.recipients)?;
         let orphans = stale
             .iter()
             .filter(|stale| matches!(stale, StaleToken::Orphan(_)))
@@ -159,46 +180,48 @@ impl Step for SnapshotTokensStep {
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        tidy_tokens(&k3s::snapshot_folder()?, &self.recipients)
+        reconcile_tokens(&k3s::snapshot_directory()?, &self.recipients)
     }
 }
 
-/// Token that is kept with a snapshot.
-pub enum KeptToken {
-    /// The token.
+/// The server token that is stored with a snapshot.
+pub enum StoredToken {
+    /// The server token of the snapshot, which is stored unencrypted.
     Plain(JoinToken),
-    /// The same, encrypted, in base64.
+    /// The server token of the snapshot, encrypted with age and encoded in base64.
     Sealed(String),
-    /// Nothing.
+    /// No token is stored with the snapshot.
     None,
 }
 
-impl KeptToken {
-    /// Looks for it: beside the snapshot, where both were copied to one folder, and where smartup
-    /// keeps it.
+impl StoredToken {
+    /// Loads the stored server token of a snapshot. The function first searches next to the
+    /// snapshot, in case both files were copied to one directory, and then in smartup's token
+    /// directory.
     ///
     /// # Errors
-    /// When it is there and cannot be read, or is no token.
+    /// Fails if a token file exists, but cannot be read or does not contain a valid token.
     pub fn of(snapshot: &Path) -> Result<Self> {
-        for place in [snapshot.to_owned(), token_path(snapshot)] {
-            if let Some(file) = read_optional(&with_suffix(&place, PLAIN))? {
+        for base_path in [snapshot.to_owned(), token_path(snapshot)] {
+            if let Some(file) = read_optional(&with_suffix(&base_path, PLAIN_SUFFIX))? {
                 return Ok(Self::Plain(JoinToken::parse(&String::from_utf8_lossy(
                     &file.content,
                 ))?));
             }
-            if let Some(file) = read_optional(&with_suffix(&place, SEALED))? {
+            if let Some(file) = read_optional(&with_suffix(&base_path, SEALED_SUFFIX))? {
                 return Ok(Self::Sealed(BASE64_STANDARD.encode(file.content)));
             }
         }
         Ok(Self::None)
     }
 
-    /// Way in which it is kept.
-    pub fn keeping(&self) -> TokenKeeping {
+    /// Returns whether the server token of the snapshot is stored unencrypted, stored encrypted, or
+    /// not stored.
+    pub fn storage(&self) -> TokenStorage {
         match self {
-            Self::Plain(_) => TokenKeeping::Plain,
-            Self::Sealed(_) => TokenKeeping::Encrypted,
-            Self::None => TokenKeeping::None,
+            Self::Plain(_) => TokenStorage::Plain,
+            Self::Sealed(_) => TokenStorage::Encrypted,
+            Self::None => TokenStorage::None,
         }
     }
 }
@@ -208,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_stays_in_the_clear_and_nothing_without_its_snapshot() {
+    fn encrypts_plain_tokens_and_deletes_orphaned_tokens() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join("snapshots");
         fs::create_dir(&snapshots).unwrap();
@@ -219,8 +242,8 @@ mod tests {
         let identity = "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
         let recipient = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
         let recipients = [recipient.parse().unwrap()];
-        let kept = || {
-            let mut names: Vec<_> = fs::read_dir(dir.path().join(FOLDER))
+        let token_files = || {
+            let mut names: Vec<_> = fs::read_dir(dir.path().join(DIRECTORY))
                 .unwrap()
                 .map(|e| e.unwrap().file_name().into_string().unwrap())
                 .collect();
@@ -228,51 +251,51 @@ mod tests {
             names
         };
 
-        tidy_tokens(&snapshots, &recipients).unwrap();
+        reconcile_tokens(&snapshots, &recipients).unwrap();
         assert_eq!(
-            kept().len(),
+            token_files().len(),
             2,
             "an empty directory may be an unmounted volume"
         );
 
         fs::write(snapshots.join("here-1.zip"), "").unwrap();
-        tidy_tokens(&snapshots, &[]).unwrap();
-        assert_eq!(kept(), ["here-1.zip.token"]);
-        tidy_tokens(&snapshots, &recipients).unwrap();
-        assert_eq!(kept(), ["here-1.zip.token.age"]);
-        let sealed = fs::read(dir.path().join(FOLDER).join("here-1.zip.token.age")).unwrap();
+        reconcile_tokens(&snapshots, &[]).unwrap();
+        assert_eq!(token_files(), ["here-1.zip.token"]);
+        reconcile_tokens(&snapshots, &recipients).unwrap();
+        assert_eq!(token_files(), ["here-1.zip.token.age"]);
+        let sealed = fs::read(dir.path().join(DIRECTORY).join("here-1.zip.token.age")).unwrap();
         let identities = age::AgeIdentity::parse_all(identity).unwrap();
         assert_eq!(age::decrypt(&sealed, &identities).unwrap(), b"s3cret\n");
         assert_eq!(stale_tokens(&snapshots, &recipients).unwrap(), []);
     }
 
     #[test]
-    fn is_found_again_beside_it_and_where_it_was_kept() {
+    fn finds_a_token_next_to_the_snapshot_or_in_the_token_directory() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let snapshot = dir.path().join("snapshots/s-1");
         fs::create_dir(dir.path().join("snapshots")).unwrap();
         assert_eq!(
-            KeptToken::of(&snapshot).unwrap().keeping(),
-            TokenKeeping::None
+            StoredToken::of(&snapshot).unwrap().storage(),
+            TokenStorage::None
         );
         let token = JoinToken::parse("s3cret").unwrap();
         assert_eq!(
             store_token(&snapshot, &token, &[]).unwrap(),
-            TokenKeeping::Plain
+            TokenStorage::Plain
         );
-        let kept = dir.path().join("snapshot-tokens/s-1.token");
+        let token_file = dir.path().join("snapshot-tokens/s-1.token");
         assert_eq!(
-            fs::metadata(&kept).unwrap().permissions().mode() & 0o7777,
+            fs::metadata(&token_file).unwrap().permissions().mode() & 0o7777,
             0o600
         );
         assert!(
-            matches!(KeptToken::of(&snapshot).unwrap(), KeptToken::Plain(t) if t.expose() == "s3cret")
+            matches!(StoredToken::of(&snapshot).unwrap(), StoredToken::Plain(t) if t.expose() == "s3cret")
         );
         let copy = dir.path().join("copy");
-        fs::copy(&kept, dir.path().join("copy.token")).unwrap();
+        fs::copy(&token_file, dir.path().join("copy.token")).unwrap();
         assert!(
-            matches!(KeptToken::of(&copy).unwrap(), KeptToken::Plain(t) if t.expose() == "s3cret")
+            matches!(StoredToken::of(&copy).unwrap(), StoredToken::Plain(t) if t.expose() == "s3cret")
         );
     }
 }

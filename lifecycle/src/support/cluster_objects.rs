@@ -1,5 +1,5 @@
-//! Kubernetes objects for a support bundle. No Secret or `ConfigMap` is read, and nothing of users'
-//! workloads.
+//! Collects Kubernetes objects for a support bundle. Never reads Secrets, `ConfigMap` objects or
+//! user workloads.
 
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use updates::names::{GROUP, NAMESPACE, VERSION};
 
 use super::{CollectedFile, collect_file, pretty_json};
 
-/// The objects as this server's own API has them; none on other hosts.
+/// Reads the Kubernetes objects for a support bundle from the local API server, and returns one
+/// JSON file for each list. Returns no files if this host has no k3s kubeconfig.
 pub(super) async fn read_objects() -> Vec<CollectedFile> {
     if !Path::new(KUBECONFIG).exists() {
         return Vec::new();
@@ -21,7 +22,7 @@ pub(super) async fn read_objects() -> Vec<CollectedFile> {
         Ok(client) => client,
         Err(e) => return vec![("api-*.json".into(), Err(e))],
     };
-    let ours = format!("namespaces/{NAMESPACE}");
+    let namespace_path = format!("namespaces/{NAMESPACE}");
     let lists = [
         ("api-nodes.json", "/api/v1/nodes".into()),
         (
@@ -32,19 +33,25 @@ pub(super) async fn read_objects() -> Vec<CollectedFile> {
             "api-system-pods.json",
             "/api/v1/namespaces/kube-system/pods".into(),
         ),
-        ("api-operator-pods.json", format!("/api/v1/{ours}/pods")),
-        ("api-operator-events.json", format!("/api/v1/{ours}/events")),
+        (
+            "api-operator-pods.json",
+            format!("/api/v1/{namespace_path}/pods"),
+        ),
+        (
+            "api-operator-events.json",
+            format!("/api/v1/{namespace_path}/events"),
+        ),
         (
             "api-leases.json",
-            format!("/apis/coordination.k8s.io/v1/{ours}/leases"),
+            format!("/apis/coordination.k8s.io/v1/{namespace_path}/leases"),
         ),
         (
             "api-updatemanagers.json",
-            format!("/apis/{GROUP}/{VERSION}/{ours}/updatemanagers"),
+            format!("/apis/{GROUP}/{VERSION}/{namespace_path}/updatemanagers"),
         ),
         (
             "api-nodeupdates.json",
-            format!("/apis/{GROUP}/{VERSION}/{ours}/nodeupdates?limit=500"),
+            format!("/apis/{GROUP}/{VERSION}/{namespace_path}/nodeupdates?limit=500"),
         ),
     ];
     join_all(
@@ -64,8 +71,9 @@ async fn read_list(client: &Client, path: &str) -> Result<String> {
     pretty_json(&list)
 }
 
-/// Removes the places where others put what they like: annotations, and a pod's arguments and
-/// environment.
+/// Removes the fields that can contain arbitrary data from a Kubernetes object in a support bundle:
+/// managed fields, third-party annotations, and the pod spec (which includes arguments and
+/// environment variables) except for `nodeName`.
 fn strip_object(object: &mut Value) {
     if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
         metadata.remove("managedFields");

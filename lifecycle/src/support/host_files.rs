@@ -1,4 +1,4 @@
-//! The host's configuration for a support bundle, and the secrets that the host has.
+//! Collects the host's configuration files for a support bundle, and finds the secrets to redact.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,13 +11,14 @@ use serde_json::Value;
 
 use super::{CollectedFile, Redactor, pretty_json};
 use crate::membership::Membership;
+use crate::secrets::token_rotation::PendingTokens;
 use crate::snapshot::schedule;
-use crate::token_rotation::NewSecrets;
 
-/// Reads the configuration, and teaches the redactor all secrets of this host.
+/// Reads the configuration files for a support bundle, and registers all secrets of this host with
+/// the redactor.
 ///
 /// # Errors
-/// When a file is there and cannot be read.
+/// Fails if a file exists but is unreadable.
 pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<CollectedFile>> {
     for (_, text) in read_existing(secret_files())? {
         let lines = text.lines().filter(|line| !line.starts_with("-----"));
@@ -26,7 +27,7 @@ pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<Collecte
     for (_, text) in read_existing(credential_files())? {
         redactor.learn_from(&text);
     }
-    for (_, text) in read_existing(vec![NewSecrets::path()])? {
+    for (_, text) in read_existing(vec![PendingTokens::path()])? {
         let pending: BTreeMap<String, Value> = serde_json::from_str(&text).unwrap_or_default();
         pending
             .values()
@@ -45,28 +46,30 @@ pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<Collecte
         }
     }
     for (path, text) in read_existing(configuration_files())? {
-        let mut packed = if is_yaml(&path) || path == paths::config_file() {
+        let mut content = if is_yaml(&path) || path == paths::config_file() {
             yaml_as_json(&text)
         } else if path == Path::new(ENV_FILE) {
             Ok(without_secret_variables(&text, redactor))
         } else {
             Ok(without_comments(&text))
         };
-        redactor.learn_from(packed.as_ref().unwrap_or(&text));
-        // only now: a password in such a comment may be in the logs too
+        redactor.learn_from(content.as_ref().unwrap_or(&text));
+        // Trailing comments are removed only after the redactor has learned from the text, because
+        // a password in such a comment can also appear in the logs.
         if path == Path::new(keepalived::paths::CONFIG) {
-            packed = packed.map(|text| without_trailing_comments(&text));
+            content = content.map(|text| without_trailing_comments(&text));
         }
         let name = path
             .to_string_lossy()
             .trim_start_matches('/')
             .replace('/', "_");
-        collected.push((name, packed));
+        collected.push((name, content));
     }
     Ok(collected)
 }
 
-/// Files that are packed. The journal is not among them: it has what other files held before.
+/// Returns the paths of the configuration files that a support bundle includes. smartup's journal
+/// is excluded, because the journal stores the previous content of other files.
 fn configuration_files() -> Vec<PathBuf> {
     let mut files = vec![
         paths::env(Role::Server),
@@ -78,7 +81,7 @@ fn configuration_files() -> Vec<PathBuf> {
         Membership::path(),
     ];
     let drop_ins = format!("{}.d", paths::config_file().display());
-    let drop_ins = engine::folder_entries(Path::new(&drop_ins)).map(|entry| entry.path());
+    let drop_ins = engine::directory_entries(Path::new(&drop_ins)).map(|entry| entry.path());
     files.extend(drop_ins.filter(|path| is_yaml(path) && !path.is_dir()));
     files.push(ENV_FILE.into());
     if let Some(k3s) = Installation::current() {
@@ -89,7 +92,7 @@ fn configuration_files() -> Vec<PathBuf> {
     files
 }
 
-/// True if the file has an extension that k3s accepts for a config drop-in.
+/// Returns true if the file has an extension that k3s accepts for a config drop-in.
 fn is_yaml(path: &Path) -> bool {
     path.extension()
         .is_some_and(|kind| kind.eq_ignore_ascii_case("yaml") || kind.eq_ignore_ascii_case("yml"))
@@ -99,7 +102,7 @@ fn is_yaml(path: &Path) -> bool {
 /// secrets.
 fn describe_command(command: &UnitCommand) -> String {
     let mut lines = command.environment.clone();
-    let mut words = vec![command.program.display().to_string()];
+    let mut words = vec![command.binary.display().to_string()];
     for word in &command.argv {
         words.push(match word.strip_prefix("-t") {
             Some(rest) if rest.is_empty() || rest.starts_with('=') => format!("--token{rest}"),
@@ -114,15 +117,16 @@ fn describe_command(command: &UnitCommand) -> String {
 /// can have any name, so the redactor learns their values.
 fn without_secret_variables(text: &str, redactor: &mut Redactor) -> String {
     let (public, secret) = text.split_once("# secrets\n").unwrap_or((text, ""));
-    let mut packed = without_comments(public);
+    let mut content = without_comments(public);
     for (name, value) in EnvFile::parse(secret).variables() {
         redactor.learn_secret(&value);
-        packed.extend([name.as_str(), "=(redacted)\n"]);
+        content.extend([name.as_str(), "=(redacted)\n"]);
     }
-    packed
+    content
 }
 
-/// Files of which each line is a secret.
+/// Returns the paths of the files in which every line is a secret that the support bundle must
+/// redact, such as token files.
 fn secret_files() -> Vec<PathBuf> {
     let files = [
         paths::node_token(),
@@ -132,14 +136,15 @@ fn secret_files() -> Vec<PathBuf> {
     ];
     files
         .into_iter()
-        .chain(files_in(schedule::FOLDER, "key"))
+        .chain(files_in(schedule::DIRECTORY, "key"))
         .collect()
 }
 
-/// Files with secrets behind their names, which are not packed.
+/// Returns the paths of the files that contain secrets as key-value pairs. The redactor learns the
+/// secrets, but the support bundle does not include the files.
 fn credential_files() -> Vec<PathBuf> {
     let encryption = paths::data().join("server/cred/encryption-config.json");
-    // k3s's own installer keeps the token in its unit, or beside it
+    // The k3s install script stores the token in the unit file or in the `.env` file of the unit.
     let units = paths::known_units().into_iter();
     units
         .flat_map(|unit| [format!("{unit}.env"), unit])
@@ -148,8 +153,8 @@ fn credential_files() -> Vec<PathBuf> {
         .collect()
 }
 
-fn files_in(folder: &str, extension: &str) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn files_in(directory: &str, extension: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.path())
         .filter(move |path| path.extension().is_some_and(|e| e == extension))
@@ -165,7 +170,7 @@ fn read_existing(paths: Vec<PathBuf>) -> Result<Vec<(PathBuf, String)>> {
     Ok(found)
 }
 
-/// Comments are where people keep the password before this one.
+/// Removes comment lines, because users often keep old passwords in comments.
 fn without_comments(text: &str) -> String {
     let lines = text.split_inclusive('\n');
     lines
@@ -173,15 +178,15 @@ fn without_comments(text: &str) -> String {
         .collect()
 }
 
-/// Text of a keepalived.conf without the comments at the ends of its lines.
+/// Returns the text of a keepalived.conf without trailing comments.
 fn without_trailing_comments(text: &str) -> String {
     text.lines()
         .flat_map(|line| [before_comment(line), "\n"])
         .collect()
 }
 
-/// Part of a line before its first `#` or `!` outside quotes. A value in quotes stays whole: the
-/// redactor would not recognise half of a secret.
+/// Returns the part of a line before the first unquoted `#` or `!`. Quoted values stay intact,
+/// because the redactor would not recognize a truncated secret.
 fn before_comment(line: &str) -> &str {
     let (mut quoted, mut escaped) = (false, false);
     for (at, character) in line.char_indices() {
@@ -196,11 +201,11 @@ fn before_comment(line: &str) -> &str {
     line
 }
 
-/// YAML as JSON: without comments, and with each value in quotes behind its name, where the
-/// redactor finds all of it.
+/// Converts YAML to JSON. The conversion drops comments and puts each string value in quotes after
+/// its key, so that the redactor matches the entire value.
 ///
 /// # Errors
-/// When it is no YAML; the error does not quote it.
+/// Fails if the text is not valid YAML. The error message does not include the text.
 pub fn yaml_as_json(text: &str) -> Result<String> {
     let value = serde_saphyr::from_str::<Value>(text);
     pretty_json(&value.map_err(|_| Error::failed("invalid YAML"))?)
@@ -211,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_way_to_write_yaml_hides_a_secret() {
+    fn redacts_secrets_in_any_yaml_style() {
         let yaml = "auth:\n  username: me # was PLANTED\n  password: >\n    two\n    PLANTED\n  token: plain PLANTED words\n";
         let redacted = Redactor::new()
             .unwrap()
@@ -229,8 +234,8 @@ mod tests {
     #[test]
     fn secret_variables_and_short_token_flags_are_redacted() {
         let mut redactor = Redactor::new().unwrap();
-        let packed = without_secret_variables("A=b\n# secrets\nC=PLANTED\n", &mut redactor);
-        assert_eq!(packed, "A=b\nC=(redacted)\n");
+        let content = without_secret_variables("A=b\n# secrets\nC=PLANTED\n", &mut redactor);
+        assert_eq!(content, "A=b\nC=(redacted)\n");
         assert!(!redactor.redact("log: PLANTED").contains("PLANTED"));
         let command = UnitCommand {
             argv: ["server", "-t", "XYZ"].map(str::to_owned).into(),
@@ -240,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_at_the_end_of_a_line_of_keepalived_is_dropped() {
-        for (text, left) in [
+    fn removes_trailing_comments_from_keepalived_conf() {
+        for (text, expected) in [
             ("  auth_pass new # was PLANTED\n}\n", "  auth_pass new\n}\n"),
             ("priority 100!PLANTED", "priority 100\n"),
             (r#"auth_pass "a#b" ! "PLANTED""#, "auth_pass \"a#b\"\n"),
             (r#"script "a\"!b" # PLANTED"#, "script \"a\\\"!b\"\n"),
         ] {
-            assert_eq!(without_trailing_comments(text), left);
+            assert_eq!(without_trailing_comments(text), expected);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! One host's part of a support bundle: states, logs and configuration, redacted before they leave
-//! it.
+//! Collects one host's part of a support bundle: status, logs and configuration. Secrets are
+//! redacted before the data leaves the host.
 //!
-//! Only what is listed here is collected. It is wanted most where the host is broken, so whatever
-//! cannot be had is a line in `missing.txt`, and no error.
+//! Only the sources listed in this module are collected. A bundle is most useful on a broken host,
+//! so an unavailable source adds a line to `missing.txt` instead of causing an error.
 
 mod cluster_objects;
 mod host_files;
@@ -22,19 +22,20 @@ pub use self::redactor::Redactor;
 use crate::doctor::{ExaminedHost, examine_host};
 use crate::status::gather_status;
 
-/// Texts by their file names, which have no folders.
+/// The files of a support bundle, as a map from file name (without a directory) to content.
 pub type SupportFiles = BTreeMap<String, String>;
 
-/// Name of a file, and its text or the reason why there is none.
+/// The name of a support bundle file, with the file content or the error that prevented the
+/// collection.
 type CollectedFile = (String, Result<String>);
 
-/// Time limit of each source.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Size of all files of a host, in bytes: as JSON they fit into one line of `smartup node`
-/// (16 MiB).
-const BUDGET: usize = 6 << 20;
+/// The timeout for collecting one file of a support bundle.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum total size of the support bundle files of one host, in bytes. Encoded as JSON, the
+/// files must fit into one line of the `smartup node` protocol (16 MiB).
+const MAX_TOTAL_BYTES: usize = 6 << 20;
 
-/// Commands for a shell, by the files that get their output.
+/// The names of support bundle files, each with the shell command that produces the content.
 const COMMANDS: [(&str, &str); 7] = [
     (
         "system.txt",
@@ -54,14 +55,15 @@ const COMMANDS: [(&str, &str); 7] = [
          'firewalld*' 'ufw*'",
     ),
     ("boots.txt", "journalctl --list-boots | tail -n 20"),
-    // from the disk: the API may be what is broken
+    // The logs are read from disk, because the API server may be broken.
     (
         "operator.log",
         "tail -v -n 1000 /var/log/pods/vz-maintenance-operator_smartup-*/*/*.log",
     ),
 ];
 
-/// File names with their journalctl filters. The filter for `k3s.log` depends on the host.
+/// The names of the log files in a support bundle, each with its journalctl filter. `k3s.log` is
+/// not listed, because its filter depends on the host.
 const JOURNALS: [(&str, &str); 5] = [
     ("keepalived.log", "-u keepalived"),
     ("firewalld.log", "-u firewalld"),
@@ -70,13 +72,14 @@ const JOURNALS: [(&str, &str); 5] = [
     ("kernel.log", "-p warning _TRANSPORT=kernel"),
 ];
 
-/// Files that are packed also where the host's secrets cannot be read, as from a failing disk.
+/// The names of the support bundle files that contain no secrets. Only these files are collected if
+/// the host's secrets are unreadable, for example because of a failing disk.
 const WITHOUT_SECRETS: [&str; 4] = ["system.txt", "disks.txt", "network.txt", "kernel.log"];
 
-/// Collects this host's files. Changes nothing.
+/// Collects the support bundle files of this host without changing the host.
 ///
 /// # Errors
-/// When it does not run as root.
+/// Fails if the process does not run as root.
 pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
     if !rustix::process::geteuid().is_root() {
         return Err(Error::failed("smartup must run as root").hint(
@@ -87,11 +90,12 @@ pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
     let mut redactor = Redactor::new()?;
     let mut collected = match host_files::read_configuration(&mut redactor) {
         Ok(configuration) => configuration,
-        // secrets that are not known could not be taken out of logs
+        // Unknown secrets cannot be redacted from logs, so only files without secrets are
+        // collected.
         Err(e) => {
             let mut harmless = command_outputs(|name| WITHOUT_SECRETS.contains(&name)).await;
             harmless.push(("files that may contain secrets".into(), Err(e)));
-            return Ok(redacted_files(harmless, &redactor, BUDGET));
+            return Ok(redacted_files(harmless, &redactor, MAX_TOTAL_BYTES));
         }
     };
     let (status, doctor, outputs, objects) = tokio::join!(
@@ -103,11 +107,11 @@ pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
         cluster_objects::read_objects(),
     );
     collected.extend([status, doctor].into_iter().chain(outputs).chain(objects));
-    Ok(redacted_files(collected, &redactor, BUDGET))
+    Ok(redacted_files(collected, &redactor, MAX_TOTAL_BYTES))
 }
 
 async fn collect_file(name: &str, text: impl Future<Output = Result<String>>) -> CollectedFile {
-    let text = tokio::time::timeout(TIMEOUT, Box::pin(text)).await;
+    let text = tokio::time::timeout(COLLECT_TIMEOUT, Box::pin(text)).await;
     (name.into(), text.context("timed out").flatten())
 }
 
@@ -116,8 +120,9 @@ async fn doctor_findings(stop: CancellationToken) -> Result<String> {
     pretty_json(&examine_host(&host, &[]).await)
 }
 
-/// Outputs of the commands and journals whose files are wanted.
-async fn command_outputs(is_wanted: fn(&str) -> bool) -> Vec<CollectedFile> {
+/// Runs the commands and journal queries whose file names pass `is_selected`, and returns the
+/// outputs.
+async fn command_outputs(is_selected: fn(&str) -> bool) -> Vec<CollectedFile> {
     let commands = COMMANDS.map(|(name, line)| (name, line.to_owned()));
     let k3s_filter = format!("-u '{}'", k3s::paths::known_units().join("' -u '"));
     let filters = [("k3s.log", k3s_filter.as_str())]
@@ -130,9 +135,9 @@ async fn command_outputs(is_wanted: fn(&str) -> bool) -> Vec<CollectedFile> {
         )
     });
     let all: Vec<_> = commands.into_iter().chain(journals).collect();
-    let wanted = all.iter().filter(|(name, _)| is_wanted(name));
-    join_all(wanted.map(async |(name, line)| {
-        let output = run_command("sh", &["-c", line], TIMEOUT).await;
+    let selected = all.iter().filter(|(name, _)| is_selected(name));
+    join_all(selected.map(async |(name, line)| {
+        let output = run_command("sh", &["-c", line], COLLECT_TIMEOUT).await;
         (
             (*name).to_owned(),
             output.map(|output| output.stdout + &output.stderr),
@@ -145,8 +150,8 @@ fn pretty_json(value: &impl Serialize) -> Result<String> {
     serde_json::to_string_pretty(value).context("cannot serialize to JSON")
 }
 
-/// Redacts all files, and then cuts the largest until all fit into `budget` bytes: a secret that
-/// was cut first would not be recognised.
+/// Redacts all files, and then truncates the largest files until the total fits into `budget`
+/// bytes. Redaction comes first, because a truncated secret would not be recognized.
 fn redacted_files(
     collected: Vec<CollectedFile>,
     redactor: &Redactor,
@@ -165,13 +170,13 @@ fn redacted_files(
     files.sort_by_key(|(_, text)| text.len());
     let count = files.len();
     for (index, (_, text)) in files.iter_mut().enumerate() {
-        keep_end(text, budget / (count - index));
+        keep_tail(text, budget / (count - index));
         budget = budget.saturating_sub(text.len());
     }
     files.into_iter().collect()
 }
 
-fn keep_end(text: &mut String, limit: usize) {
+fn keep_tail(text: &mut String, limit: usize) {
     if text.len() > limit {
         let cut = (text.len() - limit..text.len()).find(|at| text.is_char_boundary(*at));
         text.replace_range(..cut.unwrap_or(text.len()), "(truncated)\n");
@@ -183,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_logs_costs_no_other_file() {
+    fn a_large_log_does_not_truncate_other_files() {
         let collected = vec![
             ("flood.log".into(), Ok("ä".repeat(5000) + "the end")),
             ("small.txt".into(), Ok("whole".into())),

@@ -1,5 +1,5 @@
-//! Removal of secrets from texts: those that are known by their values, all others by their shapes.
-//! Pure.
+//! Redacts secrets from text. Known secrets are matched by value, and all other secrets by pattern.
+//! This module performs no I/O.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,43 +9,45 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use engine::{Context as _, Result};
 use regex::Regex;
 
-/// Text that stands in the place of a secret.
+/// The placeholder that replaces a secret.
 const REDACTED: &str = "(redacted)";
-/// Length in bytes from which on a value is looked for everywhere. A shorter one is in many
-/// harmless words, whose gaps would give it away; it is still removed where it stands behind its
-/// name.
-const SHORTEST: usize = 6;
+/// The minimum length in bytes of a secret that is redacted wherever the value occurs. A shorter
+/// value also occurs inside harmless words, and the gaps in those words would reveal the value. A
+/// short value is still redacted if the value follows its key.
+const MIN_SECRET_LEN: usize = 6;
 
-/// End of a name whose value is a secret.
+/// The regular expression for the end of a key name, such as `token` or `password`, that marks the
+/// value of the key as a secret.
 const NAME: &str = "(?i-u:token|secret|pass(?:word|wd|phrase)?|credentials?|auth|\
                     [a-z_-]key(?:[_-]?(?:id|data))?|pwd|datastore[_-]endpoint)";
-/// A value in escaped quotes, in double quotes, in single quotes, or in none.
+/// The regular expression that captures the secret value after a key: in escaped quotes, in double
+/// quotes, in single quotes, or without quotes.
 const VALUE: &str = r#"(?:\\"(.+?)\\"|"((?:[^"\\\n]|\\.)+)"|'([^'\n]+)'|((?:[^\s"\\]|\\[^"\s])+))"#;
-/// Secrets that are told by what is around them, or by their form; the group is the secret.
-const SHAPES: [&str; 12] = [
-    // a variable of an environment file, to the end of its line
+/// The patterns that detect a secret by context or by format. The capture group is the secret.
+const PATTERNS: [&str; 12] = [
+    // A variable in an environment file, up to the end of the line.
     r#"(?m)^[ \t]*(?:export )?[A-Z0-9_]*(?:TOKEN|PASS|SECRET|KEY|AUTH)[A-Z0-9_]*=["']?(.+?)["']?$"#,
-    // user and password of a URL
+    // The user and password in a URL.
     r#"://([^\s/"]+)@"#,
-    // those of a proxy, which needs no scheme
+    // The user and password in a proxy address, where the scheme is optional.
     r#"(?i-u:proxy)=["']?(?:[a-z0-9]+://)?(\S+)@"#,
-    // the signature of a URL
+    // The signature in a signed URL.
     r#"(?i-u:signature|[?&](?:sig|key))=([^\s&"]+)"#,
-    // paths that a proxy may take for a password
+    // The path of a monitoring URL, which a proxy may use as a password.
     r#"(?:prometheus|alertmanager)Url": "[a-z]+://[^/"]+/([^"]+)"#,
     r#"(?:Bearer|(?i-u:authorization)[": ]+[A-Za-z]+) +([^\s"]+)"#,
-    // k3s's tokens, Kubernetes' bootstrap tokens, smartup's tickets
+    // k3s tokens, Kubernetes bootstrap tokens and smartup join tokens.
     r#"K10[0-9a-f]{64}::([^\s"]+)"#,
     r"(?-u:\b)([a-z0-9]{6}\.[a-z0-9]{16})(?-u:\b)",
     r"(smartup1\.[A-Za-z0-9_-]+)",
-    // JSON web tokens, keys of age's
+    // JSON Web Tokens and age secret keys.
     r"(eyJ[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*|AGE-SECRET-KEY-1[0-9A-Z]+)",
-    // PEM, and PEM in base64 as kubeconfigs have it
+    // PEM private keys, and base64-encoded PEM data as used in kubeconfigs.
     r"(?s)(-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*-----|\z))",
     r"(LS0tLS1CRUdJTi[A-Za-z0-9+/=]+)",
 ];
 
-/// Texts behind which a value only looks like a secret.
+/// The prefixes after which a value matches a secret pattern but is not a secret.
 const HARMLESS_NAMES: [&str; 5] = [
     "ssh://",
     "hostKey\": ",
@@ -53,8 +55,8 @@ const HARMLESS_NAMES: [&str; 5] = [
     "config-secret=",
     "config-secret\": ",
 ];
-/// Words of JSON, and those with which the cause begins in
-/// `cannot read the token: permission denied`.
+/// The words that are not secrets after a colon: JSON literals, and the first words of error
+/// causes, as in `cannot read the token: permission denied`.
 const HARMLESS_WORDS: [&str; 15] = [
     "null",
     "true",
@@ -73,42 +75,45 @@ const HARMLESS_WORDS: [&str; 15] = [
     "Get",
 ];
 
-/// Remover of secrets.
+/// A text filter that replaces secrets with a placeholder. The filter finds secrets by pattern and
+/// by known value.
 pub struct Redactor {
-    shapes: Vec<Regex>,
+    patterns: Vec<Regex>,
     known: BTreeSet<String>,
 }
 
 impl Redactor {
-    /// One that knows no values yet.
+    /// Creates a redactor that has the built-in patterns and no known secret values.
     ///
     /// # Errors
-    /// None in practice.
+    /// Fails if a built-in pattern is not a valid regular expression.
     pub fn new() -> Result<Self> {
         let named = [
             format!(r#"{NAME}\\?["']?[ \t]*[:=][ \t]*{VALUE}"#),
-            // a flag and its value as two words, also of a list; keepalived's password
+            // Matches a flag and its value as separate words or list items, and keepalived's
+            // `auth_pass`.
             format!(r#"(?:--[a-z0-9-]*{NAME}|auth_pass)(?:[ \t]+|\\?",\s*){VALUE}"#),
         ];
-        let all = named.iter().map(String::as_str).chain(SHAPES);
-        let shapes = all.map(Regex::new).collect::<Result<_, _>>();
+        let all = named.iter().map(String::as_str).chain(PATTERNS);
+        let patterns = all.map(Regex::new).collect::<Result<_, _>>();
         Ok(Self {
-            shapes: shapes.context("internal error: invalid redaction pattern")?,
+            patterns: patterns.context("internal error: invalid redaction pattern")?,
             known: BTreeSet::new(),
         })
     }
 
-    /// Learns a secret, and the password in it if it is `user:password`: as it is, in JSON and in
-    /// base64.
+    /// Registers a secret for redaction in plain, JSON-escaped and base64 form. If the secret has
+    /// the form `user:password`, the password is also registered separately.
     pub fn learn_secret(&mut self, secret: &str) {
         let secret = secret.trim();
         let unescaped =
             serde_json::from_str::<String>(&format!("\"{secret}\"")).unwrap_or_default();
         let password = secret.rsplit(':').next().unwrap_or_default();
         for value in [secret, &unescaped, password] {
-            if value.len() >= SHORTEST {
+            if value.len() >= MIN_SECRET_LEN {
                 let escaped = value.replace('\\', r"\\").replace('"', "\\\"");
-                // whole groups of three bytes read the same whatever follows them
+                // The base64 encoding of complete 3-byte groups does not depend on the following
+                // bytes.
                 let groups = &value.as_bytes()[..value.len() / 3 * 3];
                 self.known.extend([
                     value.into(),
@@ -120,39 +125,40 @@ impl Redactor {
         }
     }
 
-    /// Learns all secrets of a configuration file.
+    /// Registers every secret that the patterns find in the text of a configuration file.
     pub fn learn_from(&mut self, configuration: &str) {
-        for range in self.find_shapes(configuration) {
+        for range in self.find_matches(configuration) {
             self.learn_secret(&configuration[range]);
         }
     }
 
-    /// The text without secrets, and without control characters but newline and tab.
+    /// Returns the text with secrets replaced, and with all control characters except newline and
+    /// tab removed.
     pub fn redact(&self, text: &str) -> String {
         let text = text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "");
-        // all are found before one is replaced, since they may overlap
-        let mut found = self.find_shapes(&text);
+        // Matches can overlap, so all matches are collected before any match is replaced.
+        let mut found = self.find_matches(&text);
         let known = self
             .known
             .iter()
             .flat_map(|secret| text.match_indices(secret));
         found.extend(known.map(|(at, secret)| at..at + secret.len()));
         found.sort_by_key(|range| range.start);
-        let (mut redacted, mut done) = (String::new(), 0);
+        let (mut redacted, mut position) = (String::new(), 0);
         for range in found {
-            if range.start >= done {
-                redacted.extend([&text[done..range.start], REDACTED]);
+            if range.start >= position {
+                redacted.extend([&text[position..range.start], REDACTED]);
             }
-            done = done.max(range.end);
+            position = position.max(range.end);
         }
-        redacted + &text[done..]
+        redacted + &text[position..]
     }
 
-    fn find_shapes(&self, text: &str) -> Vec<Range<usize>> {
+    fn find_matches(&self, text: &str) -> Vec<Range<usize>> {
         let matches = self
-            .shapes
+            .patterns
             .iter()
-            .flat_map(|shape| shape.captures_iter(text));
+            .flat_map(|pattern| pattern.captures_iter(text));
         matches
             .filter_map(|groups| groups.iter().skip(1).flatten().next())
             .filter(|value| !is_harmless(&text[..value.start()], value.as_str()))
@@ -179,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_that_nobody_knows_are_found_by_their_shapes() {
+    fn redacts_unknown_secrets_by_pattern() {
         let redactor = Redactor::new().unwrap();
         for text in [
             "K3S_TOKEN=PLANTED",
@@ -208,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_helps_stays() {
+    fn keeps_text_without_secrets() {
         let redactor = Redactor::new().unwrap();
         for text in [
             "K3S_URL=https://10.0.0.10:9443",
@@ -225,7 +231,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
         #[test]
-        fn a_password_of_the_configuration_is_gone_from_any_log(
+        fn redacts_a_configured_password_from_any_log(
             password in "[!-~][ -~ä]{10,30}[!-~]", before in ".{0,20}", after in ".{0,20}",
         ) {
             let mut redactor = Redactor::new().unwrap();

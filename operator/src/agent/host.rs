@@ -1,12 +1,14 @@
-//! The host, as the agent reaches it from its pod: its files below the root of its first process,
-//! and its systemd.
+//! Access to the host from the update agent's pod, through the root directory of PID 1 and the
+//! host's systemd.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Context as _, ErrorKind, ImageTool, Result, Systemd, folder_entries, same_content};
+use engine::{
+    Context as _, ErrorKind, ImageTool, Result, Systemd, directory_entries, same_content,
+};
 use jiff::SignedDuration;
 use updates::{BootId, ServiceName, TransactionId};
 
@@ -16,45 +18,45 @@ use super::state_dir::{ServicesBefore, StateDir};
 use super::task::{HostTask, TaskLog, TaskUnit};
 use super::vip::ServerAddress;
 
-/// The host's first process, as a pod with `hostPID` sees it.
-const FIRST: &str = "/proc/1";
+/// The `/proc` directory of the host's init process, as seen from a pod with `hostPID`.
+const INIT_PROC_DIRECTORY: &str = "/proc/1";
 /// The interval at which the task units are polled while a task runs.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// State of a task unit, with its task and log.
+/// The state of a task unit with its task and log. The owned form of [`TaskUnitSnapshot`].
 #[derive(Debug)]
-pub(super) struct HeldUnit {
+pub(super) struct OwnedUnitSnapshot {
     task: Option<HostTask>,
     journal: Option<TaskLog>,
     unit: TaskUnitState,
-    sign: Option<SignedDuration>,
+    last_progress: Option<SignedDuration>,
     damaged: bool,
 }
 
-impl HeldUnit {
-    pub(super) fn as_held(&self) -> TaskUnitSnapshot<'_> {
+impl OwnedUnitSnapshot {
+    pub(super) fn as_snapshot(&self) -> TaskUnitSnapshot<'_> {
         let (task, journal) = (self.task.as_ref(), self.journal.as_ref());
         TaskUnitSnapshot {
             task,
             journal,
             unit: self.unit,
-            sign: self.sign,
+            last_progress: self.last_progress,
             damaged: self.damaged,
         }
     }
 }
 
-/// Handle on the host, with all that may be done to it.
+/// The update agent's handle for reading and changing the host.
 pub(super) struct HostHandle {
     pub state_dir: StateDir,
     systemd: Systemd,
 }
 
 impl HostHandle {
-    /// Reaches the host.
+    /// Connects to the host's systemd and detects the k3s installation.
     ///
     /// # Errors
-    /// When its system bus cannot be reached.
+    /// Fails if the host's system bus is unreachable.
     pub(super) async fn connect() -> Result<Self> {
         let host = Self {
             state_dir: StateDir::in_root(&Self::root_path()),
@@ -64,8 +66,8 @@ impl HostHandle {
         Ok(host)
     }
 
-    /// Updates the k3s installation that [`k3s::paths`] follows. After an error, the previous
-    /// result remains in effect.
+    /// Detects the host's k3s installation again, so that [`k3s::paths`] follows that installation.
+    /// After an error, the previous result remains in effect.
     pub(super) async fn discover_k3s(&self) {
         let root = Self::root_path();
         match Box::pin(k3s::Installation::discover(&self.systemd, &root)).await {
@@ -77,25 +79,26 @@ impl HostHandle {
         }
     }
 
-    /// The host's root.
+    /// Returns the path of the host's root directory as seen from the pod.
     pub(super) fn root_path() -> PathBuf {
-        Path::new(FIRST).join("root")
+        Path::new(INIT_PROC_DIRECTORY).join("root")
     }
 
-    /// True if the host keeps the system that it had before an update.
+    /// Returns true if the host uses an image-based OS that keeps the previous system for a
+    /// rollback.
     pub(super) fn can_roll_back() -> bool {
         ImageTool::detect(&Self::root_path()).is_some()
     }
 
-    /// The network of the host.
+    /// Returns the `/proc/PID/net` directory for the host's network namespace.
     pub(super) fn network_path() -> PathBuf {
-        Path::new(FIRST).join("net")
+        Path::new(INIT_PROC_DIRECTORY).join("net")
     }
 
-    /// The host's boot. A pod's own /proc may show another one.
+    /// Returns the boot ID of the host. The pod's own `/proc` may show a different boot ID.
     ///
     /// # Errors
-    /// When the host does not say it.
+    /// Fails if the boot ID cannot be read or parsed.
     pub(super) fn boot_id() -> Result<BootId> {
         let path = Self::root_path().join("proc/sys/kernel/random/boot_id");
         let text = fs::read_to_string(&path).context(format!("cannot read {}", path.display()))?;
@@ -104,13 +107,14 @@ impl HostHandle {
             .context("cannot parse the host's boot ID")
     }
 
-    /// Leaves the host for good: the host takes part in the floating address again, and nothing is
-    /// kept of what was ordered. What changes the host by now goes on, and is kept.
+    /// Cleans up the host when smart updates are disabled. Restarts keepalived if the update agent
+    /// stopped it, stops a running check, and deletes the state directory. A running update task
+    /// continues, and its state is kept.
     ///
     /// # Errors
-    /// When systemd refuses, or the folder cannot be removed.
-    pub(super) async fn leave_host(&self) -> Result<()> {
-        if self.state_dir.gave_vip_away() {
+    /// Fails if a systemd call fails or the state directory cannot be removed.
+    pub(super) async fn clean_up(&self) -> Result<()> {
+        if self.state_dir.is_vip_released() {
             self.start_keepalived().await?;
         }
         for (unit, active) in TaskUnit::ALL.into_iter().zip(
@@ -119,7 +123,7 @@ impl HostHandle {
                 .await?,
         ) {
             match unit {
-                _ if task_unit_state(Some(&active)) != TaskUnitState::Runs => {}
+                _ if task_unit_state(Some(&active)) != TaskUnitState::Running => {}
                 TaskUnit::Check => self.stop_task(unit).await?,
                 TaskUnit::Update => {
                     tracing::warn!(
@@ -130,38 +134,40 @@ impl HostHandle {
                 }
             }
             // A task that was stopped counts as failed, which would leave systemd degraded.
-            self.systemd.forget_failure(unit.unit_name()).await?;
+            self.systemd.reset_failed(unit.unit_name()).await?;
         }
         self.state_dir.clear()
     }
 
-    /// Reads the state of both task units and of these services.
+    /// Reads the state of both task units and of the critical services.
     ///
     /// # Errors
-    /// When systemd does not answer, or what is written down cannot be read. That it cannot be
-    /// understood is no error.
+    /// Fails if systemd does not respond or a state file cannot be read. A state file that cannot
+    /// be parsed is not an error.
     pub(super) async fn observe_tasks(
         &self,
         critical: &[ServiceName],
-    ) -> Result<([HeldUnit; 2], Vec<ServiceState>)> {
-        let seats = TaskUnit::ALL.map(TaskUnit::unit_name);
-        let names: Vec<&str> = seats
+    ) -> Result<([OwnedUnitSnapshot; 2], Vec<ServiceState>)> {
+        let unit_names = TaskUnit::ALL.map(TaskUnit::unit_name);
+        let names: Vec<&str> = unit_names
             .into_iter()
             .chain(critical.iter().map(ServiceName::as_str))
             .collect();
         let mut active = self.systemd.active_states(&names).await?.into_iter();
-        // the units come first: what has ended since then has written its journal
+        // Query the units before reading the state files. A task that has exited by then has
+        // already written its log.
         let units = [active.next(), active.next()];
-        let [update, look] = units.map(|active| task_unit_state(active.as_deref()));
-        let mut update = self.read_held_unit(TaskUnit::Update, update)?;
-        let look = self.read_held_unit(TaskUnit::Check, look)?;
-        let died = matches!(update.as_held().state(), Some((_, TaskState::Died)));
+        let [update, check] = units.map(|active| task_unit_state(active.as_deref()));
+        let mut update = self.read_unit_snapshot(TaskUnit::Update, update)?;
+        let check = self.read_unit_snapshot(TaskUnit::Check, check)?;
+        let died = matches!(update.as_snapshot().state(), Some((_, TaskState::Died)));
         if died && self.systemd.is_stopping().await? {
-            // the host goes down, and takes all with it: the next boot tells what became of it
-            update.unit = TaskUnitState::Runs;
+            // The task was killed because the host is shutting down. The outcome is determined
+            // after the next boot.
+            update.unit = TaskUnitState::Running;
         }
         Ok((
-            [update, look],
+            [update, check],
             critical
                 .iter()
                 .cloned()
@@ -172,7 +178,8 @@ impl HostHandle {
     }
 
     /// Waits until the running task units differ from `running`, which has the order of
-    /// [`TaskUnit::ALL`]. Also returns if systemd fails, so that the next turn handles the error.
+    /// [`TaskUnit::ALL`]. Also returns if a systemd call fails, so that the next reconciliation
+    /// handles the error.
     pub(super) async fn wait_for_task_change(&self, running: [bool; 2]) {
         let units = TaskUnit::ALL.map(TaskUnit::unit_name);
         loop {
@@ -182,82 +189,91 @@ impl HostHandle {
             };
             let current = states
                 .iter()
-                .map(|active| task_unit_state(Some(active)) == TaskUnitState::Runs);
+                .map(|active| task_unit_state(Some(active)) == TaskUnitState::Running);
             if current.ne(running) {
                 return;
             }
         }
     }
 
-    /// Reads the task and the log of a unit that is in this state.
-    fn read_held_unit(&self, unit: TaskUnit, unit_state: TaskUnitState) -> Result<HeldUnit> {
+    /// Reads the task and the log of a task unit from the state directory. The result is marked as
+    /// damaged if either file cannot be parsed.
+    fn read_unit_snapshot(
+        &self,
+        unit: TaskUnit,
+        unit_state: TaskUnitState,
+    ) -> Result<OwnedUnitSnapshot> {
         let (task, journal) = (
-            tolerate_unknown(self.state_dir.read_task(unit))?,
-            tolerate_unknown(self.state_dir.read_log(unit))?,
+            none_if_corrupt(self.state_dir.read_task(unit))?,
+            none_if_corrupt(self.state_dir.read_log(unit))?,
         );
         let (task, journal, damaged) = match (task, journal) {
             (Some(task), Some(journal)) => (task, journal, false),
             _ => (None, None, true),
         };
-        Ok(HeldUnit {
+        Ok(OwnedUnitSnapshot {
             task,
             journal,
             unit: unit_state,
-            sign: self.state_dir.last_progress(unit),
+            last_progress: self.state_dir.last_progress(unit),
             damaged,
         })
     }
 
-    /// Services that ran `before` and do not `now`, with how they are. One whose socket listens is
-    /// as well as before: systemd starts it when somebody connects.
+    /// Returns the name and state of each service that ran before the update and is not running
+    /// now. Skips an inactive service whose socket is listening, because systemd starts the service
+    /// on demand.
     ///
     /// # Errors
-    /// When systemd does not answer.
-    pub(super) async fn unmet_services(
+    /// Fails if systemd does not respond.
+    pub(super) async fn unrecovered_services(
         &self,
         before: &[ServiceName],
         now: &[ServiceState],
     ) -> Result<Vec<String>> {
-        let mut unmet = Vec::new();
+        let mut stopped = Vec::new();
         for service in stopped_services(before, now) {
-            let waits = service.active == "inactive"
+            let is_socket_activated = service.active == "inactive"
                 && self
                     .systemd
                     .is_socket_listening(service.name.as_str())
                     .await?;
-            if !waits {
-                unmet.push(service.to_string());
+            if !is_socket_activated {
+                stopped.push(service.to_string());
             }
         }
-        Ok(unmet)
+        Ok(stopped)
     }
 
-    /// Writes an order down, then starts what carries it out.
+    /// Writes a task to the state directory and starts the transient unit that runs the task.
+    /// Copies the smartup binary to the host if necessary.
     ///
     /// # Errors
-    /// When it is not on the disk, or systemd refuses; then it has not begun.
-    pub(super) async fn give_task(&self, unit: TaskUnit, task: HostTask) -> Result<()> {
-        // what failed before must not be taken for what is ordered now
-        self.systemd.forget_failure(unit.unit_name()).await?;
-        self.state_dir.create_folders()?;
-        let (seen, there) = self.state_dir.program_paths();
-        let own =
+    /// Fails if a file cannot be written or systemd rejects the unit. The task has not started in
+    /// that case.
+    pub(super) async fn start_task(&self, unit: TaskUnit, task: HostTask) -> Result<()> {
+        // Reset the unit, so that an earlier failure is not attributed to the new task.
+        self.systemd.reset_failed(unit.unit_name()).await?;
+        self.state_dir.create_directories()?;
+        let (path_in_pod, path_on_host) = self.state_dir.binary_paths();
+        let current_binary =
             std::env::current_exe().context("cannot determine the path of the smartup binary")?;
-        if !same_content(&own, &seen)? {
-            let copied = engine::replace_file(&seen, 0o700, |file| {
-                std::io::copy(&mut fs::File::open(&own)?, file).map(drop)
+        if !same_content(&current_binary, &path_in_pod)? {
+            let copied = engine::replace_file(&path_in_pod, 0o700, |file| {
+                std::io::copy(&mut fs::File::open(&current_binary)?, file).map(drop)
             });
             copied.context(format!(
                 "cannot copy the smartup binary to {} on the host",
-                there.display()
+                path_on_host.display()
             ))?;
         }
         self.state_dir.write_task(unit, &task)?;
-        let there = there.display().to_string();
-        // not by itself: SELinux lets systemd start programs of the system's folders only
-        let words = [
+        let path_on_host = path_on_host.display().to_string();
+        // Run the binary through `env`, because SELinux only allows systemd to execute binaries in
+        // system directories.
+        let argv = [
             "/usr/bin/env",
-            &there,
+            &path_on_host,
             "--verbose",
             "operator",
             "run-task",
@@ -268,91 +284,94 @@ impl HostHandle {
             TaskUnit::Check => "smartup update check",
         };
         self.systemd
-            .run_alone(unit.unit_name(), description, &words)
+            .run_transient(unit.unit_name(), description, &argv)
             .await
     }
 
     /// Stops a task unit and all its processes.
     ///
     /// # Errors
-    /// When systemd refuses, or it still runs after 100 s.
+    /// Fails if systemd rejects the request or the unit is still running after 100 seconds.
     pub(super) async fn stop_task(&self, unit: TaskUnit) -> Result<()> {
         self.systemd.stop_unit(unit.unit_name()).await
     }
 
-    /// Writes down which services run. One that does not, since it gave the floating address away,
-    /// counts as running.
+    /// Records which services are running at the start of a transaction. keepalived counts as
+    /// running if the update agent stopped keepalived to release the VIP.
     ///
     /// # Errors
-    /// When it is not on the disk then.
-    pub(super) fn note_services(
+    /// Fails if the state file cannot be written.
+    pub(super) fn record_services(
         &self,
         transaction: &TransactionId,
         services: &[ServiceState],
     ) -> Result<()> {
-        let away = self.state_dir.gave_vip_away();
+        let vip_released = self.state_dir.is_vip_released();
         let services = services
             .iter()
-            .filter(|s| s.is_running() || (away && s.name.as_str() == keepalived::paths::UNIT))
+            .filter(|s| {
+                s.is_running() || (vip_released && s.name.as_str() == keepalived::paths::UNIT)
+            })
             .map(|s| s.name.clone())
             .collect();
-        self.state_dir.note_services(&ServicesBefore {
+        self.state_dir.record_services(&ServicesBefore {
             transaction: transaction.clone(),
             services,
         })
     }
 
-    /// Stops keepalived: the address goes to another server that is healthy.
+    /// Stops keepalived, so that the VIP moves to another healthy server.
     ///
     /// # Errors
-    /// When systemd refuses.
+    /// Fails if the marker file cannot be written or systemd cannot stop the unit.
     pub(super) async fn stop_keepalived(&self) -> Result<()> {
-        self.state_dir.set_away(true)?;
+        self.state_dir.set_vip_released(true)?;
         self.systemd.stop_unit(keepalived::paths::UNIT).await
     }
 
-    /// Starts keepalived again.
+    /// Starts keepalived again after the VIP was released.
     ///
     /// # Errors
-    /// When systemd refuses.
+    /// Fails if systemd cannot start the unit or the marker file cannot be removed.
     pub(super) async fn start_keepalived(&self) -> Result<()> {
         self.systemd.start_unit(keepalived::paths::UNIT).await?;
-        self.state_dir.set_away(false)
+        self.state_dir.set_vip_released(false)
     }
 
-    /// Returns the address of the cluster's API, or `None` unless smartup set up the host as a server.
+    /// Returns the address of the cluster's API, or `None` unless smartup set up the host as a
+    /// server.
     ///
     /// # Errors
-    /// When what is written down cannot be read.
+    /// Fails if smartup's state on the host cannot be read.
     pub(super) fn server_address() -> Result<Option<ServerAddress>> {
         ServerAddress::of_host(&Self::root_path())
     }
 }
 
-/// Turns content that cannot be parsed into None; other errors stay.
-fn tolerate_unknown<T>(read: Result<T>) -> Result<Option<T>> {
+/// Converts a parse error to `Ok(None)`. Other errors are returned unchanged.
+fn none_if_corrupt<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
         Err(e) if e.kind == ErrorKind::Invalid => Ok(None),
         other => other.map(Some),
     }
 }
 
-/// State of a task unit, from systemd's word for it.
+/// Converts systemd's `ActiveState` to the state of a task unit.
 fn task_unit_state(active: Option<&str>) -> TaskUnitState {
     match active {
-        None | Some("inactive") => TaskUnitState::Gone,
+        None | Some("inactive") => TaskUnitState::Inactive,
         Some("failed") => TaskUnitState::Failed,
-        Some(_) => TaskUnitState::Runs,
+        Some(_) => TaskUnitState::Running,
     }
 }
 
-/// Virtuozzo Storage's services that are enabled: they are in some `.wants` folder of systemd's
-/// (systemd.unit(5)).
+/// Returns the enabled Virtuozzo Storage services. A service is enabled if it is linked in a
+/// `.wants` directory (systemd.unit(5)).
 pub(super) fn storage_services(root: &Path) -> Vec<String> {
-    let wants = folder_entries(&root.join("etc/systemd/system"))
+    let wants = directory_entries(&root.join("etc/systemd/system"))
         .filter(|e| e.path().extension().is_some_and(|x| x == "wants"));
     let names = wants
-        .flat_map(|e| folder_entries(&e.path()))
+        .flat_map(|e| directory_entries(&e.path()))
         .filter_map(|e| e.file_name().into_string().ok());
     let found: BTreeSet<String> = names
         .filter(|n| n.starts_with("vstorage") && n.ends_with(".service"))
@@ -365,18 +384,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_storage_services_that_are_enabled() {
+    fn lists_only_enabled_storage_services() {
         let root = tempfile::tempdir().unwrap();
         let units = root.path().join("etc/systemd/system");
-        for (folder, unit) in [
+        for (directory, unit) in [
             ("multi-user.target.wants", "vstorage-mdsd.service"),
             ("multi-user.target.wants", "sshd.service"),
             ("a.target.wants", "vstorage-csd.c.1025.service"),
             ("b.target.wants", "vstorage-mdsd.service"),
             ("vstorage-x.service.d", "vstorage-no.service"),
         ] {
-            fs::create_dir_all(units.join(folder)).unwrap();
-            fs::write(units.join(folder).join(unit), "").unwrap();
+            fs::create_dir_all(units.join(directory)).unwrap();
+            fs::write(units.join(directory).join(unit), "").unwrap();
         }
         assert_eq!(
             storage_services(root.path()),

@@ -1,5 +1,6 @@
-//! Commands that root has put on this host, and that an `UpdateManager` names. It cannot contain
-//! them: whoever may edit maintenance windows would be root on every node.
+//! Locates host commands, which root installs on the host and an `UpdateManager` references by
+//! name. The `UpdateManager` cannot contain the commands, because any user who can edit maintenance
+//! windows would then have root access to every node.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,39 +9,42 @@ use std::path::{Path, PathBuf};
 use engine::{Context as _, Error, Result};
 use updates::HostCommand;
 
-/// Folder of the commands.
-pub const FOLDER: &str = "/etc/smartup/commands";
+/// The directory on the host with the administrator's executables that settings such as
+/// `rebootCommand` and `sentinelCommand` name.
+pub const DIRECTORY: &str = "/etc/smartup/commands";
 
-/// Path of a command's file.
+/// Returns the canonical path of a host command.
 ///
 /// # Errors
-/// When it is not there, or somebody else than root could have written it.
+/// Fails if the file is missing or not a regular file. Returns `Refused` if a user other than root
+/// can write to the file, its parent directory or the command directory.
 pub fn find_host_command(command: &HostCommand) -> Result<PathBuf> {
-    find_in(Path::new(FOLDER), command, 0)
+    find_in(Path::new(DIRECTORY), command, 0)
 }
 
-/// `root`: the user whose files count.
-fn find_in(folder: &Path, command: &HostCommand, root: u32) -> Result<PathBuf> {
-    // where a link leads is what is run
-    let path = fs::canonicalize(folder.join(command.as_str()))
+/// Finds a host command in `directory`. The file and its directories must be owned by `root_uid`.
+fn find_in(directory: &Path, command: &HostCommand, root_uid: u32) -> Result<PathBuf> {
+    // Resolve symlinks, because the permissions of the target determine who controls the command.
+    let path = fs::canonicalize(directory.join(command.as_str()))
         .context(format!(
             "cannot find host command {command} in {}",
-            folder.display()
+            directory.display()
         ))
         .map_err(|e| {
             e.hint("install the command on every host as an executable file owned by root")
         })?;
-    let places = [Some(path.as_path()), path.parent(), Some(folder)];
-    for place in places.into_iter().flatten() {
-        let meta = fs::metadata(place).context(format!("cannot read {}", place.display()))?;
-        if meta.uid() != root || meta.mode() & 0o022 != 0 {
+    let checked_paths = [Some(path.as_path()), path.parent(), Some(directory)];
+    for checked_path in checked_paths.into_iter().flatten() {
+        let meta = fs::metadata(checked_path)
+            .context(format!("cannot read {}", checked_path.display()))?;
+        if meta.uid() != root_uid || meta.mode() & 0o022 != 0 {
             return Err(Error::refused(format!(
                 "refusing to run host command {command}: {} is writable by users other than root",
-                place.display()
+                checked_path.display()
             ))
             .hint(format!(
                 "run `chown root {0} && chmod go-w {0}`",
-                place.display()
+                checked_path.display()
             )));
         }
     }
@@ -60,29 +64,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_root_alone_can_write_is_run() {
-        let folder = tempfile::tempdir().unwrap();
-        let others = tempfile::tempdir().unwrap();
-        let own = fs::metadata(folder.path()).unwrap().uid();
+    fn accepts_only_commands_that_only_root_can_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let untrusted = tempfile::tempdir().unwrap();
+        let owner = fs::metadata(directory.path()).unwrap().uid();
         let mode = |path: &Path, mode| {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };
         let gate: HostCommand = "gate".parse().unwrap();
-        let find = || find_in(folder.path(), &gate, own).map_err(|e| e.kind);
+        let find = || find_in(directory.path(), &gate, owner).map_err(|e| e.kind);
         assert_eq!(find(), Err(engine::ErrorKind::Failed));
 
-        let file = folder.path().join("gate");
+        let file = directory.path().join("gate");
         fs::write(&file, "").unwrap();
         mode(&file, 0o755);
         assert_eq!(find().unwrap(), fs::canonicalize(&file).unwrap());
-        assert!(find_in(folder.path(), &gate, own + 1).is_err());
+        assert!(find_in(directory.path(), &gate, owner + 1).is_err());
         mode(&file, 0o775);
         assert_eq!(find(), Err(engine::ErrorKind::Refused));
 
         fs::remove_file(&file).unwrap();
-        fs::write(others.path().join("theirs"), "").unwrap();
-        mode(others.path(), 0o777);
-        symlink(others.path().join("theirs"), &file).unwrap();
+        fs::write(untrusted.path().join("theirs"), "").unwrap();
+        mode(untrusted.path(), 0o777);
+        symlink(untrusted.path().join("theirs"), &file).unwrap();
         assert_eq!(find(), Err(engine::ErrorKind::Refused));
     }
 }

@@ -1,5 +1,5 @@
-//! The node agent: says in its node's `NodeUpdate` how the node stands, does to its host what the
-//! `NodeUpdate` asks, and holds back the host's own automatic updates.
+//! The update agent. Reports the node's status in the `NodeUpdate`, applies the `NodeUpdate` spec
+//! to the host, and disables the host's own automatic updates.
 
 mod host;
 mod host_command;
@@ -22,7 +22,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::{Context as _, ErrorKind, Result};
+use engine::{Context as _, ErrorKind, Result, exponential_delay};
 use futures::{Stream, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
@@ -34,18 +34,19 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 use updates::api::{
     DownloadProgress, Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateListing,
     UpdateTransaction,
 };
 use updates::{BootId, TransactionId, diff_patch, names};
 
-use self::host::{HeldUnit, HostHandle, storage_services};
+use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
 use self::next_step::{
-    AgentStep, FloatingAddress, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
+    AgentStep, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
     download_progress, installed_at, last_download, next, refused_part, report_stuck,
 };
-use self::pacing::{Pause, TurnEffect, TurnSummary};
+use self::pacing::{Pause, ReconcileEffect, ReconcileSummary};
 use self::report::{FoundListings, HostObservation, ReportInput, status_due, status_with_report};
 use self::services::{ServiceState, critical_services, failed_services};
 use self::state_dir::{ServicesBefore, StateDir};
@@ -53,9 +54,9 @@ use self::task::{
     CheckResult, FoundUpdate, HostTask, TaskKind, TaskOutput, TaskResult, host_uptime, shorten_text,
 };
 use self::update_check::{
-    BegunCheck, CheckHistory, CheckRequest, HostFingerprint, forget_old, update_listing, with_k3s,
+    CheckHistory, CheckRequest, HostFingerprint, StartedCheck, forget_old, update_listing, with_k3s,
 };
-use self::vip::{ServerAddress, VipProbe};
+use self::vip::{ServerAddress, VipLocation, VipProbe};
 use crate::auto_updates::{self, AutoUpdateHold};
 use crate::client::ClusterClients;
 use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
@@ -64,16 +65,19 @@ use crate::{AGENTS, PodContext};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
 
-/// Number of times, once a second, that an agent that ends asks whether all do: the kubelet leaves
-/// it ten seconds.
-const ASKED: u8 = 5;
-/// Time to wait after a report that the API did not take.
-const RETRY: Duration = Duration::from_secs(5);
+/// The number of attempts, one per second, that a terminating update agent makes to check whether
+/// smart updates are disabled. The pod's termination grace period is ten seconds.
+const DISABLED_CHECK_ATTEMPTS: u8 = 5;
+/// The delay before the update agent retries a failed reconciliation, and the base of the backoff
+/// after a failed status write.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Does what is asked and reports, until it is told to stop.
+/// Runs the update agent, which reconciles the host with its `NodeUpdate` until `stop` is
+/// cancelled.
 ///
 /// # Errors
-/// When this is no pod, or its port is taken; everything else is tried again.
+/// Fails if the process does not run in a pod, the health port is in use, the watch closes, or the
+/// final cleanup of the host fails. Errors during a reconciliation are retried.
 pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()> {
     let clients = ClusterClients::in_cluster()?;
     let mut registry = metrics_registry();
@@ -86,8 +90,8 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         "update agent started"
     );
 
-    let watched = Api::<NodeUpdate>::namespaced(clients.watching, names::NAMESPACE);
-    let client = clients.asking;
+    let watched = Api::<NodeUpdate>::namespaced(clients.watch_client, names::NAMESPACE);
+    let client = clients.request_client;
     let api = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
     let mut changes = std::pin::pin!(watcher::watch_object(watched, &pod.node).default_backoff());
     let mut agent = NodeAgent {
@@ -101,16 +105,20 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         last_action: None,
     };
     let mut object: Option<NodeUpdate> = None;
-    // whether the watch says that there is none
+    // True if the watch has reported that the NodeUpdate does not exist.
     let mut deleted = false;
     let (mut pause, mut failures) = (Pause::fixed(HEARTBEAT_INTERVAL), 0);
     let root = HostHandle::root_path();
     let mut hold = AutoUpdateHold::on_host(&root);
     loop {
-        // also while the API is away
+        // The heartbeat continues while the API is unavailable.
         heartbeat.beat();
-        // nobody knows yet who installs where nothing is asked of the node
-        match object.as_ref().map(|asked| asked.spec.host.installer) {
+        // Without a NodeUpdate, the installer is unknown, so the automatic updates stay as they
+        // are.
+        match object
+            .as_ref()
+            .map(|node_update| node_update.spec.host.installer)
+        {
             None => {}
             Some(Installer::Smartup) => hold_auto_updates(&mut hold).await,
             Some(Installer::Host) => release_auto_updates(&root).await,
@@ -118,37 +126,39 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         tokio::select! {
             () = stop.cancelled() => break,
             change = changes.next() => match change {
-                Some(Ok(now)) => (deleted, object) = (now.is_none(), now),
+                Some(Ok(latest)) => (deleted, object) = (latest.is_none(), latest),
                 Some(Err(e)) => {
                     tracing::warn!("cannot watch the NodeUpdate of this node: {e}");
                     continue;
                 }
                 None => {
-                    let what = "the watch on the NodeUpdate of this node closed unexpectedly";
-                    return Err(engine::Error::failed(what));
+                    let message = "the watch on the NodeUpdate of this node closed unexpectedly";
+                    return Err(engine::Error::failed(message));
                 }
             },
             () = agent.wait(pause) => {}
         }
         pause = Pause::fixed(HEARTBEAT_INTERVAL);
-        let Some(asked) = &object else { continue };
-        let status = match agent.take_turn(asked).await {
-            Ok(turn) => {
-                pause = turn.pause;
-                if turn.status.is_none() {
+        let Some(node_update) = &object else { continue };
+        let span = tracing::debug_span!("reconcile", node = %pod.node);
+        let status = match agent.reconcile(node_update).instrument(span.clone()).await {
+            Ok(result) => {
+                pause = result.pause;
+                if result.status.is_none() {
                     heartbeat.set_ready();
                 }
-                turn.status
+                result.status
             }
             Err(e) => {
                 tracing::error!("{}", e.chain());
-                pause = Pause::fixed(RETRY);
-                agent.report_turn_error(asked, &e)
+                pause = Pause::fixed(RETRY_DELAY);
+                agent.report_reconcile_error(node_update, &e)
             }
         };
         let Some(status) = status else { continue };
-        if let Some(now) = agent.send_report(asked, &status, &metrics).await? {
-            object = Some(now);
+        let report = agent.send_report(node_update, &status, &metrics);
+        if let Some(latest) = report.instrument(span).await? {
+            object = Some(latest);
             failures = 0;
             heartbeat.set_ready();
         } else {
@@ -163,17 +173,17 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     }
 }
 
-/// Pause after a report that the API did not take, with so many in a row before it: doubled each
-/// time, up to 80 s, and up to twice as long by chance. Thousands of agents must not come back all
-/// at once to an API that has just come back itself.
+/// Returns the delay before retrying a failed status write, given the number of earlier consecutive
+/// failures. The delay doubles up to 80 seconds, plus up to 100% of jitter. The jitter keeps
+/// thousands of update agents from overloading an API server that has just recovered.
 fn retry_pause(failures: u32) -> Duration {
-    let pause = RETRY * 2_u32.pow(failures.min(4));
-    // the standard library's own chance, with which it seeds its maps
-    let chance = RandomState::new().hash_one(failures) % 1000;
-    pause + pause * u32::try_from(chance).unwrap_or_default() / 1000
+    let pause = exponential_delay(RETRY_DELAY, RETRY_DELAY * 16, failures.saturating_add(1));
+    // The random seed of the standard library's hash maps is sufficient for jitter.
+    let jitter = RandomState::new().hash_one(failures) % 1000;
+    pause + pause * u32::try_from(jitter).unwrap_or_default() / 1000
 }
 
-/// Counters of the agent's reports, for Prometheus.
+/// The Prometheus metrics for the update agent's status writes.
 struct ReportMetrics {
     reports: Counter<u64>,
     failures: Counter<u64>,
@@ -206,7 +216,7 @@ impl ReportMetrics {
     }
 }
 
-/// Holds back the automatic updates of the host that are new since the last time.
+/// Disables any automatic update services on the host that are still enabled. Errors are logged.
 async fn hold_auto_updates(hold: &mut AutoUpdateHold<'_>) {
     match hold.hold_new().await {
         Ok(new) if new.is_empty() => {}
@@ -218,7 +228,7 @@ async fn hold_auto_updates(hold: &mut AutoUpdateHold<'_>) {
     }
 }
 
-/// Lets the host update itself, if it was held back.
+/// Re-enables the host's automatic updates if smartup disabled them. Errors are logged.
 async fn release_auto_updates(root: &Path) {
     match auto_updates::release_services(root).await {
         Ok(released) if released.is_empty() => {}
@@ -233,10 +243,10 @@ async fn release_auto_updates(root: &Path) {
     }
 }
 
-/// Ends the agent's work on this host: smart updates are disabled.
+/// Cleans up the host and re-enables its automatic updates after smart updates were disabled.
 async fn release_host(root: &Path) -> Result<()> {
-    let left = match HostHandle::connect().await {
-        Ok(host) => host.leave_host().await,
+    let cleanup = match HostHandle::connect().await {
+        Ok(host) => host.clean_up().await,
         Err(e) => Err(e),
     };
     let released = auto_updates::release_services(root).await?;
@@ -244,17 +254,17 @@ async fn release_host(root: &Path) -> Result<()> {
         "re-enabled the host's automatic updates, because smart updates are disabled: [{}]",
         released.join(", ")
     );
-    left
+    cleanup
 }
 
-/// True if the agents of all nodes are to go, and not just this pod, as for an upgrade. Where the
-/// API does not say, they stay.
+/// Returns true if smart updates are being disabled, and false if only this pod terminates, e.g.
+/// during an operator upgrade. Also returns false if the API gives no conclusive response.
 async fn updates_disabled<E>(
     client: &Client,
     changes: &mut (impl Stream<Item = Result<Option<NodeUpdate>, E>> + Unpin),
     mut deleted: bool,
 ) -> bool {
-    for _ in 0..ASKED {
+    for _ in 0..DISABLED_CHECK_ATTEMPTS {
         match Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE)
             .get_metadata(AGENTS)
             .await
@@ -266,49 +276,50 @@ async fn updates_disabled<E>(
                 k3s::describe_api_error(&e)
             ),
         }
-        // a watch that was begun goes on without rights
-        let news = async {
+        // An established watch keeps delivering events after the permissions are revoked.
+        let track_deletion = async {
             while let Some(change) = changes.next().await {
-                if let Ok(now) = change {
-                    deleted = now.is_none();
+                if let Ok(latest) = change {
+                    deleted = latest.is_none();
                 }
             }
         };
-        let _ = tokio::time::timeout(Duration::from_secs(1), news).await;
+        let _ = tokio::time::timeout(Duration::from_secs(1), track_deletion).await;
     }
     false
 }
 
-/// True if that the API does not show the agents' `DaemonSet`, but this HTTP status, says that
-/// smart updates are disabled.
+/// Returns true if the HTTP status of a failed request for the update agents' `DaemonSet` means
+/// that smart updates are disabled. `deleted` is true if the node's `NodeUpdate` no longer exists.
 ///
-/// With `kubectl delete -f` the agents' account and role go first, but so does the node's
-/// `NodeUpdate`. That rights are missing says nothing by itself: so it is with a pod that was
-/// deleted by force, and an API server that starts.
+/// `kubectl delete -f` deletes the service account and role of the update agents first, but also
+/// deletes the `NodeUpdate`. An authorization error alone is inconclusive, because the error also
+/// occurs for a force-deleted pod and while an API server starts.
 fn is_disabled(code: u16, deleted: bool) -> bool {
     code == 404 || (deleted && matches!(code, 401 | 403))
 }
 
-/// Reading of the host on which a turn is decided.
+/// The observed state of the host on which a reconciliation is based.
 struct HostReading {
     now: Timestamp,
     boot: BootId,
-    units: [HeldUnit; 2],
+    units: [OwnedUnitSnapshot; 2],
     services: Vec<ServiceState>,
     storage_services: Vec<String>,
-    /// The services that ran before the transaction began.
+    /// The critical services that were running before the current transaction started, or `None` if
+    /// the services have not been recorded for that transaction.
     before: Option<ServicesBefore>,
-    /// Those of them that do not run now, with how they are.
+    /// The name and state of each service that ran before the transaction and is not running now.
     stopped: Vec<String>,
     vip: Option<VipProbe>,
     api_endpoint: Option<String>,
-    floating: FloatingAddress,
-    /// True if the agent made the host give the floating address away.
+    vip_location: VipLocation,
+    /// True if the update agent stopped keepalived to release the VIP.
     vip_released: bool,
 }
 
 impl HostReading {
-    async fn take(host: &HostHandle, object: &NodeUpdate) -> Result<Self> {
+    async fn observe(host: &HostHandle, object: &NodeUpdate) -> Result<Self> {
         let (boot, now) = (HostHandle::boot_id()?, Timestamp::now());
         let transaction = object.spec.transaction.as_ref();
         let storage_services = storage_services(&HostHandle::root_path());
@@ -320,7 +331,10 @@ impl HostReading {
             .services_before()?
             .filter(|b| transaction.is_some_and(|t| t.id == b.transaction));
         let stopped = match &before {
-            Some(before) => host.unmet_services(&before.services, &services).await?,
+            Some(before) => {
+                host.unrecovered_services(&before.services, &services)
+                    .await?
+            }
             None => Vec::new(),
         };
         let (vip, api_endpoint) = match HostHandle::server_address()? {
@@ -328,13 +342,13 @@ impl HostReading {
             Some(ServerAddress::Endpoint(url)) => (None, Some(url)),
             None => (None, None),
         };
-        let floating = match &vip {
+        let vip_location = match &vip {
             Some(vip) if transaction.is_some_and(|t| t.phase == Phase::ReleasingVip) => {
                 vip.locate_vip(&HostHandle::network_path()).await?
             }
-            _ => FloatingAddress::None,
+            _ => VipLocation::None,
         };
-        let vip_released = host.state_dir.gave_vip_away();
+        let vip_released = host.state_dir.is_vip_released();
         Ok(Self {
             now,
             boot,
@@ -345,18 +359,18 @@ impl HostReading {
             stopped,
             vip,
             api_endpoint,
-            floating,
+            vip_location,
             vip_released,
         })
     }
 
-    /// The tasks that change the host, and those that look for updates.
+    /// Returns the state of the update unit and of the check unit.
     fn tasks(&self) -> [TaskUnitSnapshot<'_>; 2] {
-        self.units.each_ref().map(HeldUnit::as_held)
+        self.units.each_ref().map(OwnedUnitSnapshot::as_snapshot)
     }
 
     fn observed<'a>(&'a self, object: &'a NodeUpdate, checks: &CheckHistory) -> Observed<'a> {
-        let [update, look] = self.tasks();
+        let [update, check] = self.tasks();
         Observed {
             now: self.now,
             uptime: host_uptime(),
@@ -366,21 +380,21 @@ impl HostReading {
             rules: &object.spec.host,
             listing_stale: checks.may_lag(installed_at(&update)),
             update,
-            look,
-            services_noted_for: self.before.as_ref().map(|b| &b.transaction),
-            floating: self.floating,
+            check,
+            services_recorded_for: self.before.as_ref().map(|b| &b.transaction),
+            vip_location: self.vip_location,
             vip_released: self.vip_released,
             stopped_services: &self.stopped,
         }
     }
 
     fn has_vip(&self, object: &NodeUpdate) -> Result<bool> {
-        Ok(match self.floating {
-            FloatingAddress::Here => true,
-            FloatingAddress::Elsewhere => false,
-            // until somebody else has it
-            FloatingAddress::Lost => object.status.as_ref().is_some_and(|s| s.has_vip),
-            FloatingAddress::None => self
+        Ok(match self.vip_location {
+            VipLocation::Here => true,
+            VipLocation::Elsewhere => false,
+            // Keep the previous value until another server holds the VIP.
+            VipLocation::Lost => object.status.as_ref().is_some_and(|s| s.has_vip),
+            VipLocation::None => self
                 .vip
                 .as_ref()
                 .map(|v| v.is_here(&HostHandle::network_path()))
@@ -390,15 +404,16 @@ impl HostReading {
     }
 }
 
-/// Result of a turn.
-struct TurnResult {
-    /// The status that is to be written.
+/// The result of one reconciliation of the host.
+struct ReconcileResult {
+    /// The `NodeUpdate` status that the update agent must write, or `None` if no write is needed.
     status: Option<NodeUpdateStatus>,
-    /// The pause before the next turn.
+    /// The pause before the update agent's next reconciliation.
     pause: Pause,
 }
 
-/// The work that the spec requests: the ID and the phase of a transaction, or the ID of a download.
+/// The identity of the work that a `NodeUpdate` spec requests: the ID and the phase of a
+/// transaction, or the ID of a download without a phase.
 type WorkId = (TransactionId, Option<Phase>);
 
 fn requested_work(object: &NodeUpdate) -> Option<WorkId> {
@@ -408,70 +423,78 @@ fn requested_work(object: &NodeUpdate) -> Option<WorkId> {
     }
 }
 
-/// Knowledge of an agent about its host. It may be lost at any time: all that counts is in the API
-/// or on the host's disk.
+/// The in-memory state of the update agent. Losing this state is safe, because all essential state
+/// is stored in the API or on the host's disk.
 struct NodeAgent {
     api: Api<NodeUpdate>,
     pod: PodContext,
     host: Option<HostHandle>,
     checks: CheckHistory,
     found: Option<FoundListings>,
-    /// In which boot, and how long after it, it was asked whether a reboot is needed.
+    /// The latest result of the check whether the host needs a reboot, with the boot ID and the
+    /// host uptime at that check.
     reboot: Option<(BootId, SignedDuration, RebootNeed)>,
-    /// The work for which the host cannot be queried or changed, and the time of the first error.
+    /// The requested work that is stuck because the host cannot be queried or changed, and the time
+    /// of the first error. `None` if no work is stuck.
     stuck: Option<(WorkId, Instant)>,
-    /// The action that succeeded in the previous turn.
+    /// The host action that succeeded in the update agent's previous reconciliation, or `None` if
+    /// no action succeeded.
     last_action: Option<HostAction>,
 }
 
 impl NodeAgent {
-    /// Waits until the pause has ended.
+    /// Waits until the pause times out or the set of running task units changes.
     async fn wait(&self, pause: Pause) {
         match (&self.host, pause.running_tasks) {
             (Some(host), Some(running)) => {
-                let _ = tokio::time::timeout(pause.limit, host.wait_for_task_change(running)).await;
+                let _ =
+                    tokio::time::timeout(pause.timeout, host.wait_for_task_change(running)).await;
             }
-            _ => tokio::time::sleep(pause.limit).await,
+            _ => tokio::time::sleep(pause.timeout).await,
         }
     }
 
-    /// Observes the host, decides on the next thing, does it, and reports.
-    async fn take_turn(&mut self, object: &NodeUpdate) -> Result<TurnResult> {
-        // one that fails is reached anew
+    /// Observes the host, runs the next step, and returns the status to report.
+    async fn reconcile(&mut self, object: &NodeUpdate) -> Result<ReconcileResult> {
+        // The handle is dropped after an error, so that the next reconciliation reconnects.
         let host = match self.host.take() {
             Some(host) => host,
             None => HostHandle::connect().await?,
         };
-        let reading = HostReading::take(&host, object).await?;
-        let [update, look] = reading.tasks();
-        self.record_check_result(&host, object, &look, &reading.boot, reading.now)?;
-        self.take_reboot(&update, &reading.boot);
+        let reading = HostReading::observe(&host, object).await?;
+        let [update, check] = reading.tasks();
+        self.record_check_result(&host, object, &check, &reading.boot, reading.now)?;
+        self.record_reboot_need(&update, &reading.boot);
         let step = next(&reading.observed(object, &self.checks));
-        let action = step.act.clone();
-        let (done, say) = self.carry_out(&host, object, &reading, step).await;
+        let action = step.action.clone();
+        let (done, report) = self.run_step(&host, object, &reading, step).await;
         match &done {
             Ok(_) => self.stuck = None,
             Err(e) => tracing::error!("{}", e.chain()),
         }
-        let status = self.due_report(object, &reading, say.as_ref())?;
+        let status = self.due_report(object, &reading, report.as_ref())?;
         self.host = done.is_ok().then_some(host);
-        let pause = Pause::after(TurnSummary {
+        let pause = Pause::after(ReconcileSummary {
             effect: self.record_action(action, matches!(done, Ok(true))),
             phase: object.spec.transaction.as_ref().map(|t| t.phase),
-            outcome: say.map(|report| report.outcome),
-            running_tasks: [update.is_running(), look.is_running()],
-            awaits_check: self.checks.last.as_ref().is_some_and(|begun| !begun.taken),
+            outcome: report.map(|report| report.outcome),
+            running_tasks: [update.is_running(), check.is_running()],
+            awaits_check: self
+                .checks
+                .last
+                .as_ref()
+                .is_some_and(|started| !started.result_read),
         });
-        Ok(TurnResult { status, pause })
+        Ok(ReconcileResult { status, pause })
     }
 
-    /// Records the action of a turn, and returns its effect. An action that succeeds in consecutive
-    /// turns has no effect, for example if the VIP remains after keepalived has stopped.
-    fn record_action(&mut self, action: Option<HostAction>, succeeded: bool) -> TurnEffect {
+    /// Records the action of a reconciliation and returns its effect. An action that succeeds twice
+    /// in a row counts as stalled, for example if the VIP remains after keepalived has stopped.
+    fn record_action(&mut self, action: Option<HostAction>, succeeded: bool) -> ReconcileEffect {
         let effect = match action {
-            Some(_) if !succeeded || action == self.last_action => TurnEffect::Stalled,
-            _ if succeeded => TurnEffect::Advanced,
-            _ => TurnEffect::Idle,
+            Some(_) if !succeeded || action == self.last_action => ReconcileEffect::Stalled,
+            _ if succeeded => ReconcileEffect::Advanced,
+            _ => ReconcileEffect::Idle,
         };
         self.last_action = action.filter(|_| succeeded);
         effect
@@ -479,40 +502,47 @@ impl NodeAgent {
 
     /// Runs the action of a step, or starts an update check if the step has no action. Returns
     /// whether anything was done, and the report for the controller.
-    async fn carry_out(
+    async fn run_step(
         &mut self,
         host: &HostHandle,
         object: &NodeUpdate,
         reading: &HostReading,
         step: AgentStep,
     ) -> (Result<bool>, Option<ProgressReport>) {
-        let AgentStep { act, say } = step;
-        let Some(act) = act else {
-            let [update, look] = reading.tasks();
-            return (self.begin_check(host, object, &look, &update).await, say);
+        let AgentStep { action, report } = step;
+        let Some(action) = action else {
+            let [update, check] = reading.tasks();
+            return (
+                self.start_check(host, object, &check, &update).await,
+                report,
+            );
         };
-        // what does not end is told by its silence
-        let stops = matches!(act, HostAction::Stop(_));
-        match self.act_on_host(host, object, act, &reading.services).await {
-            Err(e) if !stops => {
-                let say = requested_work(object).map(|work| self.report_stuck(work, &e));
-                (Err(e), say)
+        // If stopping a task fails, keep the step's report. The lack of progress then reveals the
+        // problem.
+        let is_stop = matches!(action, HostAction::Stop(_));
+        match self
+            .act_on_host(host, object, action, &reading.services)
+            .await
+        {
+            Err(e) if !is_stop => {
+                let report = requested_work(object).map(|work| self.report_stuck(work, &e));
+                (Err(e), report)
             }
-            Ok(false) if !stops => (Ok(false), say.map(ProgressReport::put_off)),
-            done => (done, say),
+            Ok(false) if !is_stop => (Ok(false), report.map(ProgressReport::postponed)),
+            done => (done, report),
         }
     }
 
-    /// The status that is due after a step; None when the API has it already.
+    /// Returns the status to write after a step, or `None` if the status in the API is up to date.
     fn due_report(
         &self,
         object: &NodeUpdate,
         reading: &HostReading,
-        say: Option<&ProgressReport>,
+        report: Option<&ProgressReport>,
     ) -> Result<Option<NodeUpdateStatus>> {
         let transaction = object.spec.transaction.as_ref();
         let [update, _] = reading.tasks();
-        let seen = HostObservation {
+        let observation = HostObservation {
             kernel: rustix::system::uname()
                 .release()
                 .to_string_lossy()
@@ -521,13 +551,13 @@ impl NodeAgent {
             can_roll_back: HostHandle::can_roll_back(),
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
-            certificates_expire_at: k3s::vital_certificates_end(&HostHandle::root_path()),
+            certificates_expire_at: k3s::vital_certificates_expiry(&HostHandle::root_path()),
             snapshots: snapshots::stored_snapshots(&HostHandle::root_path()),
             failed_services: failed_services(&reading.services),
             reboot: self
                 .reboot
                 .as_ref()
-                .filter(|(of, ..)| *of == reading.boot)
+                .filter(|(boot, ..)| *boot == reading.boot)
                 .map(|(.., need)| need.clone()),
             boot: reading.boot.clone(),
         };
@@ -537,7 +567,7 @@ impl NodeAgent {
         let download = request.filter(|_| transaction.is_none()).map(|request| {
             let progress = download_progress(request, &update);
             // Without a transaction, a report exists only if an action on the host has failed.
-            match say {
+            match report {
                 Some(error) => DownloadProgress {
                     outcome: error.outcome,
                     message: error.message.as_deref().map(shorten_text),
@@ -546,26 +576,27 @@ impl NodeAgent {
                 None => progress,
             }
         });
-        let news = ReportInput {
+        let input = ReportInput {
             version: &self.pod.version,
-            seen: &seen,
+            observation: &observation,
             listings: self.found.as_ref(),
-            say,
+            report,
             downloaded,
             refused,
             download: download.as_ref(),
         };
-        Ok(status_due(object, news, reading.now))
+        Ok(status_due(object, input, reading.now))
     }
 
-    /// Sends a status; answers the object as it is now, or None when the API did not take it.
+    /// Writes the status of the `NodeUpdate`. Returns the updated object, or `None` if the API
+    /// request failed.
     async fn send_report(
         &self,
-        asked: &NodeUpdate,
+        object: &NodeUpdate,
         status: &NodeUpdateStatus,
         metrics: &ReportMetrics,
     ) -> Result<Option<NodeUpdate>> {
-        let patch = Patch::Merge(status_patch(asked, status)?);
+        let patch = Patch::Merge(status_patch(object, status)?);
         match self
             .api
             .patch_status(
@@ -575,7 +606,7 @@ impl NodeAgent {
             )
             .await
         {
-            Ok(now) => {
+            Ok(updated) => {
                 tracing::info!(
                     kernel = status.kernel,
                     check = status.check,
@@ -583,7 +614,7 @@ impl NodeAgent {
                 );
                 metrics.reports.inc();
                 metrics.last.set(status.reported_at.0.as_second());
-                Ok(Some(now))
+                Ok(Some(updated))
             }
             Err(e) => {
                 tracing::warn!(
@@ -596,99 +627,108 @@ impl NodeAgent {
         }
     }
 
-    /// Reports work for which the host cannot be queried or changed.
-    fn report_stuck(&mut self, work: WorkId, why: &engine::Error) -> ProgressReport {
+    /// Returns the progress report for work that is stuck because the host cannot be queried or
+    /// changed. Records the time of the first error for that work.
+    fn report_stuck(&mut self, work: WorkId, error: &engine::Error) -> ProgressReport {
         let earlier = self.stuck.take().filter(|(stuck, _)| *stuck == work);
         let since = earlier.map_or_else(Instant::now, |(_, since)| since);
         self.stuck = Some((work, since));
-        report_stuck(&why.chain(), since.elapsed(), Timestamp::now())
+        report_stuck(&error.chain(), since.elapsed(), Timestamp::now())
     }
 
-    /// The status where the host cannot be asked how it is.
-    fn report_turn_error(
+    /// Returns the `NodeUpdate` status that reports an error in reading the state of the host.
+    /// Returns `None` if there is no transaction, if an installation task has been created in the
+    /// phase `Installing`, or if the progress is unchanged.
+    fn report_reconcile_error(
         &mut self,
         object: &NodeUpdate,
-        why: &engine::Error,
+        error: &engine::Error,
     ) -> Option<NodeUpdateStatus> {
         let transaction = object.spec.transaction.as_ref()?;
         if transaction.phase == Phase::Installing {
-            // what is being installed may be what took the host's bus away: that there is no sign
-            // of it says the right thing
+            // The running installation may have made the host's D-Bus unavailable. Report nothing,
+            // so that the controller only sees a lack of progress.
             let task = StateDir::in_root(&HostHandle::root_path())
                 .read_task(TaskUnit::Update)
                 .ok()
                 .flatten();
-            if task.is_some_and(|o| {
-                o.transaction.as_ref() == Some(&transaction.id)
-                    && matches!(o.action, TaskKind::Install { .. })
+            if task.is_some_and(|task| {
+                task.transaction.as_ref() == Some(&transaction.id)
+                    && matches!(task.action, TaskKind::Install { .. })
             }) {
                 return None;
             }
         }
-        let say = self.report_stuck(requested_work(object)?, why);
-        status_with_report(object, &say, Timestamp::now())
+        let report = self.report_stuck(requested_work(object)?, error);
+        status_with_report(object, &report, Timestamp::now())
     }
 
-    /// Takes in what the last check has found.
+    /// Records the result of the last update check after the check has finished.
     fn record_check_result(
         &mut self,
         host: &HostHandle,
         object: &NodeUpdate,
-        look: &TaskUnitSnapshot<'_>,
+        check_unit: &TaskUnitSnapshot<'_>,
         boot: &BootId,
         now: Timestamp,
     ) -> Result<()> {
-        let Some(begun) = self.checks.last.as_mut().filter(|begun| !begun.taken) else {
+        let Some(started) = self
+            .checks
+            .last
+            .as_mut()
+            .filter(|started| !started.result_read)
+        else {
             return Ok(());
         };
-        let Some((task, stand)) = look.state().filter(|(task, _)| task.at == begun.at) else {
+        let Some((task, state)) = check_unit.state().filter(|(task, _)| task.at == started.at)
+        else {
             return Ok(());
         };
-        let looked = match stand {
-            TaskState::Runs => return Ok(()),
-            TaskState::Ended(TaskResult::Done(TaskOutput::Checked(looked))) => {
-                self.reboot = Some((boot.clone(), task.uptime, looked.reboot.clone()));
-                looked.clone()
+        let result = match state {
+            TaskState::Running => return Ok(()),
+            TaskState::Ended(TaskResult::Done(TaskOutput::Checked(result))) => {
+                self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
+                result.clone()
             }
-            TaskState::Ended(TaskResult::Failed(why)) => CheckResult::from_failure(why),
+            TaskState::Ended(TaskResult::Failed(reason)) => CheckResult::from_failure(reason),
             TaskState::Ended(_) | TaskState::Died => {
                 CheckResult::from_failure("the update check was interrupted")
             }
-            TaskState::NotBegun => CheckResult::from_failure(&format!(
+            TaskState::NotStarted => CheckResult::from_failure(&format!(
                 "cannot start the update check (see `journalctl -u {}` on the node)",
                 TaskUnit::Check.unit_name()
             )),
         };
-        begun.taken = true;
-        if !begun.listing {
+        started.result_read = true;
+        if !started.listing {
             return Ok(());
         }
-        let check = begun.check.clone();
-        self.report_check(host, object, check, looked, now)
+        let check = started.check.clone();
+        self.report_check(host, object, check, result, now)
     }
 
-    /// Says what a look has found.
+    /// Merges the result of an update check into the listings for the next status report.
     fn report_check(
         &mut self,
         host: &HostHandle,
         object: &NodeUpdate,
         check: String,
-        looked: CheckResult,
+        result: CheckResult,
         now: Timestamp,
     ) -> Result<()> {
-        self.checks.failed = matches!(looked.packages, Some(Err(_)))
-            || matches!(looked.patches, Some(Err(_)))
-            || !looked.unreachable.is_empty();
+        self.checks.failed = matches!(result.packages, Some(Err(_)))
+            || matches!(result.patches, Some(Err(_)))
+            || !result.unreachable.is_empty();
         let before = object.status.as_ref();
         let mut seen = host.state_dir.first_seen()?;
         let seen_before = seen.clone();
         let packages = with_k3s(
-            looked.packages,
-            looked.certificates,
+            result.packages,
+            result.certificates,
             object.spec.k3s.as_ref(),
         );
         let packages = packages.map(|found| UpdateListing {
-            unreachable: looked.unreachable,
+            unreachable: result.unreachable,
             ..update_listing(
                 before.and_then(|b| b.packages.as_ref()),
                 found,
@@ -696,7 +736,7 @@ impl NodeAgent {
                 now,
             )
         });
-        let patches = looked.patches.map(|found| {
+        let patches = result.patches.map(|found| {
             let found = found.map(|patches| patches.into_iter().map(FoundUpdate::from));
             update_listing(
                 before.and_then(|b| b.patches.as_ref()),
@@ -716,12 +756,12 @@ impl NodeAgent {
         if seen == seen_before {
             Ok(())
         } else {
-            host.state_dir.note_first_seen(&seen)
+            host.state_dir.record_first_seen(&seen)
         }
     }
 
-    /// Takes in what the last installation says about a reboot, where that is newer.
-    fn take_reboot(&mut self, update: &TaskUnitSnapshot<'_>, boot: &BootId) {
+    /// Records the reboot requirement from the last installation, unless a newer result is known.
+    fn record_reboot_need(&mut self, update: &TaskUnitSnapshot<'_>, boot: &BootId) {
         let Some((task, TaskState::Ended(TaskResult::Done(TaskOutput::Installed { reboot })))) =
             update.state()
         else {
@@ -730,7 +770,7 @@ impl NodeAgent {
         let newer = self
             .reboot
             .as_ref()
-            .is_none_or(|(of, uptime, _)| of != boot || *uptime < task.uptime);
+            .is_none_or(|(checked_boot, uptime, _)| checked_boot != boot || *uptime < task.uptime);
         if task.boot == *boot && newer {
             self.reboot = Some((boot.clone(), task.uptime, reboot.clone()));
         }
@@ -738,16 +778,16 @@ impl NodeAgent {
 
     /// Starts an update check if one is due, and stops a check that hangs. Returns true if a check
     /// was started.
-    async fn begin_check(
+    async fn start_check(
         &mut self,
         host: &HostHandle,
         object: &NodeUpdate,
-        look: &TaskUnitSnapshot<'_>,
+        check: &TaskUnitSnapshot<'_>,
         update: &TaskUnitSnapshot<'_>,
     ) -> Result<bool> {
         let (spec, now) = (&object.spec, Timestamp::now());
-        if let Some((task, TaskState::Runs)) = look.state() {
-            if host_uptime().saturating_sub(task.uptime) > update_check::LIMIT {
+        if let Some((task, TaskState::Running)) = check.state() {
+            if host_uptime().saturating_sub(task.uptime) > update_check::CHECK_TIMEOUT {
                 tracing::warn!("the update check timed out, stopping it");
                 host.stop_task(TaskUnit::Check).await?;
             }
@@ -758,27 +798,27 @@ impl NodeAgent {
             return Ok(false);
         }
         let installed = installed_at(update);
-        let print = HostFingerprint::of_host(&HostHandle::root_path(), &spec.host);
+        let fingerprint = HostFingerprint::of_host(&HostHandle::root_path(), &spec.host);
         let phase = spec.transaction.as_ref().map(|t| t.phase);
-        let asked = CheckRequest {
+        let request = CheckRequest {
             phase,
             check: &spec.check,
             rules: &spec.host,
-            print: &print,
+            fingerprint: &fingerprint,
             installed,
             now,
         };
-        let Some(listing) = update_check::check_due(&self.checks, asked) else {
+        let Some(listing) = update_check::check_due(&self.checks, request) else {
             return Ok(false);
         };
         host.discover_k3s().await;
-        let begun = BegunCheck {
+        let started = StartedCheck {
             at: now,
             check: spec.check.clone(),
             rules: spec.host.clone(),
-            print,
+            fingerprint,
             listing,
-            taken: false,
+            result_read: false,
         };
         let action = TaskKind::Check {
             listing,
@@ -794,49 +834,49 @@ impl NodeAgent {
             progress_timeout: None,
             action,
         };
-        if let Err(e) = host.give_task(TaskUnit::Check, task).await {
-            // it is tried again with the next turn; what is known stays, and the API is told why it
-            // is not known better
+        if let Err(e) = host.start_task(TaskUnit::Check, task).await {
+            // The next reconciliation retries the check. Keep the known listing, and report why the
+            // listing could not be refreshed.
             if listing {
-                let looked = CheckResult {
+                let result = CheckResult {
                     packages: Some(Err(shorten_text(&e.chain()))),
                     unreachable: Vec::new(),
                     patches: None,
                     certificates: None,
                     reboot: RebootNeed::default(),
                 };
-                self.report_check(host, object, spec.check.clone(), looked, now)?;
+                self.report_check(host, object, spec.check.clone(), result, now)?;
             }
             return Err(e);
         }
         if listing {
             self.checks.listed = Some((now, installed));
         }
-        self.checks.last = Some(begun);
+        self.checks.last = Some(started);
         Ok(true)
     }
 
-    /// Acts on the host, and answers whether it did: what disturbs the host waits until the API
-    /// says that it is still wanted.
+    /// Runs an action on the host. Returns false if a disruptive action was postponed because the
+    /// API did not confirm the transaction and phase.
     async fn act_on_host(
         &self,
         host: &HostHandle,
         object: &NodeUpdate,
-        act: HostAction,
+        action: HostAction,
         services: &[ServiceState],
     ) -> Result<bool> {
         let transaction = object.spec.transaction.as_ref();
-        if act.disturbs_host() && !self.is_still_wanted(transaction).await {
+        if action.disturbs_host() && !self.is_still_requested(transaction).await {
             return Ok(false);
         }
         tracing::info!(
-            action = act.describe(),
+            action = action.describe(),
             transaction = transaction.map(|t| t.id.as_str()),
             "running action"
         );
-        match act {
-            HostAction::NoteServices => {
-                transaction.map_or(Ok(()), |t| host.note_services(&t.id, services))
+        match action {
+            HostAction::RecordServices => {
+                transaction.map_or(Ok(()), |t| host.record_services(&t.id, services))
             }
             HostAction::StartTask {
                 unit,
@@ -844,7 +884,7 @@ impl NodeAgent {
                 progress_timeout,
             } => {
                 let (transaction, phase) = requested_work(object).unzip();
-                host.give_task(
+                host.start_task(
                     unit,
                     HostTask {
                         at: Timestamp::now(),
@@ -865,12 +905,13 @@ impl NodeAgent {
         .map(|()| true)
     }
 
-    /// Asks the API whether it still wants what the agent is about to do.
-    async fn is_still_wanted(&self, transaction: Option<&UpdateTransaction>) -> bool {
+    /// Queries the API and returns true if the transaction and its phase are unchanged. Returns
+    /// false if the API is unavailable.
+    async fn is_still_requested(&self, transaction: Option<&UpdateTransaction>) -> bool {
         match self.api.get(&self.pod.node).await {
             Ok(object) => {
-                let now = object.spec.transaction.as_ref();
-                now.map(|t| (&t.id, t.phase)) == transaction.map(|t| (&t.id, t.phase))
+                let current = object.spec.transaction.as_ref();
+                current.map(|t| (&t.id, t.phase)) == transaction.map(|t| (&t.id, t.phase))
             }
             Err(e) => {
                 tracing::warn!(
@@ -884,8 +925,8 @@ impl NodeAgent {
     }
 }
 
-/// The merge patch (RFC 7396) from the status that there is to this one: what is not there any more
-/// has to be named.
+/// Returns the JSON merge patch (RFC 7396) from the current status to `status`. Removed fields are
+/// set to `null` explicitly.
 fn status_patch(object: &NodeUpdate, status: &NodeUpdateStatus) -> Result<Value> {
     let before =
         serde_json::to_value(&object.status).context("cannot serialize the NodeUpdate status")?;
@@ -898,7 +939,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_rights_alone_are_no_end() {
+    fn an_authorization_error_alone_does_not_mean_disabled() {
         assert!(is_disabled(404, false) && is_disabled(403, true) && is_disabled(401, true));
         assert!(
             [401, 403, 500, 503]

@@ -1,5 +1,5 @@
-//! The agent's next step. Pure: it is decided anew each time from what is on the disk, so that
-//! nothing depends on who was killed when.
+//! Decides the next step of the update agent without performing I/O. Each decision is derived from
+//! the state on disk, so any process can be killed at any time.
 
 mod download;
 
@@ -12,76 +12,77 @@ use updates::{BootId, HostCommand, K3sUpdate, TransactionId};
 
 use self::download::{DownloadState, download_ahead, download_state, has_abandoned_download};
 use super::task::{HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult, TaskUnit};
+use super::vip::VipLocation;
 
 pub(super) use self::download::download_progress;
 
-/// A reboot that did not come is asked for again after this time; systemd gives services 90 s to
-/// stop.
-const REBOOT_AGAIN: SignedDuration = SignedDuration::from_secs(150);
-/// After this time, a reboot that was asked for does not come any more. A user's command may have
-/// put it off, as `shutdown -r +30` does.
-const REBOOT_COMES: SignedDuration = SignedDuration::from_hours(1);
-/// Time after which, where the host cannot be asked or told anything, the phase has failed. Its bus
-/// may be away while it is updated, or while the host goes down.
-const STUCK: Duration = Duration::from_secs(180);
-/// A gate that is closed is tried again after this time.
-const GATE_AGAIN: SignedDuration = SignedDuration::from_secs(15);
+/// The delay before a reboot is requested again if the host has not rebooted. systemd gives
+/// services 90 seconds to stop.
+const REBOOT_RETRY_DELAY: SignedDuration = SignedDuration::from_secs(150);
+/// The time after which a requested reboot is no longer expected. A custom reboot command may delay
+/// the reboot, e.g. with `shutdown -r +30`.
+const PENDING_REBOOT_TIMEOUT: SignedDuration = SignedDuration::from_hours(1);
+/// The time after which a phase fails if the host cannot be queried or changed. D-Bus may be
+/// briefly unavailable while D-Bus itself is updated or the host shuts down.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(180);
+/// The interval between attempts of a failing gate command, such as `healthCheckCommand`.
+const GATE_RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(15);
 
-/// State of a task unit, as systemd has it.
+/// The systemd state of a task unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TaskUnitState {
-    /// The unit runs, or is about to, or ends just now.
-    Runs,
-    /// The unit ended badly, and no other order was given since.
+    /// The systemd unit of the task is starting, running or stopping.
+    Running,
+    /// The systemd unit of the task has failed, and no other task has been started since.
     Failed,
-    /// There is none.
-    Gone,
+    /// The systemd unit of the task is inactive or does not exist.
+    Inactive,
 }
 
-/// State of a task unit, with its last task.
+/// The state of a task unit, with the unit's last task and log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TaskUnitSnapshot<'a> {
     pub task: Option<&'a HostTask>,
     pub journal: Option<&'a TaskLog>,
     pub unit: TaskUnitState,
-    /// Uptime of the host at the last sign of progress.
-    pub sign: Option<SignedDuration>,
-    /// There was an order, but what is written down about it cannot be understood: of another
-    /// version, or of a bad disk.
+    /// The host uptime at which the task last reported progress.
+    pub last_progress: Option<SignedDuration>,
+    /// True if the task file or the log cannot be parsed, because another version wrote the file or
+    /// the disk is faulty.
     pub damaged: bool,
 }
 
-/// State of a task.
+/// The execution state of a host task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TaskState<'a> {
-    /// Nothing was changed.
-    NotBegun,
-    /// The task is being carried out.
-    Runs,
-    /// The task ended.
+    /// The host task has been written to disk, but has not started and has changed nothing.
+    NotStarted,
+    /// The systemd unit of the host task is running.
+    Running,
+    /// The host task has finished, and the task log contains this result.
     Ended(&'a TaskResult),
-    /// The task ended in the middle.
+    /// The host task started, but was interrupted before writing a result.
     Died,
 }
 
 impl<'a> TaskUnitSnapshot<'a> {
-    /// The order, and where it stands.
+    /// Returns the unit's last task and the state of that task, or `None` if there is no task.
     pub(super) fn state(&self) -> Option<(&'a HostTask, TaskState<'a>)> {
         let task = self.task?;
-        let stand = match self.journal.filter(|j| j.task == task.at) {
-            _ if self.unit == TaskUnitState::Runs => TaskState::Runs,
-            None => TaskState::NotBegun,
+        let state = match self.journal.filter(|j| j.task == task.at) {
+            _ if self.unit == TaskUnitState::Running => TaskState::Running,
+            None => TaskState::NotStarted,
             Some(TaskLog {
                 result: Some(result),
                 ..
             }) => TaskState::Ended(result),
             Some(TaskLog { result: None, .. }) => TaskState::Died,
         };
-        Some((task, stand))
+        Some((task, state))
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.unit == TaskUnitState::Runs
+        self.unit == TaskUnitState::Running
     }
 
     /// Returns the task if the unit is running a download.
@@ -90,35 +91,26 @@ impl<'a> TaskUnitSnapshot<'a> {
             .filter(|task| self.is_running() && matches!(task.action, TaskKind::Download { .. }))
     }
 
-    /// Time for which an order that runs has given no sign of progress.
-    fn silent_for(&self, task: &HostTask, uptime: SignedDuration) -> SignedDuration {
-        uptime.saturating_sub(self.sign.map_or(task.uptime, |sign| sign.max(task.uptime)))
+    /// Returns the time since a running task started or last reported progress.
+    fn time_without_progress(&self, task: &HostTask, uptime: SignedDuration) -> SignedDuration {
+        uptime.saturating_sub(
+            self.last_progress
+                .map_or(task.uptime, |last_progress| last_progress.max(task.uptime)),
+        )
     }
 
     fn is_hanging(&self, task: &HostTask, uptime: SignedDuration) -> bool {
-        task.progress_timeout
-            .is_some_and(|progress_timeout| self.silent_for(task, uptime) > progress_timeout)
+        task.progress_timeout.is_some_and(|progress_timeout| {
+            self.time_without_progress(task, uptime) > progress_timeout
+        })
     }
 }
 
-/// The floating address, as this host sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FloatingAddress {
-    /// The cluster has none, or this host cannot have it.
-    None,
-    /// This host has it.
-    Here,
-    /// Another one has it, and the API answers there.
-    Elsewhere,
-    /// Nobody answers there.
-    Lost,
-}
-
-/// Everything that the agent's next step is decided from.
+/// The inputs from which the update agent decides its next step.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Observed<'a> {
     pub now: Timestamp,
-    /// Uptime of the host.
+    /// The uptime of the host when the update agent observed the host.
     pub uptime: SignedDuration,
     pub boot: &'a BootId,
     pub transaction: Option<&'a UpdateTransaction>,
@@ -126,42 +118,43 @@ pub(super) struct Observed<'a> {
     pub download: Option<&'a DownloadRequest>,
     pub rules: &'a HostRules,
     pub update: TaskUnitSnapshot<'a>,
-    pub look: TaskUnitSnapshot<'a>,
-    /// The transaction at whose beginning the services that ran were written down.
-    pub services_noted_for: Option<&'a TransactionId>,
-    pub floating: FloatingAddress,
-    /// True if the agent made the host give the floating address away.
+    pub check: TaskUnitSnapshot<'a>,
+    /// The ID of the transaction for which the running services have been recorded.
+    pub services_recorded_for: Option<&'a TransactionId>,
+    pub vip_location: VipLocation,
+    /// True if the update agent stopped keepalived to release the VIP.
     pub vip_released: bool,
-    /// Services that ran before, and do not now.
+    /// The services that ran before the transaction and are not running now.
     pub stopped_services: &'a [String],
-    /// True if what is said to be available may be from before the last installation.
+    /// True if the list of available updates may predate the last installation.
     pub listing_stale: bool,
 }
 
-/// Action on the host.
+/// An action that the update agent performs on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostAction {
-    /// Write down which services run.
-    NoteServices,
-    /// Write an order down, then start it.
+    /// Records which critical services are running at the start of a transaction.
+    RecordServices,
+    /// Writes a task to disk and starts the task's unit.
     StartTask {
         unit: TaskUnit,
         action: TaskKind,
         progress_timeout: Option<SignedDuration>,
     },
-    /// End what runs.
+    /// Stops a running task unit.
     Stop(TaskUnit),
-    /// Let another server have the floating address.
+    /// Stops keepalived, so that another server takes over the VIP.
     ReleaseVip,
-    /// Be one of those that may have it again.
+    /// Starts keepalived, so that this host can hold the VIP again.
     RejoinVrrp,
 }
 
 impl HostAction {
-    /// In words. A user's commands may have secrets in them.
+    /// Returns a description of the action for logs. Omits the task's details, because user
+    /// commands may contain secrets.
     pub(super) fn describe(&self) -> &'static str {
         match self {
-            Self::NoteServices => "record running services",
+            Self::RecordServices => "record running services",
             Self::StartTask { action, .. } => action.kind_name(),
             Self::Stop(_) => "stop task",
             Self::ReleaseVip => "release the VIP",
@@ -169,7 +162,8 @@ impl HostAction {
         }
     }
 
-    /// True if it may only be done after the API was asked whether it is still wanted.
+    /// Returns true if the action is disruptive, so the update agent must confirm the transaction
+    /// with the API first.
     pub(super) fn disturbs_host(&self) -> bool {
         matches!(
             self,
@@ -183,33 +177,34 @@ impl HostAction {
     }
 }
 
-/// Report to the controller.
+/// The progress of the current phase, which the update agent reports to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ProgressReport {
     pub outcome: Outcome,
     pub message: Option<String>,
     pub part: Option<Part>,
-    /// The last sign of progress.
+    /// The time at which the update agent last observed progress in the current phase.
     pub at: Timestamp,
 }
 
 impl ProgressReport {
-    /// The same where what comes next could not be done yet: it has not begun.
-    pub(super) fn put_off(self) -> Self {
+    /// Returns the report for a step whose action was postponed. Clears `part`, because the
+    /// installation of that part has not started.
+    pub(super) fn postponed(self) -> Self {
         Self { part: None, ..self }
     }
 }
 
-/// Next step of the agent.
+/// The next action and progress report of the update agent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct AgentStep {
-    pub act: Option<HostAction>,
-    pub say: Option<ProgressReport>,
+    pub action: Option<HostAction>,
+    pub report: Option<ProgressReport>,
 }
 
-/// Decides the next step.
-pub(super) fn next(case: &Observed<'_>) -> AgentStep {
-    let phase = case.transaction.map(|t| t.phase);
+/// Returns the next action and progress report for the observed state of the host.
+pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
+    let phase = observed.transaction.map(|t| t.phase);
     let disturbed = matches!(
         phase,
         Some(
@@ -220,93 +215,106 @@ pub(super) fn next(case: &Observed<'_>) -> AgentStep {
                 | Phase::Rebooting
         )
     );
-    if case.vip_released && !disturbed {
+    if observed.vip_released && !disturbed {
         return AgentStep {
-            act: Some(HostAction::RejoinVrrp),
-            say: None,
+            action: Some(HostAction::RejoinVrrp),
+            report: None,
         };
     }
-    if has_abandoned_download(case) {
-        return act_next(Some(HostAction::Stop(TaskUnit::Update)));
+    if has_abandoned_download(observed) {
+        return action_only(Some(HostAction::Stop(TaskUnit::Update)));
     }
-    let Some(transaction) = case.transaction else {
-        return act_next(match case.download {
-            Some(request) => download_ahead(case, request),
-            None => unwanted_action(case),
+    let Some(transaction) = observed.transaction else {
+        return action_only(match observed.download {
+            Some(request) => download_ahead(observed, request),
+            None => abandoned_task_action(observed),
         });
     };
-    let begins = !matches!(
+    let is_early_phase = !matches!(
         transaction.phase,
         Phase::Verifying | Phase::Broken | Phase::Finalizing
     );
-    let with = TransactionView { case, transaction };
-    if begins && case.services_noted_for != Some(&transaction.id) && with.own_task().is_none() {
-        return act_next(Some(HostAction::NoteServices));
+    let view = TransactionView {
+        observed,
+        transaction,
+    };
+    if is_early_phase
+        && observed.services_recorded_for != Some(&transaction.id)
+        && view.own_task().is_none()
+    {
+        return action_only(Some(HostAction::RecordServices));
     }
     match transaction.phase {
         Phase::Checking | Phase::Draining => AgentStep::default(),
-        // a Plan's Jobs do that
+        // The Jobs of the upgrade Plan perform these phases.
         Phase::Downloading | Phase::Installing if transaction.plan.is_some() => {
             AgentStep::default()
         }
-        Phase::Downloading => with.on_downloading(),
-        Phase::ReleasingVip => with.on_releasing_vip(),
+        Phase::Downloading => view.on_downloading(),
+        Phase::ReleasingVip => view.on_releasing_vip(),
         Phase::PreparingDrain => {
-            let command = case.rules.pre_drain_command.as_ref();
-            let closed = "waiting for preDrainCommand to succeed";
-            with.run_until_well(command, closed, None)
+            let command = observed.rules.pre_drain_command.as_ref();
+            let message = "waiting for preDrainCommand to succeed";
+            view.run_until_success(command, message, None)
         }
-        Phase::Installing => with.on_installing(),
-        Phase::Rebooting => with.on_rebooting(),
-        Phase::Verifying | Phase::Broken => with.on_verifying(),
-        // or the node would be asked at once for what it has
-        Phase::Finalizing if transaction.host_modified && case.listing_stale => {
-            with.keep_running("checking for remaining updates")
+        Phase::Installing => view.on_installing(),
+        Phase::Rebooting => view.on_rebooting(),
+        Phase::Verifying | Phase::Broken => view.on_verifying(),
+        // Wait for a fresh listing. Otherwise, the controller would immediately request the updates
+        // that were just installed.
+        Phase::Finalizing if transaction.host_modified && observed.listing_stale => {
+            view.keep_running("checking for remaining updates")
         }
         Phase::Finalizing => {
-            let command = case.rules.post_update_command.as_ref();
-            let closed = "waiting for postUpdateCommand to succeed";
-            with.run_until_well(command, closed, None)
+            let command = observed.rules.post_update_command.as_ref();
+            let message = "waiting for postUpdateCommand to succeed";
+            view.run_until_success(command, message, None)
         }
     }
 }
 
-/// Report where something cannot be found out or done, for so long by now.
-pub(super) fn report_stuck(why: &str, elapsed: Duration, now: Timestamp) -> ProgressReport {
-    let outcome = if elapsed < STUCK {
+/// Returns the report for a host that could not be queried or changed for the time `elapsed`. The
+/// outcome is `Failed` after [`STUCK_TIMEOUT`], and `Running` before that.
+pub(super) fn report_stuck(reason: &str, elapsed: Duration, now: Timestamp) -> ProgressReport {
+    let outcome = if elapsed < STUCK_TIMEOUT {
         Outcome::Running
     } else {
         Outcome::Failed
     };
     ProgressReport {
         outcome,
-        message: Some(why.to_owned()),
+        message: Some(reason.to_owned()),
         part: None,
         at: now,
     }
 }
 
-fn act_next(act: Option<HostAction>) -> AgentStep {
-    AgentStep { act, say: None }
+fn action_only(action: Option<HostAction>) -> AgentStep {
+    AgentStep {
+        action,
+        report: None,
+    }
 }
 
-/// Action for what goes on though nobody asks for it any more: an installation is never broken off,
-/// unless it hangs.
-fn unwanted_action(case: &Observed<'_>) -> Option<HostAction> {
-    let (task, stand) = case.update.state()?;
-    (stand == TaskState::Runs && case.update.is_hanging(task, case.uptime))
+/// Returns the action for a running task that is no longer requested. The task is stopped only if
+/// it hangs, because an installation must not be interrupted.
+fn abandoned_task_action(observed: &Observed<'_>) -> Option<HostAction> {
+    let (task, state) = observed.update.state()?;
+    (state == TaskState::Running && observed.update.is_hanging(task, observed.uptime))
         .then_some(HostAction::Stop(TaskUnit::Update))
 }
 
-/// A task that must end before the update unit can start another task.
+/// A running task that must end before the update unit can start another task.
 struct OtherWork {
     message: &'static str,
-    /// The action that stops the task. `None` if the task must finish by itself.
+    /// The action that stops the task that blocks the update unit, or `None` if that task must
+    /// finish by itself.
     action: Option<HostAction>,
 }
 
-/// Returns the task that prevents the start of a task in the update unit.
-fn other_work(case: &Observed<'_>) -> Option<OtherWork> {
+/// Returns the running task that prevents the start of a task in the update unit, or `None` if a
+/// task can start.
+fn other_work(observed: &Observed<'_>) -> Option<OtherWork> {
     let wait = |message| OtherWork {
         message,
         action: None,
@@ -315,19 +323,19 @@ fn other_work(case: &Observed<'_>) -> Option<OtherWork> {
         message,
         action: Some(HostAction::Stop(TaskUnit::Update)),
     };
-    if case.look.is_running() {
+    if observed.check.is_running() {
         return Some(wait("waiting for the update check to finish"));
     }
-    if case.update.damaged && case.update.is_running() {
+    if observed.update.damaged && observed.update.is_running() {
         return Some(wait("waiting for a previous update task to finish"));
     }
-    let (task, _) = case
+    let (task, _) = observed
         .update
         .state()
-        .filter(|(_, state)| *state == TaskState::Runs)?;
+        .filter(|(_, state)| *state == TaskState::Running)?;
     Some(match task.action {
         TaskKind::Download { .. } => stop("stopping the download"),
-        _ if case.update.is_hanging(task, case.uptime) => {
+        _ if observed.update.is_hanging(task, observed.uptime) => {
             stop("stopping an update task that is making no progress")
         }
         _ => wait("waiting for a previous update task to finish"),
@@ -349,8 +357,8 @@ fn progress_report(
     at: Timestamp,
 ) -> AgentStep {
     AgentStep {
-        act: None,
-        say: Some(ProgressReport {
+        action: None,
+        report: Some(ProgressReport {
             outcome,
             message,
             part,
@@ -360,14 +368,14 @@ fn progress_report(
 }
 
 struct TransactionView<'a> {
-    case: &'a Observed<'a>,
+    observed: &'a Observed<'a>,
     transaction: &'a UpdateTransaction,
 }
 
 impl<'a> TransactionView<'a> {
-    /// The order of this transaction that changes the host.
+    /// Returns the task in the update unit and its state, if the task belongs to this transaction.
     fn own_task(&self) -> Option<(&'a HostTask, TaskState<'a>)> {
-        self.case
+        self.observed
             .update
             .state()
             .filter(|(task, _)| task.transaction.as_ref() == Some(&self.transaction.id))
@@ -376,39 +384,43 @@ impl<'a> TransactionView<'a> {
     }
 
     fn report(&self, outcome: Outcome, message: Option<String>) -> AgentStep {
-        progress_report(outcome, message, None, self.case.now)
+        progress_report(outcome, message, None, self.observed.now)
     }
 
     fn time_ago(&self, time: SignedDuration) -> Timestamp {
-        self.case.now.checked_sub(time).unwrap_or(self.case.now)
+        self.observed
+            .now
+            .checked_sub(time)
+            .unwrap_or(self.observed.now)
     }
 
     fn keep_running(&self, message: impl Into<String>) -> AgentStep {
         self.report(Outcome::Running, Some(message.into()))
     }
 
-    fn act_with(&self, message: impl Into<String>, act: HostAction) -> AgentStep {
+    fn act_with(&self, message: impl Into<String>, action: HostAction) -> AgentStep {
         AgentStep {
-            act: Some(act),
+            action: Some(action),
             ..self.keep_running(message)
         }
     }
 
-    /// Time for which the phase may be silent.
-    fn phase_patience(&self) -> Option<SignedDuration> {
+    /// Returns how long a task may run without progress in the current phase, or `None` if the
+    /// phase has no deadline.
+    fn progress_timeout(&self) -> Option<SignedDuration> {
         let deadline = self.transaction.deadline.as_ref()?;
         Some(deadline.0.duration_since(self.transaction.since.0))
             .filter(SignedDuration::is_positive)
     }
 
-    fn give_task(&self, message: &str, action: TaskKind) -> AgentStep {
+    fn start_task(&self, message: &str, action: TaskKind) -> AgentStep {
         let progress_timeout = match action {
-            TaskKind::Install { .. } | TaskKind::Command { .. } => self.phase_patience(),
+            TaskKind::Install { .. } | TaskKind::Command { .. } => self.progress_timeout(),
             _ => None,
         };
-        if let Some(work) = other_work(self.case) {
+        if let Some(work) = other_work(self.observed) {
             return AgentStep {
-                act: work.action,
+                action: work.action,
                 ..self.keep_running(work.message)
             };
         }
@@ -424,14 +436,14 @@ impl<'a> TransactionView<'a> {
 
     fn on_downloading(&self) -> AgentStep {
         let message = "downloading packages";
-        match download_state(&self.transaction.id, &self.case.update) {
+        match download_state(&self.transaction.id, &self.observed.update) {
             DownloadState::Due => {
                 let packages = self.transaction.packages.iter().cloned().collect();
-                self.give_task(message, TaskKind::Download { packages })
+                self.start_task(message, TaskKind::Download { packages })
             }
             DownloadState::Running => self.keep_running(message),
             DownloadState::Done(_) => self.report(Outcome::Done, None),
-            DownloadState::Failed(why) => self.report(Outcome::Failed, Some(why)),
+            DownloadState::Failed(reason) => self.report(Outcome::Failed, Some(reason)),
         }
     }
 
@@ -440,10 +452,10 @@ impl<'a> TransactionView<'a> {
     }
 
     fn on_releasing_vip(&self) -> AgentStep {
-        match self.case.floating {
-            FloatingAddress::None | FloatingAddress::Elsewhere => self.report(Outcome::Done, None),
-            FloatingAddress::Here => self.act_with("releasing the VIP", HostAction::ReleaseVip),
-            FloatingAddress::Lost => {
+        match self.observed.vip_location {
+            VipLocation::None | VipLocation::Elsewhere => self.report(Outcome::Done, None),
+            VipLocation::Here => self.act_with("releasing the VIP", HostAction::ReleaseVip),
+            VipLocation::Lost => {
                 self.keep_running("waiting for another server to take over the VIP")
             }
         }
@@ -453,7 +465,8 @@ impl<'a> TransactionView<'a> {
         let (mut packages, mut k3s) = (BTreeSet::new(), None);
         for package in &self.transaction.packages {
             match K3sUpdate::of_package(package) {
-                // another release is a restart as well
+                // An upgrade to another release also restarts k3s, so an upgrade supersedes a
+                // certificate renewal.
                 Some(update) => k3s = k3s.max(Some(update)),
                 None => drop(packages.insert(package.clone())),
             }
@@ -466,62 +479,69 @@ impl<'a> TransactionView<'a> {
             .chain(k3s.map(InstallItems::K3s))
     }
 
-    /// The first part that is not of those up to `done`, or the end.
+    /// Returns the step that installs the next part of the transaction (live patches, packages,
+    /// then k3s) after the part `done`. The step reports `Done` if no part remains.
     fn install_after(&self, done: Option<Part>) -> AgentStep {
         match self
             .remaining_parts()
             .find(|items| done.is_none_or(|done| items.part_kind() > done))
         {
-            None => progress_report(Outcome::Done, None, done, self.case.now),
+            None => progress_report(Outcome::Done, None, done, self.observed.now),
             Some(items) => {
                 let part = items.part_kind();
-                let next = self.give_task(
+                let next = self.start_task(
                     "starting the installation",
                     TaskKind::Install {
                         items,
-                        rules: Box::new(self.case.rules.clone()),
+                        rules: Box::new(self.observed.rules.clone()),
                     },
                 );
-                // what still waits has not begun, and cannot hang
-                let part = matches!(next.act, Some(HostAction::StartTask { .. })).then_some(part);
+                // Report the part only when its task starts. A part that is still waiting cannot
+                // hang.
+                let part =
+                    matches!(next.action, Some(HostAction::StartTask { .. })).then_some(part);
                 AgentStep {
-                    say: next.say.map(|say| ProgressReport { part, ..say }),
+                    report: next.report.map(|report| ProgressReport { part, ..report }),
                     ..next
                 }
             }
         }
     }
 
-    /// The command that somebody has asked for: it is run once, whatever becomes of it.
+    /// Returns the next step for a host command that a user requested. The command runs at most
+    /// once, regardless of the outcome.
     fn on_command(&self, command: &HostCommand) -> AgentStep {
         let message = format!("running host command {command}");
         let action = TaskKind::Command {
             command: command.clone(),
         };
         match self.own_task() {
-            Some((task, stand)) if matches!(task.action, TaskKind::Command { .. }) => match stand {
-                TaskState::Runs if self.case.update.is_hanging(task, self.case.uptime) => self
-                    .act_with(
+            Some((task, state)) if matches!(task.action, TaskKind::Command { .. }) => match state {
+                TaskState::Running
+                    if self.observed.update.is_hanging(task, self.observed.uptime) =>
+                {
+                    self.act_with(
                         "stopping an update task that is making no progress",
                         HostAction::Stop(TaskUnit::Update),
-                    ),
-                TaskState::Runs => self.keep_running(message),
+                    )
+                }
+                TaskState::Running => self.keep_running(message),
                 TaskState::Ended(TaskResult::Done(_)) => self.report(Outcome::Done, None),
-                TaskState::Ended(TaskResult::Failed(why) | TaskResult::Refused(why)) => {
-                    self.report(Outcome::Failed, Some(why.clone()))
+                TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
+                    self.report(Outcome::Failed, Some(reason.clone()))
                 }
                 TaskState::Died => {
-                    let why = format!(
+                    let reason = format!(
                         "host command {command} was interrupted or stopped making progress"
                     );
-                    self.report(Outcome::Failed, Some(why))
+                    self.report(Outcome::Failed, Some(reason))
                 }
-                TaskState::NotBegun if self.case.update.unit == TaskUnitState::Failed => {
+                TaskState::NotStarted if self.observed.update.unit == TaskUnitState::Failed => {
                     self.not_started()
                 }
-                TaskState::NotBegun => self.give_task(&message, action),
+                TaskState::NotStarted => self.start_task(&message, action),
             },
-            _ => self.give_task(&message, action),
+            _ => self.start_task(&message, action),
         }
     }
 
@@ -530,99 +550,35 @@ impl<'a> TransactionView<'a> {
         if let Some(command) = request.and_then(|r| r.command.as_ref()) {
             return self.on_command(command);
         }
-        if self.case.update.damaged {
-            let alive = self.time_ago(self.case.update.sign.map_or(SignedDuration::ZERO, |sign| {
-                self.case.uptime.saturating_sub(sign)
-            }));
-            let why = "the result of the installation is unknown, because the update's state \
-                files on the host cannot be parsed";
-            let outcome = if self.case.update.is_running() {
-                Outcome::Running
-            } else {
-                Outcome::Failed
-            };
-            return progress_report(outcome, Some(why.into()), None, alive);
+        if self.observed.update.damaged {
+            return self.on_damaged_state();
         }
-        let Some((task, stand)) = self.own_task() else {
-            // what was downloaded for it would have left its order: this host is another one, of
-            // the same name
-            let ours = self
+        let Some((task, state)) = self.own_task() else {
+            // The download phase would have left a task on disk. If the boot ID differs too, the
+            // host was replaced by another host with the same name.
+            let same_boot = self
                 .transaction
                 .boot_id
                 .as_ref()
-                .is_none_or(|boot| boot == self.case.boot);
-            let why = "the host rebooted, and the result of this update is unknown";
-            return if ours {
+                .is_none_or(|boot| boot == self.observed.boot);
+            let reason = "the host rebooted, and the result of this update is unknown";
+            return if same_boot {
                 self.install_after(None)
             } else {
-                self.report(Outcome::Failed, Some(why.into()))
+                self.report(Outcome::Failed, Some(reason.into()))
             };
         };
         match &task.action {
-            TaskKind::Install { items, .. } => {
-                let part = Some(items.part_kind());
-                match stand {
-                    TaskState::Runs => {
-                        let hangs = self.case.update.is_hanging(task, self.case.uptime);
-                        let alive =
-                            self.time_ago(self.case.update.silent_for(task, self.case.uptime));
-                        let next = progress_report(
-                            Outcome::Running,
-                            Some(format!("installing {}", items.part_kind())),
-                            part,
-                            alive,
-                        );
-                        AgentStep {
-                            act: hangs.then_some(HostAction::Stop(TaskUnit::Update)),
-                            ..next
-                        }
-                    }
-                    TaskState::Ended(TaskResult::Done(_)) => self.install_after(part),
-                    // as if it had been left out from the beginning
-                    TaskState::Ended(TaskResult::Refused(why)) => {
-                        let next = self.install_after(part);
-                        AgentStep {
-                            say: next.say.map(|say| ProgressReport {
-                                message: say.message.or_else(|| Some(why.clone())),
-                                ..say
-                            }),
-                            ..next
-                        }
-                    }
-                    TaskState::Ended(TaskResult::Failed(why)) => {
-                        // a k3s that does not run is held against its release
-                        let outcome = match items {
-                            InstallItems::K3s(_) => Outcome::Crashed,
-                            _ => Outcome::Failed,
-                        };
-                        progress_report(outcome, Some(why.clone()), part, self.case.now)
-                    }
-                    TaskState::Died => progress_report(
-                        Outcome::Crashed,
-                        Some(self.describe_death(task)),
-                        part,
-                        self.case.now,
-                    ),
-                    TaskState::NotBegun if self.case.update.unit == TaskUnitState::Failed => {
-                        self.not_started()
-                    }
-                    // nothing was installed: from this part on
-                    TaskState::NotBegun => self.install_after(match items.part_kind() {
-                        Part::Patches => None,
-                        Part::Packages => Some(Part::Patches),
-                        Part::K3s => Some(Part::Packages),
-                    }),
-                }
-            }
+            TaskKind::Install { items, .. } => self.on_install_task(task, state, items),
             TaskKind::Recover { k3s, .. } => progress_report(
                 Outcome::Crashed,
-                Some(self.describe_death(task)),
+                Some(self.describe_interruption(task)),
                 Some(if k3s.is_some() {
                     Part::K3s
                 } else {
                     Part::Packages
                 }),
-                self.case.now,
+                self.observed.now,
             ),
             TaskKind::Reboot { .. } => self.report(
                 Outcome::Failed,
@@ -632,8 +588,93 @@ impl<'a> TransactionView<'a> {
         }
     }
 
-    fn describe_death(&self, task: &HostTask) -> String {
-        if task.boot == *self.case.boot {
+    /// Returns the step for an installation whose state files on the host cannot be parsed.
+    fn on_damaged_state(&self) -> AgentStep {
+        let last_progress_at = self.time_ago(
+            self.observed
+                .update
+                .last_progress
+                .map_or(SignedDuration::ZERO, |last_progress| {
+                    self.observed.uptime.saturating_sub(last_progress)
+                }),
+        );
+        let reason = "the result of the installation is unknown, because the update's state \
+            files on the host cannot be parsed";
+        let outcome = if self.observed.update.is_running() {
+            Outcome::Running
+        } else {
+            Outcome::Failed
+        };
+        progress_report(outcome, Some(reason.into()), None, last_progress_at)
+    }
+
+    /// Returns the step that follows from the state of the task that installs `items`.
+    fn on_install_task(
+        &self,
+        task: &HostTask,
+        state: TaskState<'_>,
+        items: &InstallItems,
+    ) -> AgentStep {
+        let part = Some(items.part_kind());
+        match state {
+            TaskState::Running => {
+                let hangs = self.observed.update.is_hanging(task, self.observed.uptime);
+                let last_progress_at = self.time_ago(
+                    self.observed
+                        .update
+                        .time_without_progress(task, self.observed.uptime),
+                );
+                let next = progress_report(
+                    Outcome::Running,
+                    Some(format!("installing {}", items.part_kind())),
+                    part,
+                    last_progress_at,
+                );
+                AgentStep {
+                    action: hangs.then_some(HostAction::Stop(TaskUnit::Update)),
+                    ..next
+                }
+            }
+            TaskState::Ended(TaskResult::Done(_)) => self.install_after(part),
+            // Continue as if the refused part had never been requested.
+            TaskState::Ended(TaskResult::Refused(reason)) => {
+                let next = self.install_after(part);
+                AgentStep {
+                    report: next.report.map(|report| ProgressReport {
+                        message: report.message.or_else(|| Some(reason.clone())),
+                        ..report
+                    }),
+                    ..next
+                }
+            }
+            TaskState::Ended(TaskResult::Failed(reason)) => {
+                // Report a crash, so that a k3s failure is attributed to the k3s release.
+                let outcome = match items {
+                    InstallItems::K3s(_) => Outcome::Crashed,
+                    _ => Outcome::Failed,
+                };
+                progress_report(outcome, Some(reason.clone()), part, self.observed.now)
+            }
+            TaskState::Died => progress_report(
+                Outcome::Crashed,
+                Some(self.describe_interruption(task)),
+                part,
+                self.observed.now,
+            ),
+            TaskState::NotStarted if self.observed.update.unit == TaskUnitState::Failed => {
+                self.not_started()
+            }
+            // Nothing was installed, so start again from this part.
+            TaskState::NotStarted => self.install_after(match items.part_kind() {
+                Part::Patches => None,
+                Part::Packages => Some(Part::Patches),
+                Part::K3s => Some(Part::Packages),
+            }),
+        }
+    }
+
+    fn describe_interruption(&self, task: &HostTask) -> String {
+        if task.boot == *self.observed.boot {
             "the installation was interrupted or stopped making progress".into()
         } else {
             "the host rebooted during the installation".into()
@@ -641,15 +682,16 @@ impl<'a> TransactionView<'a> {
     }
 
     fn on_rebooting(&self) -> AgentStep {
-        let asks = "requesting a reboot";
-        let ours = self.own_task();
-        // the controller goes by the boot in which it asked for another one
+        let requesting = "requesting a reboot";
+        let own_task = self.own_task();
+        // Use the same reference as the controller, which is the boot ID at the time of the reboot
+        // request.
         let before = self
             .transaction
             .boot_id
             .as_ref()
-            .or(ours.map(|(task, _)| &task.boot));
-        if before.is_some_and(|before| before != self.case.boot) {
+            .or(own_task.map(|(task, _)| &task.boot));
+        if before.is_some_and(|before| before != self.observed.boot) {
             return self.report(Outcome::Done, None);
         }
         let Some((
@@ -658,89 +700,92 @@ impl<'a> TransactionView<'a> {
                 uptime,
                 ..
             },
-            stand,
-        )) = ours.filter(|(task, _)| task.boot == *self.case.boot)
+            state,
+        )) = own_task.filter(|(task, _)| task.boot == *self.observed.boot)
         else {
-            return self.give_reboot_task(asks);
+            return self.start_reboot_task(requesting);
         };
-        let (again, message) = match stand {
-            TaskState::Runs => (false, asks.to_owned()),
-            // it may have put the reboot off: once more would put it off again
+        let (should_retry, message) = match state {
+            TaskState::Running => (false, requesting.to_owned()),
+            // The command may have scheduled a delayed reboot. Running the command again would
+            // postpone the reboot further.
             TaskState::Ended(TaskResult::Done(_)) if command.is_some() => {
                 (false, "waiting for the scheduled reboot".to_owned())
             }
-            TaskState::Ended(TaskResult::Failed(why)) => (
+            TaskState::Ended(TaskResult::Failed(reason)) => (
                 true,
-                format!("the reboot request failed, will retry: {why}"),
+                format!("the reboot request failed, will retry: {reason}"),
             ),
-            TaskState::Ended(TaskResult::Refused(why)) => {
-                let message = format!("the host did not reboot: {why}");
+            TaskState::Ended(TaskResult::Refused(reason)) => {
+                let message = format!("the host did not reboot: {reason}");
                 return self.report(Outcome::Failed, Some(message));
             }
-            _ => (true, asks.to_owned()),
+            _ => (true, requesting.to_owned()),
         };
-        if again && self.case.uptime.saturating_sub(*uptime) >= REBOOT_AGAIN {
-            self.give_reboot_task(asks)
+        if should_retry && self.observed.uptime.saturating_sub(*uptime) >= REBOOT_RETRY_DELAY {
+            self.start_reboot_task(requesting)
         } else {
             self.keep_running(message)
         }
     }
 
-    /// Gives the host the task to reboot.
-    fn give_reboot_task(&self, message: &str) -> AgentStep {
-        self.give_task(
+    /// Returns the step that starts the task that reboots the host.
+    fn start_reboot_task(&self, message: &str) -> AgentStep {
+        self.start_task(
             message,
             TaskKind::Reboot {
-                command: self.case.rules.reboot_command.clone(),
+                command: self.observed.rules.reboot_command.clone(),
                 rolls_back: self.transaction.rolled_back,
             },
         )
     }
 
-    /// Decides whether a reboot may still come, and why not where the host could not be asked for
-    /// one.
-    fn reboot_comes(&self, task: &HostTask, stand: TaskState<'_>) -> Result<bool, String> {
-        if !matches!(task.action, TaskKind::Reboot { .. }) || task.boot != *self.case.boot {
+    /// Returns true if a requested reboot is still expected. Returns an error message if the reboot
+    /// request failed.
+    fn is_reboot_pending(&self, task: &HostTask, state: TaskState<'_>) -> Result<bool, String> {
+        if !matches!(task.action, TaskKind::Reboot { .. }) || task.boot != *self.observed.boot {
             return Ok(false);
         }
-        match stand {
-            TaskState::Runs => Ok(true),
-            TaskState::NotBegun => Ok(false),
-            TaskState::Ended(TaskResult::Failed(why) | TaskResult::Refused(why)) => {
-                Err(format!("the host did not reboot: {why}"))
+        match state {
+            TaskState::Running => Ok(true),
+            TaskState::NotStarted => Ok(false),
+            TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
+                Err(format!("the host did not reboot: {reason}"))
             }
             TaskState::Ended(_) | TaskState::Died => {
-                Ok(self.case.uptime.saturating_sub(task.uptime) < REBOOT_COMES)
+                Ok(self.observed.uptime.saturating_sub(task.uptime) < PENDING_REBOOT_TIMEOUT)
             }
         }
     }
 
     fn on_verifying(&self) -> AgentStep {
-        let mut unmended = None;
-        if let Some((task, stand)) = self.own_task() {
-            match self.reboot_comes(task, stand) {
+        let mut warning = None;
+        if let Some((task, state)) = self.own_task() {
+            match self.is_reboot_pending(task, state) {
                 Ok(true) => return self.keep_running("waiting for a pending reboot"),
                 Ok(false) => {}
-                Err(why) => unmended = Some(why),
+                Err(reason) => warning = Some(reason),
             }
-            match (&task.action, stand) {
-                (TaskKind::Download { .. }, TaskState::Runs) => {
+            match (&task.action, state) {
+                (TaskKind::Download { .. }, TaskState::Running) => {
                     return self
                         .act_with("stopping the download", HostAction::Stop(TaskUnit::Update));
                 }
-                (_, TaskState::Runs) if self.case.update.is_hanging(task, self.case.uptime) => {
+                (_, TaskState::Running)
+                    if self.observed.update.is_hanging(task, self.observed.uptime) =>
+                {
                     return self.act_with(
                         "stopping an update task that is making no progress",
                         HostAction::Stop(TaskUnit::Update),
                     );
                 }
-                (TaskKind::Install { .. }, TaskState::Runs) => {
+                (TaskKind::Install { .. }, TaskState::Running) => {
                     return self.keep_running("waiting for the installation to finish");
                 }
-                (TaskKind::Recover { .. }, TaskState::Runs) => {
+                (TaskKind::Recover { .. }, TaskState::Running) => {
                     return self.keep_running("repairing the interrupted installation");
                 }
-                (TaskKind::Command { .. }, TaskState::Runs) => {
+                (TaskKind::Command { .. }, TaskState::Running) => {
                     return self.keep_running("waiting for the requested host command to finish");
                 }
                 (
@@ -749,72 +794,76 @@ impl<'a> TransactionView<'a> {
                         ..
                     },
                     TaskState::Died,
-                ) => return self.give_recovery(task.progress_timeout, None),
+                ) => return self.start_recovery(task.progress_timeout, None),
                 (
                     TaskKind::Install {
                         items: InstallItems::K3s(update),
                         ..
                     },
                     TaskState::Died,
-                ) => return self.give_recovery(task.progress_timeout, Some(update)),
-                (TaskKind::Recover { k3s, .. }, TaskState::NotBegun)
-                    if self.case.update.unit != TaskUnitState::Failed =>
+                ) => return self.start_recovery(task.progress_timeout, Some(update)),
+                (TaskKind::Recover { k3s, .. }, TaskState::NotStarted)
+                    if self.observed.update.unit != TaskUnitState::Failed =>
                 {
-                    return self.give_recovery(task.progress_timeout, k3s.as_ref());
+                    return self.start_recovery(task.progress_timeout, k3s.as_ref());
                 }
-                // once is enough: what made the host crash may do so again
-                (TaskKind::Recover { .. }, TaskState::Died | TaskState::NotBegun) => {
-                    unmended = Some("cannot repair the interrupted installation".to_owned());
+                // Attempt the repair only once, because the cause of the crash may crash the host
+                // again.
+                (TaskKind::Recover { .. }, TaskState::Died | TaskState::NotStarted) => {
+                    warning = Some("cannot repair the interrupted installation".to_owned());
                 }
-                (TaskKind::Recover { .. }, TaskState::Ended(TaskResult::Failed(why))) => {
-                    unmended = Some(why.clone());
+                (TaskKind::Recover { .. }, TaskState::Ended(TaskResult::Failed(reason))) => {
+                    warning = Some(reason.clone());
                 }
                 _ => {}
             }
         }
-        if !self.case.stopped_services.is_empty() {
+        if !self.observed.stopped_services.is_empty() {
             return self.keep_running(format!(
                 "waiting for these services to start again after the update: {}",
-                self.case.stopped_services.join(", ")
+                self.observed.stopped_services.join(", ")
             ));
         }
-        let gate = self.case.rules.health_check_command.as_ref();
-        self.run_until_well(gate, "waiting for healthCheckCommand to succeed", unmended)
+        let gate = self.observed.rules.health_check_command.as_ref();
+        self.run_until_success(gate, "waiting for healthCheckCommand to succeed", warning)
     }
 
-    /// Has a user's command run, again and again until it ends well; then the phase is done.
-    /// `closed`: what is said until then; `unmended`: what is said at the end.
-    fn run_until_well(
+    /// Returns the next step for a gate command, which is repeated until the command succeeds. The
+    /// step then reports the phase as done. `waiting` is the message until then. `warning` is the
+    /// message of the final report.
+    fn run_until_success(
         &self,
         command: Option<&HostCommand>,
-        closed: &str,
-        unmended: Option<String>,
+        waiting: &str,
+        warning: Option<String>,
     ) -> AgentStep {
         let Some(command) = command else {
-            return self.report(Outcome::Done, unmended);
+            return self.report(Outcome::Done, warning);
         };
-        let asked = self.case.look.state().filter(|(task, _)| {
+        let gate_task = self.observed.check.state().filter(|(task, _)| {
             matches!(task.action, TaskKind::Gate { .. })
                 && task.transaction.as_ref() == Some(&self.transaction.id)
                 && task.phase == Some(self.transaction.phase)
-                && task.boot == *self.case.boot
+                && task.boot == *self.observed.boot
         });
-        match asked {
-            Some((_, TaskState::Ended(TaskResult::Done(_)))) => {
-                self.report(Outcome::Done, unmended)
+        match gate_task {
+            Some((_, TaskState::Ended(TaskResult::Done(_)))) => self.report(Outcome::Done, warning),
+            Some((_, TaskState::Ended(TaskResult::Failed(reason))))
+                if !self.is_gate_retry_due() =>
+            {
+                self.keep_running(format!("{waiting}: {reason}"))
             }
-            Some((_, TaskState::Ended(TaskResult::Failed(why)))) if !self.gate_is_old() => {
-                self.keep_running(format!("{closed}: {why}"))
-            }
-            _ if self.case.look.is_running() || (asked.is_some() && !self.gate_is_old()) => {
-                self.keep_running(closed)
+            _ if self.observed.check.is_running()
+                || (gate_task.is_some() && !self.is_gate_retry_due()) =>
+            {
+                self.keep_running(waiting)
             }
             _ => {
                 let action = TaskKind::Gate {
                     command: command.clone(),
                 };
                 self.act_with(
-                    closed,
+                    waiting,
                     HostAction::StartTask {
                         unit: TaskUnit::Check,
                         action,
@@ -825,19 +874,22 @@ impl<'a> TransactionView<'a> {
         }
     }
 
-    fn gate_is_old(&self) -> bool {
-        self.case
-            .look
-            .task
-            .is_none_or(|task| self.case.uptime.saturating_sub(task.uptime) >= GATE_AGAIN)
+    fn is_gate_retry_due(&self) -> bool {
+        self.observed.check.task.is_none_or(|task| {
+            self.observed.uptime.saturating_sub(task.uptime) >= GATE_RETRY_INTERVAL
+        })
     }
 
-    fn give_recovery(
+    fn start_recovery(
         &self,
         progress_timeout: Option<SignedDuration>,
         k3s: Option<&K3sUpdate>,
     ) -> AgentStep {
-        let interrupted = self.case.update.journal.and_then(|j| j.transaction.clone());
+        let interrupted = self
+            .observed
+            .update
+            .journal
+            .and_then(|j| j.transaction.clone());
         self.act_with(
             "repairing the interrupted installation",
             HostAction::StartTask {
@@ -852,17 +904,18 @@ impl<'a> TransactionView<'a> {
     }
 }
 
-/// Time at which packages or patches were last installed here, or mended, by the agent.
+/// Returns the start time of the last task if that task is an installation or a repair that is no
+/// longer running.
 pub(super) fn installed_at(update: &TaskUnitSnapshot<'_>) -> Option<Timestamp> {
-    let (task, stand) = update.state()?;
+    let (task, state) = update.state()?;
     (matches!(
         task.action,
         TaskKind::Install { .. } | TaskKind::Recover { .. }
-    ) && stand != TaskState::Runs)
+    ) && state != TaskState::Running)
         .then_some(task.at)
 }
 
-/// Part of this transaction that was not installed, and nothing was changed, since it was refused.
+/// Returns the part of the transaction whose installation was refused without changing the host.
 pub(super) fn refused_part(
     transaction: &UpdateTransaction,
     update: &TaskUnitSnapshot<'_>,
@@ -871,16 +924,17 @@ pub(super) fn refused_part(
         (
             HostTask {
                 action: TaskKind::Install { items, .. },
-                transaction: of,
+                transaction: task_transaction,
                 ..
             },
             TaskState::Ended(TaskResult::Refused(_)),
-        ) if of.as_ref() == Some(&transaction.id) => Some(items.part_kind()),
+        ) if task_transaction.as_ref() == Some(&transaction.id) => Some(items.part_kind()),
         _ => None,
     }
 }
 
-/// Findings of the last download of this transaction.
+/// Returns the output of the transaction's download, if that download is the last task and
+/// succeeded.
 pub(super) fn last_download<'a>(
     transaction: &UpdateTransaction,
     update: &TaskUnitSnapshot<'a>,

@@ -1,4 +1,4 @@
-//! Services of the host that still run programs or libraries which an update has replaced.
+//! Finds host services that still use binaries or libraries that an update has replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,31 +15,34 @@ use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
 use super::vip::ServerAddress;
 
-/// Folders of files that belong to packages. What programs make themselves and delete at once, as
-/// some compilers do, is elsewhere.
-const PACKAGED: [&str; 5] = ["/usr/", "/lib", "/bin/", "/sbin/", "/opt/"];
-/// Within those, what belongs to no package.
-const LOCAL: &str = "/usr/local/";
+/// The path prefixes of files that belong to packages. Temporary code that a process creates and
+/// immediately deletes, as some compilers do, is located elsewhere.
+const PACKAGE_PATH_PREFIXES: [&str; 5] = ["/usr/", "/lib", "/bin/", "/sbin/", "/opt/"];
+/// The directory below `/usr` whose files do not belong to packages.
+const LOCAL_PATH_PREFIX: &str = "/usr/local/";
 
-/// Services may take so long to restart: systemd gives them 90 s to stop.
-const RESTART: Duration = Duration::from_secs(180);
+/// The timeout for restarting the outdated services. systemd gives a service 90 seconds to stop.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Services that still run what an update has replaced.
+/// The services that still use replaced binaries or libraries, grouped by restart policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OutdatedServices {
-    /// Those that a restart renews.
+    /// The outdated services that the update agent restarts after an installation, without a
+    /// reboot.
     pub restartable: BTreeSet<ServiceName>,
-    /// Those that only a reboot of the host renews.
+    /// The outdated services whose restart is disruptive and that therefore require a reboot of the
+    /// host.
     pub reboot_only: BTreeSet<ServiceName>,
-    /// Services that the `UpdateManager` exempts from restarts.
+    /// The outdated services that are only reported, because the `UpdateManager` exempts the
+    /// services from restarts.
     pub kept: BTreeSet<ServiceName>,
 }
 
 impl OutdatedServices {
-    /// Finds them on this host.
+    /// Finds the services on this host that still use replaced binaries or libraries.
     ///
     /// # Errors
-    /// When processes cannot be listed, or systemd does not say to which services they belong.
+    /// Fails if the processes cannot be listed or systemd cannot map a process to its unit.
     pub(super) async fn find(systemd: &Systemd, rules: &HostRules) -> Result<Self> {
         let mut units = BTreeSet::new();
         for process in outdated_processes(Path::new("/proc"))? {
@@ -60,7 +63,8 @@ impl OutdatedServices {
         Ok(Self::classify(services, &context))
     }
 
-    /// Groups the services by their policy. The value in `services` is true for a oneshot service.
+    /// Groups outdated services by their restart policy. The value in `services` is true for a
+    /// oneshot service.
     fn classify(services: BTreeMap<ServiceName, bool>, context: &RestartContext<'_>) -> Self {
         let mut outdated = Self::default();
         for (service, is_oneshot) in services {
@@ -75,7 +79,7 @@ impl OutdatedServices {
         outdated
     }
 
-    /// All of them, by name.
+    /// Returns the sorted names of all outdated services.
     pub(super) fn names(&self) -> Vec<ServiceName> {
         let groups = [&self.restartable, &self.reboot_only, &self.kept];
         let mut names: Vec<_> = groups.into_iter().flatten().cloned().collect();
@@ -94,7 +98,9 @@ fn is_vip_backup() -> bool {
     }
 }
 
-/// Need for a reboot where some services may be renewed by nothing else.
+/// Combines the host's reboot status with the outdated services. A reboot is required if any
+/// service cannot be restarted separately. `No` becomes `Unknown` if the check for outdated
+/// services failed.
 pub(super) fn with_outdated_services(
     reboot: RebootStatus,
     outdated: &Result<OutdatedServices>,
@@ -120,11 +126,11 @@ pub(super) fn with_outdated_services(
     }
 }
 
-/// Restarts services that run, and waits until they have.
+/// Restarts the given services if they are running, and waits for the restarts to finish.
 ///
 /// # Errors
-/// When systemd does not answer, refuses one, or one has not restarted after three minutes. The
-/// others are restarted.
+/// Fails if systemd does not respond or rejects a restart, or if a restart takes longer than three
+/// minutes. A rejected restart does not prevent the other restarts.
 pub(super) async fn restart_services(
     systemd: &Systemd,
     services: &BTreeSet<ServiceName>,
@@ -132,12 +138,12 @@ pub(super) async fn restart_services(
     let mut refused = Vec::new();
     for service in services {
         tracing::info!(%service, "restarting a service that uses outdated binaries or libraries");
-        if let Err(e) = systemd.restart_running(service.as_str()).await {
+        if let Err(e) = systemd.restart_if_running(service.as_str()).await {
             refused.push(e.chain());
         }
     }
     let names: Vec<&str> = services.iter().map(ServiceName::as_str).collect();
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let states = systemd.active_states(&names).await?;
         if !states
@@ -146,7 +152,7 @@ pub(super) async fn restart_services(
         {
             break;
         }
-        if began.elapsed() > RESTART {
+        if started.elapsed() > RESTART_TIMEOUT {
             return Err(Error::failed(format!(
                 "timed out waiting for services to restart: {}",
                 names.join(", ")
@@ -161,7 +167,8 @@ pub(super) async fn restart_services(
     }
 }
 
-/// Processes that run replaced files, but for those in containers, whose files are their own.
+/// Returns the IDs of the processes that execute replaced files. Skips processes in containers,
+/// which have their own files.
 fn outdated_processes(proc: &Path) -> Result<Vec<u32>> {
     let host = root_inode(proc, "1").ok_or_else(|| {
         Error::failed("cannot access the root directory of the host's init process (PID 1)")
@@ -171,22 +178,23 @@ fn outdated_processes(proc: &Path) -> Result<Vec<u32>> {
         .collect())
 }
 
-/// True if a process runs replaced files, and has the root folder `host`.
+/// Returns true if a process executes replaced files and its root directory has the device and
+/// inode `host`.
 fn is_outdated_process(proc: &Path, process: u32, host: (u64, u64)) -> bool {
     let process = process.to_string();
-    // one that has ended by now has no maps
+    // A process that has exited in the meantime has no `maps` file.
     let maps = fs::read_to_string(proc.join(&process).join("maps")).unwrap_or_default();
     maps.lines().any(is_replaced_code) && root_inode(proc, &process) == Some(host)
 }
 
-/// Device and inode of a process's root folder.
+/// Returns the device and inode of a process's root directory.
 fn root_inode(proc: &Path, process: &str) -> Option<(u64, u64)> {
     let root = fs::metadata(proc.join(process).join("root")).ok()?;
     Some((root.dev(), root.ino()))
 }
 
-/// True if a line of `maps` (`proc_pid_maps(5)`) is code from a packaged file that is not there any
-/// more.
+/// Returns true if a line of `maps` (`proc_pid_maps(5)`) is an executable mapping of a deleted
+/// package file.
 fn is_replaced_code(line: &str) -> bool {
     let mut fields = line.split_ascii_whitespace();
     let (Some(permissions), Some(path)) = (fields.nth(1), fields.nth(3)) else {
@@ -194,8 +202,10 @@ fn is_replaced_code(line: &str) -> bool {
     };
     permissions.contains('x')
         && line.ends_with(" (deleted)")
-        && PACKAGED.iter().any(|folder| path.starts_with(folder))
-        && !path.starts_with(LOCAL)
+        && PACKAGE_PATH_PREFIXES
+            .iter()
+            .any(|directory| path.starts_with(directory))
+        && !path.starts_with(LOCAL_PATH_PREFIX)
 }
 
 #[cfg(test)]
@@ -205,7 +215,7 @@ mod tests {
     const MAPS: &str = "55d0c0000000-55d0c0010000 r--p 00000000 fe:01 1234    /usr/sbin/cron\n";
 
     #[test]
-    fn only_code_of_packages_counts() {
+    fn detects_only_deleted_executable_package_files() {
         for (line, counts) in [
             (
                 "7f00-7f01 r-xp 0000 fe:01 99   /usr/lib/x86_64-linux-gnu/libssl.so.3 (deleted)",
@@ -240,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn a_containers_processes_are_its_own_business() {
-        let folder = tempfile::tempdir().unwrap();
+    fn ignores_processes_in_containers() {
+        let directory = tempfile::tempdir().unwrap();
         let replaced = format!("{MAPS}7f00-7f01 r-xp 0000 fe:01 99 /usr/lib/libc.so.6 (deleted)\n");
         for (process, maps, root) in [
             ("1", MAPS, "host"),
@@ -249,18 +259,18 @@ mod tests {
             ("8", &replaced, "host"),
             ("9", &replaced, "container"),
         ] {
-            let entry = folder.path().join(process);
-            let root = folder.path().join(root);
+            let entry = directory.path().join(process);
+            let root = directory.path().join(root);
             fs::create_dir_all(&entry).unwrap();
             fs::create_dir_all(&root).unwrap();
             fs::write(entry.join("maps"), maps).unwrap();
             std::os::unix::fs::symlink(root, entry.join("root")).unwrap();
         }
-        assert_eq!(outdated_processes(folder.path()).unwrap(), [8]);
+        assert_eq!(outdated_processes(directory.path()).unwrap(), [8]);
     }
 
     #[test]
-    fn what_others_depend_on_waits_for_a_reboot() {
+    fn disruptive_services_require_a_reboot() {
         let units = [
             "cron.service",
             "dbus.service",
@@ -289,16 +299,16 @@ mod tests {
             names(&found.reboot_only),
             ["dbus.service", "openvpn-client@office.service"]
         );
-        let asked = |reboot, outdated| with_outdated_services(reboot, &outdated);
+        let combine = |reboot, outdated| with_outdated_services(reboot, &outdated);
         let failed = || Err(Error::failed("no bus"));
-        let answers = [
-            asked(RebootStatus::No, Ok(found.clone())),
-            asked(RebootStatus::Yes("a kernel".into()), failed()),
-            asked(RebootStatus::No, failed()),
-            asked(RebootStatus::Unknown("no kernels".into()), failed()),
-            asked(RebootStatus::No, Ok(OutdatedServices::default())),
+        let statuses = [
+            combine(RebootStatus::No, Ok(found.clone())),
+            combine(RebootStatus::Yes("a kernel".into()), failed()),
+            combine(RebootStatus::No, failed()),
+            combine(RebootStatus::Unknown("no kernels".into()), failed()),
+            combine(RebootStatus::No, Ok(OutdatedServices::default())),
         ];
-        insta::assert_debug_snapshot!(answers, @r#"
+        insta::assert_debug_snapshot!(statuses, @r#"
         [
             Yes(
                 "services still use outdated binaries or libraries: dbus.service, openvpn-client@office.service",

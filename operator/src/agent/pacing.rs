@@ -1,4 +1,4 @@
-//! Decides how long the update agent pauses between two turns.
+//! Decides how long the update agent pauses between two reconciliations.
 
 use std::time::Duration;
 
@@ -6,85 +6,90 @@ use updates::api::{Outcome, Phase};
 
 use crate::health_server::HEARTBEAT_INTERVAL;
 
-/// The longest pause while work is in progress.
+/// The longest pause between two reconciliations of the update agent while work is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause while the agent waits for the VIP to move or for services to start.
+/// The pause between two reconciliations while the update agent waits for the VIP to move or for
+/// the verification of the host to pass.
 const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The effect of a turn on the host.
+/// The effect of a reconciliation on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TurnEffect {
-    /// No action was due.
+pub(super) enum ReconcileEffect {
+    /// The update agent had no action to perform on the host.
     Idle,
-    /// An action succeeded.
+    /// The update agent performed a new action on the host, and the action succeeded.
     Advanced,
-    /// An action failed, was postponed, or repeated the action of the previous turn.
+    /// The update agent's action on the host failed, was postponed, or repeated the action of the
+    /// previous reconciliation.
     Stalled,
 }
 
-/// The facts about a turn that determine the next pause.
+/// The facts about a reconciliation that determine the next pause.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TurnSummary {
-    pub effect: TurnEffect,
-    /// The phase of the node's transaction.
+pub(super) struct ReconcileSummary {
+    pub effect: ReconcileEffect,
+    /// The phase of the node's update transaction, or `None` if the node has no transaction.
     pub phase: Option<Phase>,
-    /// The outcome that the turn reported.
+    /// The outcome that the reconciliation reported for the current phase, or `None` if there was
+    /// no progress report.
     pub outcome: Option<Outcome>,
-    /// Whether the update unit and the check unit were running.
+    /// Whether the update unit and the check unit, in that order, were running during the
+    /// reconciliation.
     pub running_tasks: [bool; 2],
     /// True if the result of an update check has not been read yet.
     pub awaits_check: bool,
 }
 
-/// A pause between two turns. A change of the `NodeUpdate` always ends the pause.
+/// A pause between two reconciliations. A change of the `NodeUpdate` always ends the pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pause {
-    pub limit: Duration,
-    /// If set, the pause also ends as soon as the running task units differ from this value.
+    pub timeout: Duration,
+    /// Whether the update unit and the check unit were running when the pause began. The pause ends
+    /// as soon as either state changes. `None` if the pause ignores the task units.
     pub running_tasks: Option<[bool; 2]>,
 }
 
 impl Pause {
-    /// Returns a pause that ignores the task units.
-    pub(super) const fn fixed(limit: Duration) -> Self {
+    /// Returns a pause between two reconciliations that lasts for `timeout`, even if a task unit
+    /// starts or stops.
+    pub(super) const fn fixed(timeout: Duration) -> Self {
         Self {
-            limit,
+            timeout,
             running_tasks: None,
         }
     }
 
-    /// Returns the pause that follows a turn.
-    pub(super) fn after(turn: TurnSummary) -> Self {
-        let has_task = turn.running_tasks.contains(&true);
-        let limit = match (turn.effect, turn.phase) {
-            (TurnEffect::Advanced, _) => return Self::fixed(Duration::ZERO),
-            (TurnEffect::Idle, Some(Phase::ReleasingVip | Phase::Verifying))
-                if turn.outcome == Some(Outcome::Running) =>
+    /// Returns the pause that follows a reconciliation.
+    pub(super) fn after(summary: ReconcileSummary) -> Self {
+        let has_task = summary.running_tasks.contains(&true);
+        let timeout = match (summary.effect, summary.phase) {
+            (ReconcileEffect::Advanced, _) => return Self::fixed(Duration::ZERO),
+            (ReconcileEffect::Idle, Some(Phase::ReleasingVip | Phase::Verifying))
+                if summary.outcome == Some(Outcome::Running) =>
             {
                 SHORT_INTERVAL
             }
             // The watch reports the next phase, and a broken node waits for an administrator.
-            (TurnEffect::Idle, None | Some(Phase::Checking | Phase::Draining | Phase::Broken))
-                if !has_task && !turn.awaits_check =>
-            {
-                HEARTBEAT_INTERVAL
-            }
+            (
+                ReconcileEffect::Idle,
+                None | Some(Phase::Checking | Phase::Draining | Phase::Broken),
+            ) if !has_task && !summary.awaits_check => HEARTBEAT_INTERVAL,
             _ => BUSY_INTERVAL,
         };
         Self {
-            limit,
-            running_tasks: has_task.then_some(turn.running_tasks),
+            timeout,
+            running_tasks: has_task.then_some(summary.running_tasks),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::TurnEffect::{Advanced, Idle, Stalled};
+    use super::ReconcileEffect::{Advanced, Idle, Stalled};
     use super::*;
 
-    fn turn(effect: TurnEffect, phase: Option<Phase>) -> TurnSummary {
-        TurnSummary {
+    fn reconciliation(effect: ReconcileEffect, phase: Option<Phase>) -> ReconcileSummary {
+        ReconcileSummary {
             effect,
             phase,
             outcome: phase.map(|_| Outcome::Running),
@@ -95,7 +100,7 @@ mod tests {
 
     #[test]
     fn only_a_successful_action_skips_the_pause() {
-        for (effect, phase, limit) in [
+        for (effect, phase, timeout) in [
             (Advanced, None, Duration::ZERO),
             (Advanced, Some(Phase::Installing), Duration::ZERO),
             (Stalled, None, BUSY_INTERVAL),
@@ -107,8 +112,8 @@ mod tests {
             (Idle, Some(Phase::Verifying), SHORT_INTERVAL),
         ] {
             assert_eq!(
-                Pause::after(turn(effect, phase)),
-                Pause::fixed(limit),
+                Pause::after(reconciliation(effect, phase)),
+                Pause::fixed(timeout),
                 "{effect:?} {phase:?}"
             );
         }
@@ -116,19 +121,19 @@ mod tests {
 
     #[test]
     fn a_verified_host_is_polled_slowly() {
-        let mut verified = turn(Idle, Some(Phase::Verifying));
+        let mut verified = reconciliation(Idle, Some(Phase::Verifying));
         verified.outcome = Some(Outcome::Done);
         assert_eq!(Pause::after(verified), Pause::fixed(BUSY_INTERVAL));
     }
 
     #[test]
     fn task_units_are_watched_only_while_a_task_runs() {
-        let mut summary = turn(Idle, None);
+        let mut summary = reconciliation(Idle, None);
         summary.awaits_check = true;
         assert_eq!(Pause::after(summary), Pause::fixed(BUSY_INTERVAL));
         (summary.awaits_check, summary.running_tasks) = (false, [true, false]);
         let expected = Pause {
-            limit: BUSY_INTERVAL,
+            timeout: BUSY_INTERVAL,
             running_tasks: Some([true, false]),
         };
         assert_eq!(Pause::after(summary), expected);

@@ -15,7 +15,8 @@ const PACKET_FILTERS: [(&str, &str); 5] = [
     ("nftables", "nftables.service"),
 ];
 
-/// Marks the host for a reboot if the transaction has installed a packet filter that is active.
+/// Marks the host for a reboot if the package transaction has installed or upgraded a packet
+/// filter, such as firewalld, whose service is running.
 ///
 /// # Errors
 /// Fails if systemd does not respond, or if the sentinel file cannot be written.

@@ -1,14 +1,14 @@
-//! The host's processes.
+//! Lists the host's processes.
 
 use std::fs;
 use std::path::Path;
 
 use engine::{Context as _, Result};
 
-/// IDs of all processes that a folder like `/proc` shows.
+/// Returns the IDs of all processes in a procfs directory such as `/proc`.
 ///
 /// # Errors
-/// When the folder cannot be read.
+/// Fails if the directory cannot be read.
 pub(super) fn process_ids(proc: &Path) -> Result<impl Iterator<Item = u32>> {
     let entries = fs::read_dir(proc).context("cannot list processes")?;
     Ok(entries

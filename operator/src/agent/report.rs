@@ -1,29 +1,30 @@
-//! The status that the agent writes into its node's `NodeUpdate`.
+//! Builds the status that the update agent writes to the node's `NodeUpdate`.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates::api::{
-    AgentProgress, DownloadProgress, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase,
-    RebootNeed, StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
+    AgentProgress, DownloadProgress, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part,
+    Phase, RebootNeed, StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates::{BootId, PackageName, PatchName, ServiceName};
 
 use super::next_step::ProgressReport;
 use super::task::{TaskOutput, shorten_text};
 
-/// An agent that has nothing new to say says so this often: seldom enough for thousands of nodes,
-/// and several times in the day after which it counts as silent.
-const REPORT: SignedDuration = SignedDuration::from_hours(4);
-/// Progress that says nothing else is told this often.
-const PROGRESS: SignedDuration = SignedDuration::from_mins(1);
+/// The maximum interval between reports of an unchanged status. The interval is long enough for
+/// thousands of nodes. It still allows several reports within the day after which an update agent
+/// counts as unresponsive.
+const REPORT_INTERVAL: SignedDuration = SignedDuration::from_hours(4);
+/// The minimum interval between progress reports in which only the timestamp changes.
+const PROGRESS_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 
-/// Observation of the host.
+/// The observed facts about a host that the `NodeUpdate` status contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostObservation {
     pub kernel: String,
     pub storage_services: Vec<String>,
-    /// True if the host can go back to the system before its last update.
+    /// True if the host can roll back to the system from before the last update.
     pub can_roll_back: bool,
     pub boot: BootId,
     pub has_vip: bool,
@@ -31,123 +32,136 @@ pub(super) struct HostObservation {
     pub certificates_expire_at: Option<Timestamp>,
     pub snapshots: Option<StoredSnapshots>,
     pub failed_services: Vec<ServiceName>,
-    /// None: it was not looked for in this boot.
+    /// The reboot requirement, or `None` if the update agent has no check result for the current
+    /// boot.
     pub reboot: Option<RebootNeed>,
 }
 
-/// Listings that the checks have found since the agent started.
+/// The available updates that checks have found since the update agent started.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FoundListings {
-    /// The spec's `check` that is answered.
+    /// The value of `spec.check` for which the listings were made.
     pub check: String,
     pub packages: Option<UpdateListing<PackageName>>,
     pub patches: Option<UpdateListing<PatchName>>,
 }
 
-/// All that is new.
+/// The new information to merge into the `NodeUpdate` status.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReportInput<'a> {
-    /// The agent's version.
+    /// The version of the update agent.
     pub version: &'a str,
-    pub seen: &'a HostObservation,
-    /// None: nothing was looked for yet.
+    pub observation: &'a HostObservation,
+    /// The available updates, or `None` if no update check has finished yet.
     pub listings: Option<&'a FoundListings>,
-    pub say: Option<&'a ProgressReport>,
-    /// Findings of the transaction's download.
+    pub report: Option<&'a ProgressReport>,
+    /// The output of the transaction's download task, or `None` unless that download is the last
+    /// task and succeeded.
     pub downloaded: Option<&'a TaskOutput>,
-    /// Part of it that was not installed, since it was refused.
+    /// The part of the transaction (live patches, packages or k3s) whose installation was refused
+    /// without changing the host, if any.
     pub refused: Option<Part>,
-    /// Progress of the download in `spec.download`. `None` without a request.
+    /// The progress of the download that `spec.download` requests ahead of an update. `None`
+    /// without a request, or during a transaction.
     pub download: Option<&'a DownloadProgress>,
 }
 
-/// Interval in which the agent of this node says so: up to an hour more often than others, so that
-/// those that reported at once, as all do after a change that concerns all, do not do so for ever.
-fn own_pace(node: &str) -> SignedDuration {
+/// Returns the interval at which a node reports an unchanged status. The interval is shortened by
+/// up to an hour, depending on the node name. Update agents that report simultaneously after a
+/// cluster-wide change therefore drift apart.
+fn report_interval(node: &str) -> SignedDuration {
     let minutes = node.bytes().fold(0_u32, |sum, byte| {
         sum.wrapping_mul(31).wrapping_add(byte.into())
     }) % 60;
-    REPORT - SignedDuration::from_mins(minutes.into())
+    REPORT_INTERVAL - SignedDuration::from_mins(minutes.into())
 }
 
-/// The status that is to be written over what there is; None when that says it already, and lately.
+/// Returns the status to write, or `None` if the current status is unchanged and was reported
+/// recently.
 pub(super) fn status_due(
     object: &NodeUpdate,
-    news: ReportInput<'_>,
+    input: ReportInput<'_>,
     now: Timestamp,
 ) -> Option<NodeUpdateStatus> {
-    let pace = own_pace(&object.name_any());
+    let interval = report_interval(&object.name_any());
     let before = object.status.as_ref();
     let mut status = before
         .cloned()
         .unwrap_or_else(|| NodeUpdateStatus::new(Time(now)));
-    status.agent_version = news.version.into();
+    status.agent_version = input.version.into();
     status.reported_at = Time(now);
-    if let Some(found) = news.listings {
+    if let Some(found) = input.listings {
         status.check.clone_from(&found.check);
         status.packages.clone_from(&found.packages);
         status.patches.clone_from(&found.patches);
     }
-    let same_boot = status.boot_id.as_ref() == Some(&news.seen.boot);
-    status.reboot = match &news.seen.reboot {
+    let same_boot = status.boot_id.as_ref() == Some(&input.observation.boot);
+    status.reboot = match &input.observation.reboot {
         Some(need) => need.clone(),
         None if same_boot => status.reboot,
         None => RebootNeed::default(),
     };
-    status.kernel.clone_from(&news.seen.kernel);
+    status.kernel.clone_from(&input.observation.kernel);
     status
         .storage_services
-        .clone_from(&news.seen.storage_services);
-    status.can_roll_back = news.seen.can_roll_back;
-    status.boot_id = Some(news.seen.boot.clone());
-    status.has_vip = news.seen.has_vip;
-    status.api_endpoint.clone_from(&news.seen.api_endpoint);
-    status.certificates_expire_at = news.seen.certificates_expire_at.map(Time);
-    status.snapshots.clone_from(&news.seen.snapshots);
+        .clone_from(&input.observation.storage_services);
+    status.can_roll_back = input.observation.can_roll_back;
+    status.boot_id = Some(input.observation.boot.clone());
+    status.has_vip = input.observation.has_vip;
+    status
+        .api_endpoint
+        .clone_from(&input.observation.api_endpoint);
+    status.certificates_expire_at = input.observation.certificates_expire_at.map(Time);
+    status.snapshots.clone_from(&input.observation.snapshots);
     status
         .failed_services
-        .clone_from(&news.seen.failed_services);
-    status.download = news.download.cloned();
+        .clone_from(&input.observation.failed_services);
+    status.download = input.download.cloned();
     let transaction = object.spec.transaction.as_ref();
     status.progress = transaction.and_then(|t| {
         transaction_progress(
             t,
             status.progress.as_ref(),
-            news.say,
-            news.downloaded,
-            news.refused,
+            input.report,
+            input.downloaded,
+            input.refused,
         )
     });
     if let Some(transaction) = transaction.filter(|t| t.phase == Phase::Finalizing) {
         record_run(transaction, &mut status, now);
     }
-    let same = before.is_some_and(|b| {
+    let is_current = before.is_some_and(|b| {
         NodeUpdateStatus {
             reported_at: b.reported_at.clone(),
             ..status.clone()
         } == *b
-            && is_fresh(b, pace, now)
+            && is_fresh(b, interval, now)
     });
-    (!same).then_some(status)
+    (!is_current).then_some(status)
 }
 
-/// True if a status was reported less than `pace` ago.
-fn is_fresh(status: &NodeUpdateStatus, pace: SignedDuration, now: Timestamp) -> bool {
+/// Returns true if a status was reported less than `interval` ago.
+fn is_fresh(status: &NodeUpdateStatus, interval: SignedDuration, now: Timestamp) -> bool {
     let age = now.duration_since(status.reported_at.0);
-    // a time in the future comes from a clock that was set back
-    age < pace && age > -pace
+    // The timestamp is in the future if the clock was set back.
+    age < interval && age > -interval
 }
 
-/// The status where nothing else is known: only what is said about the transaction is new. None
-/// when it says that already.
+/// Returns the current status with only the transaction's progress updated. Returns `None` if the
+/// progress is unchanged, or if there is no status or transaction.
 pub(super) fn status_with_report(
     object: &NodeUpdate,
-    say: &ProgressReport,
+    report: &ProgressReport,
     now: Timestamp,
 ) -> Option<NodeUpdateStatus> {
     let (before, transaction) = (object.status.as_ref()?, object.spec.transaction.as_ref()?);
-    let progress =
-        transaction_progress(transaction, before.progress.as_ref(), Some(say), None, None);
+    let progress = transaction_progress(
+        transaction,
+        before.progress.as_ref(),
+        Some(report),
+        None,
+        None,
+    );
     (progress != before.progress).then(|| NodeUpdateStatus {
         progress,
         reported_at: Time(now),
@@ -158,59 +172,60 @@ pub(super) fn status_with_report(
 fn transaction_progress(
     transaction: &UpdateTransaction,
     before: Option<&AgentProgress>,
-    say: Option<&ProgressReport>,
+    report: Option<&ProgressReport>,
     downloaded: Option<&TaskOutput>,
     refused: Option<Part>,
 ) -> Option<AgentProgress> {
     let before = before.filter(|b| b.transaction == transaction.id);
-    let Some(say) = say else {
+    let Some(report) = report else {
         return before.cloned();
     };
-    let (left_out, drain_first) = match downloaded {
+    let (skipped, drain_first) = match downloaded {
         Some(TaskOutput::Downloaded {
-            left_out,
+            left_out: skipped,
             drain_first,
-        }) => (left_out.clone(), *drain_first),
+        }) => (skipped.clone(), *drain_first),
         _ => before
             .map(|b| (b.skipped_packages.clone(), b.drain_first))
             .unwrap_or_default(),
     };
-    let (left_out, drain_first) = match refused {
-        None | Some(Part::Patches) => (left_out, drain_first),
-        // k3s is a part of its own
+    let (skipped, drain_first) = match refused {
+        None | Some(Part::Patches) => (skipped, drain_first),
+        // k3s and the packages are separate parts, so a refusal skips only one of the two.
         Some(part) => {
-            let is_left = |package: &&PackageName| {
-                (part == Part::K3s) == package.is_k3s_update() || left_out.contains(package)
+            let is_skipped = |package: &&PackageName| {
+                (part == Part::K3s) == package.is_k3s_update() || skipped.contains(package)
             };
-            let all = transaction.packages.iter().filter(is_left).cloned();
+            let all = transaction.packages.iter().filter(is_skipped).cloned();
             (all.collect(), drain_first || transaction.drain_first)
         }
     };
-    let now = AgentProgress {
+    let current = AgentProgress {
         transaction: transaction.id.clone(),
         phase: transaction.phase,
-        outcome: say.outcome,
-        at: Time(say.at),
-        message: say.message.as_deref().map(shorten_text),
-        part: say.part,
-        skipped_packages: left_out,
-        // the packages come after them
+        outcome: report.outcome,
+        at: Time(report.at),
+        message: report.message.as_deref().map(shorten_text),
+        part: report.part,
+        skipped_packages: skipped,
+        // Keep the flag from earlier reports, because the packages are installed after the patches.
         patches_skipped: refused == Some(Part::Patches)
             || before.is_some_and(|b| b.patches_skipped),
         drain_first,
     };
-    let said = before.filter(|b| {
-        let alike = AgentProgress {
+    let reusable = before.filter(|b| {
+        let is_unchanged = AgentProgress {
             at: b.at.clone(),
-            ..now.clone()
+            ..current.clone()
         } == **b;
-        let moves = transaction.phase == Phase::Installing && say.outcome == Outcome::Running;
-        alike && (!moves || say.at.duration_since(b.at.0) < PROGRESS)
+        let is_installing =
+            transaction.phase == Phase::Installing && report.outcome == Outcome::Running;
+        is_unchanged && (!is_installing || report.at.duration_since(b.at.0) < PROGRESS_INTERVAL)
     });
-    Some(said.cloned().unwrap_or(now))
+    Some(reusable.cloned().unwrap_or(current))
 }
 
-/// Notes a run, once.
+/// Adds the transaction to the update history unless the history already contains the transaction.
 fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, now: Timestamp) {
     if status
         .history
@@ -219,31 +234,26 @@ fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, no
     {
         return;
     }
-    let left_out = status
+    let skipped = status
         .progress
         .as_ref()
         .filter(|progress| progress.transaction == transaction.id)
         .map(|progress| progress.skipped_packages.as_slice())
         .unwrap_or_default();
     let mut run = UpdateRun::of_transaction(transaction, now);
-    run.name_packages(
-        transaction
-            .packages
-            .iter()
-            .filter(|p| !left_out.contains(p)),
-    );
+    run.set_package_names(transaction.packages.iter().filter(|p| !skipped.contains(p)));
     if run.failure.is_none() {
         status.last_update = Some(Time(now));
     }
     status.history.insert(0, run);
-    status.history.truncate(HISTORY);
+    status.history.truncate(MAX_HISTORY_LEN);
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use updates::api::{Answer, NodeUpdateSpec, Reboots};
+    use updates::api::{NodeUpdateSpec, Reboots, Tristate};
     use updates::{NodePolicy, UpdateStage};
 
     use super::*;
@@ -252,7 +262,7 @@ mod tests {
         Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1_000_000 + minutes)
     }
 
-    fn seen(kernel: &str, boot: u8) -> HostObservation {
+    fn observation(kernel: &str, boot: u8) -> HostObservation {
         HostObservation {
             kernel: kernel.into(),
             storage_services: vec![],
@@ -269,12 +279,12 @@ mod tests {
         }
     }
 
-    fn quiet(seen: &HostObservation) -> ReportInput<'_> {
+    fn minimal_input(observation: &HostObservation) -> ReportInput<'_> {
         ReportInput {
             version: "1",
-            seen,
+            observation,
             listings: None,
-            say: None,
+            report: None,
             downloaded: None,
             refused: None,
             download: None,
@@ -314,10 +324,10 @@ mod tests {
     }
 
     #[test]
-    fn reports_what_is_new_at_once_and_otherwise_seldom() {
+    fn reports_changes_immediately_and_an_unchanged_status_periodically() {
         let mut object = object(None);
-        let host = seen("6.1", 1);
-        object.status = status_due(&object, quiet(&host), at(0));
+        let host = observation("6.1", 1);
+        object.status = status_due(&object, minimal_input(&host), at(0));
         let status = object.status.clone().unwrap();
         assert_eq!(
             (
@@ -327,17 +337,17 @@ mod tests {
             ),
             ("6.1", "", "1")
         );
-        assert_eq!(status_due(&object, quiet(&host), at(180)), None);
-        assert!(status_due(&object, quiet(&host), at(240)).is_some());
+        assert_eq!(status_due(&object, minimal_input(&host), at(180)), None);
+        assert!(status_due(&object, minimal_input(&host), at(240)).is_some());
         assert!(
-            status_due(&object, quiet(&host), at(-240)).is_some(),
-            "also when the clock was set back"
+            status_due(&object, minimal_input(&host), at(-240)).is_some(),
+            "a report is also due if the clock was set back"
         );
-        assert!(status_due(&object, quiet(&seen("6.2", 1)), at(0)).is_some());
+        assert!(status_due(&object, minimal_input(&observation("6.2", 1)), at(0)).is_some());
         assert!(
             status_due(
                 &object,
-                quiet(&HostObservation {
+                minimal_input(&HostObservation {
                     storage_services: vec!["vstorage-mdsd.service".into()],
                     ..host.clone()
                 }),
@@ -354,7 +364,7 @@ mod tests {
                 &object,
                 ReportInput {
                     listings: Some(&found),
-                    ..quiet(&host)
+                    ..minimal_input(&host)
                 },
                 at(0)
             )
@@ -367,63 +377,67 @@ mod tests {
     #[test]
     fn download_progress_is_reported_once_and_removed_with_its_request() {
         let mut object = object(None);
-        let host = seen("6.1", 1);
+        let host = observation("6.1", 1);
         let progress = DownloadProgress {
             id: "0123456789abcdef".parse().unwrap(),
             outcome: Outcome::Done,
             message: None,
             skipped_packages: Vec::new(),
         };
-        let news = ReportInput {
+        let input = ReportInput {
             download: Some(&progress),
-            ..quiet(&host)
+            ..minimal_input(&host)
         };
-        object.status = status_due(&object, news, at(0));
+        object.status = status_due(&object, input, at(0));
         assert_eq!(
             object.status.as_ref().unwrap().download.as_ref(),
             Some(&progress)
         );
-        assert_eq!(status_due(&object, news, at(1)), None);
-        let after = status_due(&object, quiet(&host), at(1)).unwrap();
+        assert_eq!(status_due(&object, input, at(1)), None);
+        let after = status_due(&object, minimal_input(&host), at(1)).unwrap();
         assert_eq!(after.download, None);
     }
 
     #[test]
-    fn agents_that_report_at_once_do_not_always() {
+    fn report_intervals_differ_between_nodes() {
         let paces: BTreeSet<_> = (0..5000)
-            .map(|n| own_pace(&format!("node{n}.example.local")))
+            .map(|n| report_interval(&format!("node{n}.example.local")))
             .collect();
         assert_eq!(
             (paces.len(), paces.first(), paces.last()),
-            (60, Some(&SignedDuration::from_mins(181)), Some(&REPORT))
+            (
+                60,
+                Some(&SignedDuration::from_mins(181)),
+                Some(&REPORT_INTERVAL)
+            )
         );
     }
 
     #[test]
-    fn what_was_known_of_another_boot_is_not_known_any_more() {
+    fn a_new_boot_resets_the_reboot_status() {
         let mut object = object(None);
-        let yes = RebootNeed {
+        let needed = RebootNeed {
             outdated_services: Vec::new(),
-            needed: Answer::Yes,
+            needed: Tristate::Yes,
             message: Some("a kernel".into()),
             blocked_by: None,
         };
         object.status = status_due(
             &object,
-            quiet(&HostObservation {
-                reboot: Some(yes.clone()),
-                ..seen("6.1", 1)
+            minimal_input(&HostObservation {
+                reboot: Some(needed.clone()),
+                ..observation("6.1", 1)
             }),
             at(0),
         );
-        assert_eq!(object.status.as_ref().unwrap().reboot, yes);
+        assert_eq!(object.status.as_ref().unwrap().reboot, needed);
         assert_eq!(
-            status_due(&object, quiet(&seen("6.1", 1)), at(1)),
+            status_due(&object, minimal_input(&observation("6.1", 1)), at(1)),
             None,
-            "an agent that was restarted has not looked yet"
+            "a restarted update agent keeps the previous reboot status"
         );
         assert_eq!(
-            status_due(&object, quiet(&seen("6.1", 2)), at(1))
+            status_due(&object, minimal_input(&observation("6.1", 2)), at(1))
                 .unwrap()
                 .reboot,
             RebootNeed::default()
@@ -431,10 +445,10 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_each_minute_and_keeps_what_the_download_found() {
+    fn progress_is_reported_every_minute_and_keeps_the_download_result() {
         let mut object = object(Some(Phase::Downloading));
-        let host = seen("6.1", 1);
-        let said = |outcome, minutes| ProgressReport {
+        let host = observation("6.1", 1);
+        let report_at = |outcome, minutes| ProgressReport {
             outcome,
             message: None,
             part: None,
@@ -445,23 +459,23 @@ mod tests {
             left_out: left_out.clone(),
             drain_first: true,
         };
-        let done = said(Outcome::Done, 0);
+        let done = report_at(Outcome::Done, 0);
         object.status = status_due(
             &object,
             ReportInput {
-                say: Some(&done),
+                report: Some(&done),
                 downloaded: Some(&found),
-                ..quiet(&host)
+                ..minimal_input(&host)
             },
             at(0),
         );
         object.spec.transaction = Some(transaction(Phase::Installing));
-        let running = said(Outcome::Running, 1);
+        let running = report_at(Outcome::Running, 1);
         object.status = status_due(
             &object,
             ReportInput {
-                say: Some(&running),
-                ..quiet(&host)
+                report: Some(&running),
+                ..minimal_input(&host)
             },
             at(1),
         );
@@ -482,20 +496,20 @@ mod tests {
             status_due(
                 &object,
                 ReportInput {
-                    say: Some(&soon),
-                    ..quiet(&host)
+                    report: Some(&soon),
+                    ..minimal_input(&host)
                 },
                 at(2)
             ),
             None
         );
-        let refused = said(Outcome::Done, 1);
+        let refused = report_at(Outcome::Done, 1);
         let all = status_due(
             &object,
             ReportInput {
-                say: Some(&refused),
+                report: Some(&refused),
                 refused: Some(Part::Packages),
-                ..quiet(&host)
+                ..minimal_input(&host)
             },
             at(2),
         )
@@ -507,9 +521,9 @@ mod tests {
         object.status = status_due(
             &object,
             ReportInput {
-                say: Some(&refused),
+                report: Some(&refused),
                 refused: Some(Part::Patches),
-                ..quiet(&host)
+                ..minimal_input(&host)
             },
             at(2),
         );
@@ -517,8 +531,8 @@ mod tests {
         let after = status_due(
             &object,
             ReportInput {
-                say: Some(&refused),
-                ..quiet(&host)
+                report: Some(&refused),
+                ..minimal_input(&host)
             },
             at(2),
         )
@@ -530,13 +544,13 @@ mod tests {
             "{after:?}"
         );
         object.spec.transaction = Some(transaction(Phase::Installing));
-        let later = said(Outcome::Running, 2);
+        let later = report_at(Outcome::Running, 2);
         assert_eq!(
             status_due(
                 &object,
                 ReportInput {
-                    say: Some(&later),
-                    ..quiet(&host)
+                    report: Some(&later),
+                    ..minimal_input(&host)
                 },
                 at(2)
             )
@@ -549,27 +563,29 @@ mod tests {
         );
         object.spec.transaction = None;
         assert_eq!(
-            status_due(&object, quiet(&host), at(3)).unwrap().progress,
+            status_due(&object, minimal_input(&host), at(3))
+                .unwrap()
+                .progress,
             None
         );
     }
 
     #[test]
-    fn a_host_that_cannot_be_asked_is_told_of_once() {
+    fn an_unreachable_host_is_reported_once() {
         let mut object = object(Some(Phase::Downloading));
-        let no = ProgressReport {
+        let failure = ProgressReport {
             outcome: Outcome::Failed,
             message: Some("no bus".into()),
             part: None,
             at: at(1),
         };
         assert_eq!(
-            status_with_report(&object, &no, at(1)),
+            status_with_report(&object, &failure, at(1)),
             None,
-            "there is nothing to keep yet"
+            "there is no status to update yet"
         );
-        object.status = status_due(&object, quiet(&seen("6.1", 1)), at(0));
-        object.status = status_with_report(&object, &no, at(1));
+        object.status = status_due(&object, minimal_input(&observation("6.1", 1)), at(0));
+        object.status = status_with_report(&object, &failure, at(1));
         let status = object.status.as_ref().unwrap();
         assert_eq!(
             (
@@ -579,22 +595,29 @@ mod tests {
             ("6.1", Some(Outcome::Failed))
         );
         assert_eq!(
-            status_with_report(&object, &ProgressReport { at: at(2), ..no }, at(2)),
+            status_with_report(
+                &object,
+                &ProgressReport {
+                    at: at(2),
+                    ..failure
+                },
+                at(2)
+            ),
             None
         );
     }
 
     #[test]
-    fn a_run_is_noted_once_and_the_oldest_are_forgotten() {
+    fn history_records_each_run_once_and_drops_the_oldest() {
         let mut object = object(Some(Phase::Finalizing));
-        let host = seen("6.1", 1);
-        object.status = status_due(&object, quiet(&host), at(5));
+        let host = observation("6.1", 1);
+        object.status = status_due(&object, minimal_input(&host), at(5));
         let status = object.status.clone().unwrap();
         assert_eq!(
             (status.history.len(), status.last_update),
             (1, Some(Time(at(5))))
         );
-        assert_eq!(status_due(&object, quiet(&host), at(6)), None);
+        assert_eq!(status_due(&object, minimal_input(&host), at(6)), None);
         for number in 0..20_u8 {
             let mut next = transaction(Phase::Finalizing);
             next.id = format!("{number:016x}").parse().unwrap();
@@ -605,27 +628,28 @@ mod tests {
             };
             next.failure = Some(failure);
             object.spec.transaction = Some(next);
-            object.status = status_due(&object, quiet(&host), at(7));
+            object.status = status_due(&object, minimal_input(&host), at(7));
         }
         let status = object.status.unwrap();
-        assert_eq!(status.history.len(), HISTORY);
+        assert_eq!(status.history.len(), MAX_HISTORY_LEN);
         assert_eq!(status.history[0].transaction.as_str(), "0000000000000013");
         assert_eq!(
             status.last_update,
             Some(Time(at(5))),
-            "the others have failed"
+            "failed runs do not change lastUpdate"
         );
     }
 
-    /// Names in the history after an update of so many packages, the first of which was left out.
-    fn noted_names(count: usize) -> Option<String> {
+    /// Returns the package names in the history after an update of `count` packages, of which the
+    /// first was skipped.
+    fn recorded_names(count: usize) -> Option<String> {
         let mut ended = transaction(Phase::Finalizing);
         ended.packages = (0..count)
             .map(|n| format!("lib{n}=1").parse().unwrap())
             .collect();
         let mut object = object(None);
-        let host = seen("6.1", 1);
-        let mut status = status_due(&object, quiet(&host), at(4)).unwrap();
+        let host = observation("6.1", 1);
+        let mut status = status_due(&object, minimal_input(&host), at(4)).unwrap();
         status.progress = Some(AgentProgress {
             transaction: ended.id.clone(),
             phase: Phase::Verifying,
@@ -639,15 +663,15 @@ mod tests {
         });
         object.status = Some(status);
         object.spec.transaction = Some(ended);
-        let after = status_due(&object, quiet(&host), at(5)).unwrap();
+        let after = status_due(&object, minimal_input(&host), at(5)).unwrap();
         after.history[0].package_names.clone()
     }
 
     #[test]
-    fn a_run_names_its_packages_as_far_as_there_is_room() {
-        assert_eq!(noted_names(1), None);
-        assert_eq!(noted_names(3).unwrap(), "lib1, lib2");
-        let many = noted_names(2000).unwrap();
+    fn history_truncates_the_package_names() {
+        assert_eq!(recorded_names(1), None);
+        assert_eq!(recorded_names(3).unwrap(), "lib1, lib2");
+        let many = recorded_names(2000).unwrap();
         assert!(many.len() <= 256, "{many}");
         assert!(many.ends_with("lib36 and 1963 more"), "{many}");
     }

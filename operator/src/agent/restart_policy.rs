@@ -3,10 +3,12 @@
 use updates::ServiceName;
 use updates::api::{HostRules, ServiceRestarts};
 
-/// Name prefixes of login sessions, and of services that smartup updates by other means.
+/// The name prefixes of the services that are never restarted or reported as outdated: login
+/// sessions, and services that smartup updates by other means.
 const UNMANAGED: &[&str] = &["getty@", "serial-getty@", "user@", "k3s", "smartup-"];
 
-/// Name prefixes of services whose restart would disrupt the node's workloads.
+/// The name prefixes of the services whose restart would disrupt the node's workloads. Such a
+/// service requires a reboot if the service is outdated.
 const DISRUPTIVE: &[&str] = &[
     // The system bus, containers and virtual machines
     "containerd",
@@ -54,24 +56,26 @@ const DISRUPTIVE: &[&str] = &[
     "postgresql",
 ];
 
-/// The handling of an outdated service.
+/// The way in which the update agent handles a service that still uses replaced binaries or
+/// libraries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RestartPolicy {
-    /// Restart the service after the installation, without a drain.
+    /// The outdated service is restarted after the installation, without a drain.
     Restart,
-    /// Require a reboot, which drains the node first.
+    /// The outdated service requires a reboot of the host, which drains the node first.
     Reboot,
-    /// Only report the service as outdated.
+    /// The outdated service keeps running, and is only reported.
     Keep,
-    /// Do not report the service.
+    /// The outdated service is neither restarted nor reported.
     Ignore,
 }
 
-/// The facts about a host that apply to all of its services.
+/// The facts about a host that determine the restart policy of each outdated service.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RestartContext<'a> {
     pub rules: &'a HostRules,
-    /// The units of k3s. The unit of an adopted host can have any name.
+    /// The names of the systemd units of k3s, which are never restarted as outdated services. The
+    /// unit of an adopted host can have any name.
     pub k3s_units: &'a [String],
     /// True if smartup manages keepalived on this host, and the host does not hold the VIP.
     pub is_vip_backup: bool,

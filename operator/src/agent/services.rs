@@ -1,4 +1,4 @@
-//! Services of the host that have to run after an update as before it.
+//! The critical host services, which must run after an update if they ran before the update.
 
 use std::fmt;
 
@@ -26,15 +26,16 @@ const CRITICAL: [&str; 16] = [
     "dbus.service",
 ];
 
-/// All that count: ours, the storage services that are enabled, and those that the user names.
+/// Returns the sorted names of all critical services: the built-in list, k3s, the enabled storage
+/// services, and the services that the user configured.
 pub(super) fn critical_services(rules: &HostRules, storage: &[String]) -> Vec<ServiceName> {
     let k3s_units = k3s::paths::known_units();
-    let ours = CRITICAL
+    let built_in = CRITICAL
         .iter()
         .copied()
         .chain(k3s_units.iter().chain(storage).map(String::as_str))
         .filter_map(|name| name.parse().ok());
-    let mut all: Vec<ServiceName> = ours
+    let mut all: Vec<ServiceName> = built_in
         .chain(rules.critical_services.iter().cloned())
         .collect();
     all.sort();
@@ -42,7 +43,7 @@ pub(super) fn critical_services(rules: &HostRules, storage: &[String]) -> Vec<Se
     all
 }
 
-/// State of a service, in systemd's word.
+/// The name of a service and its systemd `ActiveState`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServiceState {
     pub name: ServiceName,
@@ -61,7 +62,7 @@ impl ServiceState {
     }
 }
 
-/// Those that have failed.
+/// Returns the names of the services in the state `failed`.
 pub(super) fn failed_services(now: &[ServiceState]) -> Vec<ServiceName> {
     now.iter()
         .filter(|s| s.active == "failed")
@@ -69,7 +70,8 @@ pub(super) fn failed_services(now: &[ServiceState]) -> Vec<ServiceName> {
         .collect()
 }
 
-/// Those that ran before and do not now. What is not critical any more does not count.
+/// Returns the services that ran before the update and are not running now. Ignores services that
+/// are no longer critical.
 pub(super) fn stopped_services<'a>(
     before: &[ServiceName],
     now: &'a [ServiceState],
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ran_before_counts_and_what_did_not_does_not() {
+    fn only_previously_running_services_count_as_stopped() {
         let service = |name: &str, active: &str| ServiceState {
             name: name.parse().unwrap(),
             active: active.into(),
@@ -108,12 +110,12 @@ mod tests {
         assert_eq!(
             failed_services(&now),
             ["chrony.service".parse().unwrap()],
-            "also one that did not run before"
+            "a failed service is reported even if it did not run before"
         );
     }
 
     #[test]
-    fn the_users_and_storage_services_count_too() {
+    fn configured_and_storage_services_are_critical() {
         let rules = HostRules {
             critical_services: vec![
                 "db.service".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! The agent's state on the host's disk.
+//! The update agent's state files on the host's disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use updates::{ServiceName, TransactionId};
 use super::task::{HostTask, TaskLog, TaskUnit};
 use super::update_check::Seen;
 
-/// The services that ran when a transaction began.
+/// The record of the critical services that were running when an update transaction started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServicesBefore {
     pub transaction: TransactionId,
@@ -25,73 +25,75 @@ fn journal_file(unit: TaskUnit) -> String {
     format!("{}-status.json", unit.as_str())
 }
 
-/// Folders of the host's: small files, each replaced as a whole and synced with its folder.
+/// The state directories of the update agent on the host. Each file is replaced atomically and
+/// synced together with its directory.
 #[derive(Debug, Clone)]
 pub(super) struct StateDir {
     root: PathBuf,
 }
 
 impl StateDir {
-    /// On the host whose root is seen as `root`.
+    /// Returns the state directories of the host mounted at `root`.
     pub(super) fn in_root(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
         }
     }
 
-    fn persistent_folder(&self) -> PathBuf {
+    fn persistent_directory(&self) -> PathBuf {
         resolve_in(&self.root, Path::new(Host::STATE)).join(Host::UPDATES)
     }
 
-    fn volatile_folder(&self) -> PathBuf {
+    fn volatile_directory(&self) -> PathBuf {
         self.root.join("run/smartup")
     }
 
-    /// Path of the program that carries orders out: in this root, and on the host itself.
-    pub(super) fn program_paths(&self) -> (PathBuf, PathBuf) {
+    /// Returns the path of the binary that runs host tasks, first as seen from this process and
+    /// then as seen from the host.
+    pub(super) fn binary_paths(&self) -> (PathBuf, PathBuf) {
         (
-            self.persistent_folder().join("smartup"),
+            self.persistent_directory().join("smartup"),
             Path::new(Host::STATE).join(Host::UPDATES).join("smartup"),
         )
     }
 
-    /// Makes the folders that are not there.
+    /// Creates the persistent and the volatile state directory if they are missing.
     ///
     /// # Errors
-    /// When that fails.
-    pub(super) fn create_folders(&self) -> Result<()> {
-        for folder in [self.persistent_folder(), self.volatile_folder()] {
-            fs::create_dir_all(&folder)
-                .context(format!("cannot create directory {}", folder.display()))?;
+    /// Fails if a directory cannot be created.
+    pub(super) fn create_directories(&self) -> Result<()> {
+        for directory in [self.persistent_directory(), self.volatile_directory()] {
+            fs::create_dir_all(&directory)
+                .context(format!("cannot create directory {}", directory.display()))?;
         }
         Ok(())
     }
 
-    /// Forgets all of it.
+    /// Deletes the update agent's persistent state directory on the host, including the contents.
     ///
     /// # Errors
-    /// When the folder cannot be removed.
+    /// Fails if the directory cannot be removed.
     pub(super) fn clear(&self) -> Result<()> {
-        let folder = self.persistent_folder();
-        match fs::remove_dir_all(&folder) {
+        let directory = self.persistent_directory();
+        match fs::remove_dir_all(&directory) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                Err(e).context(format!("cannot remove {}", folder.display()))
+                Err(e).context(format!("cannot remove {}", directory.display()))
             }
             _ => Ok(()),
         }
     }
 
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        read_file(&self.persistent_folder().join(name))
+        read_file(&self.persistent_directory().join(name))
     }
 
-    /// Reads a file; one that cannot be understood is put aside, under another name, and is not
-    /// there any more.
-    fn read_or_put_aside<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+    /// Reads a JSON state file. A file that cannot be parsed is renamed to `*.corrupt` and treated
+    /// as missing.
+    fn read_or_quarantine<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         match self.read_json(name) {
             Err(e) if e.kind == ErrorKind::Invalid => {
                 tracing::warn!("ignoring a corrupt state file: {}", e.chain());
-                let path = self.persistent_folder().join(name);
+                let path = self.persistent_directory().join(name);
                 fs::rename(&path, path.with_extension("corrupt")).context(format!(
                     "cannot rename the corrupt state file {}",
                     path.display()
@@ -103,140 +105,143 @@ impl StateDir {
     }
 
     fn write_json<T: Serialize>(&self, name: &str, value: &T) -> Result<()> {
-        self.create_folders()?;
-        write_file(&self.persistent_folder().join(name), value)
+        self.create_directories()?;
+        write_file(&self.persistent_directory().join(name), value)
     }
 
-    /// The order that was given last.
+    /// Returns the last task that was written for a task unit.
     ///
     /// # Errors
-    /// When it cannot be read; kind Invalid when it cannot be understood.
+    /// Fails if the file cannot be read. The error kind is `Invalid` if the file cannot be parsed.
     pub(super) fn read_task(&self, unit: TaskUnit) -> Result<Option<HostTask>> {
         self.read_json(&format!("{}-task.json", unit.as_str()))
     }
 
-    /// Writes an order down.
+    /// Writes the next task of a task unit to disk.
     ///
     /// # Errors
-    /// When it is not on the disk then.
+    /// Fails if the previous log cannot be read or the task cannot be written.
     pub(super) fn write_task(&self, unit: TaskUnit, task: &HostTask) -> Result<()> {
-        // else what carries it out could not tell whether it was begun before
-        self.read_or_put_aside::<TaskLog>(&journal_file(unit))?;
+        // Quarantine a corrupt log. Otherwise, the task runner could not determine whether the task
+        // has already started.
+        self.read_or_quarantine::<TaskLog>(&journal_file(unit))?;
         self.write_json(&format!("{}-task.json", unit.as_str()), task)
     }
 
-    /// Progress of the orders.
+    /// Returns the log of a unit's last started task. If the persistent log has no result, prefers
+    /// the volatile log of the same task.
     ///
     /// # Errors
-    /// When it cannot be read; kind Invalid when it cannot be understood.
+    /// Fails if the persistent log cannot be read. The error kind is `Invalid` if that log cannot
+    /// be parsed.
     pub(super) fn read_log(&self, unit: TaskUnit) -> Result<Option<TaskLog>> {
-        let kept: Option<TaskLog> = self.read_json(&journal_file(unit))?;
+        let persistent: Option<TaskLog> = self.read_json(&journal_file(unit))?;
         let Some(TaskLog {
             task, result: None, ..
-        }) = &kept
+        }) = &persistent
         else {
-            return Ok(kept);
+            return Ok(persistent);
         };
-        // what cannot be understood there says nothing
-        let ended = read_file::<TaskLog>(&self.volatile_folder().join(journal_file(unit)))
+        // An unreadable or corrupt volatile log is ignored.
+        let volatile = read_file::<TaskLog>(&self.volatile_directory().join(journal_file(unit)))
             .ok()
             .flatten()
-            .filter(|ended| ended.task == *task);
-        Ok(ended.or(kept))
+            .filter(|volatile| volatile.task == *task);
+        Ok(volatile.or(persistent))
     }
 
-    /// Writes down how far an order is.
+    /// Writes the log of a task to the persistent state directory.
     ///
     /// # Errors
-    /// When it is not on the disk then.
+    /// Fails if the file cannot be written.
     pub(super) fn write_log(&self, unit: TaskUnit, journal: &TaskLog) -> Result<()> {
         self.write_json(&journal_file(unit), journal)
     }
 
-    /// Writes down how an order has ended; where the disk is full or broken, until the next boot:
-    /// what has ended did not die.
+    /// Writes the final log of a task. If the disk is full or faulty, falls back to `/run`, which
+    /// lasts until the next boot. The fallback keeps a finished task from appearing interrupted.
     ///
     /// # Errors
-    /// When it is nowhere then.
-    pub(super) fn note_end(&self, unit: TaskUnit, journal: &TaskLog) -> Result<()> {
+    /// Fails if neither location is writable.
+    pub(super) fn record_result(&self, unit: TaskUnit, journal: &TaskLog) -> Result<()> {
         self.write_log(unit, journal).or_else(|e| {
             tracing::warn!("{}", e.chain());
-            write_file(&self.volatile_folder().join(journal_file(unit)), journal)
+            write_file(&self.volatile_directory().join(journal_file(unit)), journal)
         })
     }
 
-    fn sign_file(&self, unit: TaskUnit) -> PathBuf {
-        self.volatile_folder()
+    fn progress_file(&self, unit: TaskUnit) -> PathBuf {
+        self.volatile_directory()
             .join(format!("{}-progress", unit.as_str()))
     }
 
-    /// There is progress, now that the host has been up for so long.
+    /// Records that a unit's task made progress at the given host uptime.
     ///
     /// # Errors
-    /// When that cannot be written.
-    pub(super) fn give_sign(&self, unit: TaskUnit, uptime: SignedDuration) -> Result<()> {
-        write_file(&self.sign_file(unit), &uptime)
+    /// Fails if the file cannot be written.
+    pub(super) fn record_progress(&self, unit: TaskUnit, uptime: SignedDuration) -> Result<()> {
+        write_file(&self.progress_file(unit), &uptime)
     }
 
-    /// Uptime of the host when there was progress last.
+    /// Returns the host uptime at which a unit's task last made progress.
     pub(super) fn last_progress(&self, unit: TaskUnit) -> Option<SignedDuration> {
-        read_file(&self.sign_file(unit)).ok().flatten()
+        read_file(&self.progress_file(unit)).ok().flatten()
     }
 
-    /// The services that ran before.
+    /// Returns the services that were running at the start of the last transaction.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the file cannot be read.
     pub(super) fn services_before(&self) -> Result<Option<ServicesBefore>> {
-        self.read_or_put_aside("services.json")
+        self.read_or_quarantine("services.json")
     }
 
-    /// Writes down which services run.
+    /// Records which services are running at the start of a transaction.
     ///
     /// # Errors
-    /// When it is not on the disk then.
-    pub(super) fn note_services(&self, before: &ServicesBefore) -> Result<()> {
+    /// Fails if the file cannot be written.
+    pub(super) fn record_services(&self, before: &ServicesBefore) -> Result<()> {
         self.write_json("services.json", before)
     }
 
-    /// Times at which each update was seen first and last.
+    /// Returns the times at which each available update was first and last seen.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the file cannot be read.
     pub(super) fn first_seen(&self) -> Result<Seen> {
         Ok(self
-            .read_or_put_aside("first-seen.json")?
+            .read_or_quarantine("first-seen.json")?
             .unwrap_or_default())
     }
 
-    /// Writes that down.
+    /// Records the times at which each available update was first and last seen.
     ///
     /// # Errors
-    /// When it is not on the disk then.
-    pub(super) fn note_first_seen(&self, seen: &Seen) -> Result<()> {
+    /// Fails if the file cannot be written.
+    pub(super) fn record_first_seen(&self, seen: &Seen) -> Result<()> {
         self.write_json("first-seen.json", seen)
     }
 
-    fn away_file(&self) -> PathBuf {
-        self.volatile_folder().join("vip-released")
+    fn vip_released_file(&self) -> PathBuf {
+        self.volatile_directory().join("vip-released")
     }
 
-    /// True if the agent made the host give the floating address away. A boot forgets it, and
-    /// starts keepalived.
-    pub(super) fn gave_vip_away(&self) -> bool {
-        self.away_file().exists()
+    /// Returns true if the update agent stopped keepalived to release the VIP. A reboot clears this
+    /// marker and starts keepalived.
+    pub(super) fn is_vip_released(&self) -> bool {
+        self.vip_released_file().exists()
     }
 
-    /// Writes that down, or that it is over.
+    /// Creates or removes the marker file that records the release of the VIP.
     ///
     /// # Errors
-    /// When that fails.
-    pub(super) fn set_away(&self, away: bool) -> Result<()> {
-        self.create_folders()?;
-        if away {
-            write_atomically(&self.away_file(), b"", 0o600)
+    /// Fails if the marker file cannot be written or removed.
+    pub(super) fn set_vip_released(&self, released: bool) -> Result<()> {
+        self.create_directories()?;
+        if released {
+            write_atomically(&self.vip_released_file(), b"", 0o600)
         } else {
-            engine::remove_file(&self.away_file())
+            engine::remove_file(&self.vip_released_file())
         }
     }
 }
@@ -261,7 +266,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use jiff::Timestamp;
-    use updates::api::{Answer, HostRules, Phase, RebootNeed, SecurityFix};
+    use updates::api::{HostRules, Phase, RebootNeed, SecurityFix, Tristate};
 
     use super::super::task::{
         CheckResult, FoundUpdate, InstallItems, TaskKind, TaskOutput, TaskResult,
@@ -288,16 +293,16 @@ mod tests {
     }
 
     #[test]
-    fn the_state_may_be_a_link_to_another_disk() {
+    fn the_state_directory_may_be_a_symlink() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("var/lib")).unwrap();
         std::os::unix::fs::symlink("/disk/smartup", root.path().join("var/lib/smartup")).unwrap();
-        let (from_pod, _) = StateDir::in_root(root.path()).program_paths();
+        let (from_pod, _) = StateDir::in_root(root.path()).binary_paths();
         assert_eq!(from_pod, root.path().join("disk/smartup/updates/smartup"));
     }
 
     #[test]
-    fn what_is_written_down_comes_back_as_it_was() {
+    fn tasks_and_logs_round_trip() {
         let root = tempfile::tempdir().unwrap();
         let state_dir = StateDir::in_root(root.path());
         assert_eq!(
@@ -359,7 +364,7 @@ mod tests {
         }
         let reboot = RebootNeed {
             outdated_services: vec!["cron.service".parse().unwrap()],
-            needed: Answer::Yes,
+            needed: Tristate::Yes,
             message: Some("a file".into()),
             blocked_by: Some("no initrd".into()),
         };
@@ -409,17 +414,17 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_understood_is_told_and_in_nobodys_way() {
+    fn corrupt_files_are_reported_and_do_not_block_the_next_task() {
         let root = tempfile::tempdir().unwrap();
         let state_dir = StateDir::in_root(root.path());
-        state_dir.create_folders().unwrap();
+        state_dir.create_directories().unwrap();
         for name in [
             "update-task.json",
             "update-status.json",
             "services.json",
             "first-seen.json",
         ] {
-            fs::write(state_dir.persistent_folder().join(name), r#"{"at":"#).unwrap();
+            fs::write(state_dir.persistent_directory().join(name), r#"{"at":"#).unwrap();
         }
         let kind = |e: engine::Error| e.kind;
         assert_eq!(
@@ -436,12 +441,12 @@ mod tests {
         );
         assert!(
             state_dir
-                .persistent_folder()
+                .persistent_directory()
                 .join("services.corrupt")
                 .exists(),
-            "for people"
+            "the corrupt file is kept for inspection"
         );
-        // the next order can be carried out
+        // The corrupt files do not block the next task.
         let task = task(TaskKind::Reboot {
             command: None,
             rolls_back: false,
@@ -457,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_did_not_die_though_the_disk_is_full() {
+    fn a_task_result_is_kept_if_the_disk_is_full() {
         let root = tempfile::tempdir().unwrap();
         let state_dir = StateDir::in_root(root.path());
         let journal = |seconds, result| TaskLog {
@@ -469,9 +474,10 @@ mod tests {
         state_dir
             .write_log(TaskUnit::Update, &journal(1, None))
             .unwrap();
-        // root may write everywhere; but this name is taken now
+        // File permissions do not stop root, so block the write by occupying the temporary file
+        // name.
         let taken = state_dir
-            .persistent_folder()
+            .persistent_directory()
             .join(".smartup-update-status.json.tmp");
         fs::create_dir(&taken).unwrap();
         assert!(
@@ -480,13 +486,13 @@ mod tests {
                 .is_err()
         );
         state_dir
-            .note_end(TaskUnit::Update, &journal(1, done()))
+            .record_result(TaskUnit::Update, &journal(1, done()))
             .unwrap();
         assert_eq!(
             state_dir.read_log(TaskUnit::Update).unwrap(),
             Some(journal(1, done()))
         );
-        // the next one
+        // The volatile log does not apply to the next task.
         fs::remove_dir(&taken).unwrap();
         state_dir
             .write_log(TaskUnit::Update, &journal(2, None))
@@ -498,23 +504,25 @@ mod tests {
     }
 
     #[test]
-    fn signs_and_the_given_address_are_only_there_when_they_are() {
+    fn progress_and_vip_markers_round_trip() {
         let root = tempfile::tempdir().unwrap();
         let state_dir = StateDir::in_root(root.path());
-        assert!(state_dir.last_progress(TaskUnit::Update).is_none() && !state_dir.gave_vip_away());
-        state_dir.set_away(true).unwrap();
+        assert!(
+            state_dir.last_progress(TaskUnit::Update).is_none() && !state_dir.is_vip_released()
+        );
+        state_dir.set_vip_released(true).unwrap();
         state_dir
-            .give_sign(TaskUnit::Update, SignedDuration::new(90_061, 7))
+            .record_progress(TaskUnit::Update, SignedDuration::new(90_061, 7))
             .unwrap();
         assert!(
             state_dir.last_progress(TaskUnit::Update) == Some(SignedDuration::new(90_061, 7))
                 && state_dir.last_progress(TaskUnit::Check).is_none()
-                && state_dir.gave_vip_away()
+                && state_dir.is_vip_released()
         );
-        state_dir.set_away(false).unwrap();
-        assert!(!state_dir.gave_vip_away());
+        state_dir.set_vip_released(false).unwrap();
+        assert!(!state_dir.is_vip_released());
         state_dir.clear().unwrap();
         state_dir.clear().unwrap();
-        assert!(!state_dir.persistent_folder().exists());
+        assert!(!state_dir.persistent_directory().exists());
     }
 }

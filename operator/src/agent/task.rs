@@ -1,35 +1,37 @@
-//! Tasks that the agent gives the host: orders, which are written down before they begin, and what
-//! came of them.
+//! Tasks that the update agent runs on the host, and the results of the tasks.
 //!
-//! An order is carried out by a unit of the host's own systemd, so that it outlives the agent and
-//! its pod. The program in it writes to the journal that it begins before it changes anything, and
-//! how it ended. So there is always one answer to where an order stands, whoever was killed at
-//! which moment.
+//! The update agent writes each task to disk and then starts a systemd unit on the host, so that
+//! the task outlives the update agent's pod. The task runner in the unit records the start in the
+//! task log before changing the host, and records the result afterwards. The state of a task is
+//! therefore unambiguous, regardless of when a process is killed.
 
 use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use updates::HostCommand;
-use updates::api::{Answer, HostRules, Part, Phase, RebootNeed, SecurityFix};
+use updates::api::{HostRules, Part, Phase, RebootNeed, SecurityFix, Tristate};
 use updates::{BootId, K3sUpdate, PackageName, PatchName, TransactionId};
 
 use super::outdated_services::OutdatedServices;
 
-/// Unit that carries tasks out: one at a time each.
+/// A systemd unit on the host that runs tasks of the update agent. Each unit runs one task at a
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskUnit {
-    /// Changes the host.
+    /// The systemd unit for downloads and for tasks that change the host: installations, repairs,
+    /// reboots and requested commands.
     Update,
-    /// Only asks.
+    /// The systemd unit for update checks and hook commands.
     Check,
 }
 
 impl TaskUnit {
-    /// Both of them.
+    /// Both systemd units that run host tasks: the update unit, then the check unit.
     pub(super) const ALL: [Self; 2] = [Self::Update, Self::Check];
 
-    /// Word for the unit in names of files and on the command line.
+    /// Returns the short name of the task unit, `update` or `check`, which is used in file names
+    /// and on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Update => "update",
@@ -37,7 +39,8 @@ impl TaskUnit {
         }
     }
 
-    /// Name of the unit on the host.
+    /// Returns the full systemd name of the task unit on the host, such as
+    /// `smartup-update.service`.
     pub(super) const fn unit_name(self) -> &'static str {
         match self {
             Self::Update => "smartup-update.service",
@@ -46,35 +49,37 @@ impl TaskUnit {
     }
 }
 
-/// Kind of a task.
+/// The action that a host task performs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub(super) enum TaskKind {
-    /// Find out what could be installed, if `listing`, and whether the host needs a reboot.
+    /// A task that checks whether the host needs a reboot. The task also lists the available
+    /// updates if `listing` is true.
     Check {
         listing: bool,
         rules: Box<HostRules>,
     },
-    /// Ask whether the node may take pods again.
+    /// A task that runs a hook command, such as the health check that must pass before the node is
+    /// uncordoned.
     Gate { command: HostCommand },
-    /// Run a command that somebody has asked for.
+    /// A task that runs a host command that a user requested.
     Command { command: HostCommand },
-    /// Fetch these packages.
+    /// A task that downloads the given packages without installing the packages.
     Download { packages: BTreeSet<PackageName> },
-    /// Install these items and nothing else.
+    /// A task that installs only the given live patches, packages or k3s update.
     Install {
         items: InstallItems,
         rules: Box<HostRules>,
     },
-    /// Mend what an installation that ended in the middle has left behind.
+    /// A task that repairs the host after an interrupted installation.
     Recover {
         interrupted: Option<packages::PackageTransaction>,
-        /// Update of k3s that was under way.
+        /// The k3s update that was in progress during the interruption, if any.
         #[serde(default)]
         k3s: Option<K3sUpdate>,
     },
-    /// Reboot the host, with this command or by systemd; into the system before the last update, if
-    /// it is to go back.
+    /// A task that reboots the host with `command`, or through systemd if `command` is `None`. If
+    /// `rolls_back` is true, the host boots into the system from before the last update.
     Reboot {
         command: Option<HostCommand>,
         #[serde(default)]
@@ -83,7 +88,7 @@ pub(super) enum TaskKind {
 }
 
 impl TaskKind {
-    /// Name of the kind.
+    /// Returns a short description of the task kind for messages.
     pub(super) fn kind_name(&self) -> &'static str {
         match self {
             Self::Check { .. } => "check",
@@ -97,7 +102,7 @@ impl TaskKind {
     }
 }
 
-/// Items that are installed in one go.
+/// The items that a single host task installs: live patches, packages or a k3s update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum InstallItems {
@@ -116,103 +121,111 @@ impl InstallItems {
     }
 }
 
-/// Uptime of the host, by the clock that nobody sets (`CLOCK_MONOTONIC`): within one boot, what
-/// tells how long something takes. The time of day may jump, above all while what keeps it right is
-/// being updated.
+/// Returns the uptime of the host from `CLOCK_MONOTONIC`, for measuring durations within one boot.
+/// The wall clock can jump, especially while the time synchronization service is being updated.
 pub(super) fn host_uptime() -> SignedDuration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     SignedDuration::new(now.tv_sec, i32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// Something to do. For an installation, this is the intent: on the disk before anything is
-/// changed.
+/// A task for the task runner. For an installation, the task is the intent record, which is written
+/// to disk before the host is changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct HostTask {
-    /// Time at which it was given; tells it from every other.
+    /// The creation time of the host task, which uniquely identifies the task.
     pub at: Timestamp,
-    /// The boot in which it was given.
+    /// The ID of the boot during which the task was created.
     pub boot: BootId,
-    /// Uptime of the host then.
+    /// The uptime of the host when the task was created.
     pub uptime: SignedDuration,
-    /// ID of the transaction or of the download request that the task belongs to.
+    /// The ID of the transaction or of the download request that the task belongs to. `None` for an
+    /// update check.
     pub transaction: Option<TransactionId>,
-    /// Phase of the transaction. `None` for a download ahead of an update.
+    /// The phase of the transaction in which the task was created. `None` for an update check, or
+    /// for a download ahead of an update.
     pub phase: Option<Phase>,
-    /// After so long without a sign of progress, it hangs. None: it may be silent for ever.
+    /// The time without progress after which the task counts as hung. `None` means no timeout.
     pub progress_timeout: Option<SignedDuration>,
-    /// Kind of the task.
+    /// The action that the host task performs, such as an update check, an installation or a
+    /// reboot.
     pub action: TaskKind,
 }
 
-/// Progress of the task that was created at `task`. Written by the task runner.
+/// The record in which the task runner stores that a host task has started and, later, the result
+/// of the task. The field `task` identifies the task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct TaskLog {
-    /// Creation time of the task, which identifies it.
+    /// The creation time of the host task that this log belongs to. The time serves as the task ID.
     pub task: Timestamp,
-    /// The exact transaction that was begun.
+    /// The exact package transaction that the task started to install or repair, or `None` if the
+    /// task has no package transaction.
     pub transaction: Option<packages::PackageTransaction>,
-    /// Result of the task; None: it has only begun.
+    /// The result of the task. `None` if the task has started but not finished.
     pub result: Option<TaskResult>,
 }
 
-/// Result of a task.
+/// The result of a finished host task: done, failed or refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum TaskResult {
-    /// Well.
+    /// The host task succeeded with the given output.
     Done(TaskOutput),
-    /// Badly; why.
+    /// The host task failed with the given error message.
     Failed(String),
-    /// The task was not done, why, and nothing was changed. Applies to installations, and to
-    /// reboots that are blocked.
+    /// The task was refused for the given reason, and the host is unchanged. Applies to
+    /// installations and to blocked reboots.
     Refused(String),
 }
 
-/// Output of a task.
+/// The data that a successful host task returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub(super) enum TaskOutput {
-    /// Of a look.
+    /// The output of an update check.
     Checked(CheckResult),
-    /// Of a download.
+    /// The output of a task that downloaded packages or a k3s release.
     Downloaded {
-        /// Packages that are not installed, since they need more than was asked for.
+        /// The requested packages that the download skipped, for example because of dependencies
+        /// that were not requested.
         left_out: Vec<PackageName>,
-        /// True if it stops what runs the pods.
+        /// True if the installation of the downloaded updates disrupts the services that run the
+        /// pods, so the node must be drained first.
         drain_first: bool,
     },
-    /// Of an installation: the host may need a reboot now.
+    /// The output of an installation, which reports whether the host now needs a reboot.
     Installed { reboot: RebootNeed },
-    /// All else.
+    /// The output of any task that returns no data.
     Nothing {},
 }
 
-/// Findings of a check for updates.
+/// The findings of an update check on a host: the available updates, and whether the host needs a
+/// reboot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct CheckResult {
-    /// None: not looked for, or the host has nothing that installs any; else what there is, or why
-    /// that is unknown.
+    /// The available package updates, or the error from the package manager. `None` if the check
+    /// did not list updates, or if the host has no supported package manager.
     pub packages: Option<Result<Vec<FoundUpdate<PackageName>>, String>>,
-    /// Repositories that could not be asked for packages, each with the reason.
+    /// The unreachable package repositories, each with the error message.
     #[serde(default)]
     pub unreachable: Vec<String>,
-    /// The same.
+    /// The available live patches, or the error from ReadyKernel. `None` if the check did not list
+    /// updates, or if ReadyKernel is not installed.
     pub patches: Option<Result<BTreeSet<PatchName>, String>>,
-    /// Renewal of k3s's certificates, where it is due.
+    /// The renewal of the k3s certificates, if a renewal is due.
     #[serde(default)]
     pub certificates: Option<FoundUpdate<PackageName>>,
-    /// True if the host needs a reboot.
+    /// Whether the host needs a reboot, and why.
     pub reboot: RebootNeed,
 }
 
 impl CheckResult {
-    /// Result of a check that failed as a whole.
-    pub(super) fn from_failure(why: &str) -> Self {
+    /// Returns the result of an update check that failed entirely.
+    pub(super) fn from_failure(reason: &str) -> Self {
         Self {
-            packages: Some(Err(why.to_owned())),
+            packages: Some(Err(reason.to_owned())),
             unreachable: Vec::new(),
             patches: None,
             certificates: None,
@@ -224,11 +237,11 @@ impl CheckResult {
 /// An update that a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FoundUpdate<T> {
-    /// Name of the build or patch.
+    /// The name of the package build or live patch that is available as an update.
     pub name: T,
-    /// Time of its publication, where the repository says so.
+    /// The publication time of the update, if the repository provides the time.
     pub published: Option<Timestamp>,
-    /// Security fixes that it brings, where the distribution marks them.
+    /// The security fixes in the update, if the distribution marks security updates.
     pub security: Option<SecurityFix>,
 }
 
@@ -242,27 +255,27 @@ impl<T> From<T> for FoundUpdate<T> {
     }
 }
 
-/// Need of the host for a reboot, as the API has it, and why.
+/// Converts the host's reboot status, outdated services and reboot blocker to the API type.
 pub(super) fn reboot_need(
     reboot: packages::RebootStatus,
     outdated: &OutdatedServices,
     blocker: Option<String>,
 ) -> RebootNeed {
-    let (needed, because) = match reboot {
-        packages::RebootStatus::Yes(why) => (Answer::Yes, Some(why)),
-        packages::RebootStatus::No => (Answer::No, None),
-        packages::RebootStatus::Unknown(why) => (Answer::Unknown, Some(why)),
+    let (needed, message) = match reboot {
+        packages::RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
+        packages::RebootStatus::No => (Tristate::No, None),
+        packages::RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
     };
     RebootNeed {
         needed,
-        message: because.map(|why| shorten_text(&why)),
+        message: message.map(|reason| shorten_text(&reason)),
         outdated_services: outdated.names(),
-        blocked_by: blocker.map(|why| shorten_text(&why)),
+        blocked_by: blocker.map(|reason| shorten_text(&reason)),
     }
 }
 
-/// Shortens a text to what the API takes.
+/// Truncates a text to 1024 characters, the maximum length that the API accepts.
 pub(super) fn shorten_text(text: &str) -> String {
-    const LONGEST: usize = 1024;
-    text.chars().take(LONGEST).collect()
+    const MAX_CHARS: usize = 1024;
+    text.chars().take(MAX_CHARS).collect()
 }

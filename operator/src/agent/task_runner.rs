@@ -1,11 +1,12 @@
-//! The runner of tasks: the same program as the agent, but on the host itself, in a unit of
-//! its own.
+//! The task runner, which is the same binary as the update agent but runs in a separate systemd
+//! unit on the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cluster::K3sVersion;
 use engine::{Context as _, Error, ErrorKind, Result, Systemd, run_hook};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -14,7 +15,7 @@ use packages::{
     needs_reboot, reboot_blocker,
 };
 use updates::api::{HostRules, Phase, RebootNeed, SecurityFix};
-use updates::{BannedPackages, HostCommand, K3sRelease, K3sUpdate, PackageName, PatchName};
+use updates::{BannedPackages, HostCommand, K3sUpdate, PackageName, PatchName};
 
 use super::host_command::find_host_command;
 use super::outdated_services::{OutdatedServices, restart_services, with_outdated_services};
@@ -26,42 +27,46 @@ use super::task::{
     TaskUnit, host_uptime, reboot_need, shorten_text,
 };
 
-/// Interval in which it looks whether there is progress.
-const SIGN: Duration = Duration::from_secs(5);
-/// A gate command may take so long.
-const GATE: Duration = Duration::from_secs(300);
-/// A command that somebody has asked for may take so long; the agent ends one that hangs before.
-const COMMAND: Duration = Duration::from_secs(24 * 3600);
-/// Time limit for asking whether a reboot is needed, at the end of an installation, which has not
-/// ended until then.
-const NEED: Duration = Duration::from_secs(60);
-/// Within this time systemd takes processes out of our unit.
-const TAKEN_OUT: Duration = Duration::from_secs(5);
-/// A reboot command may take so long; systemd would have ended us by then. So long the reboot also
-/// waits for those who want the host to stay up.
-const REBOOT: Duration = Duration::from_secs(600);
+/// The interval between two checks for task progress, and for inhibitor locks.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout for one run of a hook command, such as `healthCheckCommand`.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
+/// The timeout for a command that a user requested. The update agent stops a hung command earlier.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The timeout for checking whether a reboot is needed or blocked. An installation does not finish
+/// until these checks return.
+const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for systemd to move processes out of the task runner's unit.
+const SCOPE_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a reboot command. A successful reboot stops the task runner before the timeout.
+/// Also limits the wait for inhibitor locks.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A task that concerns a host's k3s.
+/// A task that changes or prepares the k3s installation of a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum K3sTask {
-    /// Find out whether it may change to the release, and fetch that.
-    Download(K3sRelease),
-    /// Update it; where a release does not work, it goes back to the one before.
+    /// A task that checks whether the host can upgrade to the k3s release, and downloads the
+    /// release.
+    Download(K3sVersion),
+    /// A task that upgrades k3s or renews the k3s certificates. An upgrade is rolled back to the
+    /// previous release if the new release does not work.
     Update(K3sUpdate),
 }
 
-/// Carries out what the agent on this host has ordered, and writes down how it ended. `change_k3s`
-/// does what concerns k3s; its errors are of the kind Refused where nothing was changed.
+/// Runs the task that the update agent on this host created, and records the result in the task
+/// log. `change_k3s` runs the k3s tasks, and must return a `Refused` error if the host is
+/// unchanged.
 ///
 /// # Errors
-/// When there is no order, it was begun before, or nothing can be written down. What the order
-/// itself leads to is no error here.
+/// Fails if no task is pending, if the task was already started, if the task log cannot be written,
+/// or if the host shuts down during an installation. A failure of the task itself is only recorded
+/// in the task log.
 pub async fn run_task(
     unit: TaskUnit,
     change_k3s: impl AsyncFn(K3sTask) -> Result<()>,
 ) -> Result<()> {
     let state_dir = StateDir::in_root(Path::new("/"));
-    state_dir.create_folders()?;
+    state_dir.create_directories()?;
     let task = state_dir
         .read_task(unit)?
         .ok_or_else(|| Error::failed("this host has no pending update task to run"))?;
@@ -70,44 +75,44 @@ pub async fn run_task(
             "refusing to run an update task that was already started",
         ));
     }
-    let worker = TaskRunner {
+    let runner = TaskRunner {
         host: HostAccess::this_host(),
         state_dir: state_dir.clone(),
         unit,
         at: task.at,
         change_k3s,
     };
-    let ended = tokio::select! {
-        ended = worker.carry_out(&task) => ended,
-        never = worker.signal_progress() => match never {},
+    let outcome = tokio::select! {
+        outcome = runner.execute(&task) => outcome,
+        never = runner.signal_progress() => match never {},
     };
-    let begun = state_dir.read_log(unit)?.filter(|j| j.task == task.at);
+    let started_log = state_dir.read_log(unit)?.filter(|j| j.task == task.at);
     let installs = matches!(task.action, TaskKind::Install { .. });
-    let result = match ended {
+    let result = match outcome {
         Ok(result) => result,
         Err(e) => {
             tracing::error!("{}", e.chain_with_hint());
-            let why = shorten_text(&e.chain_with_hint());
-            if installs && (begun.is_none() || e.left_host_unchanged()) {
-                TaskResult::Refused(why)
+            let reason = shorten_text(&e.chain_with_hint());
+            if installs && (started_log.is_none() || e.left_host_unchanged()) {
+                TaskResult::Refused(reason)
             } else {
-                TaskResult::Failed(why)
+                TaskResult::Failed(reason)
             }
         }
     };
-    if installs && !matches!(result, TaskResult::Refused(_)) && shuts_down().await {
-        // who asked for that was most likely what was installed: it did not come to an end in this
-        // boot
+    if installs && !matches!(result, TaskResult::Refused(_)) && is_shutting_down().await {
+        // An installed package most likely requested the shutdown. Record no result, because the
+        // installation did not finish during this boot.
         return Err(Error::failed("the host is shutting down"));
     }
-    let journal = |transaction| TaskLog {
+    let final_log = |transaction| TaskLog {
         task: task.at,
         transaction,
         result: Some(result),
     };
-    match begun {
-        Some(begun) => state_dir.note_end(unit, &journal(begun.transaction))?,
-        None => state_dir.write_log(unit, &journal(None))?,
+    match started_log {
+        Some(started_log) => state_dir.record_result(unit, &final_log(started_log.transaction))?,
+        None => state_dir.write_log(unit, &final_log(None))?,
     }
     if matches!(
         task.action,
@@ -123,52 +128,57 @@ pub async fn run_task(
     Ok(())
 }
 
-/// Daemons that scripts of packages have started, other than by systemd, outlive this unit.
+/// Moves daemons that package scripts started outside systemd to a separate scope, so that the
+/// daemons outlive the task runner's unit.
 async fn keep_daemons() -> Result<()> {
-    let (own, began) = (std::process::id(), Instant::now());
-    let scope = format!("smartup-daemons-{own}.scope");
+    let (own_pid, started) = (std::process::id(), Instant::now());
+    let scope = format!("smartup-daemons-{own_pid}.scope");
     let mut moved = Ok(());
     loop {
-        let all = other_processes(own)?;
-        if all.is_empty() {
+        let pids = other_processes(own_pid)?;
+        if pids.is_empty() {
             return Ok(());
         }
-        if began.elapsed() > TAKEN_OUT {
+        if started.elapsed() > SCOPE_MOVE_TIMEOUT {
             return moved;
         }
-        // again, where one of them has ended meanwhile; once there is the scope, that is refused
+        // The loop retries in case a process exited in the meantime. systemd rejects the request
+        // once the scope exists.
         tracing::info!(
             scope,
-            "package scripts started background processes (PIDs {all:?}); moving them to their \
+            "package scripts started background processes (PIDs {pids:?}); moving them to their \
              own systemd scope so that they keep running after the update"
         );
         moved = Systemd::connect()
             .await?
-            .into_scope(
+            .move_to_scope(
                 &scope,
                 "Daemons started by package scripts during a smartup update",
-                &all,
+                &pids,
             )
             .await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// The other processes in a process's control groups.
-fn other_processes(own: u32) -> Result<Vec<u32>> {
-    let ours = control_groups(own).context("cannot read the cgroup of this process")?;
+/// Returns the IDs of all other processes that are in the same cgroups as the given process.
+fn other_processes(own_pid: u32) -> Result<Vec<u32>> {
+    let own_cgroups = read_cgroups(own_pid).context("cannot read the cgroup of this process")?;
     Ok(process_ids(Path::new("/proc"))?
-        .filter(|id| *id != own && control_groups(*id).is_ok_and(|theirs| theirs == ours))
+        .filter(|id| {
+            *id != own_pid && read_cgroups(*id).is_ok_and(|cgroups| cgroups == own_cgroups)
+        })
         .collect())
 }
 
-/// Control groups of a process, as the kernel lists them.
-fn control_groups(id: u32) -> std::io::Result<Vec<u8>> {
+/// Returns the cgroups of a process, as listed in `/proc/<pid>/cgroup`.
+fn read_cgroups(id: u32) -> std::io::Result<Vec<u8>> {
     fs::read(format!("/proc/{id}/cgroup"))
 }
 
-/// A bus that cannot be asked is no sign: what was installed may just have started it anew.
-async fn shuts_down() -> bool {
+/// Returns true if the host is shutting down. Returns false if D-Bus is unreachable, because an
+/// installed package may have just restarted D-Bus.
+async fn is_shutting_down() -> bool {
     match Systemd::connect().await {
         Ok(systemd) => systemd.is_stopping().await.unwrap_or(false),
         Err(_) => false,
@@ -184,8 +194,8 @@ struct TaskRunner<K> {
 }
 
 impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
-    /// Writes down that the order begins.
-    fn record_begin(&self, transaction: Option<packages::PackageTransaction>) -> Result<()> {
+    /// Records in the task log that the task has started.
+    fn record_start(&self, transaction: Option<packages::PackageTransaction>) -> Result<()> {
         self.state_dir.write_log(
             self.unit,
             &TaskLog {
@@ -196,42 +206,43 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         )
     }
 
-    /// Says that there is progress whenever there is.
+    /// Records the host uptime in the state directory whenever the running task makes progress.
+    /// Never returns.
     async fn signal_progress(&self) -> std::convert::Infallible {
         let mut before = self.host.progress_mark();
         loop {
             let mark = self.host.progress_mark();
-            if mark.is_beyond(&before)
-                && let Err(e) = self.state_dir.give_sign(self.unit, host_uptime())
+            if mark.has_advanced_since(&before)
+                && let Err(e) = self.state_dir.record_progress(self.unit, host_uptime())
             {
                 tracing::warn!("{}", e.chain());
             }
             before = mark;
-            tokio::time::sleep(SIGN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn carry_out(&self, task: &HostTask) -> Result<TaskResult> {
+    async fn execute(&self, task: &HostTask) -> Result<TaskResult> {
         let output = match &task.action {
             TaskKind::Check { listing, rules } => {
-                self.record_begin(None)?;
+                self.record_start(None)?;
                 Ok(TaskOutput::Checked(
                     self.check_updates(*listing, rules).await,
                 ))
             }
             TaskKind::Gate { command } => {
-                self.record_begin(None)?;
-                self.run_command(command, GATE).await
+                self.record_start(None)?;
+                self.run_command(command, HOOK_TIMEOUT).await
             }
             TaskKind::Command { command } => {
-                self.record_begin(None)?;
-                self.run_command(command, COMMAND).await
+                self.record_start(None)?;
+                self.run_command(command, COMMAND_TIMEOUT).await
             }
             TaskKind::Download { packages } => {
                 let log = self.state_dir.read_log(self.unit)?;
                 let previous = log.and_then(|log| log.result);
                 let check_space = needs_space_check(task.phase, previous.as_ref());
-                self.record_begin(None)?;
+                self.record_start(None)?;
                 self.download_all(packages, check_space).await
             }
             TaskKind::Install {
@@ -246,14 +257,14 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 items: InstallItems::K3s(update),
                 rules,
             } => {
-                self.record_begin(None)?;
+                self.record_start(None)?;
                 (self.change_k3s)(K3sTask::Update(update.clone())).await?;
                 Ok(TaskOutput::Installed {
                     reboot: self.reboot_need(rules).await,
                 })
             }
             TaskKind::Recover { interrupted, k3s } => {
-                self.record_begin(interrupted.clone())?;
+                self.record_start(interrupted.clone())?;
                 match k3s {
                     Some(update) => (self.change_k3s)(K3sTask::Update(update.clone())).await?,
                     None => {
@@ -268,7 +279,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 command,
                 rolls_back,
             } => {
-                self.record_begin(None)?;
+                self.record_start(None)?;
                 return self.reboot(command.as_ref(), *rolls_back).await;
             }
         };
@@ -292,17 +303,19 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         }
         rustix::fs::sync();
         if let Some(command) = command {
-            self.run_command(command, REBOOT).await?;
+            self.run_command(command, REBOOT_TIMEOUT).await?;
         } else {
             Systemd::connect().await?.reboot().await?;
         }
         Ok(TaskResult::Done(TaskOutput::Nothing {}))
     }
 
-    /// Returns why the host must not reboot. A check that fails also blocks the reboot.
+    /// Returns the reason why the host must not reboot, or `None` if a reboot is safe. A failed
+    /// check also blocks the reboot.
     async fn find_reboot_blocker(&self) -> Option<String> {
         let manager = PackageManager::detect(&self.host).ok();
-        match tokio::time::timeout(NEED, reboot_blocker(&self.host, manager)).await {
+        match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, reboot_blocker(&self.host, manager)).await
+        {
             Ok(Ok(blocker)) => blocker,
             Ok(Err(e)) => Some(format!(
                 "cannot check whether a reboot is safe: {}",
@@ -310,23 +323,23 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             )),
             Err(_) => Some(format!(
                 "the check of the package database timed out after {}s",
-                NEED.as_secs()
+                REBOOT_CHECK_TIMEOUT.as_secs()
             )),
         }
     }
 
-    async fn run_command(&self, command: &HostCommand, limit: Duration) -> Result<TaskOutput> {
-        let program = find_host_command(command)?;
-        let out = run_hook(&program.to_string_lossy(), limit).await?;
+    async fn run_command(&self, command: &HostCommand, timeout: Duration) -> Result<TaskOutput> {
+        let binary = find_host_command(command)?;
+        let out = run_hook(&binary.to_string_lossy(), timeout).await?;
         if out.success() {
             return Ok(TaskOutput::Nothing {});
         }
-        let how = out.code.map_or_else(
+        let exit_status = out.code.map_or_else(
             || "was killed by a signal".to_owned(),
             |code| format!("exited with code {code}"),
         );
         Err(Error::failed(format!(
-            "host command {command} {how}: {}",
+            "host command {command} {exit_status}: {}",
             out.last_lines(3)
         )))
     }
@@ -363,8 +376,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         }
     }
 
-    /// The upgrades, and what would come along anew; adds the repositories that cannot be asked to
-    /// `unreachable`.
+    /// Lists the available upgrades and the new packages that the upgrades would pull in. Adds
+    /// unreachable repositories to `unreachable`.
     async fn list_upgrades(
         &self,
         manager: PackageManager,
@@ -375,16 +388,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
         let upgrades = available.upgrades;
         let names: BTreeSet<_> = upgrades.iter().map(|u| u.package.clone()).collect();
-        let all = manager
+        let resolved = manager
             .resolve(&self.host, &names, &BannedPackages::default())
             .await?;
-        // a fix may need what is new, as each kernel of Debian's is; that is installed only with
-        // what needs it, and must not keep a fix waiting
+        // A security fix can depend on a new package, such as each Debian kernel. A new package is
+        // installed only as a dependency, and is marked as a security fix so that the real fix is
+        // not delayed.
         let any_fix = upgrades
             .iter()
             .any(|upgrade| upgrade.security.is_some())
             .then(SecurityFix::default);
-        let anew: Vec<_> = all
+        let new_packages: Vec<_> = resolved
             .transaction
             .packages()
             .filter(|p| !names.contains(p))
@@ -398,7 +412,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             published: upgrade.published,
             security: upgrade.security,
         });
-        Ok(upgrades.chain(anew).collect())
+        Ok(upgrades.chain(new_packages).collect())
     }
 
     async fn reboot_need(&self, rules: &HostRules) -> RebootNeed {
@@ -413,17 +427,19 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             (None, None) => (None, None),
         };
         let manager = PackageManager::detect(&self.host).ok();
-        let asked = needs_reboot(&self.host, manager, sentinel.as_ref());
-        let reboot = match tokio::time::timeout(NEED, asked).await {
+        let check = needs_reboot(&self.host, manager, sentinel.as_ref());
+        let reboot = match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
             Ok(Ok(reboot)) => reboot,
             Ok(Err(e)) => RebootStatus::Unknown(e.chain()),
             Err(_) => RebootStatus::Unknown(format!(
                 "the reboot check timed out after {}s",
-                NEED.as_secs()
+                REBOOT_CHECK_TIMEOUT.as_secs()
             )),
         };
         let reboot = match (reboot, missing) {
-            (RebootStatus::No | RebootStatus::Unknown(_), Some(why)) => RebootStatus::Unknown(why),
+            (RebootStatus::No | RebootStatus::Unknown(_), Some(reason)) => {
+                RebootStatus::Unknown(reason)
+            }
             (reboot, _) => reboot,
         };
         let outdated = find_outdated_services(rules).await;
@@ -434,10 +450,10 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
     async fn download_all(
         &self,
-        wanted: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageName>,
         check_space: bool,
     ) -> Result<TaskOutput> {
-        let packages: BTreeSet<_> = wanted
+        let packages: BTreeSet<_> = requested
             .iter()
             .filter(|p| !p.is_k3s_update())
             .cloned()
@@ -447,13 +463,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         } else {
             self.download_packages(&packages, check_space).await?
         };
-        for package in wanted.iter().filter(|p| p.is_k3s_update()) {
+        for package in requested.iter().filter(|p| p.is_k3s_update()) {
             let Some(K3sUpdate::Release(release)) = K3sUpdate::of_package(package) else {
                 continue;
             };
             match (self.change_k3s)(K3sTask::Download(release)).await {
                 Ok(()) => drain_first = true,
-                // packages do not wait for a k3s that cannot be had
+                // An unavailable k3s release must not block package updates.
                 Err(e) if e.kind == ErrorKind::Refused || !packages.is_empty() => {
                     tracing::warn!(%package, "skipping package: {}", e.chain());
                     left_out.push(package.clone());
@@ -467,16 +483,19 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         })
     }
 
-    /// Packages that are left out, and whether the other packages require a drain.
+    /// Downloads packages. Returns the skipped packages, and whether the other packages require a
+    /// drain.
     async fn download_packages(
         &self,
-        wanted: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageName>,
         check_space: bool,
     ) -> Result<(Vec<PackageName>, bool)> {
         let manager = PackageManager::detect(&self.host)?;
-        self.in_order(manager, wanted).await?;
-        let there = manager.installed(&self.host).await?;
-        let resolved = self.resolve_transaction(manager, wanted, &there).await?;
+        self.ensure_no_partial_installs(manager, requested).await?;
+        let installed = manager.installed(&self.host).await?;
+        let resolved = self
+            .resolve_transaction(manager, requested, &installed)
+            .await?;
         if !resolved.transaction.is_empty() {
             if check_space {
                 manager
@@ -486,29 +505,30 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             manager.download(&self.host, &resolved.transaction).await?;
         }
         let installs: BTreeSet<_> = resolved.transaction.packages().collect();
-        let left_out = left_out(wanted, &installs, &there);
+        let left_out = left_out(requested, &installs, &installed);
         Ok((left_out, !resolved.transaction.impact().is_empty()))
     }
 
-    /// That no other package is half installed: apt would set it up again together with these, and
-    /// what it did then would be laid to their account.
-    async fn in_order(
+    /// Ensures that no unrelated package is partially installed. apt would configure such a package
+    /// along with the update, and any failure would be attributed to the update. For other package
+    /// managers, runs the recovery instead.
+    async fn ensure_no_partial_installs(
         &self,
         manager: PackageManager,
-        wanted: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageName>,
     ) -> Result<()> {
         if manager != PackageManager::Apt {
             return manager.recover(&self.host, None).await;
         }
-        let wanted: BTreeSet<_> = wanted.iter().map(PackageName::name).collect();
-        let mut half = manager.unclean_packages(&self.host).await?;
-        half.retain(|name| !wanted.contains(name.as_str()));
-        if half.is_empty() {
+        let requested: BTreeSet<_> = requested.iter().map(PackageName::name).collect();
+        let mut partial = manager.unclean_packages(&self.host).await?;
+        partial.retain(|name| !requested.contains(name.as_str()));
+        if partial.is_empty() {
             return Ok(());
         }
         Err(Error::refused(format!(
             "partially installed packages require manual repair: {}",
-            half.join(", ")
+            partial.join(", ")
         ))
         .hint(
             "on the node: (1) list the affected packages with `dpkg --audit`, (2) run `dpkg \
@@ -516,15 +536,15 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         ))
     }
 
-    /// The transaction of as much of `allowed` as needs nothing else, where `there` is installed;
-    /// with Arch, of all that is available, or nothing.
+    /// Resolves the largest subset of `allowed` that needs no other packages, given the `installed`
+    /// packages. On Arch Linux, the transaction contains either all available upgrades or nothing.
     async fn resolve_transaction(
         &self,
         manager: PackageManager,
         allowed: &BTreeSet<PackageName>,
-        there: &BTreeSet<PackageName>,
+        installed: &BTreeSet<PackageName>,
     ) -> Result<ResolvedUpdate> {
-        let left = manager.left_behind(&self.host, allowed).await?;
+        let left = manager.omitted_upgrades(&self.host, allowed).await?;
         if !left.is_empty() {
             tracing::warn!(
                 "skipping all package updates to avoid a partial upgrade, because these packages \
@@ -533,31 +553,32 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             );
             return Ok(ResolvedUpdate::default());
         }
-        let names: BTreeSet<_> = there.iter().map(PackageName::name).collect();
+        let names: BTreeSet<_> = installed.iter().map(PackageName::name).collect();
         let is_new = |package: &&PackageName| !names.contains(package.name());
         let successors = if allowed.iter().any(|package| is_new(&package)) {
             manager.successors(&self.host).await?
         } else {
             BTreeMap::new()
         };
-        // what is new comes along with what needs it, unless it takes another's place
-        let wanted = allowed
+        // A new package is installed only as a dependency, unless the package replaces an installed
+        // package.
+        let requested = allowed
             .iter()
-            .filter(|p| !there.contains(p) && (!is_new(p) || successors.contains_key(p)))
+            .filter(|p| !installed.contains(p) && (!is_new(p) || successors.contains_key(p)))
             .cloned()
             .collect();
-        let mut others: BTreeSet<PackageName> = BTreeSet::new();
+        let mut excluded: BTreeSet<PackageName> = BTreeSet::new();
         loop {
             let resolved = manager
-                .resolve(&self.host, &wanted, &others.iter().collect())
+                .resolve(&self.host, &requested, &excluded.iter().collect())
                 .await?;
-            let more: Vec<_> = resolved
+            let extra: Vec<_> = resolved
                 .transaction
                 .packages()
                 .filter(|p| !allowed.contains(p))
                 .cloned()
                 .collect();
-            if more.is_empty() {
+            if extra.is_empty() {
                 for left in &resolved.excluded {
                     tracing::warn!(package = %left.package, "skipping package: {}", left.reason);
                 }
@@ -568,7 +589,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                     resolved
                 });
             }
-            others.extend(more);
+            excluded.extend(extra);
         }
     }
 
@@ -578,17 +599,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         rules: &HostRules,
     ) -> Result<TaskOutput> {
         let manager = PackageManager::detect(&self.host)?;
-        let there = manager.installed(&self.host).await?;
+        let installed = manager.installed(&self.host).await?;
         let transaction = self
-            .resolve_transaction(manager, allowed, &there)
+            .resolve_transaction(manager, allowed, &installed)
             .await?
             .transaction;
-        self.record_begin(Some(transaction.clone()))?;
+        self.record_start(Some(transaction.clone()))?;
         if let Err(e) = manager.install(&self.host, &transaction).await {
             if e.kind != ErrorKind::Refused
-                && let Err(also) = manager.recover(&self.host, Some(&transaction)).await
+                && let Err(recovery_error) = manager.recover(&self.host, Some(&transaction)).await
             {
-                tracing::error!("{}", also.chain());
+                tracing::error!("{}", recovery_error.chain());
             }
             return Err(e);
         }
@@ -598,7 +619,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 e.chain()
             );
         }
-        if let Err(e) = renew_services(rules).await {
+        if let Err(e) = restart_outdated_services(rules).await {
             tracing::warn!("cannot restart all outdated services: {}", e.chain());
         }
         Ok(TaskOutput::Installed {
@@ -614,8 +635,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let live = ReadyKernel::detect(&self.host).ok_or_else(|| {
             Error::failed("cannot install live patches: ReadyKernel is not installed on this host")
         })?;
-        self.record_begin(None)?;
-        // each holds all before it
+        self.record_start(None)?;
+        // Live patches are cumulative, so the newest patch is sufficient.
         if let Some(newest) = patches.last() {
             live.install(&self.host, *newest).await?;
         }
@@ -632,11 +653,11 @@ fn needs_space_check(phase: Option<Phase>, previous: Option<&TaskResult>) -> boo
     phase.is_none() || matches!(previous, Some(TaskResult::Failed(_)))
 }
 
-/// Waits until no inhibitor lock blocks a shutdown, for at most [`REBOOT`]. Package managers hold
+/// Waits until no inhibitor lock blocks a shutdown, for at most [`REBOOT_TIMEOUT`]. Package managers hold
 /// such a lock while they run.
 async fn wait_for_inhibitors() -> Result<()> {
-    let (systemd, began) = (Systemd::connect().await?, Instant::now());
-    while began.elapsed() < REBOOT {
+    let (systemd, started) = (Systemd::connect().await?, Instant::now());
+    while started.elapsed() < REBOOT_TIMEOUT {
         let blockers = systemd.shutdown_blockers().await;
         if blockers.is_empty() {
             break;
@@ -645,20 +666,21 @@ async fn wait_for_inhibitors() -> Result<()> {
             "the reboot is blocked by systemd inhibitor locks: {}",
             blockers.join(", ")
         );
-        tokio::time::sleep(SIGN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// The renewal of k3s's certificates, where it is due.
+/// Returns the renewal of the k3s certificates as an update, if a renewal is due.
 fn certificate_renewal() -> Option<FoundUpdate<PackageName>> {
     let certificates = k3s::RenewableCertificates::read();
     let first = certificates.due().next()?;
-    let end = first.not_after.to_zoned(TimeZone::UTC).date();
+    let expiry = first.not_after.to_zoned(TimeZone::UTC).date();
     Some(FoundUpdate {
-        // it waits for no stage: it is known since they were made
+        // The renewal date has been known since the certificate was issued, so no stage delay
+        // applies.
         published: Some(first.issued),
-        ..FoundUpdate::from(K3sUpdate::renewal_package(end).ok()?)
+        ..FoundUpdate::from(K3sUpdate::renewal_package(expiry).ok()?)
     })
 }
 
@@ -666,23 +688,23 @@ async fn find_outdated_services(rules: &HostRules) -> Result<OutdatedServices> {
     OutdatedServices::find(&Systemd::connect().await?, rules).await
 }
 
-/// Restarts the services that run what an installation has replaced.
-async fn renew_services(rules: &HostRules) -> Result<()> {
+/// Restarts the services that still use files that an installation replaced.
+async fn restart_outdated_services(rules: &HostRules) -> Result<()> {
     let systemd = Systemd::connect().await?;
     let outdated = OutdatedServices::find(&systemd, rules).await?;
     restart_services(&systemd, &outdated.restartable).await
 }
 
-/// Packages that are not on the host when `installs` are. What is `there` already was asked for by
-/// a list that is older than its installation.
+/// Returns the requested packages that are neither in `installs` nor already installed. A request
+/// contains an installed package if the update listing is older than the installation.
 fn left_out(
-    wanted: &BTreeSet<PackageName>,
+    requested: &BTreeSet<PackageName>,
     installs: &BTreeSet<&PackageName>,
-    there: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageName>,
 ) -> Vec<PackageName> {
-    wanted
+    requested
         .iter()
-        .filter(|p| !installs.contains(p) && !there.contains(p))
+        .filter(|p| !installs.contains(p) && !installed.contains(p))
         .cloned()
         .collect()
 }
@@ -701,20 +723,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_installed_already_is_not_left_out() {
+    fn installed_packages_are_not_reported_as_skipped() {
         let set = |names: &[&str]| {
             names
                 .iter()
                 .map(|n| n.parse().unwrap())
                 .collect::<BTreeSet<PackageName>>()
         };
-        let (wanted, installs, there) = (
+        let (requested, installs, installed) = (
             set(&["bash=5", "vim=9", "zsh=6"]),
             set(&["bash=5"]),
             set(&["vim=9", "zsh=5"]),
         );
         assert_eq!(
-            left_out(&wanted, &installs.iter().collect(), &there),
+            left_out(&requested, &installs.iter().collect(), &installed),
             ["zsh=6".parse().unwrap()]
         );
     }

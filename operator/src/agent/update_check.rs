@@ -1,4 +1,4 @@
-//! Checks for updates: when one is due, and what comes of it.
+//! Scheduling of update checks, and processing of the check results.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,21 +10,25 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use packages::REBOOT_SENTINELS;
 use serde::{Deserialize, Serialize};
 use updates::api::{AvailableUpdate, HostRules, K3sRequest, Phase, UpdateListing};
-use updates::{HostPath, PackageName};
+use updates::{HostPath, K3sUpdate, PackageName};
 
 use super::task::FoundUpdate;
 
-/// Interval in which the repositories are asked (7.4).
-const DAILY: SignedDuration = SignedDuration::from_hours(24);
-/// A user's command is asked this often whether a reboot is needed; kured has the same.
-const HOURLY: SignedDuration = SignedDuration::from_hours(1);
-/// Somebody who installs packages one after the other is not followed one by one.
-const CALM: SignedDuration = SignedDuration::from_mins(2);
-/// A look that takes longer than this hangs.
-pub(super) const LIMIT: SignedDuration = SignedDuration::from_mins(15);
+/// The interval at which the update agent queries the package repositories for updates (section 7.4
+/// of the Virtuozzo manual).
+const LISTING_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
+/// The interval between two runs of the user's reboot sentinel command, as in kured. Also the retry
+/// interval after a failed listing.
+const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
+/// The minimum delay between checks that package database changes trigger, so that a series of
+/// manual installations does not cause one check each.
+const DEBOUNCE_DELAY: SignedDuration = SignedDuration::from_mins(2);
+/// The time after which a running update check counts as hung.
+pub(super) const CHECK_TIMEOUT: SignedDuration = SignedDuration::from_mins(15);
 
-/// Databases of package managers; their times change when it does. rpm's newer database has a log,
-/// which is written first.
+/// The paths of the package managers' databases, relative to the host's root. The modification
+/// times change when the installed packages change. The SQLite database of rpm writes to a
+/// write-ahead log first.
 const DATABASES: [&str; 11] = [
     "var/lib/dpkg/status",
     "var/lib/rpm/Packages",
@@ -39,30 +43,31 @@ const DATABASES: [&str; 11] = [
     "sys/kernel/livepatch",
 ];
 
-/// The modification time of this directory changes when an initrd is created, which can unblock a
-/// reboot.
+/// The boot directory, whose modification triggers a new reboot check. The modification time
+/// changes when an initrd is created, which can unblock a reboot.
 const BOOT: &str = "/boot";
 
-/// Time after which an update that is not listed is forgotten. A mirror that lacks a build for a
-/// while does not make it younger.
-const KEPT: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// The time after which an update that is no longer listed is forgotten. A mirror that temporarily
+/// lacks a build therefore does not reset the age of the build.
+const LISTING_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
 
-/// Times at which an update was listed first and last.
+/// The times at which an update was first and last listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListedTimes {
     first: Timestamp,
     last: Timestamp,
 }
 
-/// The times of all updates, by name.
+/// The first and last listing times of all updates, by update name.
 pub(super) type Seen = BTreeMap<String, ListedTimes>;
 
-/// After a look that found out all that it was to.
+/// Removes the updates that have not been listed for [`LISTING_TTL`]. Call only after a fully
+/// successful check.
 pub(super) fn forget_old(seen: &mut Seen, now: Timestamp) {
-    seen.retain(|_, times| now.duration_since(times.last) < KEPT);
+    seen.retain(|_, times| now.duration_since(times.last) < LISTING_TTL);
 }
 
-/// Fingerprint of the host, which changes when a check would find something else.
+/// A fingerprint of the host that changes when an update check would return a different result.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct HostFingerprint {
     packages: Vec<Option<SystemTime>>,
@@ -71,7 +76,7 @@ pub(super) struct HostFingerprint {
 
 impl HostFingerprint {
     pub(super) fn of_host(root: &Path, rules: &HostRules) -> Self {
-        let own = rules.sentinel_file.as_ref().map(HostPath::as_str);
+        let custom_sentinel = rules.sentinel_file.as_ref().map(HostPath::as_str);
         Self {
             packages: DATABASES
                 .iter()
@@ -80,111 +85,114 @@ impl HostFingerprint {
             sentinels: REBOOT_SENTINELS
                 .into_iter()
                 .chain([BOOT])
-                .chain(own)
+                .chain(custom_sentinel)
                 .map(|path| modified_at(&resolve_in(root, Path::new(path))))
                 .collect(),
         }
     }
 }
 
-/// Time at which a file was last changed; None where it is not there.
+/// Returns the modification time of a file, or `None` if the file does not exist.
 fn modified_at(path: &Path) -> Option<SystemTime> {
     std::fs::metadata(path).and_then(|m| m.modified()).ok()
 }
 
-/// A look that was begun.
+/// An update check that the update agent has started.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct BegunCheck {
+pub(super) struct StartedCheck {
     pub at: Timestamp,
     pub check: String,
     pub rules: HostRules,
-    pub print: HostFingerprint,
+    pub fingerprint: HostFingerprint,
     pub listing: bool,
-    /// True if what it found was seen.
-    pub taken: bool,
+    /// True if the update agent has read the result of the check.
+    pub result_read: bool,
 }
 
-/// History of the checks since the agent started.
+/// The history of the update checks since the update agent started.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct CheckHistory {
-    /// The last one.
-    pub last: Option<BegunCheck>,
-    /// Time at which the last one that asked for updates began, and at which the agent had last
-    /// installed something, by then.
+    /// The update check that was started most recently, or `None` if no check has been started.
+    pub last: Option<StartedCheck>,
+    /// The start time of the last check that listed updates, and the time of the update agent's
+    /// last installation before that check.
     pub listed: Option<(Timestamp, Option<Timestamp>)>,
-    /// True if that failed.
+    /// True if the last check that listed updates failed.
     pub failed: bool,
 }
 
 impl CheckHistory {
-    /// True if what the agent last installed, at `installed`, may still be listed as available: the
-    /// look that is due after it was not begun yet, or what it found was not seen.
+    /// Returns true if the items that were installed at `installed` may still be listed as
+    /// available. The listing is stale until the next check has started and the result has been
+    /// read.
     pub(super) fn may_lag(&self, installed: Option<Timestamp>) -> bool {
-        let looks = self
+        let is_listing = self
             .last
             .as_ref()
-            .is_some_and(|last| last.listing && !last.taken);
-        looks
+            .is_some_and(|last| last.listing && !last.result_read);
+        is_listing
             || self
                 .listed
                 .is_none_or(|(_, before)| is_new(installed, before))
     }
 }
 
-/// True if the agent has installed something since it had last done so at `before`. Not by which is
-/// later: the clock may have been set back.
+/// Returns true if the update agent has run another installation since the installation at
+/// `before`. Compares for inequality instead of order, because the clock may have been set back.
 fn is_new(installed: Option<Timestamp>, before: Option<Timestamp>) -> bool {
     installed.is_some() && installed != before
 }
 
-/// Facts that decide whether a check is due.
+/// The inputs that determine whether an update check is due.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CheckRequest<'a> {
     pub phase: Option<Phase>,
     pub check: &'a str,
     pub rules: &'a HostRules,
-    pub print: &'a HostFingerprint,
-    /// Time at which the agent last installed something.
+    pub fingerprint: &'a HostFingerprint,
+    /// The start time of the update agent's last installation or repair, or `None` if the last task
+    /// is running or of another kind.
     pub installed: Option<Timestamp>,
     pub now: Timestamp,
 }
 
-/// Decides whether to look now, and if so whether for updates, too. Between the beginning of an
-/// update and its reboot nothing is looked for.
-pub(super) fn check_due(looks: &CheckHistory, asked: CheckRequest<'_>) -> Option<bool> {
+/// Returns `Some(true)` if a full update check is due, `Some(false)` if only a reboot check is due,
+/// and `None` otherwise. No check is due from the start of an update until after the reboot.
+pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Option<bool> {
     let CheckRequest {
         phase,
         check,
         rules,
-        print,
+        fingerprint,
         installed,
         now,
-    } = asked;
+    } = request;
     if !matches!(
         phase,
         None | Some(Phase::Verifying | Phase::Broken | Phase::Finalizing)
     ) {
         return None;
     }
-    let (Some(last), Some((listed, before))) = (&looks.last, looks.listed) else {
+    let (Some(last), Some((listed, before))) = (&history.last, history.listed) else {
         return Some(true);
     };
     let since = |at: Timestamp| now.duration_since(at).abs();
     let changed = is_new(installed, before)
-        || (last.print.packages != print.packages && since(last.at) >= CALM);
+        || (last.fingerprint.packages != fingerprint.packages && since(last.at) >= DEBOUNCE_DELAY);
     if last.check != check
         || changed
-        || since(listed) >= DAILY
-        || (looks.failed && since(listed) >= HOURLY)
+        || since(listed) >= LISTING_INTERVAL
+        || (history.failed && since(listed) >= RECHECK_INTERVAL)
     {
         return Some(true);
     }
-    let asks = rules.sentinel_command.is_some() && since(last.at) >= HOURLY;
-    (asks || last.rules != *rules || last.print.sentinels != print.sentinels).then_some(false)
+    let is_sentinel_due = rules.sentinel_command.is_some() && since(last.at) >= RECHECK_INTERVAL;
+    (is_sentinel_due || last.rules != *rules || last.fingerprint.sentinels != fingerprint.sentinels)
+        .then_some(false)
 }
 
-/// Adds what is to be done to k3s to the packages that a check has found: the renewal of its
-/// certificates, and the release that the node changes to next.
+/// Adds the pending k3s updates to the packages that a check found. The k3s updates are the
+/// certificate renewal and the node's next k3s release.
 pub(super) fn with_k3s(
     found: Option<Result<Vec<FoundUpdate<PackageName>>, String>>,
     certificates: Option<FoundUpdate<PackageName>>,
@@ -193,21 +201,21 @@ pub(super) fn with_k3s(
     let release = request.and_then(|request| {
         Some(FoundUpdate {
             published: Some(request.since.0),
-            ..FoundUpdate::from(request.release.to_package().ok()?)
+            ..FoundUpdate::from(K3sUpdate::release_package(&request.release).ok()?)
         })
     });
-    let of_k3s: Vec<_> = certificates.into_iter().chain(release).collect();
+    let k3s_updates: Vec<_> = certificates.into_iter().chain(release).collect();
     match found {
         Some(Ok(mut all)) => {
-            all.extend(of_k3s);
+            all.extend(k3s_updates);
             Some(Ok(all))
         }
-        None if !of_k3s.is_empty() => Some(Ok(of_k3s)),
+        None if !k3s_updates.is_empty() => Some(Ok(k3s_updates)),
         found => found,
     }
 }
 
-/// Listing of packages, or patches, for the status after a check.
+/// Builds the listing of packages or live patches for the status from the result of a check.
 pub(super) fn update_listing<T: Clone + Ord + std::fmt::Display>(
     before: Option<&UpdateListing<T>>,
     found: Result<impl IntoIterator<Item = FoundUpdate<T>>, String>,
@@ -215,13 +223,13 @@ pub(super) fn update_listing<T: Clone + Ord + std::fmt::Display>(
     now: Timestamp,
 ) -> UpdateListing<T> {
     match found {
-        Err(why) => {
+        Err(reason) => {
             let (checked_at, available) = before
                 .map(|b| (b.checked_at.clone(), b.available.clone()))
                 .unwrap_or_default();
             UpdateListing {
                 checked_at,
-                error: Some(why),
+                error: Some(reason),
                 unreachable: Vec::new(),
                 available,
             }
@@ -259,7 +267,7 @@ pub(super) fn update_listing<T: Clone + Ord + std::fmt::Display>(
     }
 }
 
-/// Time at which an update was first listed; `now` for a new one.
+/// Returns the time at which an update was first listed, or `now` for a new update.
 fn first_listed(seen: &Seen, name: &str, now: Timestamp) -> Timestamp {
     seen.get(name).map_or(now, |times| times.first)
 }
@@ -272,7 +280,7 @@ mod tests {
         Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1_000_000 + minutes)
     }
 
-    fn print(packages: u64, sentinels: bool) -> HostFingerprint {
+    fn fingerprint(packages: u64, sentinels: bool) -> HostFingerprint {
         let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(packages);
         HostFingerprint {
             packages: vec![Some(time), None],
@@ -281,71 +289,74 @@ mod tests {
     }
 
     #[test]
-    fn looks_at_start_daily_when_asked_and_when_something_changed() {
+    fn checks_at_startup_daily_on_request_and_after_changes() {
         let rules = HostRules::default();
-        let due = |looks: &CheckHistory, check: &str, print: HostFingerprint, minutes| {
+        let due = |history: &CheckHistory, check: &str, fingerprint: HostFingerprint, minutes| {
             let installed = Some(at(-100));
             super::check_due(
-                looks,
+                history,
                 CheckRequest {
                     phase: None,
                     check,
                     rules: &rules,
-                    print: &print,
+                    fingerprint: &fingerprint,
                     installed,
                     now: at(minutes),
                 },
             )
         };
         assert_eq!(
-            due(&CheckHistory::default(), "a", print(1, false), 0),
+            due(&CheckHistory::default(), "a", fingerprint(1, false), 0),
             Some(true)
         );
-        let last = BegunCheck {
+        let last = StartedCheck {
             at: at(0),
             check: "a".into(),
             rules: rules.clone(),
-            print: print(1, false),
+            fingerprint: fingerprint(1, false),
             listing: true,
-            taken: true,
+            result_read: true,
         };
-        let looks = CheckHistory {
+        let history = CheckHistory {
             last: Some(last),
             listed: Some((at(0), Some(at(-100)))),
             failed: false,
         };
-        assert_eq!(due(&looks, "a", print(1, false), 24 * 60 - 1), None);
-        assert_eq!(due(&looks, "a", print(1, false), 24 * 60), Some(true));
+        assert_eq!(due(&history, "a", fingerprint(1, false), 24 * 60 - 1), None);
         assert_eq!(
-            due(&looks, "a", print(1, false), -24 * 60),
+            due(&history, "a", fingerprint(1, false), 24 * 60),
+            Some(true)
+        );
+        assert_eq!(
+            due(&history, "a", fingerprint(1, false), -24 * 60),
             Some(true),
             "the clock was set back"
         );
-        assert_eq!(due(&looks, "b", print(1, false), 0), Some(true));
+        assert_eq!(due(&history, "b", fingerprint(1, false), 0), Some(true));
         assert_eq!(
-            due(&looks, "a", print(2, false), 1),
+            due(&history, "a", fingerprint(2, false), 1),
             None,
-            "more may follow"
+            "more manual installations may follow"
         );
-        assert_eq!(due(&looks, "a", print(2, false), 2), Some(true));
-        assert_eq!(due(&looks, "a", print(1, true), 0), Some(false));
+        assert_eq!(due(&history, "a", fingerprint(2, false), 2), Some(true));
+        assert_eq!(due(&history, "a", fingerprint(1, true), 0), Some(false));
         let installed = Some(at(1));
         let after = CheckRequest {
             phase: None,
             check: "a",
             rules: &rules,
-            print: &print(1, false),
+            fingerprint: &fingerprint(1, false),
             installed,
             now: at(1),
         };
         assert_eq!(
-            super::check_due(&looks, after),
+            super::check_due(&history, after),
             Some(true),
-            "after an update of the agent's own at once"
+            "a check is due immediately after an installation by the update agent"
         );
         let ahead = CheckHistory {
             listed: Some((at(0), Some(at(500)))),
-            ..looks.clone()
+            ..history.clone()
         };
         assert_eq!(
             super::check_due(
@@ -356,78 +367,81 @@ mod tests {
                 }
             ),
             None,
-            "once, though the clock was set back since"
+            "only one check is due, even if the clock was set back"
         );
         let failed = CheckHistory {
             failed: true,
-            ..looks.clone()
+            ..history.clone()
         };
-        assert_eq!(due(&failed, "a", print(1, false), 59), None);
-        assert_eq!(due(&failed, "a", print(1, false), 60), Some(true));
+        assert_eq!(due(&failed, "a", fingerprint(1, false), 59), None);
+        assert_eq!(due(&failed, "a", fingerprint(1, false), 60), Some(true));
     }
 
     #[test]
-    fn what_was_installed_may_be_listed_until_a_look_after_it_is_seen() {
+    fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
         assert!(
             CheckHistory::default().may_lag(None),
-            "an agent that was restarted knows of no look"
+            "a restarted update agent has no check history"
         );
-        let last = BegunCheck {
+        let last = StartedCheck {
             at: at(0),
             check: "a".into(),
             rules: HostRules::default(),
-            print: print(1, false),
+            fingerprint: fingerprint(1, false),
             listing: true,
-            taken: true,
+            result_read: true,
         };
-        let looks = CheckHistory {
+        let history = CheckHistory {
             last: Some(last.clone()),
             listed: Some((at(0), None)),
             failed: false,
         };
-        assert!(!looks.may_lag(None), "nothing was installed");
-        assert!(looks.may_lag(Some(at(-5))), "the clock was set back since");
-        let begun = CheckHistory {
-            last: Some(BegunCheck {
-                taken: false,
+        assert!(!history.may_lag(None), "nothing was installed");
+        assert!(
+            history.may_lag(Some(at(-5))),
+            "the clock was set back since"
+        );
+        let started = CheckHistory {
+            last: Some(StartedCheck {
+                result_read: false,
                 ..last.clone()
             }),
             listed: Some((at(1), Some(at(-5)))),
-            ..looks.clone()
+            ..history.clone()
         };
-        assert!(begun.may_lag(Some(at(-5))));
+        assert!(started.may_lag(Some(at(-5))));
         assert!(
-            begun.may_lag(None),
-            "the reboot was ordered after the installation"
+            started.may_lag(None),
+            "the reboot task was created after the installation"
         );
         assert!(
             !CheckHistory {
                 last: Some(last.clone()),
                 failed: true,
-                ..begun.clone()
+                ..started.clone()
             }
             .may_lag(Some(at(-5))),
-            "one that failed is no better later"
+            "a failed check counts as finished"
         );
-        let only_reboot = BegunCheck {
+        let only_reboot = StartedCheck {
             listing: false,
-            taken: false,
+            result_read: false,
             ..last
         };
         assert!(
             !CheckHistory {
                 last: Some(only_reboot),
-                ..begun
+                ..started
             }
             .may_lag(Some(at(-5)))
         );
     }
 
     #[test]
-    fn a_sentinel_file_is_seen_through_the_hosts_own_link() {
+    fn resolves_symlinks_to_a_sentinel_file_within_the_host_root() {
         let root = tempfile::tempdir().unwrap();
-        for folder in ["run", "var", "srv"] {
-            std::fs::create_dir(root.path().join(folder)).unwrap();
+        for directory in ["run", "var", "srv"] {
+            std::fs::create_dir(root.path().join(directory)).unwrap();
         }
         std::os::unix::fs::symlink("/run", root.path().join("var/run")).unwrap();
         for path in ["/var/run/reboot-please", "/run/reboot-me", "/srv/reboot"] {
@@ -464,40 +478,40 @@ mod tests {
     }
 
     #[test]
-    fn asks_the_users_command_each_hour_and_never_in_the_middle_of_an_update() {
+    fn runs_the_sentinel_command_hourly_but_not_during_an_update() {
         let rules = HostRules {
             sentinel_command: Some("sentinel".parse().unwrap()),
             ..HostRules::default()
         };
-        let last = BegunCheck {
+        let last = StartedCheck {
             at: at(0),
             check: "a".into(),
             rules: rules.clone(),
-            print: print(1, false),
+            fingerprint: fingerprint(1, false),
             listing: true,
-            taken: true,
+            result_read: true,
         };
-        let looks = CheckHistory {
+        let history = CheckHistory {
             last: Some(last),
             listed: Some((at(0), None)),
             failed: false,
         };
-        let in_phase = |looks: &CheckHistory, phase, minutes| {
+        let in_phase = |history: &CheckHistory, phase, minutes| {
             check_due(
-                looks,
+                history,
                 CheckRequest {
                     phase,
                     check: "a",
                     rules: &rules,
-                    print: &print(1, false),
+                    fingerprint: &fingerprint(1, false),
                     installed: None,
                     now: at(minutes),
                 },
             )
         };
-        assert_eq!(in_phase(&looks, None, 59), None);
-        assert_eq!(in_phase(&looks, None, 60), Some(false));
-        assert_eq!(in_phase(&looks, Some(Phase::Broken), 60), Some(false));
+        assert_eq!(in_phase(&history, None, 59), None);
+        assert_eq!(in_phase(&history, None, 60), Some(false));
+        assert_eq!(in_phase(&history, Some(Phase::Broken), 60), Some(false));
         for phase in [
             Phase::Checking,
             Phase::Downloading,
@@ -516,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_time_counts_from_when_it_was_first_seen() {
+    fn an_update_without_a_publication_time_ages_from_the_first_listing() {
         let name = |text: &str| text.parse::<PackageName>().unwrap();
         let mut seen = Seen::new();
         let found = |names: &[&str]| {
@@ -552,7 +566,7 @@ mod tests {
         assert_eq!(
             after(29, &mut seen),
             at(0),
-            "a mirror that lacks a build for a while does not make it younger"
+            "a mirror that temporarily lacks a build does not reset the age"
         );
         assert_eq!(after(31, &mut seen), at(60 + 31 * 24 * 60));
         let published = update_listing(

@@ -7,13 +7,11 @@ use std::time::Duration;
 use cluster::{ApiAddress, Role, TcpPort};
 use engine::{Context as _, Host, Result, has_address_at, read_optional};
 use http::Request;
-use kube::{Client, Config};
+use kube::Config;
 use serde::Deserialize;
 
-use super::next_step::FloatingAddress;
-
-/// Time limit for an answer at the floating address.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for a response from the Kubernetes API at the VIP.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The fields of the host's `membership.json` that describe the API address.
 #[derive(Debug, Deserialize)]
@@ -23,21 +21,23 @@ struct SavedMembership {
     port: TcpPort,
 }
 
-/// The address at which clients reach a server.
+/// The address at which clients reach the Kubernetes API of this server's cluster: a VIP or a load
+/// balancer endpoint.
 #[derive(Debug)]
 pub(super) enum ServerAddress {
     /// A VIP, which the server releases before an installation or a drain.
     Vip(VipProbe),
-    /// The URL of an endpoint. The k3s unit withdraws the server from the load balancer.
+    /// The API URL of a load balancer endpoint. The k3s unit withdraws the server from the load
+    /// balancer.
     Endpoint(String),
 }
 
 impl ServerAddress {
-    /// Reads the address from the host whose file system is at `root`. Returns `None` unless smartup
-    /// set up the host as a server.
+    /// Reads the cluster's API address from the host whose file system is at `root`. Returns `None`
+    /// unless smartup set up the host as a server.
     ///
     /// # Errors
-    /// When what is written down cannot be read.
+    /// Fails if `membership.json` cannot be read or parsed.
     pub(super) fn of_host(root: &Path) -> Result<Option<Self>> {
         let path = engine::resolve_in(root, Path::new(Host::STATE)).join("membership.json");
         let Some(file) = read_optional(&path)? else {
@@ -59,7 +59,21 @@ impl ServerAddress {
     }
 }
 
-/// Finds out which server holds the VIP.
+/// The location of the VIP as observed from this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum VipLocation {
+    /// The VIP was not located, because the cluster has no VIP, this host cannot hold the VIP, or
+    /// the update is not in the phase `ReleasingVip`.
+    None,
+    /// This host holds the VIP.
+    Here,
+    /// Another server holds the VIP, and the API is reachable through the VIP.
+    Elsewhere,
+    /// This host does not hold the VIP, and the API is unreachable through the VIP.
+    Lost,
+}
+
+/// A probe that determines whether this server or another server holds the VIP.
 #[derive(Debug)]
 pub(super) struct VipProbe {
     address: IpAddr,
@@ -67,39 +81,43 @@ pub(super) struct VipProbe {
 }
 
 impl VipProbe {
-    /// True if the host has it, by the `net` folder of one of its processes.
+    /// Returns true if this host holds the VIP. `net` is the `/proc/<pid>/net` directory of a host
+    /// process.
     ///
     /// # Errors
-    /// When the kernel does not tell.
+    /// Fails if the host's addresses cannot be read.
     pub(super) fn is_here(&self, net: &Path) -> Result<bool> {
         has_address_at(net, self.address).context("cannot read the host's addresses")
     }
 
-    /// Finds where the address is; the API is asked there as this pod may.
+    /// Determines where the VIP is. If this host does not hold the VIP, queries the Kubernetes API
+    /// at the VIP with the pod's credentials.
     ///
     /// # Errors
-    /// When the kernel does not tell.
-    pub(super) async fn locate_vip(&self, net: &Path) -> Result<FloatingAddress> {
+    /// Fails if the host's addresses cannot be read, or if the API client cannot be created.
+    pub(super) async fn locate_vip(&self, net: &Path) -> Result<VipLocation> {
         if self.is_here(net)? {
-            return Ok(FloatingAddress::Here);
+            return Ok(VipLocation::Here);
         }
-        let answered = tokio::time::timeout(PATIENCE, self.api_answers())
+        let is_reachable = tokio::time::timeout(PROBE_TIMEOUT, self.is_api_ready())
             .await
             .unwrap_or(Ok(false))?;
-        Ok(if answered {
-            FloatingAddress::Elsewhere
+        Ok(if is_reachable {
+            VipLocation::Elsewhere
         } else {
-            FloatingAddress::Lost
+            VipLocation::Lost
         })
     }
 
-    async fn api_answers(&self) -> Result<bool> {
-        let what = "cannot query the Kubernetes API at the VIP";
-        let mut config = Config::incluster().context(what)?;
-        config.cluster_url = self.url.parse().context(what)?;
+    async fn is_api_ready(&self) -> Result<bool> {
+        let error_context = "cannot query the Kubernetes API at the VIP";
+        let mut config = Config::incluster().context(error_context)?;
+        config.cluster_url = self.url.parse().context(error_context)?;
         config.default_retry = false;
-        let client = Client::try_from(config).context(what)?;
-        let request = Request::get("/readyz").body(Vec::new()).context(what)?;
+        let client = k3s::client_builder(config).context(error_context)?.build();
+        let request = Request::get("/readyz")
+            .body(Vec::new())
+            .context(error_context)?;
         Ok(client.request_text(request).await.is_ok())
     }
 }

@@ -1,8 +1,8 @@
-//! Silences in Alertmanager for the nodes that are being updated, kept in the background: nothing
-//! waits for them, and a failure is only logged.
+//! Maintains Alertmanager silences for the nodes that are being updated. The silences are synced in
+//! the background. Updates do not wait for the sync, and failures are only logged.
 //!
-//! Each is short and renewed. So one ends by itself where the controller does, and the next leader
-//! makes its own without knowing of it.
+//! Each silence is short-lived and renewed periodically. If the controller exits, the silences
+//! expire, and the next leader creates new silences without needing any saved state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,26 +16,28 @@ use updates::api::{AlertSilences, Phase};
 use super::executor::{error_causes, http_client};
 use super::observed::ObservedCluster;
 
-/// Time after which a silence runs out, unless it is renewed.
-const LENGTH: SignedDuration = SignedDuration::from_mins(10);
-/// Interval between two renewals.
-const RENEWAL: Duration = Duration::from_secs(180);
-/// Time to wait after Alertmanager did not do what it was asked to.
-const RETRY: Duration = Duration::from_secs(20);
-/// Author of smartup's silences, as Alertmanager shows it.
+/// The time after which an Alertmanager silence expires unless renewed.
+const SILENCE_DURATION: SignedDuration = SignedDuration::from_mins(10);
+/// The interval between two renewals of an Alertmanager silence.
+const RENEW_INTERVAL: Duration = Duration::from_secs(180);
+/// The delay before retrying after a failed request to Alertmanager.
+const RETRY_DELAY: Duration = Duration::from_secs(20);
+/// The author that Alertmanager shows for smartup's silences.
 const AUTHOR: &str = "smartup";
 
-/// Silences that there should be.
+/// The desired state of the Alertmanager silences.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct WantedSilences {
+struct DesiredSilences {
     settings: AlertSilences,
-    authorities: Option<CaBundle>,
-    /// Names that alerts have for a node, by its name: that name, and its address.
+    ca_bundle: Option<CaBundle>,
+    /// The label values that identify each node in alerts, by node name. The values are the node's
+    /// name and IP address.
     nodes: BTreeMap<String, Vec<String>>,
 }
 
-impl WantedSilences {
-    /// None: the spec wants none.
+impl DesiredSilences {
+    /// Returns the desired Alertmanager silences. Returns `None` if the `UpdateManager` is missing
+    /// or invalid, or does not enable silences.
     fn of(cluster: &ObservedCluster) -> Option<Self> {
         let spec = cluster.manager.as_ref()?.spec.as_ref().ok()?;
         let nodes = cluster
@@ -44,7 +46,7 @@ impl WantedSilences {
             .filter(|(name, _)| needs_silence(cluster, name));
         Some(Self {
             settings: spec.silences.clone()?,
-            authorities: spec.ca_bundle.clone(),
+            ca_bundle: spec.ca_bundle.clone(),
             nodes: nodes
                 .map(|(name, node)| {
                     let names = [name.clone()].into_iter().chain(node.address.clone());
@@ -54,8 +56,8 @@ impl WantedSilences {
         })
     }
 
-    /// All of them: one for each label that may name a node, since the matchers of one silence have
-    /// to hold together.
+    /// Returns the keys of all desired silences. Each node label needs a separate silence, because
+    /// an alert must match all matchers of a silence.
     fn silences(&self) -> BTreeSet<SilenceKey> {
         let labels = &self.settings.node_labels;
         self.nodes
@@ -89,17 +91,17 @@ impl WantedSilences {
     }
 }
 
-/// True if a node's update is in a phase in which its alerts are silenced.
+/// Returns true if a node's update is in a phase in which the node's alerts are silenced.
 fn needs_silence(cluster: &ObservedCluster, name: &str) -> bool {
     let update = cluster.updates.get(name);
     update
         .and_then(|update| update.spec.transaction.as_ref())
-        .is_some_and(|transaction| is_disturbed(transaction.phase))
+        .is_some_and(|transaction| is_disruptive(transaction.phase))
 }
 
-/// True if alerts about a node in this phase are the update's doing. Of a broken one people have to
-/// hear.
-fn is_disturbed(phase: Phase) -> bool {
+/// Returns true if an update in this phase can cause alerts about the node, so the alerts are
+/// silenced. Returns false for `Broken`, because alerts about a broken node must not be silenced.
+fn is_disruptive(phase: Phase) -> bool {
     matches!(
         phase,
         Phase::PreparingDrain
@@ -110,18 +112,19 @@ fn is_disturbed(phase: Phase) -> bool {
     )
 }
 
-/// A silence: of the alerts that name this node by this label.
+/// The key of a silence, which covers the alerts in which `label` identifies `node`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SilenceKey {
     node: String,
     label: String,
 }
 
-/// A silence as Alertmanager takes it (its API v2, `postableSilence`).
+/// The request body for a silence (`postableSilence` in the Alertmanager API v2).
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Silence<'a> {
-    /// The one that is renewed; it stays the same one as long as its matchers and its start do.
+    /// The ID of the silence to renew. Alertmanager keeps the ID if the matchers and the start time
+    /// are unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
     matchers: Vec<Matcher>,
@@ -146,46 +149,48 @@ struct PostedSilence {
     id: String,
 }
 
-/// A silence that Alertmanager has.
+/// A silence that exists in Alertmanager.
 #[derive(Debug, Clone)]
-struct KeptSilence {
+struct ActiveSilence {
     id: String,
     since: Timestamp,
 }
 
-/// Keeps the silences that are wanted, until it is dropped.
+/// A handle to the background task that maintains the silences. The task stops when the handle is
+/// dropped.
 pub(super) struct SilenceKeeper {
-    wanted: watch::Sender<Option<WantedSilences>>,
+    desired: watch::Sender<Option<DesiredSilences>>,
 }
 
 impl SilenceKeeper {
     pub(super) fn start() -> Self {
-        let (wanted, changes) = watch::channel(None);
-        tokio::spawn(keep_silences(changes));
-        Self { wanted }
+        let (desired, changes) = watch::channel(None);
+        tokio::spawn(sync_silences(changes));
+        Self { desired }
     }
 
-    /// Wants those of the nodes that are being updated now.
+    /// Passes the desired Alertmanager silences to the background task. The silences cover the
+    /// nodes that are in a disruptive phase of an update.
     pub(super) fn follow(&self, cluster: &ObservedCluster) {
-        let now = WantedSilences::of(cluster);
-        self.wanted.send_if_modified(|wanted| {
-            let is_other = *wanted != now;
-            *wanted = now;
-            is_other
+        let latest = DesiredSilences::of(cluster);
+        self.desired.send_if_modified(|desired| {
+            let changed = *desired != latest;
+            *desired = latest;
+            changed
         });
     }
 }
 
-async fn keep_silences(mut changes: watch::Receiver<Option<WantedSilences>>) {
-    let mut kept = SilenceSet::default();
+async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>) {
+    let mut current = SilenceSet::default();
     loop {
-        let wanted = changes.borrow_and_update().clone();
-        let pause = match kept.reconcile(wanted.as_ref()).await {
-            Ok(()) if kept.silences.is_empty() => None,
-            Ok(()) => Some(RENEWAL),
-            Err(why) => {
-                tracing::warn!("cannot sync Alertmanager silences: {why}");
-                Some(RETRY)
+        let desired = changes.borrow_and_update().clone();
+        let pause = match current.reconcile(desired.as_ref()).await {
+            Ok(()) if current.silences.is_empty() => None,
+            Ok(()) => Some(RENEW_INTERVAL),
+            Err(reason) => {
+                tracing::warn!("cannot sync Alertmanager silences: {reason}");
+                Some(RETRY_DELAY)
             }
         };
         let timer = async {
@@ -201,58 +206,62 @@ async fn keep_silences(mut changes: watch::Receiver<Option<WantedSilences>>) {
     }
 }
 
-/// The silences that Alertmanager has from this controller.
+/// The silences that this controller has created in Alertmanager.
 #[derive(Default)]
 struct SilenceSet {
-    /// By whom they are kept, and with which matchers.
+    /// The Alertmanager URL, matcher settings and CA bundle with which the silences were created.
     settings: Option<(AlertSilences, Option<CaBundle>)>,
-    silences: BTreeMap<SilenceKey, KeptSilence>,
+    silences: BTreeMap<SilenceKey, ActiveSilence>,
 }
 
 impl SilenceSet {
-    /// Makes, renews and ends them. All are tried; the first failure is told.
-    async fn reconcile(&mut self, wanted: Option<&WantedSilences>) -> Result<(), String> {
-        let settings = wanted.map(|w| (w.settings.clone(), w.authorities.clone()));
-        let keys = wanted.map(WantedSilences::silences).unwrap_or_default();
+    /// Creates, renews and expires silences to match `desired`. Continues after a failed request,
+    /// and returns the first error.
+    async fn reconcile(&mut self, desired: Option<&DesiredSilences>) -> Result<(), String> {
+        let settings = desired.map(|w| (w.settings.clone(), w.ca_bundle.clone()));
+        let keys = desired.map(DesiredSilences::silences).unwrap_or_default();
         let mut result = Ok(());
-        if let Some((before, authorities)) = &self.settings {
-            let api = AlertmanagerApi::new(before, authorities.as_ref())?;
-            let over = self
+        // If no silence exists, the previous settings may contain an unusable CA bundle.
+        if let Some((before, ca_bundle)) = &self.settings
+            && !self.silences.is_empty()
+        {
+            let api = AlertmanagerApi::new(before, ca_bundle.as_ref())?;
+            let obsolete = self
                 .silences
                 .keys()
                 .filter(|key| settings != self.settings || !keys.contains(*key));
-            for key in over.cloned().collect::<Vec<_>>() {
+            for key in obsolete.cloned().collect::<Vec<_>>() {
                 if let Some(silence) = self.silences.remove(&key) {
-                    // where it cannot be ended it runs out
-                    result = result.and(api.end(&silence.id).await);
+                    // If the request fails, the silence still expires after `SILENCE_DURATION`.
+                    result = result.and(api.expire(&silence.id).await);
                 }
             }
         }
         self.settings = settings;
-        let Some(wanted) = wanted.filter(|_| !keys.is_empty()) else {
+        let Some(desired) = desired.filter(|_| !keys.is_empty()) else {
             return result;
         };
-        let api = AlertmanagerApi::new(&wanted.settings, wanted.authorities.as_ref())?;
+        let api = AlertmanagerApi::new(&desired.settings, desired.ca_bundle.as_ref())?;
         for key in keys {
-            let kept = self.silences.get(&key).cloned();
-            match api.put(wanted, &key, kept).await {
+            let existing = self.silences.get(&key).cloned();
+            match api.put(desired, &key, existing).await {
                 Ok(silence) => drop(self.silences.insert(key, silence)),
-                Err(why) => result = result.and(Err(why)),
+                Err(reason) => result = result.and(Err(reason)),
             }
         }
         result
     }
 }
 
-/// Alertmanager, by its API v2.
+/// A client for the Alertmanager API v2.
 struct AlertmanagerApi<'a> {
     http: reqwest::Client,
     settings: &'a AlertSilences,
 }
 
 impl<'a> AlertmanagerApi<'a> {
-    fn new(settings: &'a AlertSilences, authorities: Option<&CaBundle>) -> Result<Self, String> {
-        let http = http_client(authorities).map_err(|e| e.chain())?;
+    fn new(settings: &'a AlertSilences, ca_bundle: Option<&CaBundle>) -> Result<Self, String> {
+        let http = http_client(ca_bundle).map_err(|e| e.chain())?;
         Ok(Self { http, settings })
     }
 
@@ -261,33 +270,35 @@ impl<'a> AlertmanagerApi<'a> {
         format!("{}/api/v2/{path}", base.trim_end_matches('/'))
     }
 
-    /// Makes the silence, or renews the one that was kept.
+    /// Creates an Alertmanager silence, or renews the `existing` silence.
     async fn put(
         &self,
-        wanted: &WantedSilences,
+        desired: &DesiredSilences,
         key: &SilenceKey,
-        kept: Option<KeptSilence>,
-    ) -> Result<KeptSilence, String> {
+        existing: Option<ActiveSilence>,
+    ) -> Result<ActiveSilence, String> {
         let now = Timestamp::now();
-        let since = kept.as_ref().map_or(now, |kept| kept.since);
+        let since = existing.as_ref().map_or(now, |existing| existing.since);
         let silence = Silence {
-            id: kept.as_ref().map(|kept| kept.id.as_str()),
-            matchers: wanted.matchers(key),
+            id: existing.as_ref().map(|existing| existing.id.as_str()),
+            matchers: desired.matchers(key),
             starts_at: since,
-            ends_at: now.saturating_add(LENGTH).unwrap_or(Timestamp::MAX),
+            ends_at: now
+                .saturating_add(SILENCE_DURATION)
+                .unwrap_or(Timestamp::MAX),
             created_by: AUTHOR,
             comment: format!("smartup is updating node {}", key.node),
         };
         let request = self.http.post(self.url("silences")).json(&silence);
-        let answer = request.send().await.map_err(error_causes)?;
-        match answer.status() {
+        let response = request.send().await.map_err(error_causes)?;
+        match response.status() {
             status if status.is_success() => {
-                let PostedSilence { id } = answer.json().await.map_err(error_causes)?;
-                Ok(KeptSilence { id, since })
+                let PostedSilence { id } = response.json().await.map_err(error_causes)?;
+                Ok(ActiveSilence { id, since })
             }
-            // it has lost the one that was kept, or its disk
-            http::StatusCode::NOT_FOUND if kept.is_some() => {
-                Box::pin(self.put(wanted, key, None)).await
+            // Alertmanager no longer has the silence, for example after losing data.
+            http::StatusCode::NOT_FOUND if existing.is_some() => {
+                Box::pin(self.put(desired, key, None)).await
             }
             status => Err(format!(
                 "request to create or renew a silence returned HTTP {status}"
@@ -295,8 +306,8 @@ impl<'a> AlertmanagerApi<'a> {
         }
     }
 
-    /// Ends a silence. One that is over already is no failure.
-    async fn end(&self, id: &str) -> Result<(), String> {
+    /// Expires an Alertmanager silence. Succeeds if the silence no longer exists.
+    async fn expire(&self, id: &str) -> Result<(), String> {
         let request = self.http.delete(self.url(&format!("silence/{id}")));
         let status = request.send().await.map_err(error_causes)?.status();
         if status.is_success() || status == http::StatusCode::NOT_FOUND {
@@ -311,20 +322,41 @@ impl<'a> AlertmanagerApi<'a> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::executor::http_tests::{install_provider, serve_responses};
     use super::*;
 
+    #[tokio::test]
+    async fn recovers_after_an_unusable_ca_bundle_is_removed() {
+        install_provider();
+        let (url, _) = serve_responses(vec![(200, r#"{"silenceID":"1"}"#.to_owned())]).await;
+        let settings = serde_json::json!({ "alertmanagerUrl": url, "nodeLabels": ["node"] });
+        let pem = "-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----\n";
+        let mut desired = DesiredSilences {
+            settings: serde_json::from_value(settings).unwrap(),
+            ca_bundle: Some(pem.parse().unwrap()),
+            nodes: [("h1".to_owned(), vec!["h1".to_owned()])].into(),
+        };
+        let mut current = SilenceSet::default();
+        let error = current.reconcile(Some(&desired)).await.unwrap_err();
+        assert!(error.contains("spec.caBundle"), "{error}");
+
+        desired.ca_bundle = None;
+        current.reconcile(Some(&desired)).await.unwrap();
+        assert_eq!(current.silences.len(), 1);
+    }
+
     #[test]
-    fn people_hear_of_a_node_that_does_not_come_back() {
-        let silent = [Phase::Draining, Phase::Rebooting, Phase::Verifying];
-        assert!(silent.into_iter().all(is_disturbed));
-        let heard = [
+    fn silences_alerts_only_in_disruptive_phases() {
+        let silenced = [Phase::Draining, Phase::Rebooting, Phase::Verifying];
+        assert!(silenced.into_iter().all(is_disruptive));
+        let unsilenced = [
             Phase::Checking,
             Phase::Downloading,
             Phase::ReleasingVip,
             Phase::Broken,
             Phase::Finalizing,
         ];
-        assert!(!heard.into_iter().any(is_disturbed));
+        assert!(!unsilenced.into_iter().any(is_disruptive));
     }
 }
 
@@ -337,7 +369,7 @@ mod external {
 
     use super::*;
 
-    /// An Alertmanager of its own, and where it is.
+    /// An Alertmanager process for a single test, with the URL of the process.
     struct Alertmanager {
         process: Child,
         url: String,
@@ -358,7 +390,8 @@ mod external {
             let config = files.path().join("alertmanager.yml");
             let text = "route: {receiver: discard}\nreceivers: [{name: discard}]\n";
             std::fs::write(&config, text).unwrap();
-            // held until Alertmanager listens there, so that no other test is given the port
+            // Reserve the port until Alertmanager listens, so that no other test gets the same
+            // port.
             let reserved = tokio::net::TcpSocket::new_v4().unwrap();
             reserved.set_reuseaddr(true).unwrap();
             reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -383,12 +416,12 @@ mod external {
         }
 
         async fn get(&self, path: &str) -> Option<Value> {
-            let answer = reqwest::get(format!("{}/api/v2/{path}", self.url)).await;
-            answer.ok()?.json().await.ok()
+            let response = reqwest::get(format!("{}/api/v2/{path}", self.url)).await;
+            response.ok()?.json().await.ok()
         }
 
-        /// Names of the alerts of which somebody is notified.
-        async fn heard(&self) -> Vec<String> {
+        /// Returns the sorted names of the alerts that are not silenced.
+        async fn unsilenced(&self) -> Vec<String> {
             let alerts = self.get("alerts?silenced=false").await.unwrap();
             let name = |alert: &Value| alert["labels"]["alertname"].as_str().unwrap().to_owned();
             let mut names: Vec<_> = alerts.as_array().unwrap().iter().map(name).collect();
@@ -410,7 +443,7 @@ mod external {
 
     #[tokio::test]
     #[ignore = "requires Alertmanager; `make e2e` runs this test"]
-    async fn alerts_about_the_node_alone_are_silent_and_only_while_it_is_updated() {
+    async fn silences_only_the_alerts_of_a_node_during_its_update() {
         let manager = Alertmanager::start().await;
         let alert = |name: &str, label: &str, value: &str, cluster: &str| json!({ "labels": { "alertname": name, label: value, "cluster": cluster } });
         let alerts = json!([
@@ -423,27 +456,27 @@ mod external {
         let post = reqwest::Client::new().post(format!("{}/api/v2/alerts", manager.url));
         let posted = post.json(&alerts).send().await.unwrap();
         assert!(posted.status().is_success());
-        let wanted = |nodes: &[&str]| {
-            WantedSilences {
+        let desired = |nodes: &[&str]| {
+            DesiredSilences {
             settings: serde_json::from_value(json!({
                 "alertmanagerUrl": format!("{}/", manager.url), "clusterLabels": { "cluster": "berlin" },
             }))
             .unwrap(),
-            authorities: None,
+            ca_bundle: None,
             nodes: nodes
                 .iter()
                 .map(|node| ((*node).to_owned(), vec![(*node).to_owned(), "10.0.0.4".into()]))
                 .collect(),
         }
         };
-        let mut kept = SilenceSet::default();
-        kept.reconcile(Some(&wanted(&["h4"]))).await.unwrap();
-        assert_eq!(manager.heard().await, ["c", "d", "e"]);
+        let mut current = SilenceSet::default();
+        current.reconcile(Some(&desired(&["h4"]))).await.unwrap();
+        assert_eq!(manager.unsilenced().await, ["c", "d", "e"]);
         let first = manager.active_silences().await;
         assert_eq!(first.len(), 2);
 
-        // renewed, not made anew
-        kept.reconcile(Some(&wanted(&["h4"]))).await.unwrap();
+        // The silences are renewed instead of recreated.
+        current.reconcile(Some(&desired(&["h4"]))).await.unwrap();
         let second = manager.active_silences().await;
         let ids = |silences: &[Value]| -> BTreeSet<String> {
             silences.iter().map(|s| s["id"].to_string()).collect()
@@ -451,19 +484,19 @@ mod external {
         assert_eq!(ids(&first), ids(&second));
         assert_ne!(first[0]["endsAt"], second[0]["endsAt"]);
 
-        // one that Alertmanager does not know any more is made anew
-        for silence in kept.silences.values_mut() {
+        // A silence that Alertmanager no longer has is recreated.
+        for silence in current.silences.values_mut() {
             silence.id = "00000000-0000-0000-0000-000000000000".into();
         }
-        kept.reconcile(Some(&wanted(&["h4"]))).await.unwrap();
+        current.reconcile(Some(&desired(&["h4"]))).await.unwrap();
         assert_eq!(manager.active_silences().await.len(), 4);
 
-        kept.reconcile(Some(&wanted(&[]))).await.unwrap();
+        current.reconcile(Some(&desired(&[]))).await.unwrap();
         assert_eq!(
             manager.active_silences().await.len(),
             2,
-            "those that it lost"
+            "only the silences with lost IDs remain"
         );
-        assert!(kept.silences.is_empty());
+        assert!(current.silences.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! k3s's release channels, asked in the background while somebody wants what they name.
+//! Polls the k3s release channels in the background while the spec sets a k3s target version.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,46 +11,49 @@ use updates::CaBundle;
 use super::executor::http_client;
 use super::k3s_rollout::KnownChannels;
 
-/// Time after which they are asked again: k3s has a release every few weeks.
-const AGAIN: Duration = Duration::from_secs(6 * 3600);
-/// The same after an answer that was none.
-const RETRY: Duration = Duration::from_secs(600);
+/// The interval between two queries of the release channels. k3s publishes a release every few
+/// weeks.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// The delay before querying the release channels again if no query has succeeded yet.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// The last answer of k3s's channels.
+/// A cache of the k3s release channels.
 pub(super) struct ChannelWatch {
     known: Arc<Mutex<KnownChannels>>,
-    asked: Option<Instant>,
+    queried_at: Option<Instant>,
     changed: Arc<Notify>,
 }
 
 impl ChannelWatch {
-    /// Tells `changed` when there is an answer.
+    /// Creates an empty cache of the k3s release channels. `changed` is notified whenever a query
+    /// finishes.
     pub(super) fn new(changed: &Arc<Notify>) -> Self {
         Self {
-            known: Arc::new(Mutex::new(KnownChannels::Awaited)),
-            asked: None,
+            known: Arc::new(Mutex::new(KnownChannels::Pending)),
+            queried_at: None,
             changed: Arc::clone(changed),
         }
     }
 
-    /// The channels as they are known now; they are asked again in the background when it is time.
-    pub(super) fn current(&mut self, authorities: Option<&CaBundle>) -> KnownChannels {
+    /// Returns the cached k3s release channels, and starts a refresh in the background if a refresh
+    /// is due.
+    pub(super) fn current(&mut self, ca_bundle: Option<&CaBundle>) -> KnownChannels {
         let known = lock(&self.known).clone();
-        let age = if matches!(known, KnownChannels::Known(_)) {
-            AGAIN
+        let interval = if matches!(known, KnownChannels::Known(_)) {
+            REFRESH_INTERVAL
         } else {
-            RETRY
+            RETRY_DELAY
         };
-        if self.asked.is_none_or(|at| at.elapsed() >= age) {
-            self.asked = Some(Instant::now());
+        if self.queried_at.is_none_or(|at| at.elapsed() >= interval) {
+            self.queried_at = Some(Instant::now());
             let (known, changed) = (Arc::clone(&self.known), Arc::clone(&self.changed));
-            let authorities = authorities.cloned();
+            let ca_bundle = ca_bundle.cloned();
             tokio::spawn(async move {
-                let answer = ask(authorities.as_ref()).await;
+                let result = fetch_channels(ca_bundle.as_ref()).await;
                 let mut known = lock(&known);
-                match answer {
+                match result {
                     Ok(channels) => *known = KnownChannels::Known(channels),
-                    // what was known stays true
+                    // Keep the last successful result.
                     Err(e) if matches!(*known, KnownChannels::Known(_)) => {
                         tracing::warn!("{}", e.chain());
                     }
@@ -64,11 +67,12 @@ impl ChannelWatch {
     }
 }
 
-async fn ask(authorities: Option<&CaBundle>) -> Result<ReleaseChannels> {
-    ReleaseChannels::fetch(&http_client(authorities)?, ReleaseChannels::URL).await
+async fn fetch_channels(ca_bundle: Option<&CaBundle>) -> Result<ReleaseChannels> {
+    ReleaseChannels::fetch(&http_client(ca_bundle)?, ReleaseChannels::URL).await
 }
 
-/// Nothing that holds the lock can panic half-way.
+/// Locks the cache of the k3s release channels. Ignores poisoning, because no code can panic while
+/// changing the cache.
 fn lock(known: &Mutex<KnownChannels>) -> std::sync::MutexGuard<'_, KnownChannels> {
     known.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,54 +1,59 @@
-//! The way of all nodes to another k3s: servers first, each release that is on the way on all of
-//! them before the next one. Pure.
+//! Plans the rollout of a k3s version to all nodes, without any I/O. Servers are upgraded first.
+//! Each intermediate release is installed on all servers before the next release.
 
 use std::collections::BTreeMap;
 
-use cluster::{K3sVersion, Role};
+use cluster::{K3sVersion, ReleaseReference, Role};
 use engine::{Error, Result};
 use jiff::Timestamp;
-use k3s::{ComparableVersion, ReleaseChannels, RunningNode, plan_upgrade_path};
+use k3s::{ReleaseChannels, RunningNode, plan_upgrade_path};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates::api::{K3sRequest, K3sRollout};
-use updates::{K3sRelease, K3sTarget};
+use updates::{K3sTarget, check_k3s_release};
 
 use super::observed::{NodeView, ObservedCluster};
 
-/// Way of the nodes to another k3s.
+/// The plan for upgrading the nodes to the target k3s version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RolloutPlan {
-    /// For the status; None: k3s stays as it is.
+    /// The status of the k3s rollout to report in the `UpdateManager`. `None` if no target k3s
+    /// version is set.
     pub(super) status: Option<K3sRollout>,
-    /// Nodes that change next, and to what.
+    /// The k3s release to install next, by node name. Contains only the nodes that can upgrade now.
     pub(super) next: BTreeMap<String, K3sRequest>,
 }
 
-/// Releases that k3s's channels name.
+/// The cached state of the k3s release channels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum KnownChannels {
-    /// The channels are being asked for.
-    Awaited,
-    /// Nobody could tell them, and why.
+    /// The first query of the release channels has not finished yet.
+    Pending,
+    /// No query of the k3s release channels has succeeded yet. The value is the error message of
+    /// the last query.
     Unknown(String),
-    /// The channels have answered.
+    /// The release channels were fetched successfully.
     Known(ReleaseChannels),
 }
 
 impl KnownChannels {
-    fn releases(&self) -> Vec<K3sVersion> {
+    fn releases(&self) -> Vec<ReleaseReference> {
         match self {
             Self::Known(channels) => channels.releases(),
-            Self::Awaited | Self::Unknown(_) => Vec::new(),
+            Self::Pending | Self::Unknown(_) => Vec::new(),
         }
     }
 
+    /// Returns the newest release of a k3s release channel.
+    ///
     /// # Errors
-    /// When nobody can tell.
-    fn newest(&self, channel: &str) -> Result<K3sVersion> {
+    /// Fails if the channels have not been fetched, or if the channel does not exist or has no
+    /// release.
+    fn newest(&self, channel: &str) -> Result<ReleaseReference> {
         match self {
-            Self::Awaited => Err(Error::failed(
+            Self::Pending => Err(Error::failed(
                 "the k3s release channels have not been fetched yet",
             )),
-            Self::Unknown(why) => Err(Error::failed(why)),
+            Self::Unknown(reason) => Err(Error::failed(reason)),
             Self::Known(channels) => channels.newest(channel).ok_or_else(|| {
                 Error::failed(format!(
                     "k3s release channel {channel} does not exist or has no release"
@@ -58,8 +63,9 @@ impl KnownChannels {
     }
 }
 
-/// Plans the way of all nodes to `target`; None: as it was, until the channels have answered.
-/// `before`: what the status says of it.
+/// Plans the upgrade of all nodes to `target`. `before` is the current rollout status. Returns
+/// `None` until the first query of the release channels has finished, in which case the rollout
+/// stays unchanged.
 pub(super) fn plan_rollout(
     target: &K3sTarget,
     channels: &KnownChannels,
@@ -67,7 +73,7 @@ pub(super) fn plan_rollout(
     before: Option<&K3sRollout>,
     now: Timestamp,
 ) -> Option<RolloutPlan> {
-    if *channels == KnownChannels::Awaited {
+    if *channels == KnownChannels::Pending {
         return None;
     }
     let nodes = running_nodes(cluster);
@@ -94,7 +100,8 @@ pub(super) fn plan_rollout(
             }
         }
         Err(e) => {
-            // the age of a release goes on where it is only not known for a while
+            // Keep the previous release, so that a temporary error does not reset the age of the
+            // release.
             let release = before.and_then(|b| b.release.clone());
             let since = target_since(before, release.as_ref(), now);
             RolloutPlan {
@@ -109,8 +116,9 @@ pub(super) fn plan_rollout(
     })
 }
 
-/// Time since which `release` is the target: `now`, unless it was that before.
-fn target_since(before: Option<&K3sRollout>, release: Option<&K3sRelease>, now: Timestamp) -> Time {
+/// Returns the time since which `release` has been the target of the k3s rollout, or `now` if the
+/// target has changed.
+fn target_since(before: Option<&K3sRollout>, release: Option<&K3sVersion>, now: Timestamp) -> Time {
     before
         .filter(|before| before.release.as_ref() == release)
         .map_or(Time(now), |before| before.since.clone())
@@ -124,7 +132,7 @@ fn running_nodes(cluster: &ObservedCluster) -> Result<Vec<RunningNode>> {
         .collect()
 }
 
-/// A node with its role and the k3s that it runs.
+/// Returns the name, role and running k3s version of a node.
 fn running_node(name: &str, node: &NodeView) -> Result<RunningNode> {
     let version = node.version.parse().map_err(|_| {
         Error::failed(format!(
@@ -143,18 +151,19 @@ fn running_node(name: &str, node: &NodeView) -> Result<RunningNode> {
     })
 }
 
-fn oldest_server(nodes: &[RunningNode]) -> Result<&ComparableVersion> {
+fn oldest_server(nodes: &[RunningNode]) -> Result<&K3sVersion> {
     let servers = nodes.iter().filter(|n| n.role == Role::Server);
     let oldest = servers.map(|n| &n.version).min();
     oldest.ok_or_else(|| Error::failed("the cluster has no server nodes"))
 }
 
-/// The release at the end of the way.
+/// Resolves the target to the final k3s release of the rollout. The target is a release, a channel
+/// name, or `patch` for the newest release of the oldest server's minor version.
 fn release_of(
     target: &K3sTarget,
     channels: &KnownChannels,
     nodes: &[RunningNode],
-) -> Result<K3sRelease> {
+) -> Result<K3sVersion> {
     if let Ok(release) = target.as_str().parse() {
         return Ok(release);
     }
@@ -164,47 +173,50 @@ fn release_of(
     } else {
         channels.newest(target.as_str())?
     };
-    as_release(newest.release())
+    as_release(newest.version())
 }
 
-fn as_release(version: &str) -> Result<K3sRelease> {
-    version
-        .parse()
-        .map_err(|e: cluster::InvalidInput| Error::failed(e.to_string()))
+/// Returns `version` if the version is a valid k3s release for the operator's API, and an error
+/// otherwise.
+fn as_release(version: &K3sVersion) -> Result<K3sVersion> {
+    check_k3s_release(version).map_err(|e| Error::failed(e.to_string()))?;
+    Ok(version.clone())
 }
 
-/// The next release of each node that changes now.
+/// Returns the next k3s release for each node that can upgrade now.
 fn next_releases(
     nodes: &[RunningNode],
-    target: &K3sRelease,
+    target: &K3sVersion,
     channels: &KnownChannels,
-) -> Result<BTreeMap<String, K3sRelease>> {
-    let target: ComparableVersion = target.as_str().parse()?;
-    // k3s does not go back: a channel may be behind what somebody has installed
-    if nodes.iter().any(|node| node.version > target) {
+) -> Result<BTreeMap<String, K3sVersion>> {
+    // Never downgrade k3s. A channel can lag behind a manually installed version.
+    if nodes.iter().any(|node| node.version > *target) {
         return Ok(BTreeMap::new());
     }
     let releases = channels.releases();
-    let offered = releases.iter().map(|release| release.release().parse());
-    let mut offered: Vec<ComparableVersion> = offered.collect::<Result<_>>()?;
+    let offered = releases.iter().map(|release| release.version().clone());
+    let mut offered: Vec<K3sVersion> = offered.collect();
     offered.push(target.clone());
-    let path = plan_upgrade_path(nodes, &target, &offered).map_err(|e| match channels {
-        KnownChannels::Unknown(why) => e.because(why.clone()),
-        KnownChannels::Awaited | KnownChannels::Known(_) => e,
+    let path = plan_upgrade_path(nodes, target, &offered).map_err(|e| match channels {
+        KnownChannels::Unknown(reason) => e.because(reason.clone()),
+        KnownChannels::Pending | KnownChannels::Known(_) => e,
     })?;
-    let Some(leg) = path.first() else {
+    let Some(hop) = path.first() else {
         return Ok(BTreeMap::new());
     };
-    let servers_first = *oldest_server(nodes)? < leg.version;
-    let changes = |node: &&RunningNode| {
-        let turn = match node.role {
+    let servers_first = *oldest_server(nodes)? < hop.version;
+    let upgrades_now = |node: &&RunningNode| {
+        let is_eligible = match node.role {
             Role::Server => true,
-            Role::Agent => leg.agents && !servers_first,
+            Role::Agent => hop.agents && !servers_first,
         };
-        turn && node.version < leg.version
+        is_eligible && node.version < hop.version
     };
-    let release = as_release(leg.version.as_str())?;
-    let names = nodes.iter().filter(changes).map(|node| node.name.clone());
+    let release = as_release(&hop.version)?;
+    let names = nodes
+        .iter()
+        .filter(upgrades_now)
+        .map(|node| node.name.clone());
     Ok(names.map(|name| (name, release.clone())).collect())
 }
 
@@ -214,7 +226,7 @@ mod tests {
 
     use serde_json::json;
 
-    use super::super::observed::SentNode;
+    use super::super::observed::PartialNode;
     use super::*;
 
     fn cluster(nodes: &[(&str, &str)]) -> ObservedCluster {
@@ -224,7 +236,7 @@ mod tests {
             } else {
                 json!({})
             };
-            let sent: SentNode = serde_json::from_value(json!({
+            let sent: PartialNode = serde_json::from_value(json!({
                 "metadata": { "name": name, "labels": labels }, "spec": {},
                 "status": { "nodeInfo": { "kubeletVersion": version } },
             }))
@@ -249,7 +261,8 @@ mod tests {
         KnownChannels::Known(serde_json::from_value(data).unwrap())
     }
 
-    /// Who changes next, to what; and what the status says.
+    /// Returns the target release and each node's next release as text, or the error from the
+    /// status.
     fn next(target: &str, nodes: &[(&str, &str)]) -> String {
         let target = target.parse().unwrap();
         let now = Timestamp::UNIX_EPOCH;
@@ -258,8 +271,8 @@ mod tests {
         if let Some(error) = status.error {
             return error;
         }
-        let turns = plan.next.iter().map(|(n, r)| format!("{n}={}", r.release));
-        let all: Vec<_> = turns.collect();
+        let upgrades = plan.next.iter().map(|(n, r)| format!("{n}={}", r.release));
+        let all: Vec<_> = upgrades.collect();
         format!("{}: {}", status.release.unwrap(), all.join(" "))
     }
 
@@ -271,13 +284,13 @@ mod tests {
         insta::assert_snapshot!(next("patch", &[("s1", new), ("s2", old), ("a1", old)]), @"v1.36.5+k3s1: s2=v1.36.5+k3s1");
         insta::assert_snapshot!(next("patch", &[("s1", new), ("s2", new), ("a1", old)]), @"v1.36.5+k3s1: a1=v1.36.5+k3s1");
         insta::assert_snapshot!(next("patch", &[("s1", new), ("s2", new), ("a1", new)]), @"v1.36.5+k3s1: ");
-        // a channel that is behind takes nobody back
+        // A channel that lags behind does not downgrade any node.
         insta::assert_snapshot!(next("stable", &[("s1", new), ("a1", old)]), @"v1.36.3+k3s1: ");
         insta::assert_snapshot!(next("v1.36.2+k3s1", &[("s1", old), ("a1", old)]), @"v1.36.2+k3s1: s1=v1.36.2+k3s1");
     }
 
     #[test]
-    fn minor_versions_come_one_after_the_other_where_they_are_asked_for() {
+    fn upgrades_one_minor_version_at_a_time_and_only_on_request() {
         let (old, between) = ("v1.35.6+k3s1", "v1.36.5+k3s1");
         insta::assert_snapshot!(next("patch", &[("s1", old), ("a1", old)]), @"v1.35.6+k3s1: ");
         insta::assert_snapshot!(next("v1.37", &[("s1", old), ("a1", old)]), @"v1.37.1+k3s1: s1=v1.36.5+k3s1");
@@ -288,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_of_a_release_goes_on_and_nothing_changes_before_the_channels_answer() {
+    fn waits_for_the_channels_and_keeps_the_release_age_during_errors() {
         let all = cluster(&[("s1", "v1.36.1+k3s1")]);
         let target: K3sTarget = "patch".parse().unwrap();
         let (first, later) = (
@@ -298,17 +311,17 @@ mod tests {
         let plan = |channels: &KnownChannels, before: Option<&K3sRollout>, now| {
             plan_rollout(&target, channels, &all, before, now)
         };
-        assert_eq!(plan(&KnownChannels::Awaited, None, first), None);
-        let begun = plan(&channels(), None, first).unwrap().status;
-        let away = KnownChannels::Unknown("no route".into());
-        let unknown = plan(&away, begun.as_ref(), later).unwrap();
-        let told = unknown.status.unwrap();
+        assert_eq!(plan(&KnownChannels::Pending, None, first), None);
+        let initial = plan(&channels(), None, first).unwrap().status;
+        let unavailable = KnownChannels::Unknown("no route".into());
+        let unknown = plan(&unavailable, initial.as_ref(), later).unwrap();
+        let status = unknown.status.unwrap();
         assert_eq!(
-            (unknown.next.len(), told.error.as_deref(), &told.since),
+            (unknown.next.len(), status.error.as_deref(), &status.since),
             (0, Some("no route"), &Time(first))
         );
-        let again = plan(&channels(), Some(&told), later).unwrap();
-        assert_eq!(again.status, begun);
+        let again = plan(&channels(), Some(&status), later).unwrap();
+        assert_eq!(again.status, initial);
         assert_eq!(again.next["s1"].since, Time(first));
     }
 }

@@ -7,7 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use updates::api::{Answer, NodeStatus, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates::api::{NodeStatus, NodeUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus};
 
 use super::observed::ObservedCluster;
 use crate::health_server::time_metric;
@@ -18,19 +18,19 @@ struct StageLabel {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StandingLabel {
+struct StatusLabel {
     kind: &'static str,
     status: String,
     reason: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfNode {
+struct NodeLabel {
     node: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct InPhase {
+struct PhaseLabel {
     phase: String,
 }
 
@@ -39,21 +39,21 @@ struct EventLabel {
     event: &'static str,
 }
 
-/// Metrics that the controller shows to Prometheus.
+/// The metrics that the controller exposes to Prometheus.
 #[derive(Clone)]
 pub(super) struct ControllerMetrics {
-    pub(super) leads: Gauge,
+    pub(super) is_leader: Gauge,
     pub(super) passes: Histogram,
     pub(super) writes: Counter,
     pub(super) failures: Counter,
     stages: Family<StageLabel, Gauge>,
-    standing: Family<StandingLabel, Gauge>,
-    reboots: Family<OfNode, Gauge>,
-    phases: Family<InPhase, Gauge>,
+    node_status: Family<StatusLabel, Gauge>,
+    reboots: Family<NodeLabel, Gauge>,
+    phases: Family<PhaseLabel, Gauge>,
     updates: Family<EventLabel, Counter>,
     bans: Gauge,
-    held_back: Family<OfNode, Gauge>,
-    certificates: Family<OfNode, Gauge>,
+    held_back: Family<NodeLabel, Gauge>,
+    certificates: Family<NodeLabel, Gauge>,
     snapshots_overdue: Gauge,
     unfixed_nodes: Gauge,
     oldest_fix: Gauge,
@@ -63,12 +63,12 @@ pub(super) struct ControllerMetrics {
 impl ControllerMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
-            leads: Gauge::default(),
+            is_leader: Gauge::default(),
             passes: Histogram::new(exponential_buckets(0.001, 4.0, 8)),
             writes: Counter::default(),
             failures: Counter::default(),
             stages: Family::default(),
-            standing: Family::default(),
+            node_status: Family::default(),
             reboots: Family::default(),
             phases: Family::default(),
             updates: Family::default(),
@@ -85,7 +85,8 @@ impl ControllerMetrics {
             ),
             failed_nodes: Gauge::default(),
         };
-        // a counter that appears at 1 has no increase for Prometheus
+        // Initialize the counters to 0. Prometheus sees no increase for a counter that first
+        // appears at 1.
         for event in [
             "UpdateStarted",
             "UpdateSucceeded",
@@ -100,7 +101,7 @@ impl ControllerMetrics {
         registry.register(
             "controller_is_leader",
             "1 if this controller is the leader, otherwise 0",
-            metrics.leads.clone(),
+            metrics.is_leader.clone(),
         );
         let passes = metrics.passes.clone();
         registry.register_with_unit(
@@ -127,7 +128,7 @@ impl ControllerMetrics {
         registry.register(
             "node_update_status",
             "Number of nodes by kind of update (packages or patches), status and reason",
-            metrics.standing.clone(),
+            metrics.node_status.clone(),
         );
         let reboots = "1 if the node requires a reboot, 0 if not, absent if unknown";
         registry.register("reboot_required", reboots, metrics.reboots.clone());
@@ -176,9 +177,10 @@ impl ControllerMetrics {
         metrics
     }
 
-    /// Shows what must not wait for long: certificates, snapshots, fixes, failures. Any pod may
-    /// read it, so it does not say which node lacks which fix.
-    pub(super) fn show_deadlines(&self, cluster: &ObservedCluster, now: Timestamp) {
+    /// Updates the metrics for certificate expiry, overdue snapshots, missing security fixes and
+    /// failed nodes. Any pod can read the metrics, so the metrics do not reveal which node lacks
+    /// which fix.
+    pub(super) fn record_deadlines(&self, cluster: &ObservedCluster, now: Timestamp) {
         self.certificates.clear();
         let mut unfixed = 0;
         let mut oldest_fix: Option<Timestamp> = None;
@@ -187,11 +189,11 @@ impl ControllerMetrics {
                 unfixed += 1;
                 oldest_fix = Some(oldest_fix.map_or(since, |oldest| oldest.min(since)));
             }
-            if let Some(end) = &report.certificates_expire_at {
-                let label = OfNode { node: node.into() };
+            if let Some(expiry) = &report.certificates_expire_at {
+                let label = NodeLabel { node: node.into() };
                 self.certificates
                     .get_or_create(&label)
-                    .set(end.0.as_second());
+                    .set(expiry.0.as_second());
             }
         }
         self.unfixed_nodes.set(unfixed);
@@ -205,51 +207,52 @@ impl ControllerMetrics {
         self.snapshots_overdue.set(overdue.into());
     }
 
-    /// Shows how much is banned.
-    pub(super) fn show_bans(&self, spec: &UpdateManagerSpec) {
+    /// Updates the metric for the number of banned packages and live patches.
+    pub(super) fn record_bans(&self, spec: &UpdateManagerSpec) {
         let all = spec.banned_packages.len() + spec.banned_patches.len();
         self.bans.set(i64::try_from(all).unwrap_or(i64::MAX));
     }
 
-    /// Something happened to a node's update: in one word, as its Event has it.
+    /// Increments the Prometheus counter for an Event about a node's update. `event` is the reason
+    /// of the Event.
     pub(super) fn count_event(&self, event: &'static str) {
         self.updates.get_or_create(&EventLabel { event }).inc();
     }
 
-    /// Shows what the nodes need, and where those are that are being updated.
-    pub(super) fn show_updates<'u>(&self, updates: impl Iterator<Item = &'u NodeUpdate>) {
+    /// Updates the metrics for required reboots and for the phases of the updates in progress.
+    pub(super) fn record_updates<'u>(&self, updates: impl Iterator<Item = &'u NodeUpdate>) {
         self.reboots.clear();
         self.phases.clear();
         for update in updates {
             if let Some(transaction) = &update.spec.transaction {
                 self.phases
-                    .get_or_create(&InPhase {
+                    .get_or_create(&PhaseLabel {
                         phase: transaction.phase.to_string(),
                     })
                     .inc();
             }
             let needed = update.status.as_ref().map(|s| s.reboot.needed);
-            let (Some(name), Some(needed @ (Answer::Yes | Answer::No))) =
+            let (Some(name), Some(needed @ (Tristate::Yes | Tristate::No))) =
                 (&update.metadata.name, needed)
             else {
                 continue;
             };
             self.reboots
-                .get_or_create(&OfNode { node: name.clone() })
-                .set(i64::from(needed == Answer::Yes));
+                .get_or_create(&NodeLabel { node: name.clone() })
+                .set(i64::from(needed == Tristate::Yes));
         }
     }
 
-    /// Shows the status of all nodes.
-    pub(super) fn show_status(&self, status: &UpdateManagerStatus) {
+    /// Updates the metrics for the stage, update status and held-back items of all nodes.
+    pub(super) fn record_status(&self, status: &UpdateManagerStatus) {
         self.stages.clear();
-        self.standing.clear();
+        self.node_status.clear();
         self.held_back.clear();
         for hold in &status.crash_holds {
             let items = hold.packages.len() + hold.patches.len();
             let node = hold.node.clone();
             self.held_back
-                .get_or_create(&OfNode { node })
+                .get_or_create(&NodeLabel { node })
                 .inc_by(i64::try_from(items).unwrap_or(i64::MAX));
         }
         for NodeStatus {
@@ -267,8 +270,8 @@ impl ControllerMetrics {
                     .as_ref()
                     .map(ToString::to_string)
                     .unwrap_or_default();
-                self.standing
-                    .get_or_create(&StandingLabel {
+                self.node_status
+                    .get_or_create(&StatusLabel {
                         kind,
                         status: items.status.to_string(),
                         reason,

@@ -1,9 +1,9 @@
-//! The controller: makes a `NodeUpdate` for each node, gives it a stage, updates the nodes in their
-//! turn, and says in the `UpdateManager` how all of them stand.
+//! The controller creates a `NodeUpdate` for each node, assigns the update stages, runs the rolling
+//! update, and reports the status of all nodes in the `UpdateManager`.
 //!
-//! It is not kube's `Controller` with a queue of objects: what is done to one node depends on all
-//! the others (how many may be away, stages, holds), so each pass plans for all of them from one
-//! snapshot, and thousands of changes at once are one pass.
+//! The controller does not use kube's `Controller` with a per-object queue, because the action for
+//! one node depends on all other nodes (concurrency limits, stages and holds). Each pass plans for
+//! all nodes from one snapshot, so thousands of simultaneous changes cause a single pass.
 
 mod alert_silences;
 mod channel_watch;
@@ -14,8 +14,8 @@ mod observed;
 mod pacing;
 mod plan_watch;
 mod reconcile;
+mod rollout_status_publisher;
 mod shutdown;
-mod standing_publisher;
 mod status_page;
 mod status_patch;
 mod status_throttle;
@@ -40,6 +40,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 use updates::api::{NodeUpdate, UpdateManager, UpdateManagerStatus};
 use updates::names;
 use updates::planner::spec_patch;
@@ -51,13 +52,13 @@ use self::channel_watch::ChannelWatch;
 use self::executor::{ExecutionResult, Executor, UpdateEvent};
 use self::k3s_rollout::{RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
-use self::observed::{ManagerView, NodeView, ObservedCluster, SentNode, node_updates};
+use self::observed::{ManagerView, NodeView, ObservedCluster, PartialNode, node_updates};
 use self::pacing::{NodeStep, Pace, PassSummary};
 use self::plan_watch::PlanWatch;
 use self::reconcile::{
     EventRecord, PendingWrites, PlanStatusWrite, SpecChange, StatusWrite, plan_writes,
 };
-use self::standing_publisher::StandingPublisher;
+use self::rollout_status_publisher::RolloutStatusPublisher;
 use self::status_patch::StatusPatch;
 use self::status_throttle::{StatusThrottle, json_size};
 use self::store::ObjectStore;
@@ -68,18 +69,18 @@ use crate::{LEASE, PodContext};
 
 pub use self::executor::{drain_rules, updating_nodes};
 
-/// A watch ends by itself after so many seconds and is begun anew: one whose server died would be
-/// silent for ever.
-const WATCH: u32 = 60;
-/// Writes at once.
-const WRITES: usize = 16;
+/// The timeout in seconds after which a watch is restarted. Without a timeout, a watch on a failed
+/// API server would hang forever.
+const WATCH_TIMEOUT_SECONDS: u32 = 60;
+/// The maximum number of concurrent writes to the Kubernetes API.
+const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// Leads when no other does, until it is told to stop. It carries out the Plans of
-/// system-upgrade-controller's API in the namespace `plans`, too.
+/// Acquires the leader Lease and runs the controller until `stop` is cancelled. If `plans` is set,
+/// also executes the upgrade Plans of the system-upgrade-controller API in that namespace.
 ///
 /// # Errors
-/// When this is no pod, its port is taken, or the lead is lost: the kubelet starts it anew, with
-/// nothing in its memory.
+/// Fails if the process is not running in a pod, if the health port is in use, or if the leadership
+/// is lost. The kubelet then restarts the controller with empty caches.
 pub async fn run_controller(
     pod: &PodContext,
     plans: Option<&PlanNamespace>,
@@ -97,27 +98,33 @@ pub async fn run_controller(
         "controller started"
     );
     heartbeat.set_ready();
-    let mut lead = std::pin::pin!(ClusterLease::acquire_leadership(
-        &clients.asking,
-        &clients.watching,
+    let mut election = std::pin::pin!(ClusterLease::acquire_leadership(
+        &clients.request_client,
+        &clients.watch_client,
         names::NAMESPACE,
         LEASE,
         &pod.name
     ));
     let lease = loop {
         tokio::select! {
-            lease = &mut lead => break lease,
+            lease = &mut election => break lease,
             () = stop.cancelled() => return Ok(()),
             () = tokio::time::sleep(HEARTBEAT_INTERVAL) => heartbeat.beat(),
         }
     };
     tracing::info!("acquired the leader Lease");
-    metrics.leads.set(1);
+    metrics.is_leader.set(1);
     let mut executor = Executor::new(&clients);
     let leader = LeadingController::new(&clients, pod, metrics, heartbeat.clone());
-    let plans = plans
-        .map(|namespace| PlanWatch::start(&clients.watching, namespace, &leader.changed, WATCH));
-    let ended = tokio::select! {
+    let plans = plans.map(|namespace| {
+        PlanWatch::start(
+            &clients.watch_client,
+            namespace,
+            &leader.changed,
+            WATCH_TIMEOUT_SECONDS,
+        )
+    });
+    let result = tokio::select! {
         () = leader.reconcile_loop(&lease, &mut executor, plans, stop) => Ok(()),
         never = status_page::serve_page(&clients, || leader.watched_cluster()) => match never {},
         () = lease.until_lost() => Err(Error::failed(
@@ -125,13 +132,13 @@ pub async fn run_controller(
         )),
     };
     heartbeat.set_stopping();
-    // the next one need not wait until it has expired
+    // Release the Lease, so that the next leader does not have to wait for the expiry.
     lease.release().await;
     executor.finish_notifications().await;
-    ended
+    result
 }
 
-/// The controller that leads.
+/// The state of the controller after acquiring the leader Lease.
 struct LeadingController {
     nodes: ObjectStore<NodeView>,
     updates: ObjectStore<NodeUpdate>,
@@ -146,7 +153,8 @@ struct LeadingController {
     heartbeat: Arc<Heartbeat>,
 }
 
-/// The way of all nodes to another k3s; None: as it was.
+/// Plans the upgrade of all nodes to the target k3s version. Returns `None` if the rollout stays
+/// unchanged.
 fn k3s_rollout(
     cluster: &ObservedCluster,
     channels: &mut ChannelWatch,
@@ -162,21 +170,21 @@ fn k3s_rollout(
     plan_rollout(target, &known, cluster, before, now)
 }
 
-/// Something that is to be written to a node's `NodeUpdate`.
+/// A pending creation or spec change of a node's `NodeUpdate`.
 enum PendingWrite<'a> {
     Create(&'a NodeUpdate),
     Change(&'a SpecChange),
 }
 
 impl LeadingController {
-    /// Begins to watch.
+    /// Creates the controller and starts the watches.
     fn new(
         clients: &ClusterClients,
         pod: &PodContext,
         metrics: ControllerMetrics,
         heartbeat: Arc<Heartbeat>,
     ) -> Self {
-        let watching = &clients.watching;
+        let watch_client = &clients.watch_client;
         let changed = Arc::new(Notify::new());
         let (nodes, updates, managers, slots) = (
             ObjectStore::new(),
@@ -184,22 +192,23 @@ impl LeadingController {
             ObjectStore::new(),
             ObjectStore::new(),
         );
-        let config = watcher::Config::default().timeout(WATCH);
-        let api = Api::<SentNode>::all_with(watching.clone(), &ApiResource::erase::<Node>(&()));
+        let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
+        let api =
+            Api::<PartialNode>::all_with(watch_client.clone(), &ApiResource::erase::<Node>(&()));
         nodes.follow_watch(
             "nodes",
             watcher::watcher(api, config.clone()).default_backoff(),
             NodeView::of,
             &changed,
         );
-        let api = Api::<NodeUpdate>::namespaced(watching.clone(), names::NAMESPACE);
+        let api = Api::<NodeUpdate>::namespaced(watch_client.clone(), names::NAMESPACE);
         updates.follow_watch(
             "NodeUpdates",
             watcher::watcher(api, config.clone()).default_backoff(),
             node_updates(),
             &changed,
         );
-        let api = Api::<Lease>::namespaced(watching.clone(), names::NAMESPACE);
+        let api = Api::<Lease>::namespaced(watch_client.clone(), names::NAMESPACE);
         slots.follow_watch(
             "Leases",
             watcher::watcher(api, config.clone().labels(executor::LABEL)).default_backoff(),
@@ -207,14 +216,14 @@ impl LeadingController {
             &changed,
         );
         let api = Api::<DynamicObject>::namespaced_with(
-            watching.clone(),
+            watch_client.clone(),
             names::NAMESPACE,
             &ApiResource::erase::<UpdateManager>(&()),
         );
-        let only = config.fields(&format!("metadata.name={}", names::INSTANCE));
+        let by_name = config.fields(&format!("metadata.name={}", names::INSTANCE));
         managers.follow_watch(
             "the UpdateManager",
-            watcher::watcher(api, only).default_backoff(),
+            watcher::watcher(api, by_name).default_backoff(),
             ManagerView::of,
             &changed,
         );
@@ -225,16 +234,16 @@ impl LeadingController {
             slots,
             changed,
             silences: SilenceKeeper::start(),
-            node_updates: Api::namespaced(clients.asking.clone(), names::NAMESPACE),
-            client: clients.asking.clone(),
+            node_updates: Api::namespaced(clients.request_client.clone(), names::NAMESPACE),
+            client: clients.request_client.clone(),
             pod: pod.clone(),
             metrics,
             heartbeat,
         }
     }
 
-    /// Reconciles after each change, and periodically because windows open and delays expire.
-    /// Returns after `stop` is cancelled.
+    /// Runs a reconcile pass after each change of a watched object, and periodically because
+    /// maintenance windows open and delays expire. Returns after `stop` is cancelled.
     async fn reconcile_loop(
         &self,
         lease: &ClusterLease,
@@ -244,8 +253,8 @@ impl LeadingController {
     ) {
         let (mut pace, mut throttle) = (Pace::STARTING, StatusThrottle::default());
         let mut channels = ChannelWatch::new(&self.changed);
-        let mut earlier = UpstreamClusters::new(&self.client, &self.changed);
-        let mut publisher = StandingPublisher::default();
+        let mut upstream = UpstreamClusters::new(&self.client, &self.changed);
+        let mut publisher = RolloutStatusPublisher::default();
         loop {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -256,7 +265,7 @@ impl LeadingController {
                 return;
             }
             self.heartbeat.beat();
-            let cluster = self.observed_cluster(plans.as_mut(), &mut earlier);
+            let cluster = self.observed_cluster(plans.as_mut(), &mut upstream);
             let pass = self.reconcile_once(
                 cluster,
                 lease,
@@ -264,7 +273,8 @@ impl LeadingController {
                 (&mut channels, &mut publisher),
                 &mut throttle,
             );
-            pace = match shutdown::finish_pass(Box::pin(pass), stop).await {
+            let pass = Box::pin(pass).instrument(tracing::debug_span!("reconcile"));
+            pace = match shutdown::finish_pass(pass, stop).await {
                 None => return,
                 Some(Ok(pace)) => pace,
                 Some(Err(e)) => {
@@ -275,7 +285,8 @@ impl LeadingController {
         }
     }
 
-    /// Cluster as the watches of its own objects have it; None as long as not all of it is known.
+    /// Returns the cluster state from the watch caches, without upgrade Plans and upstream
+    /// clusters. Returns `None` until all watches have listed their objects.
     fn watched_cluster(&self) -> Option<ObservedCluster> {
         Some(ObservedCluster {
             manager: self.managers.current_objects()?.remove(names::INSTANCE),
@@ -286,18 +297,19 @@ impl LeadingController {
         })
     }
 
-    /// The watched cluster with its Plans, and with what earlier clusters say.
+    /// Returns the watched cluster state, including the upgrade Plans and the reports of upstream
+    /// clusters.
     fn observed_cluster(
         &self,
         plans: Option<&mut PlanWatch>,
-        earlier: &mut UpstreamClusters,
+        upstream: &mut UpstreamClusters,
     ) -> Option<ObservedCluster> {
         let cluster = self.watched_cluster()?;
         let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
-        let authorities = spec.and_then(|spec| spec.ca_bundle.as_ref());
-        let plans = plans.map_or_else(BTreeMap::new, |plans| plans.current(authorities));
+        let ca_bundle = spec.and_then(|spec| spec.ca_bundle.as_ref());
+        let plans = plans.map_or_else(BTreeMap::new, |plans| plans.current(ca_bundle));
         let cluster_reports =
-            spec.map_or_else(Vec::new, |spec| earlier.current(&spec.upstream_clusters));
+            spec.map_or_else(Vec::new, |spec| upstream.current(&spec.upstream_clusters));
         Some(ObservedCluster {
             plans,
             cluster_reports,
@@ -305,20 +317,21 @@ impl LeadingController {
         })
     }
 
-    /// Runs one pass, which plans, executes and writes. Returns the delays before the next pass.
+    /// Runs one reconcile pass, which decides the next step of each node, executes the steps and
+    /// writes the changed objects. Returns the delays before the next pass.
     async fn reconcile_once(
         &self,
         cluster: Option<ObservedCluster>,
         lease: &ClusterLease,
         executor: &mut Executor,
-        (channels, publisher): (&mut ChannelWatch, &mut StandingPublisher),
+        (channels, publisher): (&mut ChannelWatch, &mut RolloutStatusPublisher),
         throttle: &mut StatusThrottle,
     ) -> Result<Pace> {
         let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
             return Ok(Pace::STARTING);
         };
         self.silences.follow(&cluster);
-        let (began, now, slots) = (
+        let (started, now, slots) = (
             Instant::now(),
             Timestamp::now(),
             executor::seen_slots(&slots),
@@ -326,26 +339,27 @@ impl LeadingController {
         let decided = executor.decide_next(&cluster, &slots, now).await;
         let rollout = k3s_rollout(&cluster, channels, now);
         let mut plan = plan_writes(&cluster, Some(&decided), rollout.as_ref(), now);
-        self.metrics.passes.observe(began.elapsed().as_secs_f64());
-        if let Some(standing) = &decided.standings.cluster {
-            publisher.publish(&self.client, standing, now).await;
+        self.metrics.passes.observe(started.elapsed().as_secs_f64());
+        if let Some(rollout_status) = &decided.standings.cluster {
+            publisher.publish(&self.client, rollout_status, now).await;
         }
         if let Some(status) = plan
-            .standing
+            .status_write
             .as_ref()
             .map(|s| &s.status)
             .or(cluster.manager.as_ref().map(|m| &m.status))
         {
-            self.metrics.show_status(status);
+            self.metrics.record_status(status);
         }
         if let Some(spec) = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok()) {
-            self.metrics.show_bans(spec);
+            self.metrics.record_bans(spec);
         }
         self.metrics
-            .show_updates(cluster.updates.values().map(AsRef::as_ref));
-        self.metrics.show_deadlines(&cluster, now);
-        let rest = throttle.remaining_delay(Instant::now());
-        let waits = !rest.is_zero() && plan.standing.take_if(|s| !s.awaited).is_some();
+            .record_updates(cluster.updates.values().map(AsRef::as_ref));
+        self.metrics.record_deadlines(&cluster, now);
+        let delay = throttle.remaining_delay(Instant::now());
+        let is_throttled =
+            !delay.is_zero() && plan.status_write.take_if(|s| !s.spec_changed).is_some();
         let pace = |has_pod_result| {
             let nodes = decided.nodes.iter().map(|(name, next)| NodeStep {
                 next,
@@ -357,84 +371,85 @@ impl LeadingController {
                 acted: !decided.is_idle(),
                 has_pod_result,
                 needs_watch_sync: decided.needs_watch_sync(&cluster),
-                status_delay: waits.then_some(rest),
+                status_delay: is_throttled.then_some(delay),
             };
             Pace::after_pass(nodes, &pass)
         };
         if plan.is_empty() && decided.is_idle() {
             return Ok(pace(false));
         }
-        lease.still_ours().await?;
-        let acted = executor
+        lease.ensure_held().await?;
+        let executed = executor
             .execute_decisions(&cluster, &slots, &decided, now, || self.heartbeat.beat())
             .await;
-        if acted.learnt {
-            // the status has the crash holds: it is written when those are known here
-            plan.standing = None;
+        if executed.crash_recorded {
+            // The status contains the crash holds. Skip the status write until the watch reports
+            // the new holds.
+            plan.status_write = None;
         }
         let written = self.write_changes(&cluster, &plan, throttle).await;
-        self.announce_events(&cluster, executor, &acted).await;
+        self.announce_events(&cluster, executor, &executed).await;
         written.map_err(|e| {
             Error::failed(format!(
                 "cannot write all changes to the Kubernetes API: {}",
                 k3s::describe_api_error(&e)
             ))
         })?;
-        acted.failed.map_or(Ok(()), Err)?;
-        Ok(pace(acted.has_pod_result))
+        executed.failed.map_or(Ok(()), Err)?;
+        Ok(pace(executed.has_pod_result))
     }
 
-    /// Says what happened to the updates of nodes: in Events, to whom it is notified, and to
-    /// Prometheus.
+    /// Reports the events of node updates as Kubernetes Events, webhook notifications and
+    /// Prometheus metrics.
     async fn announce_events(
         &self,
         cluster: &ObservedCluster,
         executor: &mut Executor,
-        acted: &ExecutionResult,
+        executed: &ExecutionResult,
     ) {
-        for happening in &acted.happenings {
+        for event in &executed.update_events {
             self.heartbeat.beat();
-            self.metrics.count_event(happening.reason);
-            executor.notify_event(cluster, happening);
+            self.metrics.count_event(event.reason);
+            executor.notify_event(cluster, event);
             let UpdateEvent {
                 node, reason, note, ..
-            } = happening;
-            let warns = !matches!(*reason, "UpdateStarted" | "UpdateSucceeded");
+            } = event;
+            let is_warning = !matches!(*reason, "UpdateStarted" | "UpdateSucceeded");
             self.write_event(
                 cluster,
                 &EventRecord {
                     node: Some(node.clone()),
                     reason: (*reason).to_owned(),
-                    warns,
+                    is_warning,
                     note: note.clone(),
                 },
             )
             .await;
         }
-        if !acted.unbanned.is_empty() {
-            let over: Vec<_> = acted.unbanned.iter().map(ToString::to_string).collect();
+        if !executed.unbanned.is_empty() {
+            let expired: Vec<_> = executed.unbanned.iter().map(ToString::to_string).collect();
             self.write_event(
                 cluster,
                 &EventRecord {
                     node: None,
                     reason: "BansExpired".into(),
-                    warns: false,
+                    is_warning: false,
                     note: format!(
                         "bans expired, so these packages and live patches can be installed again: \
                          {}",
-                        over.join(", ")
+                        expired.join(", ")
                     ),
                 },
             )
             .await;
         }
-        if let Some(note) = &acted.banned {
+        if let Some(note) = &executed.banned {
             self.write_event(
                 cluster,
                 &EventRecord {
                     node: None,
                     reason: "ItemsBanned".into(),
-                    warns: true,
+                    is_warning: true,
                     note: note.clone(),
                 },
             )
@@ -442,20 +457,20 @@ impl LeadingController {
         }
     }
 
-    /// Writes all of it, or as much as there is before the API is away; answers with the first
-    /// failure.
+    /// Writes the pending changes of a reconcile pass to the Kubernetes API, and returns the first
+    /// error. Stops writing `NodeUpdate` objects after a transient API error.
     async fn write_changes(
         &self,
         cluster: &ObservedCluster,
         plan: &PendingWrites,
         throttle: &mut StatusThrottle,
     ) -> kube::Result<()> {
-        let mut standing = match &plan.standing {
-            Some(standing) => self.write_status(cluster, standing, throttle).await,
+        let mut status_result = match &plan.status_write {
+            Some(write) => self.write_status(cluster, write, throttle).await,
             None => Ok(()),
         };
         for plan in &plan.plans {
-            standing = standing.and(self.write_plan_status(plan).await);
+            status_result = status_result.and(self.write_plan_status(plan).await);
         }
         let writes = plan
             .create
@@ -463,41 +478,43 @@ impl LeadingController {
             .map(PendingWrite::Create)
             .chain(plan.change.iter().map(PendingWrite::Change));
         let results = futures::stream::iter(writes.map(|write| self.write_one(cluster, write)))
-            .buffer_unordered(WRITES);
-        let others = results.map(|done| match done {
+            .buffer_unordered(MAX_CONCURRENT_WRITES);
+        let others = results.map(|result| match result {
             Err(e) if k3s::is_transient(&e) => Err(e),
-            done => Ok(done),
+            result => Ok(result),
         });
         let others = others
-            .try_fold(Ok(()), |first, done| {
-                std::future::ready(Ok(first.and(done)))
+            .try_fold(Ok(()), |first, result| {
+                std::future::ready(Ok(first.and(result)))
             })
             .await;
-        standing.and(others.and_then(|done| done))
+        status_result.and(others.and_then(|result| result))
     }
 
     async fn write_status(
         &self,
         cluster: &ObservedCluster,
-        standing: &StatusWrite,
+        write: &StatusWrite,
         throttle: &mut StatusThrottle,
     ) -> kube::Result<()> {
         let api = Request::new(UpdateManager::url_path(&(), Some(names::NAMESPACE)));
         let manager = cluster.manager.as_ref();
         let unknown = UpdateManagerStatus::default();
         let before = manager.map_or(&unknown, |m| &m.status);
-        let (how, patch) = (
+        let (params, patch) = (
             PatchParams::apply(names::CONTROLLER_MANAGER),
-            StatusPatch::new(before, &standing.status).map_err(kube::Error::SerdeError)?,
+            StatusPatch::new(before, &write.status).map_err(kube::Error::SerdeError)?,
         );
         let request = api
-            .patch_subresource("status", names::INSTANCE, &how, &Patch::Merge(patch))
+            .patch_subresource("status", names::INSTANCE, &params, &Patch::Merge(patch))
             .map_err(kube::Error::BuildRequest)?;
-        // the answer is as large as what was written, and the watch says it again
+        // Ignore the response, which is as large as the status. The watch delivers the same object.
         self.count_write(self.client.request::<IgnoredAny>(request).await.map(drop))?;
-        throttle.record_write(json_size(&standing.status), Instant::now());
-        futures::stream::iter(&standing.news)
-            .for_each_concurrent(WRITES, |news| self.write_event(cluster, news))
+        throttle.record_write(json_size(&write.status), Instant::now());
+        futures::stream::iter(&write.events)
+            .for_each_concurrent(MAX_CONCURRENT_WRITES, |record| {
+                self.write_event(cluster, record)
+            })
             .await;
         Ok(())
     }
@@ -505,9 +522,13 @@ impl LeadingController {
     async fn write_plan_status(&self, write: &PlanStatusWrite) -> kube::Result<()> {
         let PlanStatusWrite { plan, status } = write;
         let api = Api::<UpgradePlan>::namespaced(self.client.clone(), &plan.namespace);
-        let how = PatchParams::apply(names::CONTROLLER_MANAGER);
+        let params = PatchParams::apply(names::CONTROLLER_MANAGER);
         let patch = Patch::Merge(json!({ "status": status }));
-        self.count_write(api.patch_status(&plan.name, &how, &patch).await.map(drop))
+        self.count_write(
+            api.patch_status(&plan.name, &params, &patch)
+                .await
+                .map(drop),
+        )
     }
 
     async fn write_one(
@@ -515,16 +536,17 @@ impl LeadingController {
         cluster: &ObservedCluster,
         write: PendingWrite<'_>,
     ) -> kube::Result<()> {
-        let done = match write {
+        let result = match write {
             PendingWrite::Create(update) => {
-                let ours = PostParams {
+                let params = PostParams {
                     field_manager: Some(names::CONTROLLER_MANAGER.into()),
                     ..PostParams::default()
                 };
-                self.node_updates.create(&ours, update).await.map(drop)
+                self.node_updates.create(&params, update).await.map(drop)
             }
             PendingWrite::Change(SpecChange { node, spec, .. }) => {
-                // what is under way is in both the same, and so not in the patch
+                // The transaction is equal in both specs, so the patch does not include the
+                // transaction.
                 let Some(patch) = cluster
                     .updates
                     .get(node)
@@ -532,28 +554,30 @@ impl LeadingController {
                 else {
                     return Ok(());
                 };
-                let how = PatchParams::apply(names::CONTROLLER_MANAGER);
+                let params = PatchParams::apply(names::CONTROLLER_MANAGER);
                 self.node_updates
-                    .patch_metadata(node, &how, &Patch::Merge(&patch))
+                    .patch_metadata(node, &params, &Patch::Merge(&patch))
                     .await
                     .map(drop)
             }
         };
         self.heartbeat.beat();
-        self.count_write(done)?;
+        self.count_write(result)?;
         if let PendingWrite::Change(SpecChange {
-            news: Some(news), ..
+            event: Some(record),
+            ..
         }) = write
         {
-            self.write_event(cluster, news).await;
+            self.write_event(cluster, record).await;
         }
         Ok(())
     }
 
-    /// Counts a write. An object that is there already, or gone by now, is no failure: the watch
-    /// says so.
-    fn count_write(&self, done: kube::Result<()>) -> kube::Result<()> {
-        match done {
+    /// Counts a successful or failed API write in the metrics, and returns the result. HTTP 404 and
+    /// 409 are not counted and become `Ok`, because the watch will report the deleted or existing
+    /// object.
+    fn count_write(&self, result: kube::Result<()>) -> kube::Result<()> {
+        match result {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             Ok(()) => {
                 self.metrics.writes.inc();
@@ -566,10 +590,15 @@ impl LeadingController {
         }
     }
 
-    /// An Event on a node or on the `UpdateManager`. Nobody's work depends on it.
-    async fn write_event(&self, cluster: &ObservedCluster, news: &EventRecord) {
-        tracing::info!(node = news.node, reason = news.reason, "{}", news.note);
-        let event = build_event(news, cluster, &self.pod, Timestamp::now());
+    /// Creates an Event for a node or for the `UpdateManager`. Failures are only logged.
+    async fn write_event(&self, cluster: &ObservedCluster, record: &EventRecord) {
+        tracing::info!(
+            node = record.node,
+            reason = record.reason,
+            "{}",
+            record.note
+        );
+        let event = build_event(record, cluster, &self.pod, Timestamp::now());
         let namespace = event.metadata.namespace.clone().unwrap_or_default();
         let api = Api::namespaced(self.client.clone(), &namespace);
         if let Err(e) = api.create(&PostParams::default(), &event).await {
@@ -578,16 +607,16 @@ impl LeadingController {
     }
 }
 
-/// Builds the Kubernetes Event for a record. It is one of the core API, as the kubelet's own are:
-/// events.k8s.io of Kubernetes 1.20 refuses events on nodes.
+/// Builds the Kubernetes Event for a record. Uses the core API, like the kubelet, because
+/// `events.k8s.io` in Kubernetes 1.20 rejects Events for nodes.
 fn build_event(
-    news: &EventRecord,
+    record: &EventRecord,
     cluster: &ObservedCluster,
     pod: &PodContext,
     now: Timestamp,
 ) -> Event {
-    let involved_object = match &news.node {
-        // kubectl describe looks for a node's events by its name in the place of its UID
+    let involved_object = match &record.node {
+        // `kubectl describe` finds the Events of a node by using the node name as the UID.
         Some(node) => ObjectReference {
             api_version: Some("v1".into()),
             kind: Some("Node".into()),
@@ -608,7 +637,7 @@ fn build_event(
     Event {
         metadata: ObjectMeta {
             name: Some(format!("{name}.{:x}", now.as_nanosecond())),
-            // those on nodes are in this one
+            // Events for nodes are stored in the namespace `default`.
             namespace: Some(
                 involved_object
                     .namespace
@@ -618,9 +647,16 @@ fn build_event(
             ..ObjectMeta::default()
         },
         involved_object,
-        type_: Some(if news.warns { "Warning" } else { "Normal" }.into()),
-        reason: Some(news.reason.clone()),
-        message: Some(news.note.chars().take(1000).collect()),
+        type_: Some(
+            if record.is_warning {
+                "Warning"
+            } else {
+                "Normal"
+            }
+            .into(),
+        ),
+        reason: Some(record.reason.clone()),
+        message: Some(record.note.chars().take(1000).collect()),
         count: Some(1),
         first_timestamp: Some(Time(now)),
         last_timestamp: Some(Time(now)),

@@ -20,32 +20,32 @@ use updates::{NodeRequest, PublicationDates, names};
 use super::executor::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
 
-/// Of a Node as the API sends it, what is looked at: the rest of it, images above all, is not even
-/// taken apart.
-pub(super) type SentNode = Object<SentSpec, SentStatus>;
+/// The subset of a Node that the controller uses. The other fields, especially the image list, are
+/// not deserialized.
+pub(super) type PartialNode = Object<PartialSpec, PartialStatus>;
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct SentSpec {
+pub(super) struct PartialSpec {
     unschedulable: bool,
-    taints: Vec<SentTaint>,
+    taints: Vec<PartialTaint>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct SentTaint {
+struct PartialTaint {
     key: String,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct SentStatus {
-    conditions: Vec<SentCondition>,
-    addresses: Vec<SentAddress>,
-    node_info: SentNodeInfo,
+pub(super) struct PartialStatus {
+    conditions: Vec<PartialCondition>,
+    addresses: Vec<PartialAddress>,
+    node_info: PartialNodeInfo,
 }
 
-impl SentStatus {
-    /// The node's first internal address.
+impl PartialStatus {
+    /// Returns the node's first `InternalIP` address.
     fn internal_address(&self) -> Option<String> {
         self.addresses
             .iter()
@@ -56,12 +56,12 @@ impl SentStatus {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct SentNodeInfo {
+struct PartialNodeInfo {
     kubelet_version: String,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct SentCondition {
+struct PartialCondition {
     #[serde(rename = "type")]
     type_: String,
     status: String,
@@ -70,16 +70,16 @@ struct SentCondition {
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct SentAddress {
+struct PartialAddress {
     #[serde(rename = "type")]
     type_: String,
     address: String,
 }
 
-/// The label that k3s puts on servers with an etcd of their own.
-const ETCD: &str = "node-role.kubernetes.io/etcd";
+/// The label that k3s sets on servers that run an embedded etcd member.
+const ETCD_LABEL: &str = "node-role.kubernetes.io/etcd";
 
-/// A node.
+/// The parts of a Node that the controller caches.
 #[derive(Debug, PartialEq)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -88,31 +88,31 @@ const ETCD: &str = "node-role.kubernetes.io/etcd";
 pub(super) struct NodeView {
     pub(super) uid: String,
     pub(super) labels: BTreeMap<String, String>,
-    /// True if its condition Ready is True.
+    /// True if the node's `Ready` condition is `True`.
     pub(super) ready: bool,
     pub(super) server: bool,
-    /// True if it has a member of etcd.
+    /// True if the node runs an etcd member.
     pub(super) etcd: bool,
-    /// True if it runs the API; a witness does not.
+    /// True if the node runs the Kubernetes API server. A witness runs no API server.
     pub(super) runs_api: bool,
-    /// Node's own address.
+    /// The node's first `InternalIP` address.
     pub(super) address: Option<String>,
     pub(super) cordon: NodeCordon,
-    /// True if it has the taint of nodes that wait for their drain.
+    /// True if the node has the taint that marks nodes with a pending drain.
     pub(super) awaits_drain: bool,
-    /// Conditions by which others see that it is being updated.
+    /// The node conditions that report the maintenance to other tools.
     pub(super) maintenance: MaintenanceConditions,
     pub(super) run_requested: Option<Timestamp>,
     pub(super) request: Option<NodeRequest>,
-    /// k3s that it runs, as in `v1.37.2+k3s1`.
+    /// The k3s version that the node runs, for example `v1.37.2+k3s1`.
     pub(super) version: String,
 }
 
 impl NodeView {
-    pub(super) fn of(node: &SentNode) -> Self {
+    pub(super) fn of(node: &PartialNode) -> Self {
         let (labels, annotations) = (node.labels(), node.annotations());
         let status = node.status.as_ref();
-        let etcd = labels.contains_key(ETCD);
+        let etcd = labels.contains_key(ETCD_LABEL);
         Self {
             uid: node.uid().unwrap_or_default(),
             ready: status.is_some_and(|s| {
@@ -123,7 +123,7 @@ impl NodeView {
             server: Role::of_node(labels) == Role::Server,
             etcd,
             runs_api: Role::runs_api(labels),
-            address: status.and_then(SentStatus::internal_address),
+            address: status.and_then(PartialStatus::internal_address),
             cordon: NodeCordon::of(node.spec.unschedulable, annotations.get(k3s::CORDON)),
             awaits_drain: node
                 .spec
@@ -134,7 +134,8 @@ impl NodeView {
                 status
                     .iter()
                     .flat_map(|s| &s.conditions)
-                    // somebody else's are not ours to take back
+                    // Ignore conditions that other tools set, so that the controller never resets
+                    // them.
                     .filter(|c| c.status == "True" && c.reason == MaintenanceConditions::REASON)
                     .map(|c| c.type_.as_str()),
             ),
@@ -150,7 +151,8 @@ impl NodeView {
     }
 }
 
-/// Of `NodeUpdate`s what the controller looks at, with the ages that builds have in the fleet.
+/// Returns a function that reduces a `NodeUpdate` to the fields that the controller uses. The
+/// function also replaces the publication dates of builds with the dates known across all nodes.
 pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
     let mut builds = PublicationDates::default();
     move |object| {
@@ -162,8 +164,8 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
         } = object.metadata.clone();
         let mut status = object.status.clone();
         if let Some(status) = &mut status {
-            let (node, made) = (name.as_deref().unwrap_or_default(), creation_timestamp);
-            builds.settle_dates(node, status, made.map(|t| t.0), Timestamp::now());
+            let (node, created_at) = (name.as_deref().unwrap_or_default(), creation_timestamp);
+            builds.settle_dates(node, status, created_at.map(|t| t.0), Timestamp::now());
             if let Some(download) = &mut status.download {
                 builds.share_names(&mut download.skipped_packages);
             }
@@ -184,16 +186,17 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
     }
 }
 
-/// The `UpdateManager`. Its schema is kept to by the API, but one that was stored under an older
-/// schema may say anything.
+/// The cached state of the `UpdateManager`. The API server validates the schema, but an object that
+/// was stored under an older schema can be invalid.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ManagerView {
     pub(super) uid: Option<String>,
     pub(super) generation: Option<i64>,
-    /// Settings, or the reason why they are not understood.
+    /// The parsed spec of the `UpdateManager`, or the parse error.
     pub(super) spec: Result<UpdateManagerSpec, String>,
     pub(super) check_requested: Option<String>,
-    /// Time of the oldest ban after a crash.
+    /// The time at which the oldest crash ban in the `UpdateManager` was created. `None` if no
+    /// crash ban exists.
     pub(super) oldest_ban: Option<Timestamp>,
     pub(super) status: UpdateManagerStatus,
 }
@@ -209,12 +212,13 @@ impl ManagerView {
             generation: object.metadata.generation,
             spec: spec.map_err(|e| e.to_string()),
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
-            // the status of thousands of nodes is not copied for it
+            // Pass only the annotations and the spec, to avoid copying the status of thousands of
+            // nodes.
             oldest_ban: oldest_ban(&json!({
                 "metadata": { "annotations": object.metadata.annotations },
                 "spec": object_field(object, "spec"),
             })),
-            // one that is not understood is written anew
+            // An invalid status is treated as empty and is rewritten.
             status: object_field(object, "status")
                 .and_then(|status| UpdateManagerStatus::deserialize(status).ok())
                 .unwrap_or_default(),
@@ -222,43 +226,46 @@ impl ManagerView {
     }
 }
 
-/// A top-level field of an object, unless it is missing or null.
+/// Returns a top-level field of an object, or `None` if the field is missing or null.
 fn object_field<'o>(object: &'o DynamicObject, name: &str) -> Option<&'o serde_json::Value> {
     object.data.get(name).filter(|part| !part.is_null())
 }
 
-/// All that is known, by name.
+/// A snapshot of all objects that the controller observes. The maps are keyed by object name.
 pub(super) struct ObservedCluster {
-    /// The one `UpdateManager`, once somebody made it.
+    /// The `UpdateManager` singleton. `None` if the object has not been created.
     pub(super) manager: Option<Arc<ManagerView>>,
     pub(super) nodes: BTreeMap<String, Arc<NodeView>>,
     pub(super) updates: BTreeMap<String, Arc<NodeUpdate>>,
-    /// Plans, where the operator carries them out.
+    /// The upgrade Plans by name, each with the result of resolving the release. Empty unless the
+    /// operator executes upgrade Plans.
     pub(super) plans: BTreeMap<String, ReleasedPlan>,
-    /// Answers of earlier clusters.
+    /// The latest rollout status reports of the upstream clusters, which are updated before this
+    /// cluster.
     pub(super) cluster_reports: Vec<ClusterReport>,
 }
 
 impl ObservedCluster {
-    /// The `NodeUpdate` of the node with this name and UID. One of a namesake that is gone goes
-    /// with that; until then the new node has none.
+    /// Returns the `NodeUpdate` of the node with this name and UID. A recreated node has no
+    /// `NodeUpdate` until the object of the deleted node with the same name is garbage-collected.
     pub(super) fn node_update_of(&self, name: &str, uid: &str) -> Option<&NodeUpdate> {
         let update = self.updates.get(name)?;
         update.belongs_to(uid).then_some(update.as_ref())
     }
 
-    /// Phase of a node's update; None without one.
+    /// Returns the phase of a node's update, or `None` if no update is in progress.
     pub(super) fn phase_of(&self, name: &str) -> Option<Phase> {
         Some(self.updates.get(name)?.spec.transaction.as_ref()?.phase)
     }
 
-    /// The last report of each node whose agent has made one.
+    /// Returns the latest status of each node whose update agent has reported a status.
     pub(super) fn reports(&self) -> impl Iterator<Item = (&str, &NodeUpdateStatus)> {
         let updates = self.updates.iter();
         updates.filter_map(|(name, update)| Some((name.as_str(), update.status.as_ref()?)))
     }
 
-    /// The reports of servers that are ready: what one said before it was lost holds no more.
+    /// Returns the status reports of the servers that are ready. The report of a server that is not
+    /// ready may be outdated.
     pub(super) fn server_reports(&self) -> impl Iterator<Item = (&str, &NodeUpdateStatus)> {
         self.reports().filter(|(name, _)| {
             self.nodes
@@ -267,8 +274,9 @@ impl ObservedCluster {
         })
     }
 
-    /// Number of nodes that are not up to date, and whose last update did not come to a good end. A
-    /// backoff stays where somebody has installed by hand what failed.
+    /// Returns the number of nodes that have both pending updates and a backoff from an
+    /// unsuccessful update. The backoff alone is not sufficient, because a backoff remains after a
+    /// user installs the failed update manually.
     pub(super) fn failed_nodes(&self) -> usize {
         let nodes = self
             .manager
@@ -283,7 +291,8 @@ impl ObservedCluster {
             .count()
     }
 
-    /// Time since which the oldest security fix is there that a node lacks.
+    /// Returns the time at which the oldest security fix that any node lacks became available.
+    /// Returns `None` if no node lacks a security fix.
     pub(super) fn oldest_missing_fix(&self) -> Option<Timestamp> {
         let fixes = self
             .reports()
@@ -291,7 +300,9 @@ impl ObservedCluster {
         fixes.map(|fix| fix.since.0).min()
     }
 
-    /// The snapshots in the stores, by the server that knows the newest; None without a schedule.
+    /// Returns the state of the etcd snapshots in the backup targets, as reported by a ready
+    /// server. Prefers a report that is not overdue, and then the report with the newest snapshot.
+    /// Returns `None` if no ready server reports scheduled snapshots.
     pub(super) fn stored_snapshots(&self, now: Timestamp) -> Option<&StoredSnapshots> {
         let known = self
             .server_reports()
@@ -305,9 +316,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_what_it_says() {
+    fn parses_the_relevant_fields_of_a_node() {
         let of = |node: serde_json::Value| {
-            NodeView::of(&serde_json::from_value::<SentNode>(node).unwrap())
+            NodeView::of(&serde_json::from_value::<PartialNode>(node).unwrap())
         };
         let mut node = json!({
             "metadata": { "name": "h1", "uid": "u", "labels": { "node-role.kubernetes.io/master": "true", "node-role.kubernetes.io/etcd": "true" } },
@@ -341,7 +352,7 @@ mod tests {
             (NodeCordon::Theirs, "2026-11-21T12:00:00Z".parse().ok())
         );
         node["metadata"]["annotations"] =
-            json!({ k3s::CORDON: names::CORDONED_FOR, names::RUN_ANNOTATION: "now" });
+            json!({ k3s::CORDON: names::UPDATE_CORDON_REASON, names::RUN_ANNOTATION: "now" });
         node["status"]["conditions"][1]["status"] = json!("Unknown");
         node["metadata"]["labels"] = json!({});
         let view = of(node);
@@ -364,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_that_is_not_understood_is_no_reason_to_stop() {
+    fn tolerates_an_invalid_spec_and_status() {
         let of =
             |object| ManagerView::of(&serde_json::from_value::<DynamicObject>(object).unwrap());
         let base = json!({ "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "UpdateManager", "metadata": { "name": "default" } });

@@ -1,4 +1,4 @@
-//! The delays between two reconcile passes. Pure.
+//! Computes the delays between two reconcile passes, without any I/O.
 
 use std::time::Duration;
 
@@ -8,27 +8,30 @@ use updates::planner::{NextStep, PlanAction};
 
 use crate::health_server::HEARTBEAT_INTERVAL;
 
-/// A pass plans for all nodes, so a larger cluster collects more changes for one pass.
+/// The debounce time per node before a reconcile pass. A pass plans for all nodes, so a larger
+/// cluster collects more changes for one pass.
 const DEBOUNCE_PER_NODE: Duration = Duration::from_millis(1);
-/// The debounce of a large cluster, in which thousands of update agents can report at once.
+/// The maximum debounce time before a reconcile pass. In a large cluster, thousands of update
+/// agents can report at once.
 const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
 /// The interval between two rounds of a drain. The controller does not watch pods.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval for all other state without a watch, such as Jobs and the health of etcd.
+/// The interval between two reconcile passes while the controller waits for state that no watch
+/// reports, such as Jobs and the health of etcd. Drains have a separate interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a failed pass.
+/// The pause after a failed reconcile pass.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The delays before the next pass.
+/// The delays before the controller's next reconcile pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pace {
-    /// The time until the next pass if no watched object changes.
+    /// The time until the next reconcile pass if no watched object changes.
     pub(super) pause: Duration,
-    /// The time from a change of a watched object until the next pass.
+    /// The time from a change of a watched object until the next reconcile pass.
     pub(super) debounce: Duration,
 }
 
-/// The state of one node in a pass.
+/// The next step and the update phase of one node in a reconcile pass.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeStep<'a> {
     pub(super) next: &'a NextStep,
@@ -36,38 +39,40 @@ pub(super) struct NodeStep<'a> {
     pub(super) phase: Option<Phase>,
 }
 
-/// The facts about a successful pass that concern no single node.
+/// The cluster-wide facts about a successful reconcile pass that determine the delay before the
+/// next pass.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PassSummary {
-    /// The time for which the planner decided.
+    /// The time that the planner used as the current time in the reconcile pass.
     pub(super) decided_at: Timestamp,
-    /// The time at which the pass finished.
+    /// The time at which the reconcile pass finished.
     pub(super) finished_at: Timestamp,
-    /// True if the planner decided on any action.
+    /// True if the planner decided on any action in the reconcile pass.
     pub(super) acted: bool,
     /// True if a check of pods or a drain has a result that the planner has not seen yet.
     pub(super) has_pod_result: bool,
     /// True if the planner would repeat an action of this pass while one of the watches lags.
     pub(super) needs_watch_sync: bool,
-    /// The time until the throttle permits a postponed write of the status.
+    /// The time until the throttle permits the postponed write of the `UpdateManager` status.
+    /// `None` if no write was postponed.
     pub(super) status_delay: Option<Duration>,
 }
 
 impl Pace {
-    /// The pace until all watches have listed their objects.
+    /// The delays between reconcile passes until all watches have listed their objects.
     pub(super) const STARTING: Self = Self {
         pause: HEARTBEAT_INTERVAL,
         debounce: MAX_DEBOUNCE,
     };
 
-    /// The pace after a failed pass. The long debounce prevents a busy loop if the pass changes a
-    /// watched object before each failure.
+    /// The delays after a failed reconcile pass. The long debounce prevents a busy loop if the pass
+    /// changes a watched object before each failure.
     pub(super) const AFTER_FAILURE: Self = Self {
         pause: RETRY_DELAY,
         debounce: MAX_DEBOUNCE,
     };
 
-    /// Returns the pace after a successful pass over `nodes`. The pause is at most
+    /// Returns the delays after a successful reconcile pass over `nodes`. The pause is at most
     /// [`HEARTBEAT_INTERVAL`].
     pub(super) fn after_pass<'a>(
         nodes: impl ExactSizeIterator<Item = NodeStep<'a>>,
@@ -92,7 +97,8 @@ impl Pace {
     }
 }
 
-/// Returns the interval for a node that waits for a change that no watch reports.
+/// Returns the polling interval for a node that waits for a change that no watch reports. Returns
+/// `None` if the node needs no polling.
 fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
     match node.next {
         NextStep::Act(PlanAction::Evict) => Some(DRAIN_INTERVAL),
@@ -108,8 +114,9 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
     }
 }
 
-/// Returns the time until a node's wait expires. An expiry that the planner has already seen does
-/// not count, because another pass would come to the same decision.
+/// Returns the time from the end of the reconcile pass until a node's wait expires, or `None` if
+/// the node has no timed wait. An expiry that the planner has already seen does not count, because
+/// another pass would come to the same decision.
 fn remaining_wait(next: &NextStep, pass: &PassSummary) -> Option<Duration> {
     let NextStep::Wait(wait) = next else {
         return None;
@@ -144,7 +151,7 @@ mod tests {
         NextStep::Wait(WaitReason {
             reason,
             until: until.map(at),
-            place: None,
+            queue_position: None,
         })
     }
 

@@ -1,5 +1,5 @@
-//! Plans of system-upgrade-controller's API as the cluster has them, with the release that each
-//! brings.
+//! Watches the upgrade Plans of the system-upgrade-controller API, and resolves the release of each
+//! Plan.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,24 +22,28 @@ use updates::{CaBundle, PlanNamespace};
 use super::executor::{error_causes, http_client};
 use super::store::ObjectStore;
 
-/// Time after which a channel is asked again (system-upgrade-controller's default).
-const POLL: Duration = Duration::from_secs(15 * 60);
+/// The interval between two queries of an upgrade Plan's channel URL. Matches the default of
+/// system-upgrade-controller.
+const POLL_INTERVAL: Duration = Duration::from_secs(15 * 60);
+/// The interval between two queries of an upgrade Plan's channel URL that has returned only errors.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A Plan, and its release or why it has none.
+/// An upgrade Plan, with either the resolved release or the reason why no release was resolved.
 pub(super) type ReleasedPlan = (Arc<ObservedPlan>, Result<PlanRelease, PlanProblem>);
 
-/// Watches of Plans, and of what their releases are made of.
+/// The watches of upgrade Plans and of the objects from which the Plans' releases are resolved.
 pub(super) struct PlanWatch {
     plans: ObjectStore<ObservedPlan>,
-    /// Digests of the Secrets in the Plans' namespace.
+    /// The digests of the Secrets in the namespace of the upgrade Plans, by Secret name.
     secrets: ObjectStore<String>,
-    /// Number of pods that system-upgrade-controller is to have.
+    /// The desired number of replicas of the system-upgrade-controller Deployment.
     foreign_controllers: ObjectStore<i32>,
-    channels: ChannelAnswers,
+    channels: ChannelCache,
 }
 
 impl PlanWatch {
-    /// Begins to watch; each watch ends after `seconds`, and is begun anew.
+    /// Starts the watches of the upgrade Plans, the Secrets and the system-upgrade-controller
+    /// Deployment in `namespace`. Each watch is restarted after a timeout of `seconds`.
     pub(super) fn start(
         client: &Client,
         namespace: &PlanNamespace,
@@ -65,10 +69,10 @@ impl PlanWatch {
             changed,
         );
         let api = Api::<Deployment>::namespaced(client.clone(), namespace.as_str());
-        let only = config.fields(&format!("metadata.name={FOREIGN_CONTROLLER}"));
+        let by_name = config.fields(&format!("metadata.name={FOREIGN_CONTROLLER}"));
         foreign_controllers.follow_watch(
             "the system-upgrade-controller Deployment",
-            watcher::watcher(api, only).default_backoff(),
+            watcher::watcher(api, by_name).default_backoff(),
             |deployment: &Deployment| {
                 let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas);
                 replicas.unwrap_or(1)
@@ -79,19 +83,19 @@ impl PlanWatch {
             plans,
             secrets,
             foreign_controllers,
-            channels: ChannelAnswers {
+            channels: ChannelCache {
                 known: Arc::default(),
-                asked: HashMap::new(),
+                queried_at: HashMap::new(),
                 changed: Arc::clone(changed),
             },
         }
     }
 
-    /// All Plans by their names; none as long as not all is known, or where
-    /// system-upgrade-controller runs: then they are its business.
+    /// Returns all upgrade Plans by name. Returns an empty map until all watches have listed their
+    /// objects, and also while system-upgrade-controller runs and therefore owns the Plans.
     pub(super) fn current(
         &mut self,
-        authorities: Option<&CaBundle>,
+        ca_bundle: Option<&CaBundle>,
     ) -> BTreeMap<String, ReleasedPlan> {
         let known = (
             self.plans.current_objects(),
@@ -110,66 +114,80 @@ impl PlanWatch {
             .collect();
         plans
             .into_iter()
-            // one that is being deleted is carried out no more
-            .filter(|(_, plan)| plan.object["metadata"]["deletionTimestamp"].is_null())
+            // Do not execute a Plan that is being deleted.
+            .filter(|(_, plan)| !plan.is_being_deleted())
             .map(|(name, plan)| {
-                let release = plan.release(&digests, |url| self.channels.answer(url, authorities));
+                let release = plan.release(&digests, |url| self.channels.latest(url, ca_bundle));
                 (name, (plan, release))
             })
             .collect()
     }
 }
 
-/// Answer of a channel: its newest version, or why there is none.
-type ChannelAnswer = Result<String, String>;
+/// The newest version in an upgrade Plan's channel, or the error from querying the channel.
+type ChannelResult = Result<String, String>;
 
-/// The last answers of the URLs of Plans' channels.
-struct ChannelAnswers {
-    known: Arc<Mutex<HashMap<String, ChannelAnswer>>>,
-    asked: HashMap<String, Instant>,
+/// A cache of the latest results from the channel URLs of upgrade Plans.
+struct ChannelCache {
+    known: Arc<Mutex<HashMap<String, ChannelResult>>>,
+    queried_at: HashMap<String, Instant>,
     changed: Arc<Notify>,
 }
 
-impl ChannelAnswers {
-    /// A channel's latest answer; it is asked again in the background when it is time.
-    fn answer(&mut self, url: &str, authorities: Option<&CaBundle>) -> Option<ChannelAnswer> {
-        if self.asked.get(url).is_none_or(|at| at.elapsed() >= POLL) {
-            self.asked.insert(url.to_owned(), Instant::now());
+impl ChannelCache {
+    /// Returns the cached result for an upgrade Plan's channel URL, or `None` until the first query
+    /// has finished. Starts a refresh in the background if a refresh is due.
+    fn latest(&mut self, url: &str, ca_bundle: Option<&CaBundle>) -> Option<ChannelResult> {
+        let cached = {
+            let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+            known.get(url).cloned()
+        };
+        let interval = match cached {
+            Some(Err(_)) => RETRY_INTERVAL,
+            Some(Ok(_)) | None => POLL_INTERVAL,
+        };
+        if self
+            .queried_at
+            .get(url)
+            .is_none_or(|at| at.elapsed() >= interval)
+        {
+            self.queried_at.insert(url.to_owned(), Instant::now());
             let (known, changed) = (Arc::clone(&self.known), Arc::clone(&self.changed));
-            let (url, authorities) = (url.to_owned(), authorities.cloned());
+            let (url, ca_bundle) = (url.to_owned(), ca_bundle.cloned());
             tokio::spawn(async move {
-                let answer = newest_version(&url, authorities.as_ref()).await;
+                let result = newest_version(&url, ca_bundle.as_ref()).await;
                 let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
-                // what was known stays true
-                if answer.is_ok() || !known.get(&url).is_some_and(Result::is_ok) {
-                    known.insert(url, answer);
+                // An error does not replace the last successful result.
+                if result.is_ok() || !known.get(&url).is_some_and(Result::is_ok) {
+                    known.insert(url, result);
                 }
                 drop(known);
                 changed.notify_one();
             });
         }
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(url).cloned()
+        cached
     }
 }
 
-/// The last part of the place that a channel redirects to; of one that does not, its own.
-async fn newest_version(url: &str, authorities: Option<&CaBundle>) -> ChannelAnswer {
-    let client = http_client(authorities).map_err(|e| e.chain())?;
-    let answer = client.get(url).send().await.map_err(error_causes)?;
-    let status = answer.status();
-    let place = if status.is_redirection() {
-        let place = answer.headers().get(http::header::LOCATION);
-        place.and_then(|place| place.to_str().ok())
+/// Returns the newest version in an upgrade Plan's channel, which is the last path segment of the
+/// URL to which the channel redirects. If the channel does not redirect, returns the last path
+/// segment of the channel URL.
+async fn newest_version(url: &str, ca_bundle: Option<&CaBundle>) -> ChannelResult {
+    let client = http_client(ca_bundle).map_err(|e| e.chain())?;
+    let response = client.get(url).send().await.map_err(error_causes)?;
+    let status = response.status();
+    let location = if status.is_redirection() {
+        let location = response.headers().get(http::header::LOCATION);
+        location.and_then(|location| location.to_str().ok())
     } else if status.is_success() {
         Some(url)
     } else {
         return Err(format!("the channel URL returned HTTP {status}"));
     };
-    let path = place.unwrap_or_default().split(['?', '#']).next();
+    let path = location.unwrap_or_default().split(['?', '#']).next();
     let last = path.unwrap_or_default().trim_end_matches('/').rsplit('/');
     match last.into_iter().next() {
-        // a release with a plus has %2B there
+        // A plus sign in the version is percent-encoded as `%2B`.
         Some(version) if !version.is_empty() => {
             let version = percent_decode_str(version).decode_utf8();
             Ok(version.map_err(|e| e.to_string())?.into_owned())
@@ -180,23 +198,44 @@ async fn newest_version(url: &str, authorities: Option<&CaBundle>) -> ChannelAns
 
 #[cfg(test)]
 mod tests {
-    use super::super::executor::http_tests::{install_provider, served};
+    use super::super::executor::http_tests::{install_provider, serve_responses};
     use super::*;
 
     #[tokio::test]
-    async fn a_channel_leads_to_a_version() {
+    async fn retries_a_failed_first_query_before_the_poll_interval() {
         install_provider();
-        // each answer names /elsewhere
-        let (url, _) = served(vec![
+        let (url, _) = serve_responses(vec![(503, String::new()), (302, String::new())]).await;
+        let mut cache = ChannelCache {
+            known: Arc::default(),
+            queried_at: HashMap::new(),
+            changed: Arc::default(),
+        };
+        assert_eq!(cache.latest(&url, None), None);
+        cache.changed.notified().await;
+
+        let earlier = Instant::now().checked_sub(RETRY_INTERVAL).unwrap();
+        cache.queried_at.insert(url.clone(), earlier);
+        assert!(cache.latest(&url, None).unwrap().is_err());
+        assert!(cache.queried_at[&url] > earlier);
+        cache.changed.notified().await;
+        assert_eq!(cache.latest(&url, None).unwrap().unwrap(), "elsewhere");
+    }
+
+    #[tokio::test]
+    async fn resolves_a_channel_url_to_a_version() {
+        install_provider();
+        // Every response has the header `Location: /elsewhere`.
+        let (url, _) = serve_responses(vec![
             (302, String::new()),
             (200, String::new()),
             (503, String::new()),
         ])
         .await;
-        let ask = async || newest_version(&format!("{url}/v1-release/v1.37.2%2Bk3s1"), None).await;
-        assert_eq!(ask().await.unwrap(), "elsewhere");
-        assert_eq!(ask().await.unwrap(), "v1.37.2+k3s1");
-        assert!(ask().await.unwrap_err().contains("503"));
-        assert!(!ask().await.unwrap_err().contains("v1-release"));
+        let query =
+            async || newest_version(&format!("{url}/v1-release/v1.37.2%2Bk3s1"), None).await;
+        assert_eq!(query().await.unwrap(), "elsewhere");
+        assert_eq!(query().await.unwrap(), "v1.37.2+k3s1");
+        assert!(query().await.unwrap_err().contains("503"));
+        assert!(!query().await.unwrap_err().contains("v1-release"));
     }
 }

@@ -1,4 +1,4 @@
-//! One pass: from what is known to what is to be written. Pure.
+//! Computes the API writes of one reconcile pass from the observed state, without any I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,66 +23,68 @@ use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
 use super::status_throttle::{fitting_count, json_size};
 
-/// Writes and events that are pending.
+/// The pending API writes and Events of one reconcile pass.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct PendingWrites {
-    /// Nodes that have no `NodeUpdate` yet.
+    /// The `NodeUpdate` objects to create for nodes that have none yet.
     pub(super) create: Vec<NodeUpdate>,
-    /// Those whose spec is another now.
+    /// The `NodeUpdate` objects whose spec must change.
     pub(super) change: Vec<SpecChange>,
-    /// Plans whose status is another now.
+    /// The upgrade Plans whose status must change.
     pub(super) plans: Vec<PlanStatusWrite>,
-    /// Status of all nodes; None when the `UpdateManager` says so already, or there is none.
-    pub(super) standing: Option<StatusWrite>,
+    /// The new status of the `UpdateManager`. `None` if the status is unchanged, or if no
+    /// `UpdateManager` exists.
+    pub(super) status_write: Option<StatusWrite>,
 }
 
-/// Status of a Plan, as it is written.
+/// A pending write of the status of an upgrade Plan.
 #[derive(Debug, PartialEq)]
 pub(super) struct PlanStatusWrite {
     pub(super) plan: Arc<ObservedPlan>,
     pub(super) status: UpgradePlanStatus,
 }
 
-/// A `NodeUpdate` that is to be another.
+/// A pending change to the spec of a `NodeUpdate`.
 #[derive(Debug, PartialEq)]
 pub(super) struct SpecChange {
     pub(super) node: String,
     pub(super) spec: NodeUpdateSpec,
-    pub(super) news: Option<EventRecord>,
+    pub(super) event: Option<EventRecord>,
 }
 
-/// Status of all nodes, as it is written.
+/// A pending write of the status of the `UpdateManager`.
 #[derive(Debug, PartialEq)]
 pub(super) struct StatusWrite {
     pub(super) status: UpdateManagerStatus,
-    /// True if somebody has changed the spec, and waits for what comes of it.
-    pub(super) awaited: bool,
-    /// Events that people should know of.
-    pub(super) news: Vec<EventRecord>,
+    /// True if the spec of the `UpdateManager` has changed since the last status write. A user may
+    /// be waiting for the result, so the write is not throttled.
+    pub(super) spec_changed: bool,
+    /// The Events to create after the status of the `UpdateManager` is written.
+    pub(super) events: Vec<EventRecord>,
 }
 
-/// Something that happened to a node (or, without one, to the `UpdateManager`).
+/// The contents of an Event for a node, or for the `UpdateManager` if `node` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EventRecord {
     pub(super) node: Option<String>,
-    /// In one word, as Events have it.
+    /// The reason of the Event, as a single word such as `StageChanged`.
     pub(super) reason: String,
-    pub(super) warns: bool,
+    pub(super) is_warning: bool,
     pub(super) note: String,
 }
 
 impl PendingWrites {
-    /// True if nothing is to be written.
+    /// Returns true if the reconcile pass has no pending API writes.
     pub(super) fn is_empty(&self) -> bool {
         self.create.is_empty()
             && self.change.is_empty()
             && self.plans.is_empty()
-            && self.standing.is_none()
+            && self.status_write.is_none()
     }
 }
 
-/// Plans what is to be written now; `decided` has the next step of each node, `rollout` the way to
-/// another k3s (None: as it was).
+/// Computes the pending writes. `decided` contains the next step of each node. `rollout` is the k3s
+/// upgrade plan, or `None` to leave the rollout unchanged.
 pub(super) fn plan_writes(
     cluster: &ObservedCluster,
     decided: Option<&NodeDecisions>,
@@ -100,7 +102,7 @@ pub(super) fn plan_writes(
         .collect();
     let manager = cluster.manager.as_deref();
     let spec = manager.and_then(|m| m.spec.as_ref().ok());
-    let wanted = desired_specs(
+    let desired = desired_specs(
         spec,
         manager.and_then(|m| m.check_requested.as_deref()),
         &nodes,
@@ -111,7 +113,7 @@ pub(super) fn plan_writes(
         plans: changed_plans(cluster, now),
         ..PendingWrites::default()
     };
-    for (name, spec) in &wanted {
+    for (name, spec) in &desired {
         match cluster.updates.get(*name) {
             None => plan.create.extend(
                 cluster
@@ -121,10 +123,10 @@ pub(super) fn plan_writes(
             ),
             Some(update) if update.spec == *spec => {}
             Some(update) => {
-                let news = (update.spec.stage != spec.stage).then(|| EventRecord {
+                let event = (update.spec.stage != spec.stage).then(|| EventRecord {
                     node: Some((*name).to_owned()),
                     reason: "StageChanged".into(),
-                    warns: false,
+                    is_warning: false,
                     note: format!(
                         "update stage changed to {} (was {})",
                         spec.stage, update.spec.stage
@@ -133,15 +135,15 @@ pub(super) fn plan_writes(
                 plan.change.push(SpecChange {
                     node: (*name).to_owned(),
                     spec: spec.clone(),
-                    news,
+                    event,
                 });
             }
         }
     }
     if let Some(manager) = manager {
         let before = &manager.status;
-        let mut standing = node_statuses(spec, &nodes, &wanted, now);
-        for status in &mut standing {
+        let mut statuses = node_statuses(spec, &nodes, &desired, now);
+        for status in &mut statuses {
             let next = decided.and_then(|d| d.nodes.get(&status.id));
             let transaction = cluster
                 .updates
@@ -151,15 +153,15 @@ pub(super) fn plan_writes(
                 explain_wait(status, next, transaction);
             }
         }
-        let mut status = manager_status(manager, decided, &nodes, standing, now);
+        let mut status = manager_status(manager, decided, &nodes, statuses, now);
         if let Some(rollout) = rollout {
             status.k3s.clone_from(&rollout.status);
         }
         if status != *before {
-            let awaited = status.observed_generation != before.observed_generation;
-            plan.standing = Some(StatusWrite {
-                awaited,
-                news: status_events(before, &status),
+            let spec_changed = status.observed_generation != before.observed_generation;
+            plan.status_write = Some(StatusWrite {
+                spec_changed,
+                events: status_events(before, &status),
                 status,
             });
         }
@@ -167,7 +169,7 @@ pub(super) fn plan_writes(
     plan
 }
 
-/// Status of each Plan that has another one now.
+/// Returns the status writes for all upgrade Plans whose status has changed.
 fn changed_plans(cluster: &ObservedCluster, now: Timestamp) -> Vec<PlanStatusWrite> {
     cluster
         .plans
@@ -176,7 +178,7 @@ fn changed_plans(cluster: &ObservedCluster, now: Timestamp) -> Vec<PlanStatusWri
         .collect()
 }
 
-/// Status of a Plan, if it has another one now.
+/// Returns the status write for an upgrade Plan, or `None` if the status is unchanged.
 fn changed_plan(
     cluster: &ObservedCluster,
     (plan, release): &ReleasedPlan,
@@ -188,7 +190,7 @@ fn changed_plan(
     });
     let progress = release
         .clone()
-        .map(|release| (PlanProgress::of_nodes(plan, &release, nodes), release));
+        .map(|release| (PlanProgress::from_nodes(plan, &release, nodes), release));
     let status = plan_status(plan, progress.as_ref().map(|(p, r)| (r, p)), now);
     (status != plan.status).then(|| PlanStatusWrite {
         plan: Arc::clone(plan),
@@ -196,17 +198,17 @@ fn changed_plan(
     })
 }
 
-/// The status that says how the nodes stand; of more of them than one object has room for, it names
-/// the first.
+/// Builds the status of the `UpdateManager`. Truncates the list of nodes if the object would exceed
+/// the size limit.
 fn manager_status(
     manager: &ManagerView,
     decided: Option<&NodeDecisions>,
     nodes: &[node_status::StatusInput<'_>],
-    mut standing: Vec<NodeStatus>,
+    mut statuses: Vec<NodeStatus>,
     now: Timestamp,
 ) -> UpdateManagerStatus {
     let (before, generation) = (&manager.status.conditions, manager.generation);
-    let summary = summarize_nodes(&standing);
+    let summary = summarize_nodes(&statuses);
     let mut conditions = manager_conditions(
         before,
         manager.spec.as_ref().err().map(String::as_str),
@@ -229,23 +231,23 @@ fn manager_status(
         generation,
         now,
     ));
-    if let Some(why) = manager.spec.as_ref().ok().and_then(ignored_budgets) {
+    if let Some(message) = manager.spec.as_ref().ok().and_then(ignored_budgets) {
         let condition = (BUDGETS_RESPECTED, false);
-        conditions.push(make_condition(before, condition, why, generation, now));
+        conditions.push(make_condition(before, condition, message, generation, now));
     }
     let standings = decided.map_or(&manager.status.standings, |decided| &decided.standings);
-    let taken = manager.spec.as_ref().map_or(0, json_size) + json_size(standings);
-    let (all, listed) = (standing.len(), fitting_count(&standing, taken));
-    if listed < all {
-        standing.truncate(listed);
-        let why = format!(
-            "status.nodes lists only {listed} of {all} nodes because of the object size limit (see \
+    let used_bytes = manager.spec.as_ref().map_or(0, json_size) + json_size(standings);
+    let (total, listed) = (statuses.len(), fitting_count(&statuses, used_bytes));
+    if listed < total {
+        statuses.truncate(listed);
+        let message = format!(
+            "status.nodes lists only {listed} of {total} nodes because of the object size limit (see \
              the NodeUpdates for the other nodes)"
         );
         conditions.push(make_condition(
             before,
             (ALL_NODES_LISTED, false),
-            ("StatusTooLarge", why),
+            ("StatusTooLarge", message),
             generation,
             now,
         ));
@@ -254,14 +256,15 @@ fn manager_status(
         observed_generation: generation,
         summary,
         conditions,
-        nodes: standing,
+        nodes: statuses,
         crash_holds: manager.status.crash_holds.clone(),
         standings: standings.clone(),
         k3s: manager.status.k3s.clone(),
     }
 }
 
-/// Returns why updates cannot start: the cluster is suspended, or an earlier stage failed.
+/// Returns the condition reason and message if updates are blocked, because the cluster is
+/// suspended or an update stage has failed. Returns `None` if updates are allowed.
 fn blocked_reason(
     manager: &ManagerView,
     decided: Option<&NodeDecisions>,
@@ -273,20 +276,20 @@ fn blocked_reason(
         ));
     }
     let failed = decided.map(|d| d.failed.as_slice()).unwrap_or_default();
-    let all: Vec<_> = failed.iter().map(describe_failed_stage).collect();
-    (!all.is_empty()).then(|| {
+    let failures: Vec<_> = failed.iter().map(describe_failed_stage).collect();
+    (!failures.is_empty()).then(|| {
         (
             "StageFailed",
             format!(
                 "nodes in later update stages receive no updates until the failed nodes are \
                  fixed: {}",
-                all.join("; ")
+                failures.join("; ")
             ),
         )
     })
 }
 
-/// The failures of a stage, in words.
+/// Describes the failed updates of a stage for a condition message.
 fn describe_failed_stage(stage: &FailedStage) -> String {
     format!(
         "updates failed on {} of {} in stage {} (limit: {})",
@@ -297,22 +300,24 @@ fn describe_failed_stage(stage: &FailedStage) -> String {
     )
 }
 
-/// Reason why disruption budgets may be broken; None: they are not.
+/// Returns the condition reason and message if the spec allows violating a `PodDisruptionBudget`.
+/// Returns `None` otherwise.
 fn ignored_budgets(spec: &UpdateManagerSpec) -> Option<(&'static str, String)> {
     let drain = &spec.drain;
     if drain.disable_eviction {
-        let why = "PodDisruptionBudgets are ignored, because drain.disableEviction deletes pods instead \
+        let message = "PodDisruptionBudgets are ignored, because drain.disableEviction deletes pods instead \
              of evicting them";
-        return Some(("DisableEviction", why.into()));
+        return Some(("DisableEviction", message.into()));
     }
     drain.force_reboot.then(|| {
-        let why = "PodDisruptionBudgets may be violated, because drain.forceReboot updates and reboots a \
+        let message = "PodDisruptionBudgets may be violated, because drain.forceReboot updates and reboots a \
              node even if its drain times out";
-        ("ForceReboot", why.into())
+        ("ForceReboot", message.into())
     })
 }
 
-/// A node's `NodeUpdate`, which goes when the node goes.
+/// Builds the `NodeUpdate` for a node. The owner reference deletes the object together with the
+/// Node.
 fn new_node_update(name: &str, node: &NodeView, spec: &NodeUpdateSpec) -> NodeUpdate {
     let mut update = NodeUpdate::new(name, spec.clone());
     update.metadata = ObjectMeta {
@@ -329,36 +334,36 @@ fn new_node_update(name: &str, node: &NodeView, spec: &NodeUpdateSpec) -> NodeUp
     update
 }
 
-/// Events for what changed from one status to the next.
+/// Returns the Events for the changes between two statuses of the `UpdateManager`.
 fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<EventRecord> {
     let was: BTreeMap<&str, &NodeStatus> =
         before.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
-    let mut news = Vec::new();
+    let mut events = Vec::new();
     for node in &after.nodes {
         let Some(was) = was.get(node.id.as_str()) else {
             continue;
         };
         match (own_suspension(was), own_suspension(node)) {
             (before, after) if before == after => {}
-            (_, Some(why)) => news.push(EventRecord {
+            (_, Some(reason)) => events.push(EventRecord {
                 node: Some(node.id.clone()),
                 reason: "UpdatesSuspended".into(),
-                warns: false,
-                note: format!("updates are suspended on this node: {}", why.meaning()),
+                is_warning: false,
+                note: format!("updates are suspended on this node: {}", reason.meaning()),
             }),
-            (Some(_), None) => news.push(EventRecord {
+            (Some(_), None) => events.push(EventRecord {
                 node: Some(node.id.clone()),
                 reason: "UpdatesResumed".into(),
-                warns: false,
+                is_warning: false,
                 note: "updates are resumed on this node".into(),
             }),
             (None, None) => {}
         }
         if has_unreachable_repository(node) && !has_unreachable_repository(was) {
-            news.push(EventRecord {
+            events.push(EventRecord {
                 node: Some(node.id.clone()),
                 reason: Reason::RepositoryUnreachable.to_string(),
-                warns: true,
+                is_warning: true,
                 note: "a package repository is unreachable (see the NodeUpdate of this node for \
                      details)"
                     .into(),
@@ -371,18 +376,20 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
             .iter()
             .find(|c| c.type_ == condition.type_);
         if was.is_none_or(|was| was.status != condition.status) {
-            news.push(EventRecord {
+            events.push(EventRecord {
                 node: None,
                 reason: condition.reason.clone(),
-                warns: condition.status != "True",
+                is_warning: condition.status != "True",
                 note: condition.message.clone(),
             });
         }
     }
-    news
+    events
 }
 
-/// Reason why this node is suspended; of a whole cluster, the `UpdateManager` says so.
+/// Returns the reason why updates are suspended on this particular node. Returns `None` if the node
+/// is not suspended, or if the reason is cluster-wide and therefore reported by the
+/// `UpdateManager`.
 fn own_suspension(node: &NodeStatus) -> Option<Reason> {
     (node.rpm_packages.status == State::Suspended)
         .then(|| node.rpm_packages.reason.clone())
@@ -390,7 +397,7 @@ fn own_suspension(node: &NodeStatus) -> Option<Reason> {
         .filter(|r| !matches!(r, Reason::ClusterSuspended | Reason::InvalidSpec))
 }
 
-/// True if a repository of the node cannot be asked.
+/// Returns true if a package repository of the node is unreachable.
 fn has_unreachable_repository(node: &NodeStatus) -> bool {
     node.rpm_packages.reason == Some(Reason::RepositoryUnreachable)
 }
@@ -456,8 +463,9 @@ mod tests {
             .insert(node.into(), Arc::new(view(node, labels)));
     }
 
-    /// Does what the plan says, as the API would; and lets every agent report.
-    fn done(cluster: &mut ObservedCluster, plan: &PendingWrites) {
+    /// Applies the pending writes as the API server would, and simulates a report from every update
+    /// agent.
+    fn apply_writes(cluster: &mut ObservedCluster, plan: &PendingWrites) {
         for update in &plan.create {
             cluster.updates.insert(
                 update.metadata.name.clone().unwrap(),
@@ -468,8 +476,8 @@ mod tests {
             Arc::make_mut(cluster.updates.get_mut(&change.node).unwrap()).spec =
                 change.spec.clone();
         }
-        if let (Some(standing), Some(manager)) = (&plan.standing, &mut cluster.manager) {
-            Arc::make_mut(manager).status = standing.status.clone();
+        if let (Some(status_write), Some(manager)) = (&plan.status_write, &mut cluster.manager) {
+            Arc::make_mut(manager).status = status_write.status.clone();
         }
         for update in cluster.updates.values_mut() {
             let check = update.spec.check.clone();
@@ -482,40 +490,41 @@ mod tests {
         }
     }
 
-    /// Plans and does until nothing is left to do; all the news on the way.
+    /// Reconciles until no writes are pending, and returns all Events from those passes.
     fn settle(cluster: &mut ObservedCluster) -> Vec<EventRecord> {
-        let mut news = Vec::new();
+        let mut events = Vec::new();
         for _ in 0..4 {
             let plan = plan_writes(cluster, None, None, now());
             if plan.is_empty() {
-                return news;
+                return events;
             }
-            done(cluster, &plan);
-            news.extend(
+            apply_writes(cluster, &plan);
+            events.extend(
                 plan.change
                     .into_iter()
-                    .filter_map(|c| c.news)
-                    .chain(plan.standing.into_iter().flat_map(|s| s.news)),
+                    .filter_map(|c| c.event)
+                    .chain(plan.status_write.into_iter().flat_map(|s| s.events)),
             );
         }
-        panic!("it does not come to rest");
+        panic!("reconciliation does not converge");
     }
 
-    fn words(news: &[EventRecord]) -> Vec<String> {
-        news.iter()
+    fn summarize(events: &[EventRecord]) -> Vec<String> {
+        events
+            .iter()
             .map(|n| {
                 format!(
                     "{} {}{}",
                     n.node.as_deref().unwrap_or("-"),
                     n.reason,
-                    if n.warns { "!" } else { "" }
+                    if n.is_warning { "!" } else { "" }
                 )
             })
             .collect()
     }
 
     #[test]
-    fn a_new_cluster_comes_to_rest_and_stays_there() {
+    fn a_new_cluster_converges_to_a_stable_state() {
         let mut all = cluster(&["a", "b", "c", "d"]);
         let first = plan_writes(&all, None, None, now());
         assert_eq!((first.create.len(), first.change.len()), (4, 0));
@@ -524,7 +533,7 @@ mod tests {
             "uid-a"
         );
         assert_eq!(
-            words(&settle(&mut all)),
+            summarize(&settle(&mut all)),
             [
                 "- ValidSpec",
                 "- AgentsNotReporting!",
@@ -547,28 +556,28 @@ mod tests {
     }
 
     #[test]
-    fn without_an_update_manager_the_nodes_get_theirs_all_the_same() {
+    fn creates_node_updates_without_an_update_manager() {
         let mut all = cluster(&["a"]);
         all.manager = None;
         settle(&mut all);
         assert_eq!(
             all.updates.len(),
             1,
-            "the deployment job waits for the agents before there is one"
+            "the deployment Job waits for the update agents before an UpdateManager exists"
         );
     }
 
     #[test]
-    fn whoever_lets_budgets_be_broken_reads_it_in_the_status() {
+    fn warns_in_the_status_if_disruption_budgets_can_be_violated() {
         let mut all = cluster(&["a"]);
         settle(&mut all);
-        for (drain, told) in [
+        for (drain, expected) in [
             (r#"{"forceReboot":true}"#, "- ForceReboot!"),
             (r#"{"disableEviction":true}"#, "- DisableEviction!"),
         ] {
             let manager = Arc::make_mut(all.manager.as_mut().unwrap());
             manager.spec.as_mut().unwrap().drain = serde_json::from_str(drain).unwrap();
-            assert_eq!(words(&settle(&mut all)), [told]);
+            assert_eq!(summarize(&settle(&mut all)), [expected]);
             let manager = Arc::make_mut(all.manager.as_mut().unwrap());
             manager.spec = Ok(UpdateManagerSpec::default());
             settle(&mut all);
@@ -576,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_followed_and_told() {
+    fn label_changes_update_the_spec_and_create_events() {
         let mut all = cluster(&["a", "b"]);
         settle(&mut all);
         relabel(
@@ -585,7 +594,7 @@ mod tests {
             &[(names::POLICY_LABEL, "fast"), (names::SUSPEND_LABEL, "")],
         );
         assert_eq!(
-            words(&settle(&mut all)),
+            summarize(&settle(&mut all)),
             ["b StageChanged", "b UpdatesSuspended"]
         );
         assert_eq!(all.updates["b"].spec.stage, UpdateStage::Fast);
@@ -594,11 +603,11 @@ mod tests {
             NodePolicy::Stage(UpdateStage::Fast)
         );
         relabel(&mut all, "b", &[(names::POLICY_LABEL, "fast")]);
-        assert_eq!(words(&settle(&mut all)), ["b UpdatesResumed"]);
+        assert_eq!(summarize(&settle(&mut all)), ["b UpdatesResumed"]);
     }
 
     #[test]
-    fn a_repository_that_cannot_be_asked_is_told_once() {
+    fn reports_an_unreachable_repository_once() {
         let mut all = cluster(&["a"]);
         settle(&mut all);
         let mut reported = all.updates["a"].as_ref().clone();
@@ -609,14 +618,14 @@ mod tests {
             available: Vec::new(),
         });
         all.updates.insert("a".into(), Arc::new(reported));
-        let told = plan_writes(&all, None, None, now()).standing.unwrap();
-        assert_eq!(words(&told.news), ["a RepositoryUnreachable!"]);
-        Arc::make_mut(all.manager.as_mut().unwrap()).status = told.status;
+        let write = plan_writes(&all, None, None, now()).status_write.unwrap();
+        assert_eq!(summarize(&write.events), ["a RepositoryUnreachable!"]);
+        Arc::make_mut(all.manager.as_mut().unwrap()).status = write.status;
         assert!(plan_writes(&all, None, None, now()).is_empty());
     }
 
     #[test]
-    fn a_namesake_of_a_node_that_is_gone_inherits_nothing() {
+    fn a_recreated_node_does_not_inherit_the_old_status() {
         let mut all = cluster(&["a"]);
         settle(&mut all);
         all.nodes.insert(
@@ -631,7 +640,7 @@ mod tests {
             plan.create.is_empty(),
             "the old object is deleted with its node, and the watch reports the deletion"
         );
-        let node = &plan.standing.unwrap().status.nodes[0];
+        let node = &plan.status_write.unwrap().status.nodes[0];
         assert_eq!(
             (&node.kernel, &node.rpm_packages.reason),
             (&None, &Some(Reason::NotReported))
@@ -639,35 +648,35 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_has_asked_for_does_not_wait() {
+    fn a_spec_change_bypasses_the_status_throttle() {
         let mut all = cluster(&["a"]);
         assert!(
             plan_writes(&all, None, None, now())
-                .standing
+                .status_write
                 .unwrap()
-                .awaited,
-            "no response has arrived yet"
+                .spec_changed,
+            "the status has not observed the spec yet"
         );
         settle(&mut all);
         relabel(&mut all, "a", &[(names::SUSPEND_LABEL, "")]);
         assert!(
             !plan_writes(&all, None, None, now())
-                .standing
+                .status_write
                 .unwrap()
-                .awaited
+                .spec_changed
         );
         Arc::make_mut(all.manager.as_mut().unwrap()).generation = Some(4);
         assert!(
             plan_writes(&all, None, None, now())
-                .standing
+                .status_write
                 .unwrap()
-                .awaited
+                .spec_changed
         );
     }
 
-    /// A cluster of so many nodes whose names are as long as a label allows, and of whom the most
-    /// is to be said.
-    fn crowd(nodes: usize) -> UpdateManagerStatus {
+    /// Returns the status of a cluster with the given number of nodes. Each node has the longest
+    /// name that a label allows and the largest possible status entry.
+    fn large_status(nodes: usize) -> UpdateManagerStatus {
         let names: Vec<String> = (0..nodes)
             .map(|n| format!("{n:05}{}", "x".repeat(58)))
             .collect();
@@ -701,21 +710,21 @@ mod tests {
             all.nodes.insert(name.clone(), Arc::new(node));
         }
         plan_writes(&all, None, None, now())
-            .standing
+            .status_write
             .unwrap()
             .status
     }
 
     #[test]
-    fn five_thousand_nodes_are_one_object_and_of_more_it_says_so() {
-        let status = crowd(5000);
+    fn the_status_fits_5000_nodes_and_reports_truncation_beyond_that() {
+        let status = large_status(5000);
         assert_eq!((status.nodes.len(), status.conditions.len()), (5000, 3));
         assert!(
             json_size(&status) < 1536 * 1024 - 32 * 1024,
             "{}",
             json_size(&status)
         );
-        let status = crowd(6000);
+        let status = large_status(6000);
         assert!(
             (5000..6000).contains(&status.nodes.len()) && status.summary.nodes == 6000,
             "{}",

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// How long a reconcile pass may continue after SIGTERM. The pod's grace period of 10 s must also
-/// cover the release of the Lease and the last notifications.
+/// The time for which a reconcile pass may continue after SIGTERM. The pod's grace period of 10 s
+/// must also cover the release of the Lease and the last notifications.
 const PASS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs `pass` to completion. Returns `None` if `pass` is still running [`PASS_TIMEOUT`] after

@@ -1,19 +1,19 @@
-//! The patch with which the `UpdateManager`'s status is written.
+//! The merge patch that updates the status of the `UpdateManager`.
 
 use serde::Serialize;
 use serde_json::Value;
 use updates::api::{NodeStatus, UpdateManagerStatus};
 use updates::diff_patch;
 
-/// Merge patch of the status.
+/// A JSON merge patch for the status of the `UpdateManager`.
 #[derive(Debug, Serialize)]
 pub(super) struct StatusPatch<'a> {
     status: ChangedStatus<'a>,
 }
 
-/// The status in a patch. What is not there any more is named in `others`: a merge patch would
-/// leave it otherwise. The nodes are as they are in memory: thousands of them are not copied once
-/// more.
+/// The status fields in a merge patch. `others` contains all other changed fields, with null for
+/// removed fields, which a merge patch would otherwise keep. `nodes` is borrowed to avoid copying
+/// thousands of entries.
 #[derive(Debug, Serialize)]
 struct ChangedStatus<'a> {
     nodes: &'a [NodeStatus],
@@ -22,10 +22,7 @@ struct ChangedStatus<'a> {
 }
 
 impl<'a> StatusPatch<'a> {
-    /// The patch that makes the status `before` the status `after`.
-    ///
-    /// # Errors
-    /// None that can come up with a status.
+    /// Returns the patch that changes the status from `before` to `after`.
     pub(super) fn new(
         before: &UpdateManagerStatus,
         after: &'a UpdateManagerStatus,
@@ -57,20 +54,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_gone_is_taken_away() {
+    fn sets_removed_fields_to_null() {
         let status = |json| serde_json::from_value::<UpdateManagerStatus>(json).unwrap();
         let since = "2026-11-21T08:00:00Z";
-        let group = |unwell: Value| json!({ "nodes": 1, "unhealthyReason": unwell, "reboots": { "needed": false, "since": since } });
+        let group = |unhealthy: Value| json!({ "nodes": 1, "unhealthyReason": unhealthy, "reboots": { "needed": false, "since": since } });
         let before = status(json!({
             "k3s": { "since": since, "error": "no answer" },
             "upstreamClusters": [group(Value::Null)], "cluster": group("h1: it is not ready".into()),
         }));
         let after = status(json!({ "k3s": { "since": since }, "cluster": group(Value::Null) }));
         let patch = serde_json::to_value(StatusPatch::new(&before, &after).unwrap()).unwrap();
-        let wanted = json!({ "status": {
+        let expected = json!({ "status": {
             "nodes": [], "k3s": { "error": null }, "upstreamClusters": null, "cluster": { "unhealthyReason": null },
         } });
-        assert_eq!(patch, wanted);
+        assert_eq!(patch, expected);
         let patch = serde_json::to_value(StatusPatch::new(&after, &after).unwrap()).unwrap();
         assert_eq!(patch, json!({ "status": { "nodes": [] } }));
     }

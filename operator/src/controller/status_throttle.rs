@@ -1,45 +1,51 @@
-//! Throttle for writes of the `UpdateManager`'s status: all nodes are one object, of which etcd
-//! keeps every version for minutes.
+//! Limits the write rate of the `UpdateManager`'s status. The status lists all nodes in one object,
+//! and etcd keeps every revision of the object for minutes.
 
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-/// Bytes in a millisecond, on the average. So much of 5,000 nodes is written each 6 s at most, and
-/// of ten as soon as it changes.
-const RATE: usize = 200;
-/// etcd's limit for a request (`--max-request-bytes`), less what the API server adds: names, times,
-/// and who wrote which field.
-const MOST: usize = 1536 * 1024 - 64 * 1024;
+/// The maximum average write rate for the `UpdateManager` status, in bytes per millisecond. The
+/// status of 5,000 nodes is written at most every 6 s, and the status of ten nodes almost
+/// immediately.
+const BYTES_PER_MILLI: usize = 200;
+/// The maximum size of the `UpdateManager` in bytes. The value is etcd's request limit
+/// (`--max-request-bytes`) minus the names, timestamps and managed fields that the API server adds.
+const MAX_OBJECT_BYTES: usize = 1536 * 1024 - 64 * 1024;
 
-/// Throttle of the status: when the next one may be written.
+/// The throttle for writes of the `UpdateManager` status, which stores the earliest time of the
+/// next write.
 #[derive(Debug, Default)]
 pub(super) struct StatusThrottle(Option<Instant>);
 
 impl StatusThrottle {
-    /// So much was written.
+    /// Records a status write of the given size in bytes, and delays the next write in proportion
+    /// to the size.
     pub(super) fn record_write(&mut self, bytes: usize, now: Instant) {
-        let rest = Duration::from_millis(u64::try_from(bytes / RATE).unwrap_or(u64::MAX));
-        self.0 = now.checked_add(rest);
+        let delay =
+            Duration::from_millis(u64::try_from(bytes / BYTES_PER_MILLI).unwrap_or(u64::MAX));
+        self.0 = now.checked_add(delay);
     }
 
-    /// Time that the next is to wait. Zero = not at all.
+    /// Returns the time until the throttle allows the next status write, or zero if a write is
+    /// allowed now.
     pub(super) fn remaining_delay(&self, now: Instant) -> Duration {
-        self.0
-            .map_or(Duration::ZERO, |free| free.saturating_duration_since(now))
+        self.0.map_or(Duration::ZERO, |allowed_at| {
+            allowed_at.saturating_duration_since(now)
+        })
     }
 }
 
-/// Size of a value as JSON, in bytes.
+/// Returns the size of a value as JSON, in bytes.
 pub(super) fn json_size(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 
-/// Number of these that there is room for in an object whose spec is so large. A spec counts three
-/// times: kubectl keeps a copy of it in an annotation, and the API server names each item of its
-/// lists in `managedFields`.
-pub(super) fn fitting_count<T: Serialize>(items: &[T], spec: usize) -> usize {
-    let room = MOST.saturating_sub(spec.saturating_mul(3));
+/// Returns the number of leading `items` that fit into an object whose spec has `spec_bytes` bytes.
+/// The spec counts three times, because kubectl keeps a copy in an annotation and the API server
+/// lists each list item in `managedFields`.
+pub(super) fn fitting_count<T: Serialize>(items: &[T], spec_bytes: usize) -> usize {
+    let room = MAX_OBJECT_BYTES.saturating_sub(spec_bytes.saturating_mul(3));
     let fits = |used: &mut usize, item: &T| {
         *used += json_size(item) + ",".len();
         (*used <= room).then_some(())
@@ -52,23 +58,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_larger_the_seldomer() {
-        let (mut pace, now) = (StatusThrottle::default(), Instant::now());
-        assert!(pace.remaining_delay(now).is_zero());
-        pace.record_write(2_000, now);
-        assert_eq!(pace.remaining_delay(now), Duration::from_millis(10));
-        pace.record_write(1_200_000, now);
-        assert_eq!(pace.remaining_delay(now), Duration::from_secs(6));
-        assert!(pace.remaining_delay(now + Duration::from_secs(6)).is_zero());
+    fn larger_writes_cause_longer_delays() {
+        let (mut throttle, now) = (StatusThrottle::default(), Instant::now());
+        assert!(throttle.remaining_delay(now).is_zero());
+        throttle.record_write(2_000, now);
+        assert_eq!(throttle.remaining_delay(now), Duration::from_millis(10));
+        throttle.record_write(1_200_000, now);
+        assert_eq!(throttle.remaining_delay(now), Duration::from_secs(6));
+        assert!(
+            throttle
+                .remaining_delay(now + Duration::from_secs(6))
+                .is_zero()
+        );
     }
 
     #[test]
-    fn what_does_not_fit_is_left_out() {
+    fn counts_only_the_items_that_fit() {
         let items = vec!["x".repeat(97); 20_000];
-        assert_eq!(fitting_count(&items, 0), MOST / 100);
-        assert_eq!(fitting_count(&items, 100_000), (MOST - 300_000) / 100);
+        assert_eq!(fitting_count(&items, 0), MAX_OBJECT_BYTES / 100);
         assert_eq!(
-            (fitting_count(&items, MOST), fitting_count(&items[..7], 0)),
+            fitting_count(&items, 100_000),
+            (MAX_OBJECT_BYTES - 300_000) / 100
+        );
+        assert_eq!(
+            (
+                fitting_count(&items, MAX_OBJECT_BYTES),
+                fitting_count(&items[..7], 0)
+            ),
             (0, 7)
         );
     }

@@ -1,5 +1,5 @@
-//! In-memory cache of the cluster, filled by watches. It keeps only the fields that are used, so
-//! that thousands of nodes fit.
+//! An in-memory cache of cluster objects, filled by watches. The cache keeps only the fields that
+//! the controller uses, so that thousands of nodes fit into memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,14 +9,15 @@ use kube::runtime::watcher::{self, Event};
 use kube::{Resource, ResourceExt as _};
 use tokio::sync::Notify;
 
-/// Objects by their names, as the watch that fills it saw them last; clones are the same one.
+/// A cache of the latest watched version of each object, by name. Clones share the same cache.
 pub(super) struct ObjectStore<T>(Arc<Mutex<StoreState<T>>>);
 
 struct StoreState<T> {
     objects: BTreeMap<String, Arc<T>>,
-    /// Objects that a new list has brought so far.
+    /// The objects that the watch has received so far during a list or relist. These objects
+    /// replace the cache when the list is complete.
     list: BTreeMap<String, Arc<T>>,
-    whole: bool,
+    synced: bool,
 }
 
 impl<T> Clone for ObjectStore<T> {
@@ -26,27 +27,31 @@ impl<T> Clone for ObjectStore<T> {
 }
 
 impl<T: PartialEq> ObjectStore<T> {
-    /// Nothing is known yet.
+    /// Creates an empty cache of watched objects.
     pub(super) fn new() -> Self {
         Self(Arc::new(Mutex::new(StoreState {
             objects: BTreeMap::new(),
             list: BTreeMap::new(),
-            whole: false,
+            synced: false,
         })))
     }
 
-    /// All that there is; None before the first list has come to its end.
+    /// Returns all cached objects, or `None` until the initial list is complete.
     pub(super) fn current_objects(&self) -> Option<BTreeMap<String, Arc<T>>> {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        inner.whole.then(|| inner.objects.clone())
+        inner.synced.then(|| inner.objects.clone())
     }
 
-    /// Takes what a watch says; answers whether anything is different now.
-    fn handle_event<K: Resource>(&self, event: Event<K>, mut keep: impl FnMut(&K) -> T) -> bool {
+    /// Applies a watch event to the cache. Returns true if the cached objects have changed.
+    fn handle_event<K: Resource>(
+        &self,
+        event: Event<K>,
+        mut transform: impl FnMut(&K) -> T,
+    ) -> bool {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
             Event::Apply(object) => {
-                let (name, now) = (object.name_any(), Arc::new(keep(&object)));
+                let (name, now) = (object.name_any(), Arc::new(transform(&object)));
                 inner
                     .objects
                     .insert(name, Arc::clone(&now))
@@ -58,42 +63,43 @@ impl<T: PartialEq> ObjectStore<T> {
                 false
             }
             Event::InitApply(object) => {
-                let now = Arc::new(keep(&object));
+                let now = Arc::new(transform(&object));
                 inner.list.insert(object.name_any(), now);
                 false
             }
             Event::InitDone => {
                 let list = std::mem::take(&mut inner.list);
-                let different = !inner.whole || inner.objects != list;
+                let changed = !inner.synced || inner.objects != list;
                 inner.objects = list;
-                inner.whole = true;
-                different
+                inner.synced = true;
+                changed
             }
         }
     }
 
-    /// Takes what the watch says, as long as this process lives.
+    /// Spawns a task that applies watch events to the cache until the process exits. `transform`
+    /// reduces each object to the cached form. `changed` is notified after each change.
     pub(super) fn follow_watch<K>(
         &self,
-        what: &'static str,
+        description: &'static str,
         watch: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
-        mut keep: impl FnMut(&K) -> T + Send + 'static,
+        mut transform: impl FnMut(&K) -> T + Send + 'static,
         changed: &Arc<Notify>,
     ) where
         K: Resource + Send + 'static,
         T: Send + Sync + 'static,
     {
-        let (known, changed) = (self.clone(), Arc::clone(changed));
+        let (store, changed) = (self.clone(), Arc::clone(changed));
         tokio::spawn(async move {
             let mut watch = std::pin::pin!(watch);
             while let Some(event) = watch.next().await {
                 match event {
                     Ok(event) => {
-                        if known.handle_event(event, &mut keep) {
+                        if store.handle_event(event, &mut transform) {
                             changed.notify_one();
                         }
                     }
-                    Err(e) => tracing::warn!("cannot watch {what}: {e}"),
+                    Err(e) => tracing::warn!("cannot watch {description}: {e}"),
                 }
             }
         });
@@ -120,39 +126,47 @@ mod tests {
     }
 
     #[test]
-    fn says_only_what_is_different() {
-        let known = ObjectStore::new();
-        let keep = |node: &Node| node.labels().clone();
-        let say = |event| known.handle_event(event, keep);
-        assert!(!say(Event::Init) && !say(Event::InitApply(node("a", "1"))));
-        assert!(known.current_objects().is_none(), "half a list is none");
-        assert!(say(Event::InitDone));
-        assert_eq!(known.current_objects().unwrap().len(), 1);
-        assert!(!say(Event::Apply(node("a", "1"))), "a heartbeat");
-        assert!(say(Event::Apply(node("a", "2"))) && say(Event::Apply(node("b", "1"))));
-        // the watch was interrupted: what is the same is the same, what is gone is gone
+    fn reports_only_actual_changes() {
+        let store = ObjectStore::new();
+        let transform = |node: &Node| node.labels().clone();
+        let handle = |event| store.handle_event(event, transform);
+        assert!(!handle(Event::Init) && !handle(Event::InitApply(node("a", "1"))));
         assert!(
-            !say(Event::Init)
-                && !say(Event::InitApply(node("b", "1")))
-                && !say(Event::InitApply(node("a", "2")))
+            store.current_objects().is_none(),
+            "a partial list is not visible"
+        );
+        assert!(handle(Event::InitDone));
+        assert_eq!(store.current_objects().unwrap().len(), 1);
+        assert!(
+            !handle(Event::Apply(node("a", "1"))),
+            "a node heartbeat is not a change"
+        );
+        assert!(handle(Event::Apply(node("a", "2"))) && handle(Event::Apply(node("b", "1"))));
+        // After a relist, unchanged objects cause no change, and missing objects are removed.
+        assert!(
+            !handle(Event::Init)
+                && !handle(Event::InitApply(node("b", "1")))
+                && !handle(Event::InitApply(node("a", "2")))
         );
         assert_eq!(
-            known.current_objects().unwrap().len(),
+            store.current_objects().unwrap().len(),
             2,
-            "until the list is whole"
+            "the old objects remain until the list is complete"
         );
-        assert!(!say(Event::InitDone));
+        assert!(!handle(Event::InitDone));
         assert!(
-            !say(Event::Init) && !say(Event::InitApply(node("a", "2"))) && say(Event::InitDone)
+            !handle(Event::Init)
+                && !handle(Event::InitApply(node("a", "2")))
+                && handle(Event::InitDone)
         );
         assert_eq!(
-            known
+            store
                 .current_objects()
                 .unwrap()
                 .into_keys()
                 .collect::<Vec<_>>(),
             ["a"]
         );
-        assert!(say(Event::Delete(node("a", "2"))) && !say(Event::Delete(node("a", "2"))));
+        assert!(handle(Event::Delete(node("a", "2"))) && !handle(Event::Delete(node("a", "2"))));
     }
 }

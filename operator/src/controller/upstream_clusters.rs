@@ -1,4 +1,4 @@
-//! Standing of clusters whose updates come before those of this one, asked in the background.
+//! Polls the rollout status of upstream clusters, which are updated before this cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,43 +10,47 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::config::{AuthInfo, KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
 use tokio::sync::Notify;
-use updates::api::{ClusterReport, ClusterStanding, GroupStatus};
+use updates::api::{ClusterReport, GroupStatus, PublishedRolloutStatus};
 use updates::{GroupName, UpstreamCluster, names};
 
-use super::standing_publisher::STANDING_KEY;
+use super::rollout_status_publisher::STATUS_KEY;
 
-/// Time after which they are asked again.
-const AGAIN: Duration = Duration::from_secs(60);
-/// A cluster says how it stands each half an hour at least: one that did not for so long has no
-/// operator that runs.
-const STALE: SignedDuration = SignedDuration::from_hours(2);
-/// Time that one answer may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The interval between two queries of the upstream clusters.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum age of an upstream cluster's status. A running operator publishes the status at
+/// least every 30 minutes, so an older status means that the operator is down.
+const MAX_STATUS_AGE: SignedDuration = SignedDuration::from_hours(2);
+/// The connect and read timeout for a request to an upstream cluster.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last answers of earlier clusters.
+/// A cache of the latest reports from the upstream clusters.
 pub(super) struct UpstreamClusters {
     client: Client,
     reports: Arc<Mutex<Vec<ClusterReport>>>,
-    asked: Option<Instant>,
+    queried_at: Option<Instant>,
     changed: Arc<Notify>,
 }
 
 impl UpstreamClusters {
-    /// Tells `changed` when there are other answers.
+    /// Creates an empty cache of the reports from upstream clusters. `changed` is notified whenever
+    /// the reports change.
     pub(super) fn new(client: &Client, changed: &Arc<Notify>) -> Self {
         Self {
             client: client.clone(),
             reports: Arc::default(),
-            asked: None,
+            queried_at: None,
             changed: Arc::clone(changed),
         }
     }
 
-    /// The clusters' latest reports; they are asked again in the background when it is time.
+    /// Returns the cached reports of the upstream clusters, and starts a refresh in the background
+    /// if a refresh is due.
     pub(super) fn current(&mut self, clusters: &[UpstreamCluster]) -> Vec<ClusterReport> {
-        let is_due = self.asked.is_none_or(|at| at.elapsed() >= AGAIN);
+        let is_due = self
+            .queried_at
+            .is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
         if !clusters.is_empty() && is_due {
-            self.asked = Some(Instant::now());
+            self.queried_at = Some(Instant::now());
             let names = clusters
                 .iter()
                 .map(|cluster| cluster.name.clone())
@@ -54,10 +58,10 @@ impl UpstreamClusters {
             let (client, reports) = (self.client.clone(), Arc::clone(&self.reports));
             let changed = Arc::clone(&self.changed);
             tokio::spawn(async move {
-                let answers = ask_all(&client, names).await;
+                let latest = fetch_reports(&client, names).await;
                 let mut reports = lock(&reports);
-                if *reports != answers {
-                    *reports = answers;
+                if *reports != latest {
+                    *reports = latest;
                     changed.notify_one();
                 }
             });
@@ -66,33 +70,36 @@ impl UpstreamClusters {
     }
 }
 
-async fn ask_all(client: &Client, names: Vec<GroupName>) -> Vec<ClusterReport> {
+async fn fetch_reports(client: &Client, names: Vec<GroupName>) -> Vec<ClusterReport> {
     let kubeconfigs = read_kubeconfigs(client).await;
     let mut reports = Vec::with_capacity(names.len());
     for name in names {
         let standing = match &kubeconfigs {
             Ok(all) => match all.get(name.as_str()) {
-                Some(kubeconfig) => ask(kubeconfig).await,
+                Some(kubeconfig) => fetch_status(kubeconfig).await,
                 None => Err(Error::failed(format!(
                     "Secret {} has no key {name}",
                     names::UPSTREAM_CLUSTERS
                 ))),
             },
-            Err(why) => Err(Error::failed(why)),
+            Err(reason) => Err(Error::failed(reason)),
         };
         let standing = standing.map_err(|e| format!("rollout status unavailable: {}", e.chain()));
-        reports.push(ClusterReport { name, standing });
+        reports.push(ClusterReport {
+            name,
+            status: standing,
+        });
     }
     reports
 }
 
-/// The kubeconfig of each cluster, by name.
+/// Reads the kubeconfig of each upstream cluster from the Secret, by cluster name.
 async fn read_kubeconfigs(client: &Client) -> Result<BTreeMap<String, Vec<u8>>, String> {
     let secrets = Api::<Secret>::namespaced(client.clone(), names::NAMESPACE);
     let secret = secrets.get_opt(names::UPSTREAM_CLUSTERS).await;
     let secret = secret.map_err(|e| {
-        let why = k3s::describe_api_error(&e);
-        format!("cannot read Secret {}: {why}", names::UPSTREAM_CLUSTERS)
+        let reason = k3s::describe_api_error(&e);
+        format!("cannot read Secret {}: {reason}", names::UPSTREAM_CLUSTERS)
     })?;
     let data = secret.and_then(|secret| secret.data).unwrap_or_default();
     Ok(data
@@ -101,34 +108,38 @@ async fn read_kubeconfigs(client: &Client) -> Result<BTreeMap<String, Vec<u8>>, 
         .collect())
 }
 
+/// Fetches the rollout status from the cluster that `kubeconfig` describes.
+///
 /// # Errors
-/// When the cluster cannot be asked, says nothing that is understood, or has said nothing lately.
-async fn ask(kubeconfig: &[u8]) -> Result<GroupStatus> {
-    let what = "invalid kubeconfig for the upstream cluster";
-    let text = std::str::from_utf8(kubeconfig).context(what)?;
-    let kubeconfig = without_programs(Kubeconfig::from_yaml(text).context(what)?);
+/// Fails if the kubeconfig is invalid, if the cluster is unreachable, or if the status is missing,
+/// invalid or outdated.
+async fn fetch_status(kubeconfig: &[u8]) -> Result<GroupStatus> {
+    let error_context = "invalid kubeconfig for the upstream cluster";
+    let text = std::str::from_utf8(kubeconfig).context(error_context)?;
+    let kubeconfig = sanitize_kubeconfig(Kubeconfig::from_yaml(text).context(error_context)?);
     let options = KubeConfigOptions::default();
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &options)
         .await
-        .context(what)?;
-    config.connect_timeout = Some(PATIENCE);
-    config.read_timeout = Some(PATIENCE);
+        .context(error_context)?;
+    config.connect_timeout = Some(REQUEST_TIMEOUT);
+    config.read_timeout = Some(REQUEST_TIMEOUT);
     config.default_retry = false;
-    let client = k3s::client_builder(config).context(what)?.build();
+    let client = k3s::client_builder(config).context(error_context)?.build();
     let maps = Api::<ConfigMap>::namespaced(client, names::NAMESPACE);
-    let map = maps.get(names::STANDING).await.map_err(|e| {
+    let map = maps.get(names::ROLLOUT_CONFIG_MAP).await.map_err(|e| {
         Error::failed(format!(
             "cannot read ConfigMap {} in the upstream cluster: {}",
-            names::STANDING,
+            names::ROLLOUT_CONFIG_MAP,
             k3s::describe_api_error(&e)
         ))
     })?;
-    parse_standing(&map, Timestamp::now())
+    parse_status(&map, Timestamp::now())
 }
 
-/// The kubeconfig with its tokens alone: whoever may write it shall neither run programs in the
-/// controller's pod nor have its files read.
-fn without_programs(mut kubeconfig: Kubeconfig) -> Kubeconfig {
+/// Removes all credentials except tokens from a kubeconfig, as well as CA file paths and proxies. A
+/// user who can write the kubeconfig must not be able to run commands or read files in the
+/// controller's pod.
+fn sanitize_kubeconfig(mut kubeconfig: Kubeconfig) -> Kubeconfig {
     for user in &mut kubeconfig.auth_infos {
         let token = user.auth_info.take().and_then(|info| info.token);
         user.auth_info = Some(AuthInfo {
@@ -147,22 +158,23 @@ fn without_programs(mut kubeconfig: Kubeconfig) -> Kubeconfig {
     kubeconfig
 }
 
-fn parse_standing(map: &ConfigMap, now: Timestamp) -> Result<GroupStatus> {
-    let text = map.data.as_ref().and_then(|data| data.get(STANDING_KEY));
+fn parse_status(map: &ConfigMap, now: Timestamp) -> Result<GroupStatus> {
+    let text = map.data.as_ref().and_then(|data| data.get(STATUS_KEY));
     let text =
         text.ok_or_else(|| Error::failed("the upstream cluster has not published a status yet"))?;
-    let what = "cannot parse the status of the upstream cluster";
-    let standing: ClusterStanding = serde_json::from_str(text).context(what)?;
-    if now.duration_since(standing.at.0) > STALE {
-        let since = standing.at.0;
+    let error_context = "cannot parse the status of the upstream cluster";
+    let status: PublishedRolloutStatus = serde_json::from_str(text).context(error_context)?;
+    if now.duration_since(status.at.0) > MAX_STATUS_AGE {
+        let since = status.at.0;
         return Err(Error::failed(format!(
             "the upstream cluster has not updated its status since {since}"
         )));
     }
-    Ok(standing.cluster)
+    Ok(status.cluster)
 }
 
-/// Nothing that holds the lock can panic half-way.
+/// Locks the cache of the reports from upstream clusters. Ignores poisoning, because no code can
+/// panic while changing the cache.
 fn lock(reports: &Mutex<Vec<ClusterReport>>) -> std::sync::MutexGuard<'_, Vec<ClusterReport>> {
     reports.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -174,20 +186,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_answer_is_none() {
-        let said = |standing: Option<&str>| {
-            let data = standing.map(|text| json!({ STANDING_KEY: text }));
+    fn rejects_an_outdated_missing_or_invalid_status() {
+        let parse = |status: Option<&str>| {
+            let data = status.map(|text| json!({ STATUS_KEY: text }));
             let map = serde_json::from_value(json!({ "metadata": {}, "data": data })).unwrap();
-            parse_standing(&map, "2026-11-21T12:00:00Z".parse().unwrap())
-                .map(|standing| standing.updates.len())
+            parse_status(&map, "2026-11-21T12:00:00Z".parse().unwrap())
+                .map(|status| status.updates.len())
                 .map_err(|e| e.chain())
         };
         let reboots = r#""nodes":1,"reboots":{"needed":false,"since":"2026-11-21T08:00:00Z"}"#;
         let at = |hour| format!(r#"{{"at":"2026-11-21T{hour}:00:00Z","cluster":{{{reboots}}}}}"#);
-        assert_eq!(said(Some(&at("11"))), Ok(0));
-        let old = said(Some(&at("09"))).unwrap_err();
+        assert_eq!(parse(Some(&at("11"))), Ok(0));
+        let old = parse(Some(&at("09"))).unwrap_err();
         assert!(old.contains("2026-11-21T09:00:00Z"), "{old}");
-        insta::assert_snapshot!(said(None).unwrap_err(), @"the upstream cluster has not published a status yet");
-        insta::assert_snapshot!(said(Some("{}")).unwrap_err(), @"cannot parse the status of the upstream cluster: missing field `at` at line 1 column 2");
+        insta::assert_snapshot!(parse(None).unwrap_err(), @"the upstream cluster has not published a status yet");
+        insta::assert_snapshot!(parse(Some("{}")).unwrap_err(), @"cannot parse the status of the upstream cluster: missing field `at` at line 1 column 2");
     }
 }

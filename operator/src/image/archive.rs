@@ -1,136 +1,140 @@
-//! The operator's image as a file: one program on nothing else.
+//! Writes the operator image as a tar archive. The image contains only the smartup binary.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
 
+use cluster::json::{lenient, lenient_list, read_or_default};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use super::{ImageReference, StaticProgram};
+use super::{ImageReference, StaticBinary};
 
-/// The program's name in the image.
-const PROGRAM: &str = "smartup";
-/// Time at which everything in it was made: the same program gives the same bytes, on whatever day.
-const MADE: &str = "1970-01-01T00:00:00Z";
+/// The file name of the smartup binary in the operator image.
+const BINARY_NAME: &str = "smartup";
+/// The creation time in the image metadata. The time is fixed, so that the image is reproducible.
+const CREATED: &str = "1970-01-01T00:00:00Z";
 
-/// The image of one program on nothing else.
+/// A container image that contains a single static binary and no base image.
 ///
-/// As a file it is a tar that is an OCI layout and what `docker save` writes at once, so that k3s,
-/// `ctr images import` and `docker load` all take it.
+/// The archive is a tar file that is valid both as an OCI image layout and as `docker save` output.
+/// k3s, `ctr images import` and `docker load` can therefore all import the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperatorImage {
-    program: StaticProgram,
+    binary: StaticBinary,
     reference: ImageReference,
 }
 
 impl OperatorImage {
     /// Creates the image of a binary. `build` identifies the binary's sources. The tag is
     /// `VERSION-BUILD`, and is therefore the same for all CPU architectures.
-    pub fn of_program(program: StaticProgram, version: &str, build: &str) -> Self {
+    pub fn of_binary(binary: StaticBinary, version: &str, build: &str) -> Self {
         let reference = ImageReference::of_build(version, build);
-        Self { program, reference }
+        Self { binary, reference }
     }
 
-    /// Reference of the image.
+    /// Returns the reference (repository and tag) of the operator image.
     pub fn reference(&self) -> &ImageReference {
         &self.reference
     }
 
-    /// Writes it as a file; answers what container runtimes tell it by: `sha256:` and the hash of
-    /// its manifest. The program is read three times, and never in memory as a whole.
+    /// Writes the image as a tar archive, and returns the manifest digest in the form
+    /// `sha256:HASH`. The binary is streamed three times and is never fully loaded into memory.
     ///
     /// # Errors
-    /// When it cannot be read or written, or the program was changed since it was looked at.
-    pub fn write_archive(&self, to: impl Write) -> io::Result<String> {
-        if engine::hash(&self.program.path)? != self.program.sha256 {
+    /// Fails on an I/O error, or if the binary has changed since [`StaticBinary`] inspected the
+    /// file.
+    pub fn write_archive(&self, writer: impl Write) -> io::Result<String> {
+        if engine::hash(&self.binary.path)? != self.binary.sha256 {
             return Err(self.changed_error());
         }
         let layer = self.hash_layer()?;
-        let (config, manifest) = self.describe_layer(&layer);
-        self.write_layers(to, &layer, &config, &manifest)?
+        let (config, manifest) = self.config_and_manifest(&layer);
+        self.write_tar(writer, &layer, &config, &manifest)?
             .then(|| ImageBlob::of(&manifest).digest())
             .ok_or_else(|| self.changed_error())
     }
 
-    /// Error for a program that is not the one any more that was looked at.
+    /// Returns the error for a binary that changed while the image was being built.
     fn changed_error(&self) -> io::Error {
         io::Error::other(format!(
             "{} changed while the image was being built",
-            self.program.path.display()
+            self.binary.path.display()
         ))
     }
 
-    /// True if a container runtime tells this very image by `digest`. containerd does by that of
-    /// the manifest; so does docker where it keeps images in containerd, elsewhere by that of the
-    /// configuration. The program is read once.
+    /// Returns true if `digest` is the manifest digest or the config digest of this image.
+    /// containerd, and Docker with the containerd image store, identify an image by the manifest
+    /// digest. Docker otherwise uses the config digest. This function reads the binary once.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the binary cannot be read.
     pub fn has_digest(&self, digest: &str) -> io::Result<bool> {
-        let (config, manifest) = self.describe_layer(&self.hash_layer()?);
+        let (config, manifest) = self.config_and_manifest(&self.hash_layer()?);
         Ok([manifest, config]
             .iter()
             .any(|content| ImageBlob::of(content).digest() == digest))
     }
 
     fn hash_layer(&self) -> io::Result<ImageBlob> {
-        let mut summed = HashingReader::new(open_layer(&self.program)?);
-        io::copy(&mut summed, &mut io::sink())?;
-        Ok(summed.blob())
+        let mut hashing = HashingReader::new(open_layer(&self.binary)?);
+        io::copy(&mut hashing, &mut io::sink())?;
+        Ok(hashing.blob())
     }
 
-    /// The image's configuration and its manifest.
-    fn describe_layer(&self, layer: &ImageBlob) -> (Vec<u8>, Vec<u8>) {
+    /// Returns the image config and the image manifest, serialized as JSON.
+    fn config_and_manifest(&self, layer: &ImageBlob) -> (Vec<u8>, Vec<u8>) {
         let config = json!({
-            "created": MADE,
-            "architecture": self.program.arch,
+            "created": CREATED,
+            "architecture": self.binary.arch,
             "os": "linux",
-            "config": { "Entrypoint": [format!("/{PROGRAM}")], "WorkingDir": "/" },
+            "config": { "Entrypoint": [format!("/{BINARY_NAME}")], "WorkingDir": "/" },
             "rootfs": { "type": "layers", "diff_ids": [layer.digest()] },
-            "history": [{ "created": MADE, "created_by": "smartup image save" }],
+            "history": [{ "created": CREATED, "created_by": "smartup image save" }],
         });
         let config = config.to_string().into_bytes();
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": ImageBlob::of(&config).described_as("config.v1+json"),
-            "layers": [layer.described_as("layer.v1.tar")],
+            "config": ImageBlob::of(&config).descriptor("config.v1+json"),
+            "layers": [layer.descriptor("layer.v1.tar")],
         });
         (config, manifest.to_string().into_bytes())
     }
 
-    /// Writes the layers; answers whether the layer was still the one that is described.
-    fn write_layers(
+    /// Writes the metadata and the layer as a tar archive. Returns true if the written layer
+    /// matches the hash and size in `layer`.
+    fn write_tar(
         &self,
-        to: impl Write,
+        writer: impl Write,
         layer: &ImageBlob,
         config: &[u8],
         manifest: &[u8],
     ) -> io::Result<bool> {
         let (config_blob, manifest_blob) = (ImageBlob::of(config), ImageBlob::of(manifest));
-        let mut described = manifest_blob.described_as("manifest.v1+json");
-        described["platform"] = json!({ "architecture": self.program.arch, "os": "linux" });
-        // containerd goes by its own annotation, which has the whole reference; the OCI's has the
-        // tag
+        let mut descriptor = manifest_blob.descriptor("manifest.v1+json");
+        descriptor["platform"] = json!({ "architecture": self.binary.arch, "os": "linux" });
+        // containerd reads the full reference from its own annotation. The OCI annotation contains
+        // only the tag.
         let name = self.reference.to_string();
-        described["annotations"] = json!({
+        descriptor["annotations"] = json!({
             "io.containerd.image.name": name,
             "org.opencontainers.image.ref.name": self.reference.tag(),
         });
         let index = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.index.v1+json",
-            "manifests": [described],
+            "manifests": [descriptor],
         });
         let docker =
             json!([{ "Config": config_blob.path(), "RepoTags": [name], "Layers": [layer.path()] }]);
 
-        let mut tar = Builder::new(to);
-        for folder in ["blobs/", "blobs/sha256/"] {
+        let mut tar = Builder::new(writer);
+        for directory in ["blobs/", "blobs/sha256/"] {
             tar.append_data(
                 &mut tar_header(EntryType::Directory, 0o755, 0),
-                folder,
+                directory,
                 io::empty(),
             )?;
         }
@@ -148,15 +152,15 @@ impl OperatorImage {
         ] {
             append_file(&mut tar, path, ImageBlob::of(content).size, &mut &*content)?;
         }
-        let mut summed = HashingReader::new(self::open_layer(&self.program)?);
-        append_file(&mut tar, &layer.path(), layer.size, &mut summed)?;
-        let same = summed.blob() == *layer;
+        let mut hashing = HashingReader::new(self::open_layer(&self.binary)?);
+        append_file(&mut tar, &layer.path(), layer.size, &mut hashing)?;
+        let is_unchanged = hashing.blob() == *layer;
         tar.into_inner()?.flush()?;
-        Ok(same)
+        Ok(is_unchanged)
     }
 }
 
-/// Appends a file that all may read to an archive.
+/// Appends a world-readable file to a tar archive.
 fn append_file(
     tar: &mut Builder<impl Write>,
     path: &str,
@@ -170,39 +174,56 @@ fn append_file(
     )
 }
 
-/// Digest of the image in an archive that smartup wrote, as its index says it; None in any other
-/// file. The program in it is not read.
+/// The file `index.json` of an OCI image layout.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ImageIndex {
+    #[serde(deserialize_with = "lenient_list")]
+    manifests: Vec<ManifestDescriptor>,
+}
+
+/// An entry in `index.json` of an OCI image layout, which identifies an image manifest by digest.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ManifestDescriptor {
+    #[serde(deserialize_with = "lenient")]
+    digest: Option<String>,
+}
+
+/// Returns the manifest digest from `index.json` in an archive that smartup wrote, without reading
+/// the layer. Returns `None` if the archive has no index with a digest.
 ///
 /// # Errors
-/// When the archive cannot be read.
+/// Fails if the archive cannot be read.
 pub(super) fn archived_digest(archive: impl Read) -> io::Result<Option<String>> {
     for entry in tar::Archive::new(archive).entries()? {
         let entry = entry?;
         if entry.path_bytes().as_ref() == b"index.json" {
             let index: Value = serde_json::from_reader(entry)?;
-            return Ok(index["manifests"][0]["digest"].as_str().map(str::to_owned));
+            let ImageIndex { manifests } = read_or_default(&index);
+            return Ok(manifests.into_iter().next().and_then(|first| first.digest));
         }
     }
     Ok(None)
 }
 
-/// The image's one layer: a tar of the program alone.
-fn open_layer(program: &StaticProgram) -> io::Result<impl Read + use<>> {
-    let mut head = tar_header(EntryType::Regular, 0o755, program.size);
-    head.set_path(PROGRAM)?;
-    head.set_cksum();
-    let padding = program.size.next_multiple_of(BLOCK) - program.size;
-    let file = File::open(&program.path)?.take(program.size);
-    // two blocks of zeros end a tar
-    Ok(io::Cursor::new(head.as_bytes().to_vec())
+/// Returns a reader for the only layer of the image, which is a tar archive with just the binary.
+fn open_layer(binary: &StaticBinary) -> io::Result<impl Read + use<>> {
+    let mut header = tar_header(EntryType::Regular, 0o755, binary.size);
+    header.set_path(BINARY_NAME)?;
+    header.set_cksum();
+    let padding = binary.size.next_multiple_of(BLOCK_SIZE) - binary.size;
+    let file = File::open(&binary.path)?.take(binary.size);
+    // A tar archive ends with two blocks of zeros.
+    Ok(io::Cursor::new(header.as_bytes().to_vec())
         .chain(file)
-        .chain(io::repeat(0).take(padding + 2 * BLOCK)))
+        .chain(io::repeat(0).take(padding + 2 * BLOCK_SIZE)))
 }
 
-/// A tar's block size in bytes (tar(5)).
-const BLOCK: u64 = 512;
+/// The block size of a tar archive in bytes (tar(5)).
+const BLOCK_SIZE: u64 = 512;
 
-/// Root's, and as old as can be.
+/// Returns a tar header with root as the owner and a modification time of 0.
 fn tar_header(kind: EntryType, mode: u32, size: u64) -> Header {
     let mut header = Header::new_ustar();
     header.set_entry_type(kind);
@@ -214,7 +235,7 @@ fn tar_header(kind: EntryType, mode: u32, size: u64) -> Header {
     header
 }
 
-/// Something that is named by its hash.
+/// The hash and size of a content-addressed blob in the image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ImageBlob {
     sha256: String,
@@ -233,8 +254,8 @@ impl ImageBlob {
         format!("sha256:{}", self.sha256)
     }
 
-    /// Describes the content as the OCI's image specification does.
-    fn described_as(&self, kind: &str) -> Value {
+    /// Returns the OCI content descriptor of the blob. `kind` is the suffix of the media type.
+    fn descriptor(&self, kind: &str) -> Value {
         json!({
             "mediaType": format!("application/vnd.oci.image.{kind}"),
             "digest": self.digest(),
@@ -247,25 +268,25 @@ impl ImageBlob {
     }
 }
 
-/// Sums up what is read through it.
+/// A reader that computes the SHA-256 and the size of the data that is read.
 struct HashingReader<R> {
-    from: R,
-    sum: Sha256,
+    reader: R,
+    hasher: Sha256,
     size: u64,
 }
 
 impl<R: Read> HashingReader<R> {
-    fn new(from: R) -> Self {
+    fn new(reader: R) -> Self {
         Self {
-            from,
-            sum: Sha256::new(),
+            reader,
+            hasher: Sha256::new(),
             size: 0,
         }
     }
 
     fn blob(self) -> ImageBlob {
         ImageBlob {
-            sha256: engine::encode_hex(&self.sum.finalize()),
+            sha256: engine::encode_hex(&self.hasher.finalize()),
             size: self.size,
         }
     }
@@ -273,8 +294,8 @@ impl<R: Read> HashingReader<R> {
 
 impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let n = self.from.read(buffer)?;
-        self.sum.update(&buffer[..n]);
+        let n = self.reader.read(buffer)?;
+        self.hasher.update(&buffer[..n]);
         self.size += n as u64;
         Ok(n)
     }
@@ -285,14 +306,14 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::image::program::tests::elf;
+    use crate::image::binary::tests::elf;
 
-    /// An image of a program that would not run.
-    pub(crate) fn image(more: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
+    /// Creates an image from a fake binary, which consists of ELF headers followed by `payload`.
+    pub(crate) fn image(payload: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), [elf(62, &[1]).as_slice(), more].concat()).unwrap();
-        let program = StaticProgram::read(file.path()).unwrap();
-        let image = OperatorImage::of_program(program, "1.2.3", "0123456789ab");
+        std::fs::write(file.path(), [elf(62, &[1]).as_slice(), payload].concat()).unwrap();
+        let binary = StaticBinary::read(file.path()).unwrap();
+        let image = OperatorImage::of_binary(binary, "1.2.3", "0123456789ab");
         (file, image)
     }
 
@@ -302,30 +323,31 @@ pub(crate) mod tests {
         (bytes, digest)
     }
 
-    /// The files of a tar by name, with their headers' owner, time and mode.
+    /// Returns the files of a tar archive by name, each with the content and the UID, GID, mtime
+    /// and mode.
     fn files(tar: &[u8]) -> BTreeMap<String, (Vec<u8>, [u64; 4])> {
         let mut found = BTreeMap::new();
         for entry in tar::Archive::new(tar).entries().unwrap() {
             let mut entry = entry.unwrap();
-            let (name, head) = (
+            let (name, header) = (
                 entry.path().unwrap().display().to_string(),
                 entry.header().clone(),
             );
             let mut content = Vec::new();
             entry.read_to_end(&mut content).unwrap();
-            let facts = [
-                head.uid().unwrap(),
-                head.gid().unwrap(),
-                head.mtime().unwrap(),
-                u64::from(head.mode().unwrap()),
+            let attributes = [
+                header.uid().unwrap(),
+                header.gid().unwrap(),
+                header.mtime().unwrap(),
+                u64::from(header.mode().unwrap()),
             ];
-            found.insert(name, (content, facts));
+            found.insert(name, (content, attributes));
         }
         found
     }
 
     #[test]
-    fn the_same_program_gives_the_same_bytes_wherever_it_is() {
+    fn the_archive_depends_only_on_the_content_of_the_binary() {
         let ((_a, a), (_b, b)) = (image(b"x"), image(b"x"));
         assert_eq!(written(&a), written(&b));
         let (_c, c) = image(b"y");
@@ -337,8 +359,8 @@ pub(crate) mod tests {
         let reference = |machine: u16, build: &str| {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), elf(machine, &[1])).unwrap();
-            let program = StaticProgram::read(file.path()).unwrap();
-            OperatorImage::of_program(program, "1.2.3", build).reference
+            let binary = StaticBinary::read(file.path()).unwrap();
+            OperatorImage::of_binary(binary, "1.2.3", build).reference
         };
         let (amd64, arm64) = (62, 183);
         assert_eq!(reference(amd64, "aaaa"), reference(arm64, "aaaa"));
@@ -346,7 +368,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn it_is_told_by_the_digests_of_its_own_content_alone() {
+    fn an_image_matches_only_its_own_digests() {
         let ((_a, a), (_b, b)) = (image(b"x"), image(b"y"));
         let (bytes, digest) = written(&a);
         assert!(a.has_digest(&digest).unwrap());
@@ -361,7 +383,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_archive_tells_its_image_by_its_beginning() {
+    fn the_digest_is_read_from_the_start_of_the_archive() {
         let (_file, image) = image(&vec![7; 100_000]);
         let (bytes, digest) = written(&image);
         assert_eq!(archived_digest(&bytes[..10_000]).unwrap(), Some(digest));
@@ -369,13 +391,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_hash_in_it_leads_to_content_of_that_hash() {
+    fn every_digest_in_the_archive_matches_its_blob() {
         let (_file, image) = image(&vec![7; 100_000]);
         let (bytes, digest) = written(&image);
         let files = files(&bytes);
         let json = |name: &str| -> Value { serde_json::from_slice(&files[name].0).unwrap() };
-        let follow = |described: &Value| {
-            let hash = described["digest"]
+        let follow = |descriptor: &Value| {
+            let hash = descriptor["digest"]
                 .as_str()
                 .unwrap()
                 .strip_prefix("sha256:")
@@ -385,31 +407,31 @@ pub(crate) mod tests {
                 ImageBlob::of(&content),
                 ImageBlob {
                     sha256: hash.into(),
-                    size: described["size"].as_u64().unwrap()
+                    size: descriptor["size"].as_u64().unwrap()
                 }
             );
             content
         };
         assert_eq!(json("oci-layout")["imageLayoutVersion"], "1.0.0");
-        let described = &json("index.json")["manifests"][0];
-        assert_eq!(described["digest"], digest);
+        let descriptor = &json("index.json")["manifests"][0];
+        assert_eq!(descriptor["digest"], digest);
         assert_eq!(
-            described["annotations"]["io.containerd.image.name"],
+            descriptor["annotations"]["io.containerd.image.name"],
             image.reference().to_string()
         );
-        let manifest: Value = serde_json::from_slice(&follow(described)).unwrap();
+        let manifest: Value = serde_json::from_slice(&follow(descriptor)).unwrap();
         let config: Value = serde_json::from_slice(&follow(&manifest["config"])).unwrap();
         let layer = follow(&manifest["layers"][0]);
         assert_eq!(
             config["rootfs"]["diff_ids"][0], manifest["layers"][0]["digest"],
-            "the layer is not packed"
+            "the layer must be uncompressed"
         );
         assert_eq!(
             (&config["architecture"], &config["config"]["Entrypoint"][0]),
             (&json!("amd64"), &json!("/smartup"))
         );
 
-        // docker's way to the same
+        // The Docker manifest refers to the same blobs.
         let docker = &json("manifest.json")[0];
         assert_eq!(docker["RepoTags"][0], image.reference().to_string());
         assert_eq!(
@@ -423,13 +445,15 @@ pub(crate) mod tests {
         assert_eq!(inner["smartup"].1, [0, 0, 0, 0o755]);
         assert!(inner["smartup"].0.ends_with(&vec![7; 100_000]));
         assert!(
-            files.values().all(|(_, facts)| facts[..3] == [0, 0, 0]),
-            "no owner, no time"
+            files
+                .values()
+                .all(|(_, attributes)| attributes[..3] == [0, 0, 0]),
+            "the UID, GID and mtime must be 0"
         );
     }
 
     #[test]
-    fn a_program_that_changes_meanwhile_is_not_written_as_if_it_had_not() {
+    fn writing_fails_if_the_binary_has_changed() {
         let (file, image) = image(&[7; 1000]);
         let mut bytes = std::fs::read(file.path()).unwrap();
         *bytes.last_mut().unwrap() = 8;

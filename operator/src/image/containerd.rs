@@ -1,5 +1,5 @@
-//! k3s's own containerd, over its gRPC API (`services/images/v1/images.proto`): a millisecond where
-//! `k3s ctr` takes a tenth of a second or more.
+//! A client for the gRPC API of the containerd in k3s (`services/images/v1/images.proto`). A call
+//! takes about 1 ms, while `k3s ctr` takes 100 ms or more.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,58 +11,61 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-/// Socket of k3s's containerd.
+/// The socket of the containerd that is embedded in k3s.
 const SOCKET: &str = "/run/k3s/containerd/containerd.sock";
-/// The namespace that the kubelet's images are in.
+/// The containerd namespace that contains the images of the kubelet.
 const NAMESPACE: &str = "k8s.io";
-/// Time limit: containerd answers within milliseconds, unless its disk is busy.
-const LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for connecting to containerd and for each request. containerd responds within
+/// milliseconds unless the disk is busy.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Image that containerd has under a name.
+/// The result of looking up an image name in containerd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ContainerdImage {
-    /// Nobody answers: k3s does not run.
+    /// containerd is unreachable, because k3s is not running.
     NotRunning,
-    /// No such image.
-    Nothing,
-    /// An image, by the digest of its manifest.
+    /// containerd is running and has no image with the requested name.
+    Missing,
+    /// containerd has an image with the requested name. The value is the manifest digest.
     Digest(String),
 }
 
-/// Looks for an image.
+/// Looks up an image by name in containerd.
 ///
 /// # Errors
-/// When containerd runs and does not answer as it should.
+/// Fails if containerd is running and returns an unexpected error.
 pub(super) async fn find_image(name: &str) -> Result<ContainerdImage> {
     if !Path::new(SOCKET).exists() {
         return Ok(ContainerdImage::NotRunning);
     }
-    let asked = call_method::<_, proto::GetImageResponse>(
+    let response = call_method::<_, proto::GetImageResponse>(
         "/containerd.services.images.v1.Images/Get",
         proto::NameMessage {
             name: name.to_owned(),
         },
     )
     .await;
-    match asked {
+    match response {
         Ok(found) => Ok(ContainerdImage::Digest(found.digest())),
-        Err(status) if status.code() == Code::NotFound => Ok(ContainerdImage::Nothing),
-        // a socket that nobody listens at is what a k3s that ended leaves; one that ends breaks off
-        Err(status) if status.code() == Code::Unavailable || broke_off(&status) => {
+        Err(status) if status.code() == Code::NotFound => Ok(ContainerdImage::Missing),
+        // A stopped k3s leaves a socket without a listener. A k3s that is stopping closes the
+        // connection.
+        Err(status) if status.code() == Code::Unavailable || is_connection_lost(&status) => {
             Ok(ContainerdImage::NotRunning)
         }
         Err(status) => Err(call_error(&format!("cannot look up image {name}"), &status)),
     }
 }
 
-/// Takes an image away, if it is there; answers whether it was.
+/// Removes an image from containerd. Returns false if the image does not exist or containerd is not
+/// running.
 ///
 /// # Errors
-/// When containerd runs and does not do it.
+/// Fails if containerd is running and cannot remove the image.
 pub(super) async fn remove_image(name: &str) -> Result<bool> {
     if matches!(
         find_image(name).await?,
-        ContainerdImage::NotRunning | ContainerdImage::Nothing
+        ContainerdImage::NotRunning | ContainerdImage::Missing
     ) {
         return Ok(false);
     }
@@ -84,26 +87,27 @@ pub(super) async fn remove_image(name: &str) -> Result<bool> {
     }
 }
 
-/// The connection ended before there was an answer.
-fn broke_off(status: &Status) -> bool {
+/// Returns true for a transport error, which means that the connection closed before the response
+/// arrived.
+fn is_connection_lost(status: &Status) -> bool {
     std::error::Error::source(status)
         .is_some_and(<dyn std::error::Error>::is::<tonic::transport::Error>)
 }
 
-fn call_error(what: &str, status: &Status) -> Error {
-    Error::failed(format!("{what}: containerd: {}", status.message()))
+fn call_error(context: &str, status: &Status) -> Error {
+    Error::failed(format!("{context}: containerd: {}", status.message()))
 }
 
-async fn call_method<Q, A>(path: &'static str, message: Q) -> Result<A, Status>
+async fn call_method<Req, Resp>(path: &'static str, message: Req) -> Result<Resp, Status>
 where
-    Q: prost::Message + Send + Sync + 'static,
-    A: prost::Message + Default + Send + Sync + 'static,
+    Req: prost::Message + Send + Sync + 'static,
+    Resp: prost::Message + Default + Send + Sync + 'static,
 {
     let unavailable = |e: tonic::transport::Error| Status::unavailable(e.to_string());
     let endpoint = Endpoint::from_shared(format!("unix:{SOCKET}"))
         .map_err(unavailable)?
-        .connect_timeout(LIMIT)
-        .timeout(LIMIT);
+        .connect_timeout(REQUEST_TIMEOUT)
+        .timeout(REQUEST_TIMEOUT);
     let mut grpc = tonic::client::Grpc::new(endpoint.connect().await.map_err(unavailable)?);
     grpc.ready().await.map_err(unavailable)?;
     let mut request = Request::new(message);
@@ -111,13 +115,14 @@ where
         "containerd-namespace",
         MetadataValue::from_static(NAMESPACE),
     );
-    let codec = ProstCodec::<Q, A>::default();
+    let codec = ProstCodec::<Req, Resp>::default();
     grpc.unary(request, PathAndQuery::from_static(path), codec)
         .await
         .map(tonic::Response::into_inner)
 }
 
-/// Messages of containerd, as far as they are used here; the numbers are the protocol.
+/// The subset of the containerd protobuf messages that smartup uses. The field numbers must match
+/// the containerd API.
 mod proto {
     #[derive(Clone, PartialEq, prost::Message)]
     pub struct EmptyMessage {}
@@ -135,7 +140,8 @@ mod proto {
     }
 
     impl GetImageResponse {
-        /// Digest of what the name leads to; empty if the answer has none, which no image has.
+        /// Returns the digest of the image, or an empty string if the response has no digest. An
+        /// empty string matches no image.
         pub fn digest(self) -> String {
             let target = self.image.and_then(|image| image.target);
             target.map(|target| target.digest).unwrap_or_default()

@@ -1,13 +1,14 @@
-//! The operator's image: smartup's own program on nothing else, made by smartup itself. No registry
-//! is ever needed, and the operator's version cannot drift from smartup's.
+//! Builds and imports the operator image, which contains only the smartup binary. smartup builds
+//! the image itself, so no registry is required and the operator always has the same version as
+//! smartup.
 
 mod archive;
+mod binary;
 mod containerd;
-mod program;
 mod reference;
 mod step;
 
 pub use archive::OperatorImage;
-pub use program::StaticProgram;
+pub use binary::StaticBinary;
 pub use reference::ImageReference;
-pub use step::{BY, ImageStep, undo_image};
+pub use step::{ImageStep, JOURNAL_COMPONENT, undo_image};

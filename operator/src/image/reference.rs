@@ -1,4 +1,4 @@
-//! References of images.
+//! Container image references.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,29 +7,31 @@ use cluster::InvalidInput;
 
 use crate::VERSION;
 
-/// Reference of an image: `smartup.local/operator:0.1.0-1a2b3c4d5e6f`, or a name of the user's own
-/// in a registry.
+/// A container image reference. The reference names either smartup's own image, such as
+/// `smartup.local/operator:0.1.0-1a2b3c4d5e6f`, or a user-supplied image in a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageReference {
     name: String,
-    ours: bool,
+    is_own: bool,
 }
 
-/// The host part has a dot, so that no runtime takes it for something of docker.io; nobody can be
-/// reached under `.local` by accident, and nobody is asked: see [`ImageReference::pull_policy`].
-const NAME: &str = "smartup.local/operator";
+/// The repository of smartup's own image. The host part contains a dot, so that container runtimes
+/// do not resolve the name to docker.io. The `.local` domain cannot reach a registry by accident,
+/// and [`ImageReference::pull_policy`] prevents any pull.
+const REPOSITORY: &str = "smartup.local/operator";
 
 impl ImageReference {
     /// Returns the reference of smartup's own image. `build` identifies the sources, so that a pod
     /// runs the code that generated its manifest, on every CPU architecture.
     pub(super) fn of_build(version: &str, build: &str) -> Self {
         Self {
-            name: format!("{NAME}:{version}-{build}"),
-            ours: true,
+            name: format!("{REPOSITORY}:{version}-{build}"),
+            is_own: true,
         }
     }
 
-    /// The part behind the last colon.
+    /// Returns the tag of the image reference, which is the text after the last colon, or `latest`
+    /// if the reference has no colon.
     pub(super) fn tag(&self) -> &str {
         self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag)
     }
@@ -43,17 +45,18 @@ impl ImageReference {
             .unwrap_or((self.name.as_str(), ""))
     }
 
-    /// The version of what is in it: of smartup's own image the tag, which tells two builds of one
-    /// version apart, of another one smartup's.
+    /// Returns the operator version. For smartup's own image, the version is the tag, which
+    /// distinguishes two builds of the same release. For any other image, the version is the
+    /// smartup version.
     pub fn version(&self) -> &str {
-        if self.ours { self.tag() } else { VERSION }
+        if self.is_own { self.tag() } else { VERSION }
     }
 
-    /// `Never` for smartup's own image: every host has it, or must be given it; a kubelet that
-    /// asked a registry for it would only say so later and less clearly. `IfNotPresent` for one in
-    /// a registry.
+    /// Returns the `imagePullPolicy`, which is `Never` for smartup's own image and `IfNotPresent`
+    /// for an image in a registry. smartup's own image must be imported on every host. A pull
+    /// attempt would only report a missing image later and less clearly.
     pub fn pull_policy(&self) -> &'static str {
-        if self.ours { "Never" } else { "IfNotPresent" }
+        if self.is_own { "Never" } else { "IfNotPresent" }
     }
 }
 
@@ -66,31 +69,31 @@ impl fmt::Display for ImageReference {
 impl FromStr for ImageReference {
     type Err = InvalidInput;
 
-    /// A reference in a registry, by the characters that image references have; which registry it
-    /// is, the kubelet finds out.
+    /// Parses an image reference. Only the length and the characters are validated, because the
+    /// kubelet resolves the registry.
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
         if text.len() > 400
             || !text.chars().all(is_reference_char)
             || !text.starts_with(|c: char| c.is_ascii_alphanumeric())
             || !text.ends_with(|c: char| c.is_ascii_alphanumeric())
         {
-            let why = "must be an image reference, for example \
+            let reason = "must be an image reference, for example \
                  registry.example.com/smartup/operator:0.1.0"
                 .into();
             return Err(InvalidInput {
-                what: "image",
+                subject: "image",
                 value: format!("'{text}'"),
-                why,
+                reason,
             });
         }
         Ok(Self {
             name: text.to_owned(),
-            ours: text.starts_with(&format!("{NAME}:")),
+            is_own: text.starts_with(&format!("{REPOSITORY}:")),
         })
     }
 }
 
-/// True if an image reference may have this character.
+/// Returns true if the character is allowed in an image reference.
 fn is_reference_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._-/:@".contains(c)
 }
@@ -113,25 +116,25 @@ mod tests {
     }
 
     #[test]
-    fn names_that_break_nothing() {
-        let ours = ImageReference::of_build("0.1.0", "1a2b3c4d5e6f");
+    fn accepts_only_valid_image_references() {
+        let own = ImageReference::of_build("0.1.0", "1a2b3c4d5e6f");
         assert_eq!(
-            (ours.to_string().as_str(), ours.tag()),
+            (own.to_string().as_str(), own.tag()),
             (
                 "smartup.local/operator:0.1.0-1a2b3c4d5e6f",
                 "0.1.0-1a2b3c4d5e6f"
             )
         );
         assert_eq!(
-            (ours.to_string().parse(), ours.pull_policy()),
-            (Ok(ours.clone()), "Never")
+            (own.to_string().parse(), own.pull_policy()),
+            (Ok(own.clone()), "Never")
         );
-        let theirs: ImageReference = "registry.example.com:5000/a/b@sha256:00ff".parse().unwrap();
+        let custom: ImageReference = "registry.example.com:5000/a/b@sha256:00ff".parse().unwrap();
         assert_eq!(
-            (ours.version(), theirs.version()),
+            (own.version(), custom.version()),
             ("0.1.0-1a2b3c4d5e6f", VERSION)
         );
-        assert_eq!(theirs.pull_policy(), "IfNotPresent");
+        assert_eq!(custom.pull_policy(), "IfNotPresent");
         for bad in ["", "a b", "a\"b", "a\nb: c", ":x", "x/", "{{ x }}"] {
             assert!(bad.parse::<ImageReference>().is_err(), "{bad}");
         }

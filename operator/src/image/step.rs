@@ -1,4 +1,4 @@
-//! The step that puts the operator's image on a host.
+//! The step that imports the operator image on a host.
 
 use std::fs;
 use std::io::{self, BufWriter, Write as _};
@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster::ContainerRuntime;
 use engine::{
-    Context as _, Error, Host, Result, Step, StepState, UndoRecord, UndoneChange, replace_file,
-    run_command,
+    CommandOutput, Context as _, Error, Host, Result, Step, StepState, UndoRecord, UndoneChange,
+    replace_file, run_command,
 };
 use k3s::{host_binary, paths};
 use serde::{Deserialize, Serialize};
@@ -18,32 +18,36 @@ use super::archive::archived_digest;
 use super::containerd::{self, ContainerdImage};
 use super::{ImageReference, OperatorImage};
 
-/// Name under which [`undo_image`] finds its entries in the journal.
-pub const BY: &str = "operator image";
+/// The component name of the journal entries that [`undo_image`] reverts.
+pub const JOURNAL_COMPONENT: &str = "operator image";
 
-/// Beginning and end of the names of smartup's archives there.
-const FILE: (&str, &str) = ("smartup-operator-", ".tar");
-/// An import writes the image to the disk twice.
-const LIMIT: Duration = Duration::from_secs(120);
+/// The prefix and the suffix of the file names of operator image archives in the k3s images
+/// directory.
+const ARCHIVE_AFFIXES: (&str, &str) = ("smartup-operator-", ".tar");
+/// The timeout for a Docker or `ctr` command. An import writes the image to disk twice.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The operator's image on this host, so that no pod of it ever asks a registry.
+/// A step that imports the operator image on this host, so that the operator pods never pull from a
+/// registry.
 pub struct ImageStep {
-    /// The image.
+    /// The operator image to import on the host.
     pub image: OperatorImage,
-    /// Container runtime.
+    /// The container runtime into which the operator image is imported: containerd or Docker.
     pub runtime: ContainerRuntime,
 }
 
-/// Data of an image in the journal.
+/// The journal entry that records the import of the operator image, so that the import can be
+/// undone.
 #[derive(Debug, Serialize, Deserialize)]
-struct PutRecord {
+struct ImportRecord {
     image: String,
     runtime: ContainerRuntime,
 }
 
-/// Path where k3s finds an image. The name says what is in it, so it need not be read again.
+/// Returns the path of the archive in the directory from which k3s imports images. The file name
+/// contains the tag, so the content can be identified without reading the file.
 fn archive_path(tag: &str) -> PathBuf {
-    paths::images().join(format!("{}{tag}{}", FILE.0, FILE.1))
+    paths::images().join(format!("{}{tag}{}", ARCHIVE_AFFIXES.0, ARCHIVE_AFFIXES.1))
 }
 
 #[async_trait(?Send)]
@@ -63,26 +67,26 @@ impl Step for ImageStep {
             return self.compare(None, |_| Ok(false));
         }
         let found = match containerd::find_image(&reference.to_string()).await? {
-            // a k3s that does not run imports it when it starts
+            // k3s imports the archive at the next start.
             ContainerdImage::NotRunning => return Ok(StepState::InSync),
-            ContainerdImage::Nothing => None,
+            ContainerdImage::Missing => None,
             ContainerdImage::Digest(digest) => Some(digest),
         };
         self.compare(found.as_deref(), |digest| {
-            let ours = archived_digest(fs::File::open(&archive)?)?;
-            Ok(ours.as_deref() == Some(digest))
+            let archived = archived_digest(fs::File::open(&archive)?)?;
+            Ok(archived.as_deref() == Some(digest))
         })
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let reference = self.image.reference();
-        let put = PutRecord {
+        let record = ImportRecord {
             image: reference.to_string(),
             runtime: self.runtime,
         };
-        let data = serde_json::to_value(put).context("cannot serialize the journal entry")?;
+        let data = serde_json::to_value(record).context("cannot serialize the journal entry")?;
         host.journal.record(UndoRecord::Other {
-            component: BY.into(),
+            component: JOURNAL_COMPONENT.into(),
             data,
         })?;
         if self.runtime == ContainerRuntime::Docker {
@@ -97,7 +101,7 @@ impl Step for ImageStep {
         fs::create_dir_all(&directory)
             .context(format!("cannot create directory {}", directory.display()))?;
         self.write_archive(&file)?;
-        forget_older(&file)?;
+        remove_older_archives(&file)?;
         match containerd::find_image(&reference.to_string()).await? {
             ContainerdImage::NotRunning => Ok(()),
             _ => import_into_containerd(&host_binary()?.to_string_lossy(), &file).await,
@@ -106,19 +110,20 @@ impl Step for ImageStep {
 }
 
 impl ImageStep {
-    /// Compares what the container runtime has under the image's name, by its digest. The name
-    /// alone says little: a pod that asks a registry for it, or a mirror, may have filled it.
+    /// Compares the digest that the container runtime reports for the image name with the desired
+    /// image. The name alone is not sufficient, because a pod may have pulled another image with
+    /// that name from a registry or a mirror.
     fn compare(
         &self,
         found: Option<&str>,
-        is_ours: impl FnOnce(&str) -> io::Result<bool>,
+        is_desired: impl FnOnce(&str) -> io::Result<bool>,
     ) -> Result<StepState> {
         let reference = self.image.reference();
         let Some(digest) = found else {
             return Ok(StepState::drifted(format!("import image {reference}")));
         };
-        let same = is_ours(digest).context(format!("cannot read image {reference}"))?;
-        Ok(if same {
+        let is_same = is_desired(digest).context(format!("cannot read image {reference}"))?;
+        Ok(if is_same {
             StepState::InSync
         } else {
             StepState::drifted(format!(
@@ -132,27 +137,28 @@ impl ImageStep {
             .context(format!("cannot write {}", file.display()))
     }
 
-    /// Writes the image into an open file.
-    fn write_buffered(&self, to: &mut fs::File) -> io::Result<()> {
-        let mut buffered = BufWriter::with_capacity(1 << 18, to);
+    /// Writes the image archive to an open file through a buffer.
+    fn write_buffered(&self, file: &mut fs::File) -> io::Result<()> {
+        let mut buffered = BufWriter::with_capacity(1 << 18, file);
         self.image.write_archive(&mut buffered)?;
         buffered.flush()
     }
 }
 
-/// Digest by which docker tells the image of this name.
+/// Returns the Docker image ID for `reference`, or `None` if the lookup fails.
 async fn find_docker_image(reference: &ImageReference) -> Option<String> {
     let name = reference.to_string();
     let args = ["image", "inspect", "--format", "{{.Id}}", &name];
-    let out = run_command("docker", &args, LIMIT).await.ok()?;
-    out.success().then(|| out.stdout.trim().to_owned())
+    let output = run_command("docker", &args, COMMAND_TIMEOUT).await.ok()?;
+    output.success().then(|| output.stdout.trim().to_owned())
 }
 
-/// Imports an archive with k3s's `ctr`. With `--local`, as k3s itself does it, that takes a third
-/// of the time that containerd 2's transfer service needs; before 1.7 there is no such flag.
+/// Imports an archive with `k3s ctr`. Like k3s, this function uses `--local`, which takes a third
+/// of the time of the transfer service in containerd 2. Versions before containerd 1.7 lack the
+/// flag, so the import is then repeated without the flag.
 async fn import_into_containerd(k3s: &str, file: &Path) -> Result<()> {
     match import_archive(k3s, &["ctr", "images", "import", "--local"], file).await {
-        Err(e) if e.what.contains("flag provided but not defined: -local") => {
+        Err(e) if e.message.contains("flag provided but not defined: -local") => {
             import_archive(k3s, &["ctr", "images", "import"], file).await
         }
         imported => imported,
@@ -162,59 +168,77 @@ async fn import_into_containerd(k3s: &str, file: &Path) -> Result<()> {
 async fn import_archive(binary: &str, args: &[&str], file: &Path) -> Result<()> {
     let path = file.to_string_lossy();
     let args = [args, &[path.as_ref()]].concat();
-    let out = run_command(binary, &args, LIMIT).await?;
-    if out.success() {
+    let output = run_command(binary, &args, COMMAND_TIMEOUT).await?;
+    if output.success() {
         return Ok(());
     }
     Err(Error::failed(format!(
         "{binary} {} failed: {}",
         args.join(" "),
-        out.last_lines(3)
+        output.last_lines(3)
     ))
     .hint("check that the disk has free space and that the container runtime is running"))
 }
 
-/// Only the newest is imported at the next start; what runs from older ones goes on.
-fn forget_older(newest: &Path) -> Result<()> {
+/// Deletes all operator image archives except `newest`, so that k3s imports only that archive at
+/// the next start. Containers that use older images keep running.
+fn remove_older_archives(newest: &Path) -> Result<()> {
     let directory = paths::images();
-    let what = format!("cannot list {}", directory.display());
-    for entry in fs::read_dir(&directory).context(&what)? {
-        let path = entry.context(&what)?.path();
+    let error_context = format!("cannot list {}", directory.display());
+    for entry in fs::read_dir(&directory).context(&error_context)? {
+        let path = entry.context(&error_context)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if path != newest && name.starts_with(FILE.0) && name.ends_with(FILE.1) {
+        if path != newest
+            && name.starts_with(ARCHIVE_AFFIXES.0)
+            && name.ends_with(ARCHIVE_AFFIXES.1)
+        {
             engine::remove_file(&path)?;
         }
     }
     Ok(())
 }
 
-/// Takes an image from this host again.
+/// Removes the operator image that a journal entry describes from this host.
 ///
 /// # Errors
-/// When its file or the image cannot be removed.
+/// Fails if the entry is invalid, or if the archive or the containerd image cannot be removed.
 pub async fn undo_image(_host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
-    let put: PutRecord = serde_json::from_value(data.clone())
+    let record: ImportRecord = serde_json::from_value(data.clone())
         .context("cannot parse the entry for the operator image in smartup's change record")?;
-    let what = format!("image {}", put.image);
-    let there = match put.runtime {
-        ContainerRuntime::Docker => run_command("docker", &["image", "rm", &put.image], LIMIT)
-            .await
-            .is_ok_and(|out| out.success()),
+    let description = format!("image {}", record.image);
+    let existed = match record.runtime {
+        ContainerRuntime::Docker => {
+            let args = ["image", "rm", &record.image];
+            let output = run_command("docker", &args, COMMAND_TIMEOUT).await.ok();
+            if let Some(reason) = output.as_ref().and_then(docker_removal_error) {
+                let description = format!("{description} (cannot be removed: {reason})");
+                return Ok(UndoneChange::left_in_place(description));
+            }
+            output.is_some_and(|output| output.success())
+        }
         ContainerRuntime::Containerd => {
-            let reference: ImageReference = put.image.parse()?;
+            let reference: ImageReference = record.image.parse()?;
             let file = archive_path(reference.tag());
-            let there = file.exists();
+            let existed = file.exists();
             engine::remove_file(&file)?;
-            // not empty: somebody else's images; not there: k3s's folder is gone already
-            engine::remove_empty_folder(&paths::images())?;
-            containerd::remove_image(&put.image).await? || there
+            // The directory may contain other images, or may have been deleted with the k3s
+            // directory.
+            engine::remove_empty_directory(&paths::images())?;
+            containerd::remove_image(&record.image).await? || existed
         }
     };
-    Ok(if there {
-        UndoneChange::reverted(format!("{what} removed"))
+    Ok(if existed {
+        UndoneChange::reverted(format!("{description} removed"))
     } else {
-        UndoneChange::already_gone(what)
+        UndoneChange::already_gone(description)
     })
+}
+
+/// Returns the error message of `docker image rm`, or `None` if the command removed the image or
+/// the image did not exist.
+fn docker_removal_error(output: &CommandOutput) -> Option<String> {
+    let is_gone = output.success() || output.stderr.contains("No such image");
+    (!is_gone).then(|| output.last_lines(1))
 }
 
 #[cfg(test)]
@@ -225,7 +249,23 @@ mod tests {
     use crate::image::archive::tests::image;
 
     #[test]
-    fn an_image_that_only_has_the_name_is_replaced() {
+    fn a_failed_docker_removal_is_distinguished_from_a_missing_image() {
+        let error = |code, stderr: &str| {
+            docker_removal_error(&CommandOutput {
+                code: Some(code),
+                stdout: String::new(),
+                stderr: stderr.to_owned(),
+            })
+        };
+        assert_eq!(error(0, ""), None);
+        let missing = "Error response from daemon: No such image: operator:1";
+        assert_eq!(error(1, missing), None);
+        let in_use = "Error response from daemon: conflict: unable to remove repository reference";
+        assert_eq!(error(1, in_use).as_deref(), Some(in_use));
+    }
+
+    #[test]
+    fn an_image_with_the_same_name_and_another_digest_is_replaced() {
         let (_file, image) = image(b"x");
         let digest = image.write_archive(std::io::sink()).unwrap();
         let step = ImageStep {
@@ -236,7 +276,7 @@ mod tests {
         assert_eq!(compare(Some(&digest)), StepState::InSync);
         let drift = |found| match compare(found) {
             StepState::Drifted(changes) => changes[0].description.clone(),
-            StepState::InSync => panic!("{found:?} is taken for ours"),
+            StepState::InSync => panic!("{found:?} was accepted as the desired image"),
         };
         assert!(drift(None).starts_with("import image smartup.local/operator:1.2.3-"));
         let foreign = drift(Some("sha256:00ff"));
@@ -245,15 +285,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_import_is_tried_again_only_where_the_flag_is_unknown() {
-        for (complaint, is_imported) in [
+    async fn an_import_is_retried_only_if_the_flag_is_unknown() {
+        for (message, is_imported) in [
             ("flag provided but not defined: -local", true),
             ("no space left on device", false),
         ] {
-            let folder = tempfile::tempdir().unwrap();
-            let k3s = folder.path().join("k3s");
-            let refusal = format!("echo 'ctr: {complaint}' >&2; exit 1");
-            let script = format!("#!/bin/sh\n[ $4 = --local ] || exit 0\n{refusal}\n");
+            let directory = tempfile::tempdir().unwrap();
+            let k3s = directory.path().join("k3s");
+            let failure = format!("echo 'ctr: {message}' >&2; exit 1");
+            let script = format!("#!/bin/sh\n[ $4 = --local ] || exit 0\n{failure}\n");
             fs::write(&k3s, script).unwrap();
             fs::set_permissions(&k3s, fs::Permissions::from_mode(0o755)).unwrap();
             let result = import_into_containerd(k3s.to_str().unwrap(), Path::new("a.tar")).await;

@@ -3,31 +3,32 @@
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-/// Condition that the spec can be understood; where it is not, nothing is started.
+/// Condition type that is true if the spec is valid. No update starts while the condition is false.
 pub const SPEC_VALID: &str = "SpecValid";
-/// Condition that the agents of all nodes have reported of late.
+/// Condition type that is true if the update agents on all nodes have reported recently.
 pub const AGENTS_REPORTING: &str = "AgentsReporting";
-/// Condition that the status names each node. It is there only where that is false: where a cluster
-/// is too large for one object.
+/// Condition type for whether the status lists every node. The condition is present only if false,
+/// which means that the node list is too large for a single object.
 pub const ALL_NODES_LISTED: &str = "AllNodesListed";
-/// Condition that nodes are updated only when their pods have left as their disruption budgets
-/// allow it. It is there only where that is false, by the spec's drain options.
+/// Condition type for whether drains respect `PodDisruptionBudgets`. The condition is present only
+/// if false, which means that the drain settings in the spec bypass the budgets.
 pub const BUDGETS_RESPECTED: &str = "DisruptionBudgetsRespected";
 
-/// Condition that due updates may start: the cluster is not suspended, and no stage has failed.
+/// Condition type that is true if due updates may start: the cluster is not suspended, and no stage
+/// has failed.
 pub const UPDATES_ALLOWED: &str = "UpdatesAllowed";
 
-/// A condition that says `holds`; it keeps its time from `before` as long as its status stays the
-/// same.
+/// Returns a condition with the status `True` or `False`, according to `is_true`. The condition
+/// keeps the transition time from `before` if the status is unchanged.
 pub fn make_condition(
     before: &[Condition],
-    (type_, holds): (&str, bool),
+    (type_, is_true): (&str, bool),
     (reason, message): (&str, String),
     generation: Option<i64>,
     now: Timestamp,
 ) -> Condition {
-    let status = if holds { "True" } else { "False" };
-    let same = before
+    let status = if is_true { "True" } else { "False" };
+    let unchanged = before
         .iter()
         .find(|c| c.type_ == type_ && c.status == status);
     Condition {
@@ -36,6 +37,6 @@ pub fn make_condition(
         reason: reason.into(),
         message,
         observed_generation: generation,
-        last_transition_time: same.map_or(Time(now), |c| c.last_transition_time.clone()),
+        last_transition_time: unchanged.map_or(Time(now), |c| c.last_transition_time.clone()),
     }
 }

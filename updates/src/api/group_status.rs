@@ -1,4 +1,4 @@
-//! Standing of a group of nodes, for the groups after it.
+//! Rollout status of a node group, which later groups depend on.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
@@ -10,7 +10,7 @@ use crate::{GroupName, PackageName, PatchName};
 /// Rollout status of node groups and clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct GroupStandings {
+pub struct RolloutStatuses {
     /// Rollout status of each group in `spec.groups`. The last entry covers the nodes that match no
     /// group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -2,23 +2,25 @@
 
 use std::collections::BTreeMap;
 
+use cluster::K3sVersion;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::download::DownloadSettings;
-use super::group_status::GroupStandings;
+use super::group_status::RolloutStatuses;
 use super::reason::{Reason, State};
 use super::schema;
 use super::settings::{
     AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,
     HostRules, NodeMetadata, NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
 };
+use crate::values::k3s_release;
 use crate::{
-    BannedPackages, BootId, CaBundle, CrashHold, CronJobName, GroupName, IntOrPercent, K3sRelease,
-    K3sTarget, MaintenanceWindow, MarkName, NamePattern, NodeGroup, NodeGroups, PackageName,
-    PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
+    BannedPackages, BootId, CaBundle, CrashHold, CronJobName, GroupName, IntOrPercent, K3sTarget,
+    MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, PackageName, PatchName,
+    PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 /// Cluster-wide settings for automatic node updates.
@@ -44,7 +46,7 @@ use crate::{
 )]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a switch of the user's"
+    reason = "each field is an independent user setting"
 )]
 pub struct UpdateManagerSpec {
     /// Maintenance windows in which updates may start. An update that has started continues after
@@ -100,7 +102,7 @@ pub struct UpdateManagerSpec {
     /// does not start while another node in the same domain is updating or not ready.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "set"))]
-    pub topology_keys: Vec<MarkName>,
+    pub topology_keys: Vec<MetadataKey>,
     /// Node groups in rollout order. A group receives an update only after all preceding groups
     /// have installed the update. Nodes that match no group are updated last.
     #[serde(default, skip_serializing_if = "NodeGroups::is_empty")]
@@ -258,7 +260,7 @@ fn tenth_of_nodes() -> IntOrPercent {
 }
 
 impl Default for UpdateManagerSpec {
-    /// The settings of an empty spec.
+    /// Returns the default settings, which equal those of an empty `UpdateManager` spec.
     fn default() -> Self {
         Self {
             maintenance_windows: Vec::new(),
@@ -324,7 +326,7 @@ pub struct UpdateManagerStatus {
     pub crash_holds: Vec<CrashHold>,
     /// Rollout status of node groups and clusters.
     #[serde(flatten)]
-    pub standings: GroupStandings,
+    pub standings: RolloutStatuses,
     /// Status of the k3s upgrade. Present only if `spec.k3sVersion` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRollout")]
@@ -343,8 +345,9 @@ pub struct UpdateManagerStatus {
 pub struct K3sRollout {
     /// k3s release that `spec.k3sVersion` resolves to. Unset until the version is resolved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "K3sRelease")]
-    pub release: Option<K3sRelease>,
+    #[serde(deserialize_with = "k3s_release::deserialize_optional")]
+    #[schemars(schema_with = "k3s_release::schema")]
+    pub release: Option<K3sVersion>,
     /// Time when the release was first selected. Stage delays count from this time.
     #[schemars(schema_with = "schema::time_schema")]
     pub since: Time,

@@ -1,8 +1,9 @@
-//! The `NodeUpdate`: the conversation of the controller with one node's agent.
+//! The `NodeUpdate` resource, through which the controller and the update agent of a node
+//! communicate.
 
 use std::time::Duration;
 
-use cluster::SnapshotSchedule;
+use cluster::{K3sVersion, SnapshotSchedule};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::CustomResource;
@@ -13,8 +14,8 @@ use super::download::{DownloadProgress, DownloadRequest};
 use super::schema;
 use super::settings::HostRules;
 use super::transaction::{AgentProgress, RebootNeed, UpdateBackoff, UpdateRun, UpdateTransaction};
-use crate::upgrade_plan::PlanBackoff;
-use crate::{BootId, K3sRelease, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage};
+use crate::values::k3s_release;
+use crate::{BootId, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage};
 
 // The resource is namespaced so that a Role is enough for the update agents, and so that deleting
 // the namespace leaves nothing behind. The Node owns the object with the same name.
@@ -75,8 +76,9 @@ pub struct NodeUpdateSpec {
 }
 
 impl NodeUpdate {
-    /// True if it belongs to the node of its name that has this UID, and not to a namesake. One
-    /// without an owner, as from a backup, does: nothing would ever remove it to make room.
+    /// Returns true if this object belongs to the node with this UID, instead of another node with
+    /// the same name. Also returns true if the object has no owner, for example after a restore
+    /// from a backup, because garbage collection would never remove such an object.
     pub fn belongs_to(&self, node_uid: &str) -> bool {
         let mut owners = self.metadata.owner_references.iter().flatten();
         owners.all(|owner| owner.uid == node_uid)
@@ -84,7 +86,8 @@ impl NodeUpdate {
 }
 
 impl NodeUpdateSpec {
-    /// Nothing is done to the node.
+    /// Returns the `NodeUpdate` spec of a node with no update in progress and with default host
+    /// settings.
     pub fn new(stage: UpdateStage, requested_stage: NodePolicy, check: impl Into<String>) -> Self {
         Self {
             stage,
@@ -99,8 +102,8 @@ impl NodeUpdateSpec {
         }
     }
 
-    /// Backoff that the node's last failure led to: of the Plan that a transaction carries out, or
-    /// of updates.
+    /// Returns the backoff from the last failure of the same kind of work as `transaction`. An
+    /// upgrade Plan has a separate backoff from regular updates.
     pub fn backoff_of(&self, transaction: &UpdateTransaction) -> Option<&UpdateBackoff> {
         match &transaction.plan {
             None => self.retry.as_ref(),
@@ -112,12 +115,13 @@ impl NodeUpdateSpec {
         }
     }
 
-    /// Spec of a node whose transaction is over; `backoff` is what its failure leads to.
+    /// Returns the `NodeUpdate` spec after the current update has finished. `backoff` is the
+    /// backoff that results from a failed update. `None` clears the previous backoff.
     #[must_use]
     pub fn after_update(&self, backoff: Option<UpdateBackoff>) -> Self {
         let mut after = self.clone();
         match after.transaction.take().map(|t| (t.plan, t.request)) {
-            // one attempt is all that was asked for
+            // A requested command or reboot is attempted only once, so no backoff applies.
             Some((None, Some(_))) => {}
             None | Some((None, None)) => after.retry = backoff,
             Some((Some(run), _)) => {
@@ -139,14 +143,28 @@ impl NodeUpdateSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct K3sRequest {
     /// k3s release, e.g. `v1.37.3+k3s1`.
-    pub release: K3sRelease,
+    #[serde(deserialize_with = "k3s_release::deserialize")]
+    #[schemars(schema_with = "k3s_release::schema")]
+    pub release: K3sVersion,
     /// Time when the release was first selected. Stage delays count from this time.
     #[schemars(schema_with = "schema::time_schema")]
     pub since: Time,
 }
 
-/// Number of past runs that a node's history has.
-pub const HISTORY: usize = 10;
+/// Maximum number of finished updates in the history of a node.
+pub const MAX_HISTORY_LEN: usize = 10;
+
+/// Backoff for a revision of an upgrade Plan that failed on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PlanBackoff {
+    /// Name of the Plan.
+    pub plan: String,
+    /// Hash of the Plan revision that failed. The backoff does not apply to other revisions.
+    pub hash: String,
+    /// Backoff after the last failure.
+    pub backoff: UpdateBackoff,
+}
 
 /// Observed update state of one node. The update agent on the node writes the status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -219,7 +237,7 @@ pub struct NodeUpdateStatus {
 }
 
 impl NodeUpdateStatus {
-    /// Nothing is known yet.
+    /// Returns an empty `NodeUpdate` status with the given report time.
     pub fn new(reported_at: Time) -> Self {
         Self {
             agent_version: String::new(),
@@ -244,14 +262,15 @@ impl NodeUpdateStatus {
         }
     }
 
-    /// Available packages that are security fixes.
+    /// Returns the available package updates that are security fixes.
     pub fn missing_fixes(&self) -> impl Iterator<Item = &AvailableUpdate<PackageName>> {
         let available = self.packages.iter().flat_map(|listing| &listing.available);
         available.filter(|update| update.security.is_some())
     }
 
-    /// Time at which the node last had its turn, whatever came of it.
-    pub fn last_turn(&self) -> Option<Timestamp> {
+    /// Returns the time when the last update attempt on the node finished, whether or not the
+    /// attempt succeeded.
+    pub fn last_attempt_at(&self) -> Option<Timestamp> {
         let last_run = self.history.first().map(|run| run.finished_at.0);
         last_run.max(self.last_update.as_ref().map(|at| at.0))
     }
@@ -272,11 +291,12 @@ pub struct StoredSnapshots {
 }
 
 impl StoredSnapshots {
-    /// True if none is known, or the next one is overdue by [`SnapshotSchedule::is_overdue`].
+    /// Returns true if no etcd snapshot is known in the backup targets, or if the next snapshot is
+    /// overdue according to [`SnapshotSchedule::is_overdue`].
     pub fn is_overdue(&self, now: Timestamp) -> bool {
-        let every = Duration::from_secs(self.interval_seconds.into());
+        let interval = Duration::from_secs(self.interval_seconds.into());
         let newest = self.newest.as_ref();
-        newest.is_none_or(|newest| SnapshotSchedule::is_overdue(newest.0, every, now))
+        newest.is_none_or(|newest| SnapshotSchedule::is_overdue(newest.0, interval, now))
     }
 }
 
@@ -327,13 +347,18 @@ pub struct SecurityFix {
 }
 
 impl SecurityFix {
-    /// Fixes of these names. Of many, the last by name are kept: the newest vulnerabilities.
+    /// Returns a security fix with the given vulnerability or advisory IDs. Drops IDs longer than
+    /// 64 bytes. Keeps only the last 16 IDs in lexicographic order, which favors the CVEs of recent
+    /// years.
     pub fn named(names: impl IntoIterator<Item = String>) -> Self {
-        const MOST: usize = 16;
-        const LONGEST: usize = 64;
-        let mut names: Vec<String> = names.into_iter().filter(|n| n.len() <= LONGEST).collect();
+        const MAX_NAMES: usize = 16;
+        const MAX_NAME_LENGTH: usize = 64;
+        let mut names: Vec<String> = names
+            .into_iter()
+            .filter(|n| n.len() <= MAX_NAME_LENGTH)
+            .collect();
         names.sort_unstable();
-        names.drain(..names.len().saturating_sub(MOST));
+        names.drain(..names.len().saturating_sub(MAX_NAMES));
         Self { names }
     }
 }

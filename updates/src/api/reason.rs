@@ -1,20 +1,20 @@
-//! States and reasons, each one word of the API with its meaning.
+//! States and reasons that appear in a status, each with a description.
 
 use std::fmt;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-/// An enum of words that stand in a status. A word that is not known, a vendor's or a later
-/// version's, is kept as it is.
+/// Defines a string enum for status values. An unknown value, such as a value from a vendor's
+/// operator or from a later version, is preserved unchanged.
 macro_rules! words {
-    ($(#[$doc:meta])* $t:ident { $($(#[doc = $what:literal])+ $word:ident,)+ }) => {
+    ($(#[$doc:meta])* $t:ident { $($(#[doc = $description:literal])+ $word:ident,)+ }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(from = "String", into = "String")]
         pub enum $t {
-            $($(#[doc = $what])+ $word,)+
-            /// Another operator's word.
+            $($(#[doc = $description])+ $word,)+
+            /// An unknown value from another operator or from a later version.
             Other(String),
         }
 
@@ -22,10 +22,10 @@ macro_rules! words {
             /// CRD description that lists every value with its meaning.
             pub(super) const DESCRIPTION: &'static str = concat!(
                 "One of the following values.",
-                $(" `", stringify!($word), "`:", $($what,)+)+
+                $(" `", stringify!($word), "`:", $($description,)+)+
             );
 
-            /// The word, as it stands in a status.
+            /// Returns the string that represents this value in a status.
             pub fn as_str(&self) -> &str {
                 match self {
                     $(Self::$word => stringify!($word),)+
@@ -33,10 +33,10 @@ macro_rules! words {
                 }
             }
 
-            /// Meaning of the word, for people.
+            /// Returns a human-readable description of this value.
             pub fn meaning(&self) -> &str {
                 match self {
-                    $(Self::$word => concat!($($what),+).trim_ascii_start().trim_end_matches('.'),)+
+                    $(Self::$word => concat!($($description),+).trim_ascii_start().trim_end_matches('.'),)+
                     Self::Other(word) => word,
                 }
             }
@@ -78,7 +78,7 @@ macro_rules! words {
 }
 
 words! {
-    /// State of a node's packages or of its patches.
+    /// Update state of the packages or live patches of a node.
     State {
         /// No update is due for the node's stage.
         UpToDate,
@@ -92,7 +92,7 @@ words! {
 }
 
 words! {
-    /// Reason.
+    /// Machine-readable reason for the update state of a node, or for a failed update.
     Reason {
         /// The node has the label maintenance.virtuozzo.io/suspend.
         ManuallySuspended,

@@ -1,28 +1,29 @@
-//! Schemas of Kubernetes' own types.
+//! JSON schemas for built-in Kubernetes types.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
-/// Kubernetes' own times.
+/// Returns the schema of a Kubernetes timestamp.
 pub(crate) fn time_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string", "format": "date-time" })
 }
 
-/// An object of one of Kubernetes' own types, which the API checks when it is used.
+/// Returns the schema of an embedded Kubernetes object with arbitrary fields. The API server
+/// validates the object only when the object is used.
 pub(crate) fn kubernetes_object(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true })
 }
 
-/// A list of such objects.
+/// Returns the schema of a list of embedded Kubernetes objects with arbitrary fields.
 pub(crate) fn kubernetes_objects(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "array", "items": kubernetes_object(generator) })
 }
 
-/// A number or a text.
+/// Returns the schema of a value that is an integer or a string.
 pub(crate) fn int_or_string(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "x-kubernetes-int-or-string": true })
 }
 
-/// Kubernetes' own conditions (meta/v1).
+/// Returns the schema of a list of Kubernetes conditions (`meta/v1`).
 pub(super) fn conditions_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",

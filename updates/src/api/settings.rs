@@ -1,5 +1,4 @@
-//! Settings in the spec of the `UpdateManager` for how a node is updated: groups of fields, all
-//! with defaults.
+//! Groups of settings in the `UpdateManager` spec that control how a node is updated.
 
 use std::collections::BTreeMap;
 
@@ -7,48 +6,50 @@ use jiff::SignedDuration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::string_enum::choice;
+use crate::values::string_enum::choice;
 use crate::{
-    AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MarkName, NamePattern,
+    AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MetadataKey, NamePattern,
     NotifyTemplate, PodSelector, ServiceName, UpdateStage, WebUrl, WindowDuration,
 };
 
 choice! {
-    /// Approval that updates need before they are installed.
+    /// Whether updates require approval before installation.
     Approval, "approval mode",
     "Whether updates require approval." {
-        /// All that is due is installed.
+        /// All due updates are installed.
         #[default]
         Automatic = "automatic",
-        /// Only what is approved is.
+        /// Only approved updates are installed.
         Manual = "manual",
     }
 }
 
 choice! {
-    /// Rule for when a node is rebooted.
+    /// Policy that determines when a host is rebooted.
     Reboots, "reboot policy",
     "When a host is rebooted." {
-        /// Not even when it needs one.
+        /// The host is never rebooted, even if a reboot is required.
         Never = "never",
-        /// The host is rebooted when it says that it needs it; not when that is unknown.
+        /// The host is rebooted if the host reports that a reboot is required. An unknown
+        /// requirement does not trigger a reboot.
         #[default]
         WhenNeeded = "when-needed",
-        /// After each update that installed packages, and when the host says that it needs one.
+        /// The host is rebooted after every update that installs packages, and whenever the host
+        /// reports that a reboot is required.
         Always = "always",
     }
 }
 
 choice! {
-    /// Event that somebody is notified of.
+    /// Update event that triggers a notification.
     Notice, "notification event",
     "Update event that triggers a notification." {
         /// The update of a node has started.
         #[default]
         Started = "started",
-        /// An update of a node is done.
+        /// The update of a node has succeeded.
         Succeeded = "succeeded",
-        /// An update of a node did not come to a good end.
+        /// The update of a node has failed.
         Failed = "failed",
     }
 }
@@ -69,7 +70,8 @@ pub struct StageDelays {
 }
 
 impl Default for StageDelays {
-    /// At once, two weeks and six weeks (7.4).
+    /// Returns the default stage delays: 0 days for `fast`, 14 days for `slow` and 42 days for
+    /// `stable` (Virtuozzo's manual, section 7.4).
     fn default() -> Self {
         Self {
             fast: 0,
@@ -106,17 +108,18 @@ impl Default for SecurityDelays {
 }
 
 impl SecurityDelays {
-    /// Delays of security fixes where these are the delays of all updates.
-    pub fn within(&self, all: &StageDelays) -> StageDelays {
+    /// Returns the effective delays of security updates, given the regular `stage_delays`.
+    pub fn within(&self, stage_delays: &StageDelays) -> StageDelays {
         StageDelays {
-            fast: security_delay(self.fast, all.fast),
-            slow: security_delay(self.slow, all.slow),
-            stable: security_delay(self.stable, all.stable),
+            fast: security_delay(self.fast, stage_delays.fast),
+            slow: security_delay(self.slow, stage_delays.slow),
+            stable: security_delay(self.stable, stage_delays.stable),
         }
     }
 }
 
-/// Delay of a security fix: the shorter of the two, unless the stage installs nothing.
+/// Returns the effective delay of a security update in days. The shorter delay applies, unless the
+/// stage delay disables all updates.
 fn security_delay(security: u16, delay: u16) -> u16 {
     if delay == NEVER {
         NEVER
@@ -125,11 +128,12 @@ fn security_delay(security: u16, delay: u16) -> u16 {
     }
 }
 
-/// The longest delay in days: nothing is installed.
+/// Maximum stage delay in days. This value disables all updates for the stage, including security
+/// updates.
 const NEVER: u16 = 3650;
 
 impl StageDelays {
-    /// Time after its publication when an update is due.
+    /// Returns how long after its publication an update becomes due for the nodes in `stage`.
     pub fn delay_of(&self, stage: UpdateStage) -> SignedDuration {
         let days = match stage {
             UpdateStage::Fast => self.fast,
@@ -162,18 +166,20 @@ impl Default for CrashBans {
 }
 
 impl CrashBans {
-    /// At once and for good, as the reference has it (7.4).
+    /// Settings that ban an update permanently after the first crash, as in Virtuozzo's manual
+    /// (section 7.4).
     pub const REFERENCE: Self = Self { nodes: 1, days: 0 };
 }
 
 choice! {
-    /// Installer of a host's updates.
+    /// Component that installs the OS updates of a host.
     Installer, "installer",
     "Component that installs OS updates." {
-        /// smartup's agent; the host's own automatic updates are held back.
+        /// The update agent installs updates and disables the host's own automatic updates.
         #[default]
         Smartup = "smartup",
-        /// The host's own updater, as unattended-upgrades or dnf-automatic; smartup only reboots.
+        /// The host's own updater, such as unattended-upgrades or dnf-automatic, installs updates.
+        /// smartup only coordinates the reboots.
         Host = "host",
     }
 }
@@ -250,7 +256,7 @@ pub struct HostRules {
 }
 
 impl HostRules {
-    /// True if there is no rule.
+    /// Returns true if all host settings have their default values.
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -261,7 +267,7 @@ impl HostRules {
 #[serde(rename_all = "camelCase", default)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "they are kubectl's and kured's"
+    reason = "the fields mirror flags of kubectl and kured"
 )]
 pub struct DrainSettings {
     /// Termination grace period for evicted pods, in seconds. If unset, the grace period of each
@@ -389,12 +395,12 @@ pub struct BlockingAlerts {
 }
 
 impl BlockingAlerts {
-    /// True if a firing alert of this name blocks. Those of smartup's own rules never do: they fire
-    /// because updates are missing.
+    /// Returns true if a firing alert with this name blocks updates. smartup's own alerts never
+    /// block updates, because these alerts fire when updates are missing.
     pub fn blocks(&self, alert: &str) -> bool {
         !alert.starts_with("Smartup")
-            && self.include.as_ref().is_none_or(|p| p.is_in(alert))
-            && !self.exclude.as_ref().is_some_and(|p| p.is_in(alert))
+            && self.include.as_ref().is_none_or(|p| p.is_match(alert))
+            && !self.exclude.as_ref().is_some_and(|p| p.is_match(alert))
     }
 }
 
@@ -408,7 +414,7 @@ pub struct AlertSilences {
     pub alertmanager_url: WebUrl,
     /// Alert labels that identify a node. An alert is silenced if any of these labels contains the
     /// name or address of the node, with or without a port. Defaults to `node` and `instance`.
-    #[serde(default = "naming_labels")]
+    #[serde(default = "default_node_labels")]
     #[schemars(length(min = 1, max = 8))]
     pub node_labels: Vec<AlertLabel>,
     /// Alert labels that identify this cluster, e.g. `cluster: berlin`. Set this field if several
@@ -418,8 +424,9 @@ pub struct AlertSilences {
     pub cluster_labels: BTreeMap<AlertLabel, String>,
 }
 
-/// Those that the kubelet's and `node_exporter`'s alerts have in kube-prometheus.
-fn naming_labels() -> Vec<AlertLabel> {
+/// Returns the labels that identify a node in the kubelet and `node_exporter` alerts of
+/// kube-prometheus.
+fn default_node_labels() -> Vec<AlertLabel> {
     ["node", "instance"]
         .into_iter()
         .filter_map(|name| name.parse().ok())
@@ -445,8 +452,9 @@ pub struct NotifySettings {
 }
 
 impl NotifySettings {
-    /// True if this event is notified.
-    pub fn wants(&self, notice: Notice) -> bool {
+    /// Returns true if the update event triggers a webhook notification. An empty `events` list
+    /// enables all events.
+    pub fn is_enabled_for(&self, notice: Notice) -> bool {
         self.events.is_empty() || self.events.contains(&notice)
     }
 }
@@ -462,7 +470,7 @@ pub struct ExperimentalFeatures {
 }
 
 impl ExperimentalFeatures {
-    /// True if no experimental feature is enabled.
+    /// Returns true if no experimental feature is enabled.
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -475,15 +483,15 @@ pub struct NodeMetadata {
     /// Labels to set on the node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(with = "BTreeMap<String, LabelValue>")]
-    pub labels: BTreeMap<MarkName, LabelValue>,
+    pub labels: BTreeMap<MetadataKey, LabelValue>,
     /// Annotations to set on the node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(with = "BTreeMap<String, String>")]
-    pub annotations: BTreeMap<MarkName, String>,
+    pub annotations: BTreeMap<MetadataKey, String>,
 }
 
 impl NodeMetadata {
-    /// True if there are none.
+    /// Returns true if there are no labels and no annotations to set on the node.
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.annotations.is_empty()
     }

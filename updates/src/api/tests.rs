@@ -8,7 +8,7 @@ use crate::{
 };
 
 fn schemas() -> Vec<(String, Value)> {
-    let each = |crd: CustomResourceDefinition| {
+    let name_and_schema = |crd: CustomResourceDefinition| {
         let crd = serde_json::to_value(crd).unwrap();
         let version = &crd["spec"]["versions"][0];
         (
@@ -16,12 +16,17 @@ fn schemas() -> Vec<(String, Value)> {
             version["schema"]["openAPIV3Schema"].clone(),
         )
     };
-    crds().into_iter().map(each).collect()
+    crds().into_iter().map(name_and_schema).collect()
 }
 
-/// Every schema below `schema`, with its path; those within allOf are marked, since they may only
-/// hold values against.
-fn all<'a>(path: &str, schema: &'a Value, logical: bool, out: &mut Vec<(String, bool, &'a Value)>) {
+/// Collects `schema` and all nested schemas with their paths. Schemas inside `allOf`, `anyOf`,
+/// `oneOf` or `not` are flagged as `logical`, because such schemas may only validate values.
+fn collect_schemas<'a>(
+    path: &str,
+    schema: &'a Value,
+    logical: bool,
+    out: &mut Vec<(String, bool, &'a Value)>,
+) {
     out.push((path.to_owned(), logical, schema));
     let Some(object) = schema.as_object() else {
         return;
@@ -30,30 +35,30 @@ fn all<'a>(path: &str, schema: &'a Value, logical: bool, out: &mut Vec<(String, 
         match (key.as_str(), value) {
             ("properties", Value::Object(properties)) => {
                 properties.iter().for_each(|(name, schema)| {
-                    all(&format!("{path}.{name}"), schema, logical, out);
+                    collect_schemas(&format!("{path}.{name}"), schema, logical, out);
                 });
             }
             ("items" | "additionalProperties", schema) => {
-                all(&format!("{path}[]"), schema, logical, out);
+                collect_schemas(&format!("{path}[]"), schema, logical, out);
             }
             ("allOf" | "anyOf" | "oneOf", Value::Array(schemas)) => {
                 for s in schemas {
-                    all(path, s, true, out);
+                    collect_schemas(path, s, true, out);
                 }
             }
-            ("not", schema) => all(path, schema, true, out),
+            ("not", schema) => collect_schemas(path, schema, true, out),
             _ => {}
         }
     }
 }
 
-/// The rules of "Specifying a structural schema" in Kubernetes' documentation of custom resources,
-/// and what Kubernetes 1.20 does not know.
+/// Checks the rules in "Specifying a structural schema" (Kubernetes documentation of custom
+/// resources), and rejects features that Kubernetes 1.20 does not support.
 #[test]
-fn structural_for_every_kubernetes_since_1_19() {
+fn schemas_are_structural_since_kubernetes_1_19() {
     for (name, schema) in schemas() {
         let mut found = Vec::new();
-        all(&name, &schema, false, &mut found);
+        collect_schemas(&name, &schema, false, &mut found);
         assert!(found.len() > 15, "{name}");
         for (path, logical, schema) in found {
             let has = |key: &str| schema.get(key).is_some();
@@ -77,11 +82,11 @@ fn structural_for_every_kubernetes_since_1_19() {
                 .is_some_and(|values| values.as_array().unwrap().contains(&Value::Null));
             assert!(
                 !null,
-                "{path}: Kubernetes 1.20 does not take null in an enumeration"
+                "{path}: Kubernetes 1.20 does not accept null in an enum"
             );
             assert!(
                 !schema.get("default").is_some_and(|d| d == ""),
-                "{path}: Kubernetes 1.20 takes an empty text for null"
+                "{path}: Kubernetes 1.20 treats an empty string as null"
             );
             if logical {
                 for forbidden in [
@@ -94,15 +99,16 @@ fn structural_for_every_kubernetes_since_1_19() {
                     assert!(!has(forbidden), "{path} has {forbidden} in a logical part");
                 }
             } else {
-                let either = schema.get("x-kubernetes-int-or-string") == Some(&Value::Bool(true));
+                let int_or_string =
+                    schema.get("x-kubernetes-int-or-string") == Some(&Value::Bool(true));
                 assert!(
-                    schema["type"].is_string() != either,
+                    schema["type"].is_string() != int_or_string,
                     "{path} has no type: {schema}"
                 );
                 assert!(schema["type"] != "array" || has("items"), "{path}");
-                let of_kubernetes = path.contains(".conditions[]");
+                let is_builtin = path.contains(".conditions[]");
                 assert!(
-                    has("description") || of_kubernetes || path.ends_with("[]") || path == name,
+                    has("description") || is_builtin || path.ends_with("[]") || path == name,
                     "{path} has no description"
                 );
             }
@@ -110,13 +116,14 @@ fn structural_for_every_kubernetes_since_1_19() {
     }
 }
 
-/// kubectl reads YAML 1.1, in which these are booleans (YAML 1.1, "Boolean Language-Independent
-/// Type"): such a key would not get here.
+/// Checks that no CRD field is named like a YAML boolean. kubectl parses YAML 1.1, in which keys
+/// such as `on` and `no` are booleans (YAML 1.1, "Boolean Language-Independent Type"). A field with
+/// such a name would not reach the API server.
 #[test]
-fn no_name_is_a_boolean_of_yaml() {
+fn no_field_name_is_a_yaml_boolean() {
     for (name, schema) in schemas() {
         let mut found = Vec::new();
-        all(&name, &schema, false, &mut found);
+        collect_schemas(&name, &schema, false, &mut found);
         for (path, ..) in found {
             let key = path.rsplit('.').next().unwrap().to_lowercase();
             assert!(
@@ -128,11 +135,14 @@ fn no_name_is_a_boolean_of_yaml() {
     let spec: UpdateManagerSpec =
         serde_json::from_str(r#"{"notify":{"events":["failed"]}}"#).unwrap();
     let notify = spec.notify.unwrap();
-    assert!(notify.wants(settings::Notice::Failed) && !notify.wants(settings::Notice::Succeeded));
+    assert!(
+        notify.is_enabled_for(settings::Notice::Failed)
+            && !notify.is_enabled_for(settings::Notice::Succeeded)
+    );
 }
 
 #[test]
-fn names_are_the_reference_s() {
+fn api_matches_the_virtuozzo_manual() {
     use crate::names::{GROUP, VERSION};
     let [manager, node] = crds();
     for crd in [&manager, &node] {
@@ -154,7 +164,7 @@ fn names_are_the_reference_s() {
         ),
         ("UpdateManager", "updatemanagers", Some("updatemanager"))
     );
-    // 7.4.6: what a vendor's operator writes is read
+    // The status from a vendor's operator must be readable (Virtuozzo's manual, section 7.4.6).
     let status: UpdateManagerStatus = serde_json::from_str(
         r#"{"nodes":[{"id":"node1.example.local","kernel":"3.10.0-1160.21.1.vz7.174.10","readyKernel":{"reason":"ManuallySuspended",
             "status":"Suspended"},"rpmPackages":{"numberOfPackagesToUpdate":1,"status":"Strange"},"stageName":"stable"}]}"#,
@@ -170,7 +180,7 @@ fn names_are_the_reference_s() {
         Reason::WindowClosed.meaning(),
         "No maintenance window is open"
     );
-    // 7.4.3, 7.4.4
+    // This spec is from Virtuozzo's manual, sections 7.4.3 and 7.4.4.
     let spec = r#"{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}],"bannedPackages":["bash-4.2.46-34.vl7.x86_64"],
         "bannedPatches":["123-4-r5"],"suspend":true}"#;
     let spec: UpdateManagerSpec = serde_json::from_str(spec).unwrap();
@@ -185,10 +195,10 @@ fn names_are_the_reference_s() {
 }
 
 fn pattern(value: &Value) -> Vec<regex::Regex> {
-    let of = |v: &Value| regex::Regex::new(v["pattern"].as_str().unwrap()).unwrap();
+    let compile = |v: &Value| regex::Regex::new(v["pattern"].as_str().unwrap()).unwrap();
     value.get("allOf").map_or_else(
-        || vec![of(value)],
-        |all| all.as_array().unwrap().iter().map(of).collect(),
+        || vec![compile(value)],
+        |all| all.as_array().unwrap().iter().map(compile).collect(),
     )
 }
 
@@ -196,32 +206,38 @@ fn schema<T: schemars::JsonSchema>() -> Value {
     T::json_schema(&mut schemars::SchemaGenerator::default()).to_value()
 }
 
-/// Whether the API server would take `text`: patterns and length.
-fn taken(schema: &Value, text: &str) -> bool {
+/// Returns true if the API server would accept `text`, based on the patterns and the maximum length
+/// in `schema`.
+fn schema_accepts(schema: &Value, text: &str) -> bool {
     let short =
         u64::try_from(text.chars().count()).unwrap() <= schema["maxLength"].as_u64().unwrap();
     short && pattern(schema).iter().all(|p| p.is_match(text))
 }
 
-fn agree<T: schemars::JsonSchema + std::str::FromStr + std::fmt::Display>(text: &str) {
+fn assert_parser_matches_schema<T: schemars::JsonSchema + std::str::FromStr + std::fmt::Display>(
+    text: &str,
+) {
     let schema = schema::<T>();
     match text.parse::<T>() {
         Ok(value) => {
             let shown = value.to_string();
             assert!(
-                taken(&schema, &shown),
+                schema_accepts(&schema, &shown),
                 "{text} is {shown}, which the API server refuses"
             );
             assert_eq!(shown.parse::<T>().map(|v| v.to_string()).ok(), Some(shown));
         }
-        Err(_) => assert!(!taken(&schema, text), "the API server takes {text}"),
+        Err(_) => assert!(
+            !schema_accepts(&schema, text),
+            "the API server accepts {text}"
+        ),
     }
 }
 
 #[test]
-fn the_server_and_the_types_agree() {
+fn parsers_match_the_schemas() {
     for zone in jiff::tz::TimeZoneDatabase::bundled().available() {
-        agree::<TimeZoneName>(zone.as_str());
+        assert_parser_matches_schema::<TimeZoneName>(zone.as_str());
     }
     for bad in [
         "",
@@ -231,7 +247,7 @@ fn the_server_and_the_types_agree() {
         "Europe/Berlin ",
         "+1",
     ] {
-        agree::<TimeZoneName>(bad);
+        assert_parser_matches_schema::<TimeZoneName>(bad);
     }
     for span in [
         "",
@@ -259,7 +275,7 @@ fn the_server_and_the_types_agree() {
         "9999999999h",
         "+5m",
     ] {
-        agree::<WindowDuration>(span);
+        assert_parser_matches_schema::<WindowDuration>(span);
     }
     for patch in [
         "",
@@ -273,7 +289,7 @@ fn the_server_and_the_types_agree() {
         "1000000000-0-r0",
         "+1-2-r3",
     ] {
-        agree::<PatchName>(patch);
+        assert_parser_matches_schema::<PatchName>(patch);
     }
     for name in [
         "bash-4.2.46-34.vl7.x86_64",
@@ -317,9 +333,9 @@ fn the_server_and_the_types_agree() {
         "ab=1-1-1",
         "+ab=1",
     ] {
-        agree::<PackageName>(name);
+        assert_parser_matches_schema::<PackageName>(name);
     }
-    agree::<PackageName>(&format!("{}-1-1.noarch", "a".repeat(255)));
+    assert_parser_matches_schema::<PackageName>(&format!("{}-1-1.noarch", "a".repeat(255)));
     for text in ["fast", "slow", "stable", "auto", "", "Fast"] {
         let valid = |schema: Value| schema["enum"].as_array().unwrap().iter().any(|v| v == text);
         assert_eq!(
@@ -334,7 +350,7 @@ fn the_server_and_the_types_agree() {
 }
 
 #[test]
-fn says_what_is_wrong_and_what_is_right() {
+fn parse_errors_describe_valid_values() {
     let span = |s: &str| s.parse::<WindowDuration>().unwrap_err().to_string();
     let zone = |s: &str| s.parse::<TimeZoneName>().unwrap_err().to_string();
     let package = |s: &str| s.parse::<PackageName>().unwrap_err().to_string();
@@ -382,7 +398,7 @@ fn says_what_is_wrong_and_what_is_right() {
     ");
 }
 
-/// What any of `T`'s patterns takes, the first where there are several.
+/// Generates strings that match the first pattern in the schema of `T`.
 fn from_pattern<T: schemars::JsonSchema>() -> impl Strategy<Value = String> {
     let schema = schema::<T>();
     let text = pattern(&schema)[0]
@@ -401,31 +417,31 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn whatever_the_server_takes_can_be_read(span in from_pattern::<WindowDuration>(), patch in from_pattern::<PatchName>(), package in from_pattern::<PackageName>()) {
+    fn values_that_match_the_schema_parse(span in from_pattern::<WindowDuration>(), patch in from_pattern::<PatchName>(), package in from_pattern::<PackageName>()) {
         prop_assert!(span.parse::<WindowDuration>().is_ok(), "{span}");
         prop_assert!(patch.parse::<PatchName>().is_ok(), "{patch}");
         prop_assert!(package.len() > 255 || package.parse::<PackageName>().is_ok(), "{package}");
     }
 
     #[test]
-    fn any_text_is_refused_by_both_or_neither(text in "[a-z0-9:=.~+^_-]{1,20}(\\.noarch|\\.x86_64)?", span in "[0-9]{0,3}h?[0-9]{0,4}m?") {
-        agree::<PackageName>(&text);
-        if span.parse::<WindowDuration>().is_ok() { agree::<WindowDuration>(&span); }
+    fn parser_and_schema_agree_on_random_text(text in "[a-z0-9:=.~+^_-]{1,20}(\\.noarch|\\.x86_64)?", span in "[0-9]{0,3}h?[0-9]{0,4}m?") {
+        assert_parser_matches_schema::<PackageName>(&text);
+        if span.parse::<WindowDuration>().is_ok() { assert_parser_matches_schema::<WindowDuration>(&span); }
     }
 
     #[test]
-    fn schedules_too(fields in prop::collection::vec(cron_field(), 4..=6)) {
+    fn parser_and_schema_agree_on_schedules(fields in prop::collection::vec(cron_field(), 4..=6)) {
         let text = fields.join(" ");
-        let server = taken(&schema::<CronSchedule>(), &text);
+        let server = schema_accepts(&schema::<CronSchedule>(), &text);
         match text.parse::<CronSchedule>() {
-            Ok(schedule) => prop_assert!(server && taken(&schema::<CronSchedule>(), &schedule.to_string()), "the API server refuses {text}"),
-            // a pattern cannot compare: ranges that end before they begin, days that no month has
-            Err(e) => prop_assert!(!server || e.why.contains("ascending order") || e.why.contains("does not exist"), "{e}"),
+            Ok(schedule) => prop_assert!(server && schema_accepts(&schema::<CronSchedule>(), &schedule.to_string()), "the API server refuses {text}"),
+            // A pattern cannot detect descending ranges or dates that do not exist.
+            Err(e) => prop_assert!(!server || e.reason.contains("ascending order") || e.reason.contains("does not exist"), "{e}"),
         }
     }
 }
 
-/// The YAML blocks of the page for kured's users.
+/// Returns the text and the YAML blocks of the kured migration guide.
 fn kured_page() -> (&'static str, Vec<&'static str>) {
     let page = include_str!("../../../docs/guides/from-kured.md");
     let blocks = page.split("```yaml\n").skip(1);
@@ -438,28 +454,29 @@ fn kured_page() -> (&'static str, Vec<&'static str>) {
 }
 
 #[test]
-fn the_documented_way_from_kured_says_what_the_api_understands() {
+fn kured_guide_uses_only_known_fields() {
     let (_, blocks) = kured_page();
     let written: Value = serde_saphyr::from_str(blocks[1]).unwrap();
     let manager: UpdateManager = serde_json::from_value(written.clone()).unwrap();
     let read = serde_json::to_value(&manager).unwrap();
-    is_kept("", &written, &read);
+    assert_fields_preserved("", &written, &read);
 }
 
-/// Each field that was written is there after it was read: none is unknown.
-fn is_kept(path: &str, written: &Value, read: &Value) {
+/// Asserts that every field in `written` is still present in `read`, which proves that no field is
+/// unknown.
+fn assert_fields_preserved(path: &str, written: &Value, read: &Value) {
     match written {
         Value::Object(fields) => {
             for (name, value) in fields {
-                is_kept(&format!("{path}.{name}"), value, &read[name]);
+                assert_fields_preserved(&format!("{path}.{name}"), value, &read[name]);
             }
         }
-        _ => assert!(!read.is_null(), "{path} is not understood"),
+        _ => assert!(!read.is_null(), "{path} is an unknown field"),
     }
 }
 
-/// All arguments of kured 1.23 (`kured --help`).
-const KURED: &str = "alert-filter-match-only alert-filter-regexp alert-firing-only annotate-nodes \
+/// All flags of kured 1.23, from `kured --help`.
+const KURED_FLAGS: &str = "alert-filter-match-only alert-filter-regexp alert-firing-only annotate-nodes \
     blocking-pod-selector concurrency drain-delay drain-grace-period drain-pod-selector \
     drain-timeout ds-name ds-namespace end-time force-reboot lock-annotation lock-release-delay \
     lock-ttl log-format message-template-drain message-template-reboot message-template-uncordon \
@@ -469,10 +486,10 @@ const KURED: &str = "alert-filter-match-only alert-filter-regexp alert-firing-on
     skip-wait-for-delete-timeout slack-channel slack-hook-url slack-username start-time time-zone";
 
 #[test]
-fn each_argument_of_kured_has_its_line() {
+fn kured_guide_covers_every_flag() {
     let (page, _) = kured_page();
     let table = page.split("## Flag reference").nth(1).unwrap();
     let missing = |argument: &&str| !table.contains(&format!("`--{argument}`"));
-    let missing: Vec<_> = KURED.split_whitespace().filter(missing).collect();
+    let missing: Vec<_> = KURED_FLAGS.split_whitespace().filter(missing).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

@@ -1,4 +1,5 @@
-//! One attempt to update one node: what the controller asks, and what the agent answers.
+//! Types for an attempt to update a node: the request from the controller and the progress that the
+//! update agent reports.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -8,21 +9,22 @@ use serde::{Deserialize, Serialize};
 use super::Reason;
 use super::schema;
 use super::settings::Reboots;
-use crate::string_enum::choice;
 use crate::upgrade_plan::PlanRun;
-use crate::{BootId, MarkName, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
+use crate::values::string_enum::choice;
+use crate::{BootId, MetadataKey, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
 
 choice! {
-    /// Phase of a node on its way through an update. Only the controller moves it;
-    /// docs/development/updates.md draws the way.
+    /// Phase of a node's update. Only the controller changes the phase. See
+    /// `docs/development/updates.md` for the transitions.
     ///
-    /// A node without a transaction is idle. Whatever is restarted, the phase stays: it is in the
-    /// API server. The controller looks at the phase anew and goes on; the agent does what the
-    /// phase asks anew (all of it can be done twice), but for `Installing`, whose intent it wrote
-    /// on the host's disk ahead.
+    /// A node without a transaction is idle. The phase is stored in the API server and therefore
+    /// survives any restart. After a restart, the controller evaluates the phase again and
+    /// continues. The update agent repeats the work of the phase, which is idempotent. The
+    /// exception is `Installing`, for which the update agent records the intent on the host's disk
+    /// in advance.
     Phase, "phase", "Phase of an update." {
-        /// The controller looks whether pods, budgets, alerts and quorum let it start. Deadline
-        /// `timeouts.check`: given back.
+        /// The controller checks whether pods, `PodDisruptionBudgets`, alerts and etcd quorum allow
+        /// the update to start. The update is aborted after `timeouts.check`.
         #[default]
         Checking = "Checking",
         /// The update agent verifies that the packages are in the cache and downloads any missing
@@ -34,69 +36,72 @@ choice! {
         ReleasingVip = "ReleasingVip",
         /// The pre-drain hooks run. The update is aborted after `timeouts.preDrain`.
         PreparingDrain = "PreparingDrain",
-        /// The controller cordons the node and takes its pods off. Deadline `timeouts.drain`: given
-        /// back.
+        /// The controller cordons and drains the node. The update is aborted after
+        /// `timeouts.drain`.
         Draining = "Draining",
-        /// The agent installs; the only phase in which it may. Or a Plan's `upgrade` runs, for as
-        /// long as its Job may. Deadline `timeouts.install` without
-        /// a sign of progress: counts as a crash where the agent had begun and its node is there,
-        /// then `Broken`.
+        /// The update agent installs the updates, which is allowed only in this phase. For an
+        /// upgrade Plan, the `upgrade` Job runs instead, up to the deadline of the Job. After
+        /// `timeouts.install` without progress, the phase changes to `Broken`. The timeout counts
+        /// as a crash if the update agent had started the installation and the node is still
+        /// ready.
         Installing = "Installing",
-        /// The agent reboots the host; the only phase in which it may. Deadline `timeouts.reboot`:
-        /// `Broken`.
+        /// The update agent reboots the host, which is allowed only in this phase. The phase
+        /// changes to `Broken` after `timeouts.reboot`.
         Rebooting = "Rebooting",
-        /// The agent compares the services and asks the gate; the controller looks at the node and
-        /// the alerts. Deadline `timeouts.verify`: `Broken`.
+        /// The update agent checks the critical services and runs `healthCheckCommand`. The
+        /// controller checks the node and the alerts. The phase changes to `Broken` after
+        /// `timeouts.verify`.
         Verifying = "Verifying",
-        /// The update is verified, but too late: the node stays cordoned, keeps its place among the
-        /// unavailable ones and counts as failed. No deadline: it ends when the node is well, or
-        /// gone. A node that was lost while it installed goes on with that when it is back.
+        /// The node did not recover in time, and the health checks continue. The node stays
+        /// cordoned, keeps the update slot and counts as failed. This phase has no timeout and
+        /// lasts until the node is healthy or deleted. A node that became unreachable during the
+        /// installation returns to `Installing` when the node is reachable again.
         Broken = "Broken",
-        /// The controller takes its cordon off; the agent notes the run in its history. Then, after
-        /// `settleTime`, the transaction and the lease are gone. Deadline 5 minutes after that:
-        /// gone without the agent's word.
+        /// The controller uncordons the node, and the update agent records the update in the
+        /// history. After `settleTime`, the controller removes the transaction and the Lease. If
+        /// the update agent does not report, the controller removes both after 5 more minutes.
         Finalizing = "Finalizing",
     }
 }
 
 choice! {
-    /// Result so far of the agent's work in a phase.
+    /// Result so far of the update agent's work in a phase.
     Outcome, "outcome",
     "Result of a phase so far." {
-        /// At work.
+        /// The work is still in progress.
         #[default]
         Running = "Running",
-        /// Done.
+        /// The work has completed.
         Done = "Done",
-        /// The step ended badly, and the host is in order.
+        /// The work failed, but the host is intact.
         Failed = "Failed",
-        /// The host rebooted, or the program died or hung, while it installed.
+        /// The host rebooted, or the installer was killed or hung, during the installation.
         Crashed = "Crashed",
     }
 }
 
 choice! {
-    /// A question that has three answers.
-    Answer, "value", "One of yes, no or unknown." {
-        /// Yes.
+    /// A boolean value that may also be unknown.
+    Tristate, "value", "One of yes, no or unknown." {
+        /// The condition is known to be true.
         Yes = "yes",
-        /// No.
+        /// The condition is known to be false.
         No = "no",
-        /// Nobody knows; that is never taken for a yes.
+        /// The value could not be determined. An unknown value is never treated as yes.
         #[default]
         Unknown = "unknown",
     }
 }
 
 choice! {
-    /// Of what kind the items are that are being installed.
+    /// Kind of update that is being installed.
     Part, "part", "Kind of update that is being installed." {
-        /// Live patches: they come first.
+        /// Live patches, which are installed first.
         #[default]
         Patches = "patches",
-        /// Packages.
+        /// OS packages, which are installed after the live patches.
         Packages = "packages",
-        /// k3s: it comes last.
+        /// A k3s update, which is installed last.
         K3s = "k3s",
     }
 }
@@ -161,7 +166,7 @@ pub struct UpdateTransaction {
     /// Previous values of the node labels and annotations that `nodeMetadataDuring` overwrote. The
     /// controller restores these values when it uncordons the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub overwritten_metadata: Vec<OverwrittenMark>,
+    pub overwritten_metadata: Vec<OverwrittenMetadata>,
     /// Pods that were still on the node when `drain.forceReboot` continued the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
@@ -172,7 +177,8 @@ pub struct UpdateTransaction {
 }
 
 impl UpdateTransaction {
-    /// True if the host is only rebooted, and nothing done to it before.
+    /// Returns true if the transaction only reboots the host, without packages, live patches, an
+    /// upgrade Plan or a command.
     pub fn is_reboot_only(&self) -> bool {
         let command = self.request.as_ref().and_then(|r| r.command.as_ref());
         self.packages.is_empty()
@@ -181,15 +187,17 @@ impl UpdateTransaction {
             && command.is_none()
     }
 
-    /// True if pods stay on the node: the Plan or the request wants it so.
-    pub fn leaves_pods(&self) -> bool {
+    /// Returns true if this transaction runs an upgrade Plan or a requested command without
+    /// draining the node. Returns false for a regular update.
+    pub fn skips_drain(&self) -> bool {
         let plan = self.plan.as_ref().is_some_and(|run| run.drain.is_none());
         let request = self.request.as_ref().is_some_and(|r| !r.drains());
         plan || request
     }
 
-    /// Plan or request that is carried out, for people.
-    pub fn describe_order(&self) -> Option<String> {
+    /// Returns a human-readable description of the upgrade Plan or the request that this
+    /// transaction runs. Returns `None` for a regular update.
+    pub fn describe_operation(&self) -> Option<String> {
         let plan = self.plan.as_ref();
         let plan = plan.map(|run| format!("upgrade Plan {} at {}", run.name, run.version));
         plan.or_else(|| self.request.as_ref().map(NodeRequest::describe))
@@ -197,12 +205,12 @@ impl UpdateTransaction {
 }
 
 choice! {
-    /// Kind of a mark on a node.
-    MarkKind, "metadata kind", "Kind of node metadata." {
-        /// A label.
+    /// Kind of node metadata: a label or an annotation.
+    MetadataKind, "metadata kind", "Kind of node metadata." {
+        /// A node label.
         #[default]
         Label = "label",
-        /// An annotation.
+        /// A node annotation.
         Annotation = "annotation",
     }
 }
@@ -212,11 +220,11 @@ choice! {
 /// Previous value of a node label or annotation that `nodeMetadataDuring` overwrote.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct OverwrittenMark {
+pub struct OverwrittenMetadata {
     /// Whether the entry is a label or an annotation.
-    pub kind: MarkKind,
+    pub kind: MetadataKind,
     /// Key of the label or annotation.
-    pub name: MarkName,
+    pub name: MetadataKey,
     /// Previous value. Unset if the node did not have the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
@@ -289,9 +297,9 @@ pub struct AgentProgress {
     pub drain_first: bool,
 }
 
-/// Bytes that a run has for the names of its packages: a controller keeps ten runs of each of
-/// thousands of nodes in memory.
-const NAMES_LENGTH: usize = 256;
+/// Maximum length of the package name list in a history entry, in bytes. The limit is small because
+/// the controller keeps ten entries for each of thousands of nodes in memory.
+const MAX_NAMES_LENGTH: usize = 256;
 
 /// A finished update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -329,7 +337,7 @@ pub struct UpdateRun {
 }
 
 impl UpdateRun {
-    /// Entry in a node's history for its transaction, which is over at `finished_at`.
+    /// Returns the history entry for a transaction that finished at `finished_at`.
     pub fn of_transaction(transaction: &UpdateTransaction, finished_at: Timestamp) -> Self {
         Self {
             transaction: transaction.id.clone(),
@@ -338,7 +346,7 @@ impl UpdateRun {
             packages: u32::try_from(transaction.packages.len()).unwrap_or(u32::MAX),
             package_names: None,
             patches: u32::try_from(transaction.patches.len()).unwrap_or(u32::MAX),
-            operation: transaction.describe_order(),
+            operation: transaction.describe_operation(),
             requested_at: transaction
                 .request
                 .as_ref()
@@ -348,17 +356,19 @@ impl UpdateRun {
         }
     }
 
-    /// Notes the names of these packages, as many as there is room for.
-    pub fn name_packages<'a>(&mut self, packages: impl Iterator<Item = &'a PackageName>) {
+    /// Sets `package_names` of the history entry to as many names from `packages` as fit in 256
+    /// bytes.
+    pub fn set_package_names<'a>(&mut self, packages: impl Iterator<Item = &'a PackageName>) {
         let names: Vec<&str> = packages.map(PackageName::name).collect();
         self.package_names = (1..=names.len())
             .map(|shown| cluster::shorten_list(&names, shown, ", "))
-            .take_while(|text| text.len() <= NAMES_LENGTH)
+            .take_while(|text| text.len() <= MAX_NAMES_LENGTH)
             .last();
     }
 
-    /// True if it is what came of a request.
-    pub fn is_of(&self, request: &NodeRequest) -> bool {
+    /// Returns true if this entry in the node's update history is the result of `request`, a
+    /// requested command or reboot.
+    pub fn is_result_of(&self, request: &NodeRequest) -> bool {
         self.requested_at.as_ref() == Some(&request.at)
             && self.operation == Some(request.describe())
     }
@@ -369,7 +379,7 @@ impl UpdateRun {
 #[serde(rename_all = "camelCase")]
 pub struct RebootNeed {
     /// Whether the host requires a reboot. `unknown` does not trigger a reboot.
-    pub needed: Answer,
+    pub needed: Tristate,
     /// Reason why the reboot is required, or why the requirement is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]

@@ -13,9 +13,9 @@ fn window(schedule: &str, duration: &str, zone: Option<&str>) -> MaintenanceWind
     }
 }
 
-fn which(schedule: &str, duration: Option<&str>) -> ManagerEdit {
+fn remove_window(schedule: &str, duration: Option<&str>) -> ManagerEdit {
     let duration = duration.map(|d| d.parse().unwrap());
-    ManagerEdit::RemoveWindow(WhichWindow {
+    ManagerEdit::RemoveWindow(WindowSelector {
         schedule: schedule.parse().unwrap(),
         duration,
         time_zone: None,
@@ -45,7 +45,7 @@ fn manager() -> Value {
     })
 }
 
-/// What the API server makes of it (RFC 7396).
+/// Applies a merge patch (RFC 7396) in the same way as the API server.
 fn merged(mut manager: Value, patch: Option<&Value>) -> Value {
     if let Some(patch) = patch {
         apply_merge_patch(&mut manager, patch);
@@ -54,10 +54,10 @@ fn merged(mut manager: Value, patch: Option<&Value>) -> Value {
 }
 
 #[test]
-fn several_at_once_are_one_patch() {
+fn combines_several_edits_into_one_patch() {
     let edits = [
         ManagerEdit::AddWindow(window("30 22 * * 6", "8h", Some("europe/berlin"))),
-        which("0 1 * * MON-FRI", Some("1h30m")),
+        remove_window("0 1 * * MON-FRI", Some("1h30m")),
         ban("123-4-r5"),
         ban("bash=5.2.15-2+b8"),
         unban("bash-4.2.46-34.vl7.x86_64"),
@@ -65,7 +65,7 @@ fn several_at_once_are_one_patch() {
         ManagerEdit::Suspend,
     ];
     let edited = apply_edits(&manager(), &edits).unwrap();
-    insta::assert_snapshot!(edited.said.join("\n"), @"
+    insta::assert_snapshot!(edited.messages.join("\n"), @"
     maintenance window '30 22 * * 6' 8h00m Europe/Berlin added
     maintenance window '0 1 * * MON-FRI' 1h30m UTC removed
     123-4-r5 banned
@@ -108,7 +108,7 @@ fn several_at_once_are_one_patch() {
 }
 
 #[test]
-fn nothing_to_do_is_no_patch() {
+fn edits_without_effect_produce_no_patch() {
     for edits in [
         vec![],
         vec![ManagerEdit::Resume],
@@ -130,7 +130,7 @@ fn nothing_to_do_is_no_patch() {
 }
 
 #[test]
-fn a_manager_without_anything() {
+fn edits_a_manager_with_a_null_spec() {
     let edited = apply_edits(
         &json!({ "metadata": { "resourceVersion": "1" }, "spec": null }),
         &[ban("1-2-r3")],
@@ -145,8 +145,8 @@ fn a_manager_without_anything() {
 }
 
 #[test]
-fn says_why_not() {
-    let why = |e: ManagerEdit| {
+fn refused_edits_have_a_message_and_a_hint() {
+    let refusal_text = |e: ManagerEdit| {
         let refusal = apply_edits(&manager(), &[ManagerEdit::Suspend, e]).unwrap_err();
         format!(
             "{refusal}\n  hint: {}",
@@ -154,12 +154,12 @@ fn says_why_not() {
         )
     };
     let text = [
-        which("0 1 * * MON-FRI", None),
-        which("0 2 * * *", None),
+        remove_window("0 1 * * MON-FRI", None),
+        remove_window("0 2 * * *", None),
         unban("bash-4.2.46-35.vl7.x86_64"),
         unban("1-2-r3"),
     ]
-    .map(why);
+    .map(refusal_text);
     insta::assert_snapshot!(text.join("\n"), @"
     schedule '0 1 * * MON-FRI' matches several maintenance windows: '0 1 * * MON-FRI' 1h30m UTC, '0 1 * * mon-fri' 2h00m UTC
       hint: also specify the duration and time zone of the window
@@ -173,7 +173,7 @@ fn says_why_not() {
 }
 
 #[test]
-fn labels() {
+fn node_edits_patch_the_labels() {
     let none = BTreeMap::new();
     let both = BTreeMap::from([
         (SUSPEND_LABEL.to_owned(), "x".to_owned()),
@@ -188,10 +188,10 @@ fn labels() {
         (&both, slow),
     ];
     let text = all.map(|(labels, edit)| {
-        let EditResult { patch, said } = edit_labels("h1", labels, edit);
+        let EditResult { patch, messages } = edit_labels("h1", labels, edit);
         format!(
             "{}: {}",
-            said.join(""),
+            messages.join(""),
             patch.map_or("no patch".into(), |p| p.to_string())
         )
     });
@@ -216,29 +216,29 @@ fn any_edit() -> impl Strategy<Value = ManagerEdit> {
         item.prop_map(ManagerEdit::Unban),
         (hour.clone(), prop::sample::select(vec!["1h", "2h"]))
             .prop_map(|(s, d)| ManagerEdit::AddWindow(window(s, d, None))),
-        hour.prop_map(|s| which(s, None)),
+        hour.prop_map(|s| remove_window(s, None)),
     ]
 }
 
 proptest! {
     #[test]
-    fn at_once_is_one_by_one_and_all_else_stays(edits in prop::collection::vec(any_edit(), 0..12)) {
+    fn batched_edits_equal_sequential_edits_and_preserve_other_fields(edits in prop::collection::vec(any_edit(), 0..12)) {
         let mut one_by_one = manager();
-        let mut taken = Vec::new();
-        for each in edits {
-            if let Ok(edited) = apply_edits(&one_by_one, std::slice::from_ref(&each)) {
+        let mut accepted = Vec::new();
+        for edit in edits {
+            if let Ok(edited) = apply_edits(&one_by_one, std::slice::from_ref(&edit)) {
                 one_by_one = merged(one_by_one, edited.patch.as_ref());
-                taken.push(each);
+                accepted.push(edit);
             }
         }
-        let edited = apply_edits(&manager(), &taken).unwrap();
+        let edited = apply_edits(&manager(), &accepted).unwrap();
         let at_once = merged(manager(), edited.patch.as_ref());
-        // a field that only ever held nothing may stay away
+        // A field that only ever had its default value may be absent.
         let get = |m: &Value, key: &str| m["spec"].get(key).cloned().unwrap_or_else(|| default_value(key));
         for key in [WINDOWS, SUSPEND, ABORT_ON_SUSPEND, "bannedPackages", "bannedPatches"] {
             prop_assert_eq!(get(&at_once, key), get(&one_by_one, key));
         }
-        prop_assert_eq!(edited.said.len(), taken.len());
+        prop_assert_eq!(edited.messages.len(), accepted.len());
         prop_assert_eq!(&at_once["spec"]["vendors"], 1);
         let windows = &at_once["spec"]["maintenanceWindows"];
         prop_assert_eq!(&windows[0], &manager()["spec"]["maintenanceWindows"][0]);
@@ -283,7 +283,7 @@ fn approvals_are_appended_once() {
         edited.patch.unwrap()["spec"],
         json!({ "approvedPackages": ["a-1-1.noarch", "bash-5-1.noarch"], "approvedReboots": boots })
     );
-    insta::assert_snapshot!(edited.said.join("\n"), @"
+    insta::assert_snapshot!(edited.messages.join("\n"), @"
     bash-5-1.noarch approved
     1-2-r3 is already approved
     reboot of the host with boot ID 6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab approved

@@ -8,7 +8,7 @@ fn now() -> Timestamp {
     NOW.parse().unwrap()
 }
 
-/// A node, and what its agent has reported, if it has.
+/// A test node with its `NodeUpdate`. `update` is `None` if the update agent has not reported.
 struct Host {
     name: &'static str,
     labels: BTreeMap<String, String>,
@@ -60,7 +60,7 @@ fn packages(since: &[(&str, &str)]) -> serde_json::Value {
     json!({ "checkedAt": NOW, "available": available })
 }
 
-/// A line for each node, as the status has it.
+/// Formats the status of each node as one line.
 fn lines(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> String {
     let nodes = nodes(hosts);
     let line = |status: NodeStatus| {
@@ -90,8 +90,8 @@ const POLICY: &str = "maintenance.virtuozzo.io/auto-updates-policy";
 const SUSPENDED: &str = "maintenance.virtuozzo.io/suspend";
 
 #[test]
-fn every_state_and_its_reason() {
-    let young = packages(&[
+fn reports_every_state_with_its_reason() {
+    let recent = packages(&[
         ("bash-5-1.x86_64", "2026-11-20T00:00:00Z"),
         ("vim-9-1.x86_64", "2026-11-20T00:00:00Z"),
     ]);
@@ -111,11 +111,11 @@ fn every_state_and_its_reason() {
     };
     let hosts = vec![
         host("current", &[], all(json!({}))),
-        host("young", &[], all(json!({ "packages": young }))),
+        host("young", &[], all(json!({ "packages": recent }))),
         host(
             "young-fast",
             &[(POLICY, "fast")],
-            all(json!({ "packages": young })),
+            all(json!({ "packages": recent })),
         ),
         host("old", &[], all(json!({ "packages": old }))),
         host("patch", &[], all(json!({ "patches": patch }))),
@@ -223,7 +223,7 @@ fn every_state_and_its_reason() {
 }
 
 #[test]
-fn all_reasons_the_node_s_own_first() {
+fn hold_reasons_list_node_reasons_before_cluster_reasons() {
     let hosts = [host(
         "h1",
         &[(SUSPENDED, "x"), (POLICY, "no"), ("disk", "hdd")],
@@ -240,7 +240,7 @@ fn all_reasons_the_node_s_own_first() {
 }
 
 #[test]
-fn storage_by_service_by_label_or_not_at_all() {
+fn detects_storage_nodes_by_service_or_label_unless_disabled() {
     let service = json!({ "storageServices": ["vstorage-mdsd.service"] });
     let hosts = [
         host("service", &[], service),
@@ -273,11 +273,11 @@ fn image_based_hosts_keep_their_own_updater_without_the_opt_in() {
     let nodes = nodes(&hosts);
     let observe = |value| {
         let spec = spec(value);
-        let wanted = desired_specs(Some(&spec), None, &nodes, None);
+        let desired = desired_specs(Some(&spec), None, &nodes, None);
         let of_node = |node: &StatusInput<'_>| {
             (
                 hold_reasons(Some(&spec), node),
-                wanted[node.name].host.installer,
+                desired[node.name].host.installer,
             )
         };
         nodes.iter().map(of_node).collect::<Vec<_>>()
@@ -292,7 +292,7 @@ fn image_based_hosts_keep_their_own_updater_without_the_opt_in() {
 }
 
 #[test]
-fn a_ban_or_a_request_makes_nodes_look_again() {
+fn a_ban_or_a_request_triggers_a_new_check() {
     let hosts = [host("h1", &[], json!({}))];
     let nodes = nodes(&hosts);
     let check = |value, requested| {
@@ -314,7 +314,7 @@ fn a_ban_or_a_request_makes_nodes_look_again() {
     assert_eq!(
         desired_specs(None, None, &nodes, None)["h1"].check,
         "",
-        "kept as it was"
+        "an invalid spec keeps the previous check token"
     );
 }
 
@@ -326,8 +326,8 @@ fn excluded_packages_are_not_counted() {
     let nodes = nodes(&hosts);
     let count = |pattern: &str| {
         let spec = spec(json!({ "excludedPackages": [pattern] }));
-        let wanted = desired_specs(Some(&spec), None, &nodes, None);
-        let items = node_statuses(Some(&spec), &nodes, &wanted, now())
+        let desired = desired_specs(Some(&spec), None, &nodes, None);
+        let items = node_statuses(Some(&spec), &nodes, &desired, now())
             .remove(0)
             .rpm_packages;
         (items.status, items.number_of_packages_to_update)
@@ -342,33 +342,33 @@ fn desired_spec_keeps_the_download_request() {
     let mut hosts = [host("h1", &[], json!({}))];
     let request = json!({ "id": "0123456789abcdef", "packages": ["bash=5"], "since": NOW });
     hosts[0].update.as_mut().unwrap().spec.download = serde_json::from_value(request).unwrap();
-    let wanted = desired_specs(Some(&spec(json!({}))), None, &nodes(&hosts), None);
+    let desired = desired_specs(Some(&spec(json!({}))), None, &nodes(&hosts), None);
     let before = &hosts[0].update.as_ref().unwrap().spec;
     assert!(before.download.is_some());
-    assert_eq!(wanted["h1"].download, before.download);
+    assert_eq!(desired["h1"].download, before.download);
 }
 
 #[test]
-fn auto_is_kept_and_what_was_asked_for_is_not() {
+fn keeps_an_assigned_stage_but_not_a_removed_stage_request() {
     let mut hosts = [host("h1", &[], json!({})), host("h2", &[], json!({}))];
     hosts[1].update.as_mut().unwrap().spec.requested_stage = "slow".parse().unwrap();
     hosts[1].update.as_mut().unwrap().spec.stage = UpdateStage::Slow;
     let nodes = nodes(&hosts);
-    let wanted = desired_specs(None, None, &nodes, None);
-    assert_eq!(wanted["h1"].stage, UpdateStage::Stable, "kept");
-    // alone, it would be stable: h1's place is taken, so it is next in turn
+    let desired = desired_specs(None, None, &nodes, None);
+    assert_eq!(desired["h1"].stage, UpdateStage::Stable, "kept");
+    // h2 gets a new stage. A single node would be stable, but h1 already fills that share.
     assert_eq!(
-        (wanted["h2"].stage, wanted["h2"].requested_stage),
+        (desired["h2"].stage, desired["h2"].requested_stage),
         (UpdateStage::Slow, NodePolicy::Auto)
     );
 }
 
 #[test]
-fn conditions_say_who_is_silent_and_keep_their_time() {
+fn conditions_list_silent_agents_and_keep_their_transition_time() {
     let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
     let hosts = names.map(|name| host(name, &[], serde_json::Value::Null));
     let nodes = nodes(&hosts);
-    let said = |conditions: &[Condition]| {
+    let describe = |conditions: &[Condition]| {
         let line = |c: &Condition| {
             format!(
                 "{} {} {} {} {:?}",
@@ -386,7 +386,7 @@ fn conditions_say_who_is_silent_and_keep_their_time() {
         Some(2),
         later,
     );
-    insta::assert_snapshot!(format!("{}\n\n{}", said(&first), said(&second)), @r#"
+    insta::assert_snapshot!(format!("{}\n\n{}", describe(&first), describe(&second)), @r#"
     SpecValid True ValidSpec 2026-11-21T12:00:00Z "the spec is valid"
     AgentsReporting False AgentsNotReporting 2026-11-21T12:00:00Z "no recent report from the update agent on a, b, c, d, e, f, g, h, i, j and 2 more"
 
@@ -396,7 +396,7 @@ fn conditions_say_who_is_silent_and_keep_their_time() {
 }
 
 #[test]
-fn k3s_is_pending_also_where_the_host_installs_its_own_packages() {
+fn k3s_is_pending_even_if_the_host_installs_its_own_packages() {
     let hosts = [("a", "bash=5"), ("b", "k3s=1.37.3+k3s1")].map(|(name, package)| {
         let packages = packages(&[(package, "2026-10-01T00:00:00Z")]);
         host(name, &[], json!({ "packages": packages }))

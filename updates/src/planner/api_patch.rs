@@ -2,7 +2,9 @@
 
 use std::cmp::Reverse;
 
+use cluster::json::{lenient, lenient_list, metadata_of, spec_of};
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::plan::CrashAttribution;
@@ -12,26 +14,29 @@ use crate::edit::{EditRefusal, ManagerEdit, apply_edits};
 use crate::merge_patch::diff_patch;
 use crate::names::BANS_ANNOTATION;
 
-/// The merge patch (RFC 7396) that makes one spec the other, with null for what goes; None: they
-/// are the same.
+/// Returns the merge patch (RFC 7396) that changes the spec `before` into `after`, with `null` for
+/// removed fields. Returns `None` if the specs are equal.
 pub fn spec_patch(before: &NodeUpdateSpec, after: &NodeUpdateSpec) -> Option<Value> {
     let before = serde_json::to_value(before).unwrap_or_default();
     let after = serde_json::to_value(after).unwrap_or_default();
     diff_patch(&before, &after).map(|spec| json!({ "spec": spec }))
 }
 
-/// Of all annotations of an object the API takes 256 KiB (apimachinery,
-/// `TotalAnnotationSizeLimitB`), and kubectl keeps a copy of the whole spec in one of them. So much
-/// of it is for the notes, bytes.
-const NOTES: usize = 64 * 1024;
+/// Maximum size of the annotation that records the author, time and reason of each automatic ban,
+/// in bytes. The API server accepts 256 KiB for all annotations of an object (apimachinery,
+/// `TotalAnnotationSizeLimitB`), and kubectl stores a copy of the whole spec in an annotation.
+const MAX_NOTES_BYTES: usize = 64 * 1024;
 
-/// The merge patch that bans what crashed, on an `UpdateManager` as it was read; None where all of
-/// it is banned. It holds the resource version, so no edit of anybody else's is lost. The
-/// annotation says of each who banned it, when and why; bans that were taken back by hand are taken
-/// out of it, and where there are too many, the oldest.
+/// Returns the merge patch that adds the bans of a crash attribution to an `UpdateManager`, or
+/// `None` if all items are already banned.
+///
+/// The patch includes the resource version of `manager`, so concurrent edits are not lost. The
+/// patch also updates an annotation that records the author, time and reason of each ban. Notes of
+/// manually removed bans are dropped. If the notes exceed the size limit, the oldest notes are
+/// dropped.
 ///
 /// # Errors
-/// None that an edit of bans has.
+/// Fails if an edit is refused, which does not happen for bans.
 pub fn bans_patch(
     manager: &Value,
     attribution: &CrashAttribution,
@@ -52,37 +57,43 @@ pub fn bans_patch(
             "by": "smartup",
             "node": attribution.node,
             "at": now.to_string(),
-            "reason": attribution.because,
+            "reason": attribution.message,
         });
         notes.insert(item.to_string(), note);
     }
-    write_notes(&mut patch, newest_notes(notes, NOTES));
+    write_notes(&mut patch, newest_notes(notes, MAX_NOTES_BYTES));
     Ok(Some(patch))
 }
 
-/// Notes of the bans that are there yet: by item, who banned it, when and why.
+/// The part of an `UpdateManager`'s metadata that contains the annotations.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ManagerMetadata {
+    #[serde(deserialize_with = "lenient")]
+    annotations: Map<String, Value>,
+}
+
+/// The bans in the spec of an `UpdateManager`, including invalid entries.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct BanLists {
+    #[serde(rename = "bannedPackages", deserialize_with = "lenient_list")]
+    packages: Vec<String>,
+    #[serde(rename = "bannedPatches", deserialize_with = "lenient_list")]
+    patches: Vec<String>,
+}
+
+/// Returns the notes of the bans that still exist, by item. A note records the author, time and
+/// reason of a ban.
 fn ban_notes(manager: &Value) -> Map<String, Value> {
-    let text = manager
-        .pointer("/metadata/annotations")
-        .and_then(|a| a.get(BANS_ANNOTATION))
-        .and_then(Value::as_str);
+    let ManagerMetadata { annotations } = metadata_of(manager);
+    let bans: BanLists = spec_of(manager);
+    let text = annotations.get(BANS_ANNOTATION).and_then(Value::as_str);
     let mut notes: Map<String, Value> = text
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
-    notes.retain(|item, _| has_ban(manager, item));
+    notes.retain(|item, _| bans.packages.contains(item) || bans.patches.contains(item));
     notes
-}
-
-/// True if an item is in one of an `UpdateManager`'s lists of bans.
-fn has_ban(manager: &Value, item: &str) -> bool {
-    let lists =
-        ["bannedPackages", "bannedPatches"].map(|list| manager.pointer(&format!("/spec/{list}")));
-    lists
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_array)
-        .flatten()
-        .any(|entry| entry == item)
 }
 
 fn write_notes(patch: &mut Value, notes: Map<String, Value>) {
@@ -97,54 +108,57 @@ fn write_notes(patch: &mut Value, notes: Map<String, Value>) {
     }
 }
 
-/// Time of a note.
+/// Returns the time of the ban that a note records.
 fn noted_at(note: &Value) -> Option<Timestamp> {
     note.get("at")?.as_str()?.parse().ok()
 }
 
-/// Time of the oldest ban after a crash that an `UpdateManager` has; None: it has none.
+/// Returns the time of the oldest ban in an `UpdateManager` that was added automatically after a
+/// crash, or `None` if there is no such ban.
 pub fn oldest_ban(manager: &Value) -> Option<Timestamp> {
     ban_notes(manager).values().filter_map(noted_at).min()
 }
 
-/// The bans after crashes that were made before `until`, and the merge patch that takes them back;
-/// None where there is none. It holds the resource version.
+/// Returns the items that were banned after a crash before `until`, and the merge patch that
+/// removes the bans. Returns `None` if there are no such bans. The patch includes the resource
+/// version of `manager`.
 ///
 /// # Errors
-/// None that an edit of bans has.
+/// Fails if an edit is refused, which does not happen for existing bans.
 pub fn unban_patch(
     manager: &Value,
     until: Timestamp,
 ) -> Result<Option<(Vec<UpdateItem>, Value)>, EditRefusal> {
     let mut notes = ban_notes(manager);
-    let over: Vec<UpdateItem> = notes
+    let expired: Vec<UpdateItem> = notes
         .iter()
         .filter(|(_, note)| noted_at(note).is_some_and(|at| at < until))
         .filter_map(|(item, _)| item.parse().ok())
         .collect();
-    let edits: Vec<_> = over.iter().cloned().map(ManagerEdit::Unban).collect();
+    let edits: Vec<_> = expired.iter().cloned().map(ManagerEdit::Unban).collect();
     if edits.is_empty() {
         return Ok(None);
     }
     let Some(mut patch) = apply_edits(manager, &edits)?.patch else {
         return Ok(None);
     };
-    notes.retain(|item, _| !over.iter().any(|gone| gone.to_string() == *item));
+    notes.retain(|item, _| !expired.iter().any(|unbanned| unbanned.to_string() == *item));
     write_notes(&mut patch, notes);
-    Ok(Some((over, patch)))
+    Ok(Some((expired, patch)))
 }
 
-/// The newest notes, as many as there is room for, bytes. One without a time is the oldest.
-fn newest_notes(notes: Map<String, Value>, room: usize) -> Map<String, Value> {
+/// Returns the newest ban notes that together fit into `max_bytes` as JSON. A note without a time
+/// counts as the oldest.
+fn newest_notes(notes: Map<String, Value>, max_bytes: usize) -> Map<String, Value> {
     let mut notes: Vec<_> = notes.into_iter().collect();
     notes.sort_by_key(|(_, note)| Reverse(noted_at(note)));
     let mut used = 0;
     notes
         .into_iter()
         .take_while(|(item, note)| {
-            // the quotes around the item, a colon and a comma
+            // The 4 extra bytes are the quotes around the item, a colon and a comma.
             used += item.len() + note.to_string().len() + 4;
-            used <= room
+            used <= max_bytes
         })
         .collect()
 }
@@ -157,7 +171,7 @@ mod tests {
     use crate::{NodePolicy, UpdateItem, UpdateStage};
 
     #[test]
-    fn a_patch_makes_one_spec_the_other() {
+    fn spec_patch_transforms_the_old_spec_into_the_new_spec() {
         let idle = NodeUpdateSpec::new(UpdateStage::Slow, NodePolicy::Auto, "a");
         let busy: NodeUpdateSpec = serde_json::from_value(json!({
             "stage": "slow", "requestedStage": "auto", "check": "a",
@@ -190,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn bans_say_who_when_and_why_and_lose_nothing() {
+    fn bans_record_author_time_and_reason_and_keep_existing_bans() {
         let manager = json!({
             "metadata": { "resourceVersion": "7", "annotations": { BANS_ANNOTATION: r#"{"old-1-1.noarch":{"node":"h9"},"kept-1-1.noarch":{"node":"h8"}}"# } },
             "spec": { "bannedPackages": ["kept-1-1.noarch", "by a vendor"] },
@@ -202,7 +216,7 @@ mod tests {
             bans: items,
             holds: vec![],
             node: "h1".into(),
-            because: "it crashed".into(),
+            message: "it crashed".into(),
         };
         let patch = bans_patch(
             &manager,
@@ -229,12 +243,12 @@ mod tests {
         assert_eq!(
             bans_patch(&after, &attribution, Timestamp::UNIX_EPOCH).unwrap(),
             None,
-            "once is enough"
+            "existing bans need no patch"
         );
     }
 
     #[test]
-    fn bans_run_out_and_those_of_people_do_not() {
+    fn automatic_bans_expire_but_manual_bans_do_not() {
         let note = r#"{"old-1-1.noarch":{"at":"2026-01-01T00:00:00Z"},"new-1-1.noarch":{"at":"2026-03-01T00:00:00Z"},"gone-1-1.noarch":{"at":"2025-01-01T00:00:00Z"}}"#;
         let manager = json!({
             "metadata": { "resourceVersion": "7", "annotations": { BANS_ANNOTATION: note } },
@@ -242,18 +256,21 @@ mod tests {
         });
         let at = |text: &str| text.parse::<Timestamp>().unwrap();
         assert_eq!(oldest_ban(&manager), Some(at("2026-01-01T00:00:00Z")));
-        let (over, patch) = unban_patch(&manager, at("2026-02-01T00:00:00Z"))
+        let (expired, patch) = unban_patch(&manager, at("2026-02-01T00:00:00Z"))
             .unwrap()
             .unwrap();
-        assert_eq!(over, ["old-1-1.noarch".parse().unwrap()]);
+        assert_eq!(expired, ["old-1-1.noarch".parse().unwrap()]);
         assert_eq!(
             patch["spec"]["bannedPackages"],
             json!(["new-1-1.noarch", "theirs-1-1.noarch"])
         );
-        let left = patch["metadata"]["annotations"][BANS_ANNOTATION]
+        let remaining = patch["metadata"]["annotations"][BANS_ANNOTATION]
             .as_str()
             .unwrap();
-        assert!(left.contains("new") && !left.contains("old"), "{left}");
+        assert!(
+            remaining.contains("new") && !remaining.contains("old"),
+            "{remaining}"
+        );
         assert_eq!(
             unban_patch(&manager, at("2026-01-01T00:00:00Z")).unwrap(),
             None
@@ -261,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_bans_the_oldest_lose_their_notes() {
+    fn drops_the_oldest_notes_at_the_size_limit() {
         let packages: Vec<String> = (0..4000)
             .map(|n| format!("package{n}-1-1.noarch"))
             .collect();
@@ -280,7 +297,7 @@ mod tests {
             bans: items,
             holds: vec![],
             node: "h1".into(),
-            because: "it crashed".into(),
+            message: "it crashed".into(),
         };
         let patch = bans_patch(
             &manager,
@@ -296,7 +313,7 @@ mod tests {
             .unwrap();
         let kept: Map<String, Value> = serde_json::from_str(text).unwrap();
         assert!(
-            (NOTES - 200..=NOTES).contains(&text.len()),
+            (MAX_NOTES_BYTES - 200..=MAX_NOTES_BYTES).contains(&text.len()),
             "{}",
             text.len()
         );
@@ -308,7 +325,7 @@ mod tests {
         assert_eq!(
             patch["spec"]["bannedPackages"].as_array().unwrap().len(),
             4001,
-            "and all stay banned"
+            "all packages remain banned"
         );
     }
 }

@@ -1,28 +1,29 @@
-//! Backoff: the time until a node is tried again.
+//! Backoff: the delay before the update of a node is retried.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
 
-/// A failed update is tried again after at least 4 hours (7.4).
-const AT_LEAST: SignedDuration = SignedDuration::from_hours(4);
-/// A node that was given back, with nothing done to it, is looked at again after so long.
-const GIVEN_BACK: SignedDuration = SignedDuration::from_mins(15);
-/// Upper limit of the backoff.
-const AT_MOST: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
+const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
+/// Initial delay before the retry of an update that was aborted without modifying the node.
+const DEFERRAL_DELAY: SignedDuration = SignedDuration::from_mins(15);
+/// Maximum delay before a failed or deferred update of a node is retried.
+const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-/// True if the reason says something about the update, and not only that this was not the time for
-/// it.
+/// Returns true if `reason` means that the update itself failed, and false if the update was only
+/// deferred.
 pub(super) fn is_failure(reason: &Reason) -> bool {
     matches!(
         reason,
         Reason::DownloadFailed | Reason::UpdatesSkipped | Reason::PlanFailed
-    ) || is_harm(reason)
+    ) || is_harmful(reason)
 }
 
-/// True if the update does harm: nodes of the stages that come later had better wait.
-pub(super) fn is_harm(reason: &Reason) -> bool {
+/// Returns true if `reason` means that the update harmed the node. Nodes in later stages should
+/// then wait.
+pub(super) fn is_harmful(reason: &Reason) -> bool {
     matches!(
         reason,
         Reason::InstallFailed
@@ -33,36 +34,37 @@ pub(super) fn is_harm(reason: &Reason) -> bool {
     )
 }
 
-/// Kind of a failure; attempts are counted for each kind by itself.
+/// Category of a failed update attempt. The count of attempts restarts when the category changes.
 #[derive(PartialEq, Eq)]
 enum FailureKind {
-    /// The update itself failed.
+    /// The update itself failed, for example during the download or the installation.
     Failed,
-    /// A budget stayed shut to the end: the other pods of the node were evicted for nothing, and
-    /// would be each time, so that it is better left alone for hours.
-    ShutBudget,
-    /// The update came at the wrong time.
-    GivenBack,
+    /// A `PodDisruptionBudget` blocked the drain until the timeout. Every attempt needlessly evicts
+    /// the other pods of the node, so the retry is delayed for hours.
+    BlockedByBudget,
+    /// A temporary condition deferred the update, and the update itself did not fail.
+    Deferred,
 }
 
 impl FailureKind {
     fn of(reason: &Reason) -> Self {
         match reason {
-            Reason::PodDisruptionBudget => Self::ShutBudget,
+            Reason::PodDisruptionBudget => Self::BlockedByBudget,
             _ if is_failure(reason) => Self::Failed,
-            _ => Self::GivenBack,
+            _ => Self::Deferred,
         }
     }
 }
 
-/// Backoff of a node after `failure`; `before` is the last one.
+/// Returns the backoff of a node after `failure`. `before` is the previous backoff. Returns `None`
+/// if the node has no backoff and the failure does not cause a delay.
 pub(super) fn backoff_after(
     failure: &UpdateFailure,
     before: Option<&UpdateBackoff>,
     timeouts: &PhaseTimeouts,
     now: Timestamp,
 ) -> Option<UpdateBackoff> {
-    // it was taken back because somebody changed the spec: that is no reason to wait
+    // An update that was aborted because a user changed the spec needs no additional delay.
     if matches!(
         failure.reason,
         Reason::SpecChanged | Reason::InvalidSpec | Reason::ClusterSuspended
@@ -72,8 +74,8 @@ pub(super) fn backoff_after(
     Some(next_backoff(failure, before, timeouts, now))
 }
 
-/// Returns the backoff after a failure that always delays the next attempt. `before` is the
-/// previous backoff.
+/// Returns the backoff of a node after `failure`, with a new retry delay regardless of the reason
+/// for the failure. `before` is the previous backoff.
 pub(super) fn next_backoff(
     failure: &UpdateFailure,
     before: Option<&UpdateBackoff>,
@@ -81,63 +83,70 @@ pub(super) fn next_backoff(
     now: Timestamp,
 ) -> UpdateBackoff {
     let kind = FailureKind::of(&failure.reason);
-    let times = before
+    let attempts = before
         .filter(|b| FailureKind::of(&b.failure.reason) == kind)
         .map_or(0, |b| b.failure_count)
         .saturating_add(1);
-    let pause = doubled_delay(
+    let delay = doubled_delay(
         match kind {
-            FailureKind::GivenBack => GIVEN_BACK,
-            FailureKind::Failed | FailureKind::ShutBudget => after_failure(timeouts),
+            FailureKind::Deferred => DEFERRAL_DELAY,
+            FailureKind::Failed | FailureKind::BlockedByBudget => initial_retry_delay(timeouts),
         },
-        times,
+        attempts,
     );
-    let not_before = Time(now.saturating_add(pause).unwrap_or(Timestamp::MAX));
-    // where nothing can be installed, nothing harmful can; but that it was not the time for it
-    // mends nothing
-    let mends = is_harm(&failure.reason) || failure.reason == Reason::UpdatesSkipped;
-    match before.filter(|b| is_harm(&b.failure.reason) && !mends) {
+    let not_before = Time(now.saturating_add(delay).unwrap_or(Timestamp::MAX));
+    // A harmful failure stays on record, because a deferred attempt does not fix the update.
+    // `UpdatesSkipped` replaces the record, because skipped packages cannot harm the node.
+    let replaces_record = is_harmful(&failure.reason) || failure.reason == Reason::UpdatesSkipped;
+    match before.filter(|b| is_harmful(&b.failure.reason) && !replaces_record) {
         Some(harm) => UpdateBackoff {
             failure: harm.failure.clone(),
             not_before,
-            failure_count: times.max(harm.failure_count),
+            failure_count: attempts.max(harm.failure_count),
         },
         None => UpdateBackoff {
             failure: failure.clone(),
             not_before,
-            failure_count: times,
+            failure_count: attempts,
         },
     }
 }
 
-fn after_failure(timeouts: &PhaseTimeouts) -> SignedDuration {
-    timeouts.retry.get().max(AT_LEAST)
+fn initial_retry_delay(timeouts: &PhaseTimeouts) -> SignedDuration {
+    timeouts.retry.get().max(MIN_RETRY_DELAY)
 }
 
-/// `first`, doubled with each time after the first.
-fn doubled_delay(first: SignedDuration, times: u32) -> SignedDuration {
-    // 2^10 quarters of an hour are more than a week
+/// Returns the delay after `attempts` failures. The delay starts at `first` and doubles with each
+/// further failure, up to one week.
+fn doubled_delay(first: SignedDuration, attempts: u32) -> SignedDuration {
+    // The exponent is capped at 10, because 2^10 times 15 minutes already exceeds a week.
     first
-        .checked_mul(1 << times.saturating_sub(1).min(10))
-        .unwrap_or(AT_MOST)
-        .min(AT_MOST)
+        .checked_mul(1 << attempts.saturating_sub(1).min(10))
+        .unwrap_or(MAX_RETRY_DELAY)
+        .min(MAX_RETRY_DELAY)
 }
 
-/// Until when a host is not rebooted that needs nothing else: reboots may not end the need, where
-/// the boot loader is told to keep an old kernel, say. None: it was not rebooted since something
-/// was last installed without one.
-pub(super) fn reboot_again(history: &[UpdateRun], timeouts: &PhaseTimeouts) -> Option<Timestamp> {
-    // what was given back, or failed before, changed nothing
+/// Returns the earliest time for the next reboot-only update of a host. The delay grows with each
+/// consecutive reboot-only update, because a host can still require a reboot afterwards, for
+/// example if the boot loader is pinned to an old kernel.
+///
+/// Returns `None` if the host has not been rebooted since the last update that installed something
+/// without a reboot.
+pub(super) fn next_reboot_time(
+    history: &[UpdateRun],
+    timeouts: &PhaseTimeouts,
+) -> Option<Timestamp> {
+    // Runs that were aborted or failed before a reboot changed nothing, so they are ignored.
     let mut runs = history
         .iter()
         .filter(|run| run.rebooted || run.failure.is_none())
         .peekable();
     let last = runs.peek().filter(|run| run.rebooted)?.started_at.0;
-    let alone = runs
+    let reboot_only_runs = runs
         .take_while(|run| run.rebooted && run.packages == 0 && run.patches == 0)
         .count();
-    let times = u32::try_from(alone).unwrap_or(u32::MAX).max(1);
-    last.checked_add(doubled_delay(after_failure(timeouts), times))
+    let attempts = u32::try_from(reboot_only_runs).unwrap_or(u32::MAX).max(1);
+    last.checked_add(doubled_delay(initial_retry_delay(timeouts), attempts))
         .ok()
 }
 
@@ -146,16 +155,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn four_hours_doubled_up_to_a_week() {
+    fn delay_doubles_up_to_a_week() {
         let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
         let failure = |reason| UpdateFailure {
             reason,
             message: "it did".into(),
             at: Time(now),
         };
-        let pauses = |reason: Reason| {
+        let delays = |reason: Reason| {
             let mut retry = None;
-            let mut pause = || {
+            let mut next_delay = || {
                 retry = backoff_after(
                     &failure(reason.clone()),
                     retry.as_ref(),
@@ -169,17 +178,17 @@ mod tests {
                     retry.not_before.0.duration_since(now)
                 )
             };
-            [(); 8].map(|()| pause()).join(", ")
+            [(); 8].map(|()| next_delay()).join(", ")
         };
-        insta::assert_snapshot!(pauses(Reason::InstallFailed), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
-        insta::assert_snapshot!(pauses(Reason::PodDisruptionBudget), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
-        insta::assert_snapshot!(pauses(Reason::NodeNotReady), @"1: 15m, 2: 30m, 3: 1h, 4: 2h, 5: 4h, 6: 8h, 7: 16h, 8: 32h");
+        insta::assert_snapshot!(delays(Reason::InstallFailed), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
+        insta::assert_snapshot!(delays(Reason::PodDisruptionBudget), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
+        insta::assert_snapshot!(delays(Reason::NodeNotReady), @"1: 15m, 2: 30m, 3: 1h, 4: 2h, 5: 4h, 6: 8h, 7: 16h, 8: 32h");
     }
 
     #[test]
-    fn being_given_back_is_no_failure_and_the_other_way_round() {
+    fn deferrals_and_failures_are_counted_separately() {
         let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
-        let of = |reason, before: Option<&UpdateBackoff>| {
+        let backoff = |reason, before: Option<&UpdateBackoff>| {
             backoff_after(
                 &UpdateFailure {
                     reason,
@@ -191,36 +200,40 @@ mod tests {
                 now,
             )
         };
-        let failed = of(Reason::Crashed, None).unwrap();
-        let given_back = of(Reason::DrainFailed, None).unwrap();
+        let failed = backoff(Reason::Crashed, None).unwrap();
+        let deferred = backoff(Reason::DrainFailed, None).unwrap();
         assert_eq!(
-            of(Reason::DownloadFailed, Some(&given_back))
+            backoff(Reason::DownloadFailed, Some(&deferred))
                 .unwrap()
                 .failure_count,
             1
         );
         assert_eq!(
-            of(Reason::SpecChanged, Some(&failed)),
+            backoff(Reason::SpecChanged, Some(&failed)),
             Some(failed.clone()),
-            "it still has to wait"
+            "the previous backoff still applies"
         );
-        assert_eq!(of(Reason::SpecChanged, None), None);
+        assert_eq!(backoff(Reason::SpecChanged, None), None);
         let short = PhaseTimeouts {
             retry: "1h".parse().unwrap(),
             ..PhaseTimeouts::default()
         };
         let retry = backoff_after(&failed.failure, None, &short, now).unwrap();
-        assert_eq!(retry.not_before.0.duration_since(now), AT_LEAST, "7.4");
+        assert_eq!(
+            retry.not_before.0.duration_since(now),
+            MIN_RETRY_DELAY,
+            "minimum from section 7.4 of Virtuozzo's manual"
+        );
     }
     #[test]
-    fn harm_stays_until_a_good_end() {
+    fn a_harmful_failure_stays_on_record_across_deferrals() {
         use Reason::{
             AlertsFiring, Crashed, DownloadFailed, InstallFailed, PodDisruptionBudget,
             UpdatesSkipped,
         };
         let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
         let mut retry = None;
-        let mut then = |reason: Reason| {
+        let mut fail_with = |reason: Reason| {
             let failure = UpdateFailure {
                 reason,
                 message: String::new(),
@@ -245,7 +258,7 @@ mod tests {
             InstallFailed,
             UpdatesSkipped,
         ];
-        insta::assert_snapshot!(all.map(&mut then).join("\n"), @r"
+        insta::assert_snapshot!(all.map(&mut fail_with).join("\n"), @r"
         AlertsFiring 1 15m
         InstallFailed 1 4h
         Crashed 2 8h
@@ -258,12 +271,12 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_that_is_no_cure_is_tried_ever_later() {
+    fn ineffective_reboots_are_retried_with_a_growing_delay() {
         let at = |hours: i64| {
             "2026-11-01T00:00:00Z".parse::<Timestamp>().unwrap() + SignedDuration::from_hours(hours)
         };
-        // the newest first; so many packages, whether there was a reboot, and whether it failed
-        let again = |runs: &[(u32, bool, bool)]| {
+        // Each run is (number of packages, rebooted, failed). The newest run comes first.
+        let delay_hours = |runs: &[(u32, bool, bool)]| {
             let run =
                 |(age, (packages, rebooted, failed)): (usize, &(u32, bool, bool))| UpdateRun {
                     transaction: "0123456789abcdef".parse().unwrap(),
@@ -282,24 +295,27 @@ mod tests {
                     }),
                 };
             let history: Vec<_> = runs.iter().enumerate().map(run).collect();
-            reboot_again(&history, &PhaseTimeouts::default())
+            next_reboot_time(&history, &PhaseTimeouts::default())
                 .map(|until| until.duration_since(at(100)).as_hours())
         };
-        let (installed, updated, rebooted, given_back) = (
+        let (installed, updated, rebooted, deferred) = (
             (3, false, false),
             (3, true, false),
             (0, true, false),
             (0, false, true),
         );
-        assert_eq!([again(&[]), again(&[installed, rebooted])], [None, None]);
-        assert_eq!(again(&[updated]), Some(4));
-        assert_eq!(again(&[rebooted, installed]), Some(4));
-        assert_eq!(again(&[rebooted, rebooted, updated]), Some(8));
         assert_eq!(
-            again(&[given_back, rebooted, given_back, rebooted, rebooted]),
+            [delay_hours(&[]), delay_hours(&[installed, rebooted])],
+            [None, None]
+        );
+        assert_eq!(delay_hours(&[updated]), Some(4));
+        assert_eq!(delay_hours(&[rebooted, installed]), Some(4));
+        assert_eq!(delay_hours(&[rebooted, rebooted, updated]), Some(8));
+        assert_eq!(
+            delay_hours(&[deferred, rebooted, deferred, rebooted, rebooted]),
             Some(15),
             "after the last reboot"
         );
-        assert_eq!(again(&[rebooted; 10]), Some(7 * 24));
+        assert_eq!(delay_hours(&[rebooted; 10]), Some(7 * 24));
     }
 }

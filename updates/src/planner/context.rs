@@ -1,4 +1,4 @@
-//! Context of a plan: all that is known beside the nodes, and the slots that are left.
+//! Cluster-wide state for one pass of the planner, and the free update slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use super::filter::UpdateFilter;
 use super::input::{AlertState, NodeInput, PlanInput};
 use crate::api::{Reason, UpdateManagerSpec};
 
-/// Context of a plan: what is known beside the nodes.
+/// Cluster-wide state that is shared during one pass of the planner.
 pub(super) struct PlanContext<'a, 'i> {
     pub(super) input: &'i PlanInput<'a>,
     pub(super) spec: &'i UpdateManagerSpec,
     pub(super) rules: &'i UpdateFilter<'i>,
     pub(super) nodes: BTreeMap<&'a str, &'a NodeInput<'a>>,
-    /// The slots of those that hold one.
+    /// Numbers of the occupied update slots, by the name of the node that holds the slot.
     pub(super) slots: BTreeMap<&'a str, u32>,
     pub(super) now: Timestamp,
 }
@@ -22,7 +22,7 @@ pub(super) struct PlanContext<'a, 'i> {
 impl PlanContext<'_, '_> {
     pub(super) fn free_slots(&self) -> FreeSlots {
         let taken = self.input.locks.iter().map(|lock| lock.slot).collect();
-        let left = self
+        let remaining = self
             .spec
             .max_unavailable
             .count_of(self.nodes.len())
@@ -33,24 +33,26 @@ impl PlanContext<'_, '_> {
             .any(|name| self.nodes.get(name).is_some_and(|node| node.server));
         FreeSlots {
             taken,
-            left,
+            remaining,
             server,
         }
     }
 
-    /// Reason why no update may start or go on, for the alerts' sake.
+    /// Returns the reason why `blockingAlerts` prevents updates from starting or continuing, or
+    /// `None` if no alert blocks updates.
     pub(super) fn alert_hold(&self) -> Option<(Reason, String)> {
         self.spec.blocking_alerts.as_ref()?;
         let message = match self.input.alerts {
             AlertState::Quiet => return None,
             AlertState::Firing(alerts) => format!("alerts are firing: {}", alerts.join(", ")),
-            AlertState::Unknown(why) => format!("cannot check for firing alerts: {why}"),
+            AlertState::Unknown(error) => format!("cannot check for firing alerts: {error}"),
         };
         Some((Reason::AlertsFiring, message))
     }
 
-    /// Reason why no server's update may begin, or go on where nothing was touched. An operation
-    /// that begins later is refused: it sees the server's slot.
+    /// Returns the reason why a cluster operation prevents the update of a server from starting, or
+    /// from continuing before the host is modified. An operation that starts later is refused,
+    /// because the operation finds the server's update slot.
     pub(super) fn operation_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         let operation = self.input.operation.filter(|_| node.server)?;
         Some((
@@ -59,20 +61,20 @@ impl PlanContext<'_, '_> {
         ))
     }
 
-    /// Reason why this server may not be taken down. Of servers never more than one is away,
-    /// wherever the cluster keeps its data.
+    /// Returns the reason why a server must not be taken down, or `None` if the node may be taken
+    /// down. At most one server may be unavailable, regardless of the datastore.
     pub(super) fn quorum_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         if !node.server {
             return None;
         }
         self.input.etcd.hold_reason(node.name()).or_else(|| {
-            let away = self.other_unready_server(node)?;
-            let message = format!("another server is not ready: {away}");
+            let unready = self.other_unready_server(node)?;
+            let message = format!("another server is not ready: {unready}");
             Some((Reason::TooManyUnavailable, message))
         })
     }
 
-    /// Name of a server beside this node that is not ready.
+    /// Returns the name of a server other than `node` that is not ready.
     fn other_unready_server(&self, node: &NodeInput<'_>) -> Option<&str> {
         let other = self
             .input
@@ -82,7 +84,8 @@ impl PlanContext<'_, '_> {
         Some(other.name())
     }
 
-    /// Returns true if another server is ready and can take over the VIP. A witness cannot.
+    /// Returns true if a server other than `node` is ready and can take over the VIP. A witness
+    /// cannot take over the VIP.
     pub(super) fn has_other_api_server(&self, node: &NodeInput<'_>) -> bool {
         self.input
             .nodes
@@ -90,7 +93,8 @@ impl PlanContext<'_, '_> {
             .any(|other| other.runs_api() && other.ready && other.name() != node.name())
     }
 
-    /// Reason why alerts, an operation or the quorum keep a node's update from beginning.
+    /// Returns the reason why alerts, a cluster operation or etcd quorum prevent the update of a
+    /// node from starting, or `None` if none of them applies.
     pub(super) fn cluster_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         self.alert_hold()
             .or_else(|| self.operation_hold(node))
@@ -98,31 +102,32 @@ impl PlanContext<'_, '_> {
     }
 }
 
-/// Leases that can be taken in this pass.
+/// Update slots (Leases) that can be acquired in one pass of the planner.
 pub(super) struct FreeSlots {
-    /// Numbers of the slots that are taken.
+    /// Numbers of the update slots that are in use.
     pub(super) taken: BTreeSet<u32>,
-    /// So many more may be held.
-    pub(super) left: usize,
-    /// True if a server holds one.
+    /// Number of additional update slots that `maxUnavailable` allows.
+    pub(super) remaining: usize,
+    /// True if a server node holds an update slot.
     pub(super) server: bool,
 }
 
 impl FreeSlots {
-    /// The lowest number that no lease has, for a node whose turn it is.
+    /// Reserves and returns the lowest unused slot number, for a node that starts its update.
     pub(super) fn acquire(&mut self) -> Option<u32> {
         let free = (0..u32::MAX).find(|slot| !self.taken.contains(slot))?;
         self.taken.insert(free);
         Some(free)
     }
 
-    /// Takes a slot for a node whose lease was lost; None if the limit is reached, or if another
-    /// server has one.
+    /// Reserves an update slot for a node that lost its Lease, and returns the slot number. Returns
+    /// `None` if `maxUnavailable` is reached, or if the node is a server and another server holds a
+    /// slot.
     pub(super) fn reacquire(&mut self, node: &NodeInput<'_>) -> Option<u32> {
         if node.server && self.server {
             return None;
         }
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         self.server |= node.server;
         self.acquire()
     }

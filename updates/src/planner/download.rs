@@ -15,7 +15,8 @@ use crate::api::{
 };
 use crate::{K3sUpdate, WindowGate};
 
-/// Time after which a finished download is repeated, because the host may have cleaned its cache.
+/// Time after the request at which a finished package download expires and is repeated, because the
+/// host may have cleaned its cache.
 const DOWNLOAD_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 /// Returns true if the next update of a node installs packages, and the maintenance windows allow
@@ -40,7 +41,8 @@ pub(super) fn withdraw_request(node: &NodeInput<'_>) -> Option<NextStep> {
     request_of(node).map(|_| NextStep::Act(PlanAction::SetDownload(None)))
 }
 
-/// Limit on concurrent downloads during one pass of the planner.
+/// The limit on concurrent package downloads and the number of running downloads, during one pass
+/// of the planner.
 pub(super) struct DownloadBudget {
     /// Number of unfinished downloads, including the downloads that this pass has requested. A
     /// withdrawn request counts until the next pass, because the write can fail.
@@ -49,7 +51,8 @@ pub(super) struct DownloadBudget {
 }
 
 impl DownloadBudget {
-    /// If `starts` is false, the budget allows no new download.
+    /// Creates the download budget for one pass of the planner. If `starts` is false, the budget
+    /// allows no new download.
     pub(super) fn new(ctx: &PlanContext<'_, '_>, starts: bool) -> Self {
         let nodes = ctx.input.nodes.iter();
         let limit = usize::try_from(ctx.spec.download.max_concurrent).unwrap_or(usize::MAX);
@@ -92,9 +95,10 @@ impl DownloadBudget {
                 Reason::DownloadFailed,
                 message.unwrap_or("the download failed"),
             ),
-            Outcome::Done if installs_nothing(request, node, status, ctx) => {
-                (Reason::UpdatesSkipped, message.unwrap_or(phases::LEFT_OUT))
-            }
+            Outcome::Done if installs_nothing(request, node, status, ctx) => (
+                Reason::UpdatesSkipped,
+                message.unwrap_or(phases::SKIPPED_MESSAGE),
+            ),
             Outcome::Done => return None,
         };
         if awaits_other_server(node, status, ctx) {
@@ -104,7 +108,9 @@ impl DownloadBudget {
         (!requested).then(|| fail_download(node, reason, message, ctx))
     }
 
-    /// Requests the due packages if the limit allows another download.
+    /// Returns the step that requests a download of the node's due packages. If the limit on
+    /// concurrent downloads is reached, the step waits or withdraws the node's obsolete running
+    /// download.
     fn request_download(
         &mut self,
         node: &NodeInput<'_>,
@@ -153,7 +159,8 @@ fn request_of<'a>(node: &NodeInput<'a>) -> Option<&'a DownloadRequest> {
     node.spec()?.download.as_ref()
 }
 
-/// Returns the progress on the node's request. Progress on an earlier request is ignored.
+/// Returns the progress that a node reports for its current download request, or `None` if there is
+/// no such report. Progress on an earlier request is ignored.
 fn progress_of<'a>(node: &NodeInput<'a>) -> Option<&'a DownloadProgress> {
     let request = request_of(node)?;
     let progress = node.status()?.download.as_ref();
@@ -168,7 +175,8 @@ fn is_downloading(node: &NodeInput<'_>) -> bool {
     request_of(node).is_some() && outcome_of(node) == Outcome::Running
 }
 
-/// Returns true if `request` lists exactly the due packages, and its result has not expired.
+/// Returns true if a download request lists exactly the packages that are due on the node, and the
+/// download has not expired.
 fn is_current(
     request: &DownloadRequest,
     node: &NodeInput<'_>,
@@ -181,7 +189,7 @@ fn is_current(
     !is_expired && eligibility::due_packages(status, scope, ctx.rules).eq(&request.packages)
 }
 
-/// Returns true if the host skipped every requested package, and no live patch is due.
+/// Returns true if the host skipped every package of a download request, and no live patch is due.
 fn installs_nothing(
     request: &DownloadRequest,
     node: &NodeInput<'_>,
@@ -207,7 +215,7 @@ fn fail_download(
     let previous = previous.filter(|_| reason != Reason::UpdatesSkipped);
     let failure = UpdateFailure {
         reason,
-        message: phases::shortened(message),
+        message: phases::truncate_message(message),
         at: Time(ctx.now),
     };
     let mut retry = backoff::next_backoff(&failure, previous, &ctx.spec.timeouts, ctx.now);

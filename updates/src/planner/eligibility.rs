@@ -5,17 +5,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sha2::{Digest as _, Sha256};
 
 use super::backoff;
-use super::filter::{NodeScope, Permission, UpdateFilter};
+use super::filter::{NodeScope, UpdateFilter};
 use super::input::NodeInput;
+use super::permission::Permission;
 use super::plan::WaitReason;
 use crate::api::{
-    Answer, AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, UpdateListing,
+    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Tristate, UpdateListing,
     UpdateTransaction,
 };
 use crate::upgrade_plan::PlanRun;
 use crate::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact};
 
-/// Updates of a listing, if the last look that made it succeeded.
+/// Returns the available updates of a listing, or an empty slice if the last check for updates
+/// failed or has not run.
 pub(super) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
     listing
         .filter(|l| l.error.is_none() && l.checked_at.is_some())
@@ -26,20 +28,20 @@ pub(super) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[Availab
 /// Eligibility of a node for an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Eligibility {
-    /// Something is due.
+    /// A package or live patch is due on the node.
     Due,
-    /// Nothing but a reboot is.
+    /// A reboot is due on the node, but no package or live patch is due.
     Reboot,
-    /// Nothing is, though something is available.
+    /// No update is due, and the node waits for the given reason.
     NotYet(WaitReason),
-    /// Nothing is available.
+    /// No update is available for the operator to install.
     Current,
 }
 
 /// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
 /// reboots.
 fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
-    scope.group.reboot != Reboots::Never && status.reboot.needed == Answer::Yes
+    scope.group.reboot != Reboots::Never && status.reboot.needed == Tristate::Yes
 }
 
 /// Returns true if a node should reboot, and nothing on the host blocks the reboot.
@@ -47,19 +49,20 @@ pub(super) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> b
     wants_reboot(status, scope) && status.reboot.blocked_by.is_none()
 }
 
-/// True if a node may be rebooted now, and nothing else.
+/// Returns true if a reboot-only update of a node is allowed now.
 fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFilter<'_>) -> bool {
-    let lets = needs_reboot(status, scope)
+    let is_allowed = needs_reboot(status, scope)
         && status
             .boot_id
             .as_ref()
             .is_some_and(|boot| rules.reboot_refusal(boot, scope).is_none());
-    lets && backoff::reboot_again(&status.history, &rules.spec.timeouts)
-        .is_none_or(|at| at <= rules.now)
+    is_allowed
+        && backoff::next_reboot_time(&status.history, &rules.spec.timeouts)
+            .is_none_or(|at| at <= rules.now)
 }
 
-/// True if all that was due on a node was left out the last time.
-pub(super) fn was_left_out(node: &NodeInput<'_>) -> bool {
+/// Returns true if the backoff of a node records that an update attempt skipped all due updates.
+pub(super) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
     node.spec()
         .and_then(|spec| spec.retry.as_ref())
         .is_some_and(|retry| retry.failure.reason == Reason::UpdatesSkipped)
@@ -73,7 +76,7 @@ pub(super) fn reboots_first(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> bool {
-    was_left_out(node) && may_reboot(status, scope, rules)
+    were_updates_skipped(node) && may_reboot(status, scope, rules)
 }
 
 /// Checks whether an update is due on a node. Stops at the first due item, because this function
@@ -83,13 +86,14 @@ pub(super) fn eligibility_of(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Eligibility {
-    // the reason that is worth most to know; of those that are young, the first that will be due
-    let mut why: Option<Permission> = None;
-    let mut due = |may: Permission| {
-        if may == Permission::Yes {
+    // The wait reason is the most relevant refusal. Among updates that are still within their
+    // delay, the update that becomes due first is the most relevant.
+    let mut top_refusal: Option<Permission> = None;
+    let mut due = |permission: Permission| {
+        if permission == Permission::Yes {
             return true;
         }
-        why = Some(why.map_or(may, |before| before.min(may)));
+        top_refusal = Some(top_refusal.map_or(permission, |before| before.min(permission)));
         false
     };
     if listed_updates(status.packages.as_ref())
@@ -116,7 +120,7 @@ pub(super) fn eligibility_of(
     if wants_reboot(status, scope) {
         return Eligibility::NotYet(WaitReason::for_reason(Reason::RebootBlocked));
     }
-    let reason = match why {
+    let reason = match top_refusal {
         Some(Permission::TooNew(due)) => {
             return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
         }
@@ -127,7 +131,7 @@ pub(super) fn eligibility_of(
         Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
         Some(Permission::NotApproved) => Reason::NotApproved,
         Some(Permission::Banned) => Reason::Banned,
-        Some(Permission::OfHost) => return Eligibility::Current,
+        Some(Permission::HostManaged) => return Eligibility::Current,
         Some(Permission::Yes) | None => match (&status.packages, &status.patches) {
             (Some(l), _) if l.error.is_some() => Reason::CheckFailed,
             (_, Some(l)) if l.error.is_some() => Reason::CheckFailed,
@@ -139,16 +143,17 @@ pub(super) fn eligibility_of(
     Eligibility::NotYet(WaitReason::for_reason(reason))
 }
 
-/// A node that waits for groups that come before its own.
+/// Returns the eligibility of a node that waits for earlier node groups or upstream clusters.
+/// `until` is the end of the wait, if known.
 fn wait_for_groups(scope: NodeScope<'_>, until: Option<Timestamp>) -> Eligibility {
-    Eligibility::NotYet(if scope.group.waits_for_unwell() {
+    Eligibility::NotYet(if scope.group.is_upstream_unhealthy() {
         WaitReason::for_reason(Reason::UpstreamUnhealthy)
     } else {
         WaitReason::until(Reason::WaitingForUpstream, until)
     })
 }
 
-/// True if pods will have to leave a node for what is due on it.
+/// Returns true if the due updates or a due reboot will require a drain of the node.
 pub(super) fn will_drain(
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
@@ -161,7 +166,7 @@ pub(super) fn will_drain(
         })
 }
 
-/// The packages that are due on a node.
+/// Returns the packages that are due on a node.
 pub(super) fn due_packages<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
@@ -185,7 +190,7 @@ pub(super) fn due_patch(
     due.map(|item| item.name).max()
 }
 
-/// All that is due on a node, as one transaction; it waits in `Checking`.
+/// Returns a transaction in the `Checking` phase that contains all due updates of a node.
 pub(super) fn due_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
@@ -207,8 +212,8 @@ pub(super) fn due_transaction(
     }
 }
 
-/// A Plan that is due, as a transaction; it waits in `Checking`. Whether the host needs a reboot
-/// after it is a question of its own.
+/// Returns a transaction in the `Checking` phase that runs a due upgrade Plan. The transaction does
+/// not reboot the host. A reboot that is required afterwards is handled separately.
 pub(super) fn plan_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
@@ -222,7 +227,7 @@ pub(super) fn plan_transaction(
     }
 }
 
-/// A request, as a transaction; it waits in `Checking`.
+/// Returns a transaction in the `Checking` phase that runs a user's `NodeRequest` on a node.
 pub(super) fn request_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
@@ -265,7 +270,8 @@ fn new_transaction(
     }
 }
 
-/// Another one for each attempt; the same one for the same decision.
+/// Derives a transaction ID from the node's UID, the time and the updates. The ID differs for each
+/// attempt, but is the same for the same decision.
 pub(super) fn transaction_id(
     node: &NodeInput<'_>,
     packages: &[PackageName],
@@ -287,7 +293,8 @@ pub(super) fn transaction_id(
     TransactionId::of_digest(&digest.finalize())
 }
 
-/// Reason why a transaction that has touched nothing yet must not go on; by what the spec says now.
+/// Returns the reason why the current spec aborts a transaction that has not modified the host yet,
+/// or `None` if the transaction may continue.
 pub(super) fn cancel_reason(
     transaction: &UpdateTransaction,
     status: Option<&NodeUpdateStatus>,
@@ -312,8 +319,8 @@ pub(super) fn cancel_reason(
         .packages
         .iter()
         .find_map(|name| {
-            let may = recheck_package(name, packages, scope, rules)?;
-            spec_change(name, may)
+            let permission = recheck_package(name, packages, scope, rules)?;
+            spec_change(name, permission)
         })
         .or_else(|| {
             transaction
@@ -323,7 +330,8 @@ pub(super) fn cancel_reason(
         })
 }
 
-/// Permission that a package of a transaction has by now; None: nothing is known against it.
+/// Returns the current permission for a package in a transaction, or `None` if the spec does not
+/// refuse the package and the node no longer lists the package.
 fn recheck_package(
     name: &PackageName,
     listed: &[AvailableUpdate<PackageName>],
@@ -336,7 +344,8 @@ fn recheck_package(
     })
 }
 
-/// Permission that a live patch of a transaction has by now; None: nothing is known against it.
+/// Returns the current permission for a live patch in a transaction, or `None` if the spec does not
+/// refuse the patch and the node no longer lists the patch.
 fn recheck_patch(
     name: PatchName,
     listed: &[AvailableUpdate<PatchName>],
@@ -349,9 +358,10 @@ fn recheck_patch(
     })
 }
 
-/// Reason and message for an item that may not be installed any more; None: it may.
-fn spec_change(item: &dyn std::fmt::Display, may: Permission) -> Option<(Reason, String)> {
-    let is = match may {
+/// Returns the reason and message for an item that may no longer be installed, or `None` if the
+/// item is still permitted.
+fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
+    let explanation = match permission {
         Permission::Yes => return None,
         Permission::TooNew(due) => format!("is delayed until {due}"),
         Permission::NotApproved => "is no longer approved".into(),
@@ -369,7 +379,7 @@ fn spec_change(item: &dyn std::fmt::Display, may: Permission) -> Option<(Reason,
             "must first be installed in earlier node groups or upstream clusters".into()
         }
         Permission::Banned => "is now banned or excluded".into(),
-        Permission::OfHost => "is now managed by the host's own updater".into(),
+        Permission::HostManaged => "is now managed by the host's own updater".into(),
     };
-    Some((Reason::SpecChanged, format!("{item} {is}")))
+    Some((Reason::SpecChanged, format!("{item} {explanation}")))
 }

@@ -1,4 +1,4 @@
-//! Estimate of an update's duration, by what updates took so far.
+//! Estimates the duration of an update from the duration of previous updates.
 
 use jiff::SignedDuration;
 
@@ -6,50 +6,54 @@ use super::input::NodeInput;
 use crate::MaintenanceWindow;
 use crate::api::UpdateRun;
 
-/// Estimate as long as nobody has been updated.
-const AT_FIRST: SignedDuration = SignedDuration::from_hours(1);
+/// Estimated duration of a node's update if no node has a successful update in its history.
+const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
 
-/// So many updates say how long one takes, though one of them was out of the ordinary.
-const SEVERAL: usize = 3;
+/// Minimum number of successful updates in a node's history at which the duration estimate discards
+/// the longest update as an outlier.
+const MIN_RUNS_FOR_OUTLIER: usize = 3;
 
-/// The longest of a node's updates that came to a good end; of several the longest but one. None
-/// before the first.
+/// Returns the duration of the longest successful update in a node's history, or of the second
+/// longest if there are at least three. Returns `None` if no update has succeeded yet.
 pub fn estimate_duration(history: &[UpdateRun]) -> Option<SignedDuration> {
-    let good = history.iter().filter(|run| run.failure.is_none());
-    let took = good
+    let successful = history.iter().filter(|run| run.failure.is_none());
+    let durations = successful
         .map(|run| run.finished_at.0.duration_since(run.started_at.0))
-        .filter(|took| !took.is_negative());
-    let mut took: Vec<_> = took.collect();
-    took.sort_unstable();
-    if took.len() >= SEVERAL {
-        took.pop();
+        .filter(|duration| !duration.is_negative());
+    let mut durations: Vec<_> = durations.collect();
+    durations.sort_unstable();
+    if durations.len() >= MIN_RUNS_FOR_OUTLIER {
+        durations.pop();
     }
-    took.pop()
+    durations.pop()
 }
 
 fn own_estimate(node: &NodeInput<'_>) -> Option<SignedDuration> {
     estimate_duration(&node.status()?.history)
 }
 
-/// Time that nine of ten nodes need at most: for those that have no history of their own.
+/// Returns the 90th percentile of the estimated update durations of all nodes. This value is the
+/// estimate for nodes without a history.
 pub(super) fn of_fleet(nodes: &[NodeInput<'_>]) -> SignedDuration {
     let mut all: Vec<_> = nodes.iter().filter_map(own_estimate).collect();
     all.sort_unstable();
     all.get((all.len() * 9).div_ceil(10).saturating_sub(1))
         .copied()
-        .unwrap_or(AT_FIRST)
+        .unwrap_or(DEFAULT_DURATION)
 }
 
-/// Time that the node's next update probably takes.
+/// Returns the estimated duration of a node's next update, or the cluster-wide estimate `fleet` if
+/// the node's history contains no successful update.
 pub(super) fn of_node(node: &NodeInput<'_>, fleet: SignedDuration) -> SignedDuration {
     own_estimate(node).unwrap_or(fleet)
 }
 
-/// True if what takes so long may start where windows are open for so long yet. What is longer than
-/// any window may start in the first quarter of the longest: otherwise it never could.
+/// Returns true if an update that takes `duration` may start while the maintenance window stays
+/// open for `remaining`. An update that is longer than every window may start in the first quarter
+/// of the longest window. Otherwise, such an update could never start.
 pub(super) fn fits_windows(
-    takes: SignedDuration,
-    left: SignedDuration,
+    duration: SignedDuration,
+    remaining: SignedDuration,
     windows: &[MaintenanceWindow],
 ) -> bool {
     let longest = windows
@@ -57,12 +61,12 @@ pub(super) fn fits_windows(
         .map(|w| w.duration.get())
         .max()
         .unwrap_or(SignedDuration::MAX);
-    let needs = if takes > longest {
+    let required = if duration > longest {
         longest * 3 / 4
     } else {
-        takes
+        duration
     };
-    needs <= left
+    required <= remaining
 }
 
 #[cfg(test)]
@@ -77,8 +81,8 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_out_of_the_ordinary_does_not_count() {
-        let of = |took: &[i64]| {
+    fn estimate_ignores_one_outlier() {
+        let estimate = |took: &[i64]| {
             let run = |took: &i64| UpdateRun {
                 transaction: "0123456789abcdef".parse().unwrap(),
                 started_at: Time(Timestamp::UNIX_EPOCH),
@@ -94,20 +98,21 @@ mod tests {
             estimate_duration(&took.iter().map(run).collect::<Vec<_>>()).map(|took| took.as_mins())
         };
         assert_eq!(
-            [of(&[]), of(&[20]), of(&[20, 30])],
+            [estimate(&[]), estimate(&[20]), estimate(&[20, 30])],
             [None, Some(20), Some(30)]
         );
         assert_eq!(
-            [of(&[20, 600, 30]), of(&[-60, 20, 30])],
+            [estimate(&[20, 600, 30]), estimate(&[-60, 20, 30])],
             [Some(30), Some(30)]
         );
     }
 
     #[test]
-    fn what_is_longer_than_any_window_starts_at_the_beginning_of_the_longest() {
+    fn an_update_longer_than_every_window_starts_early_in_the_longest_window() {
         let windows: Vec<MaintenanceWindow> =
             serde_json::from_str(r#"[{"schedule":"0 1 * * *","duration":"1h"},{"schedule":"0 1 * * 6","duration":"2h"}]"#).unwrap();
-        let fits = |takes, left| fits_windows(minutes(takes), minutes(left), &windows);
+        let fits =
+            |duration, remaining| fits_windows(minutes(duration), minutes(remaining), &windows);
         assert_eq!(
             [fits(60, 60), fits(60, 59), fits(120, 119)],
             [true, false, false]

@@ -1,4 +1,4 @@
-//! The spec, made ready to be asked about thousands of nodes.
+//! The rules of the `UpdateManager` spec, indexed for fast evaluation on thousands of nodes.
 
 use std::collections::{HashMap, HashSet};
 
@@ -6,31 +6,32 @@ use jiff::Timestamp;
 
 use super::group_rules::GroupRules;
 use super::input::NodeInput;
+use super::permission::Permission;
 use crate::api::{
-    Approval, AvailableUpdate, GroupStandings, Installer, StageDelays, UpdateManagerSpec,
+    Approval, AvailableUpdate, Installer, RolloutStatuses, StageDelays, UpdateManagerSpec,
 };
 use crate::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
 
-/// Filter for what may be installed, and when.
+/// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
 pub(super) struct UpdateFilter<'a> {
     pub(super) spec: &'a UpdateManagerSpec,
     bans: BannedPackages<'a>,
     patch_bans: HashSet<PatchName>,
     holds: HashMap<&'a str, Vec<&'a CrashHold>>,
     approved: ApprovedItems<'a>,
-    /// Of each group of the spec.
+    /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
-    /// Of the nodes that belong to no group.
+    /// Update rules for the nodes that belong to no node group.
     ungrouped: GroupRules<'a>,
     ages: AgeLimits,
     security_ages: AgeLimits,
     pub(super) now: Timestamp,
 }
 
-/// Ages from which on updates are due.
+/// Minimum age that an update must have to be due, for each stage.
 struct AgeLimits {
     delays: StageDelays,
-    /// Time of the newest publication that is old enough, by stage: fast, slow, stable.
+    /// Latest publication time at which an update is due now, for the stages fast, slow and stable.
     newest: [Timestamp; 3],
 }
 
@@ -43,7 +44,8 @@ impl AgeLimits {
         Self { delays, newest }
     }
 
-    /// Time when what was published at `since` is due on nodes of this stage; None: it is already.
+    /// Returns the time when an update published at `since` becomes due in `stage`, or `None` if
+    /// the update is already due.
     fn due_later(&self, stage: UpdateStage, since: Timestamp) -> Option<Timestamp> {
         let [fast, slow, stable] = self.newest;
         let newest = match stage {
@@ -65,45 +67,29 @@ struct ApprovedItems<'a> {
     boots: HashSet<&'a BootId>,
 }
 
-/// Permission to install an item. What is worth knowing most comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Permission {
-    Yes,
-    NotApproved,
-    /// The node's host crashed with the item; holds the time when it is tried again.
-    HeldAfterCrash(Timestamp),
-    /// Earlier groups have the item, but not for long enough; holds the time when they have.
-    Soaking(Timestamp),
-    /// Earlier groups do not have the item.
-    WaitingForUpstream,
-    /// The item was published too recently for the stage; holds the time when it is due.
-    TooNew(Timestamp),
-    Banned,
-    /// The host's own updater installs it, and nobody else.
-    OfHost,
-}
-
-/// Facts about a node that the rules go by.
+/// Properties of a node that determine which updates the node may install.
 #[derive(Clone, Copy)]
 pub(super) struct NodeScope<'h> {
     pub(super) stage: UpdateStage,
     pub(super) group: &'h GroupRules<'h>,
     holds: &'h [&'h CrashHold],
-    /// Time at which somebody asked for its update.
+    /// Time when a user requested an immediate update of the node, or `None` if there is no
+    /// request.
     requested: Option<Timestamp>,
 }
 
 impl NodeScope<'_> {
-    /// True if only what is approved may be done.
+    /// Returns true if updates and reboots of the node require approval.
     fn is_manual(&self) -> bool {
         self.group.approval == Approval::Manual
     }
 
-    /// Hold on an item after a crash here. Whoever asks for the node's update has it tried.
-    fn crash_hold(&self, has: impl Fn(&CrashHold) -> bool) -> Option<Permission> {
+    /// Returns `HeldAfterCrash` if the node has a crash hold for which `matches` returns true. A
+    /// user's update request overrides all earlier holds.
+    fn crash_hold(&self, matches: impl Fn(&CrashHold) -> bool) -> Option<Permission> {
         self.holds
             .iter()
-            .filter(|hold| self.requested.is_none_or(|at| at <= hold.at.0) && has(hold))
+            .filter(|hold| self.requested.is_none_or(|at| at <= hold.at.0) && matches(hold))
             .map(|hold| hold.until())
             .max()
             .map(Permission::HeldAfterCrash)
@@ -114,7 +100,7 @@ impl<'a> UpdateFilter<'a> {
     pub(super) fn new(
         spec: &'a UpdateManagerSpec,
         holds: &'a [CrashHold],
-        standings: &'a GroupStandings,
+        standings: &'a RolloutStatuses,
         now: Timestamp,
     ) -> Self {
         let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
@@ -144,12 +130,12 @@ impl<'a> UpdateFilter<'a> {
         }
     }
 
-    /// True if hosts install their updates themselves.
+    /// Returns true if the hosts' own updaters install the updates instead of the operator.
     fn installs_nothing(&self) -> bool {
         self.spec.host.installer == Installer::Host
     }
 
-    /// Rules for one node.
+    /// Returns the stage, group rules and crash holds that apply to a node.
     pub(super) fn node_scope(&self, node: &NodeInput<'_>) -> NodeScope<'_> {
         let group = self.spec.groups.position_of(node.node.labels);
         NodeScope {
@@ -160,8 +146,9 @@ impl<'a> UpdateFilter<'a> {
         }
     }
 
-    /// True if the host's own updater installs a package; it knows nothing of k3s.
-    fn is_of_host(&self, package: &PackageName) -> bool {
+    /// Returns true if the host's own updater installs a package. The host's updater never installs
+    /// k3s.
+    fn is_host_managed(&self, package: &PackageName) -> bool {
         self.installs_nothing() && !package.is_k3s_update()
     }
 
@@ -174,11 +161,11 @@ impl<'a> UpdateFilter<'a> {
         ages.due_later(stage, item.since.0).map(Permission::TooNew)
     }
 
-    /// Reason why a package is refused by a ban, an exclusion or a missing approval. Ignores its
-    /// age and earlier groups.
+    /// Returns the reason why a package is refused because of the installer setting, a ban, an
+    /// exclusion or a missing approval. Ignores the age of the package and earlier groups.
     pub(super) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
-        if self.is_of_host(package) {
-            return Some(Permission::OfHost);
+        if self.is_host_managed(package) {
+            return Some(Permission::HostManaged);
         }
         if self.bans.includes(package) {
             return Some(Permission::Banned);
@@ -201,7 +188,7 @@ impl<'a> UpdateFilter<'a> {
         node: NodeScope<'_>,
     ) -> Option<Permission> {
         if self.installs_nothing() {
-            return Some(Permission::OfHost);
+            return Some(Permission::HostManaged);
         }
         if self.patch_bans.contains(&patch) {
             return Some(Permission::Banned);
@@ -210,22 +197,23 @@ impl<'a> UpdateFilter<'a> {
             .then_some(Permission::NotApproved)
     }
 
-    /// Permission to install a package on a node.
+    /// Returns the permission to install a package on a node.
     pub(super) fn package_permission(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
     ) -> Permission {
-        // the age first: it is a comparison, and most of what a slow stage lacks is young
+        // The age is checked first, because the check is only a comparison, and most updates that a
+        // slow stage lacks are still within their delay.
         self.too_new(node.stage, item)
-            .filter(|_| !self.is_of_host(&item.name))
+            .filter(|_| !self.is_host_managed(&item.name))
             .or_else(|| self.refusal(&item.name, node))
             .or_else(|| node.crash_hold(|hold| hold.packages.contains(&item.name)))
             .or_else(|| node.group.package_hold(&item.name))
             .unwrap_or(Permission::Yes)
     }
 
-    /// The same for a live patch.
+    /// Returns the permission to install a live patch on a node.
     pub(super) fn patch_permission(
         &self,
         item: &AvailableUpdate<PatchName>,
@@ -239,7 +227,8 @@ impl<'a> UpdateFilter<'a> {
             .unwrap_or(Permission::Yes)
     }
 
-    /// Reason why this boot may not be ended where nothing is installed.
+    /// Returns the reason why a reboot-only update of the host with the boot ID `boot` is refused,
+    /// or `None` if the reboot is permitted.
     pub(super) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
         (node.is_manual() && !self.approved.boots.contains(boot))
             .then_some(Permission::NotApproved)

@@ -1,5 +1,5 @@
-//! Observation of each group: whether its nodes are well, and since when they have the updates that
-//! later groups are waiting for.
+//! Computes the rollout status of each node group: whether the nodes are healthy, and since when
+//! the nodes have had the updates that later groups wait for.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
@@ -10,18 +10,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::backoff;
 use super::context::PlanContext;
 use super::eligibility;
-use super::filter::Permission;
-use super::group_rules::{find_standing, soak_time, soaked_at};
+use super::group_rules::{find_group_status, soak_time, soaked_at};
 use super::input::NodeInput;
+use super::permission::Permission;
 use crate::api::{
-    GroupReboots, GroupStandings, GroupStatus, GroupUpdates, Phase, Reason, UpdateListing,
+    GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing,
 };
-use crate::node_status::{SILENT_AFTER, hold_reasons, is_agent_silent};
+use crate::node_status::{AGENT_REPORT_TIMEOUT, hold_reasons, is_agent_silent};
 use crate::{GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration};
 
-/// Standings of all groups and clusters now. `harmed` says of each node of the input whether its
-/// last update did harm.
-pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> GroupStandings {
+/// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
+/// input node, which is true if the last update harmed the node.
+pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
     let (groups, clusters) = (&ctx.spec.groups, &ctx.spec.upstream_clusters);
     let before = ctx.input.standings;
     if ctx.input.spec.is_none() {
@@ -33,7 +33,7 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Grou
     }
     let has_order = !groups.is_empty() || !clusters.is_empty();
     if !has_order && !ctx.spec.share_rollout_status {
-        return GroupStandings::default();
+        return RolloutStatuses::default();
     }
     let named = groups
         .iter()
@@ -42,16 +42,16 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Grou
     let mut observed: Vec<_> = named.chain([ungrouped]).collect();
     for (node, harmed) in ctx.input.nodes.iter().zip(harmed) {
         let group = observed.get_mut(groups.position_of(node.node.labels));
-        if let Some(group) = group.filter(|_| counts(node, ctx)) {
+        if let Some(group) = group.filter(|_| counts_for_group(node, ctx)) {
             group.add_node(node, *harmed, ctx);
         }
     }
     let all: Vec<_> = observed.iter().collect();
-    GroupStandings {
+    RolloutStatuses {
         groups: if has_order {
             observed
                 .iter()
-                .map(|group| group.standing_among(&observed, ctx))
+                .map(|group| group.status_among(&observed, ctx))
                 .collect()
         } else {
             Vec::new()
@@ -63,67 +63,73 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Grou
         cluster: ctx
             .spec
             .share_rollout_status
-            .then(|| whole_cluster(&all, ctx)),
+            .then(|| cluster_status(&all, ctx)),
     }
 }
 
-/// Waves that wait because a node before them is not well now: this one and all later ones.
+/// Returns the first wave that is blocked by an unhealthy earlier group or upstream cluster. All
+/// later waves are also blocked. Returns `None` if no wave is blocked.
 pub(super) fn first_held_wave(
     ctx: &PlanContext<'_, '_>,
-    standings: &GroupStandings,
+    standings: &RolloutStatuses,
 ) -> Option<usize> {
     let clusters = standings.upstream_clusters.iter();
     let of_clusters = clusters.filter(|c| c.unhealthy_reason.is_some()).map(|_| 0);
     let groups = ctx.spec.groups.iter().filter(|(group, _)| {
-        let standing = find_standing(&standings.groups, Some(&group.name));
-        standing.is_some_and(|standing| standing.unhealthy_reason.is_some())
+        let status = find_group_status(&standings.groups, Some(&group.name));
+        status.is_some_and(|status| status.unhealthy_reason.is_some())
     });
     of_clusters.chain(groups.map(|(_, wave)| wave + 1)).min()
 }
 
-/// True if a node counts for its group: whom somebody has suspended is out of the line.
-fn counts(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
+/// Returns true if a node counts toward the status of its group. Individually suspended nodes do
+/// not count.
+fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
     let reasons = hold_reasons(ctx.input.spec, &node.node);
     reasons
         .iter()
         .all(|reason| *reason == Reason::ClusterSuspended)
 }
 
-/// Standing of an earlier cluster, by its last answer.
+/// Returns the rollout status of an upstream cluster, based on the last report from that cluster.
 fn observe_cluster(
     cluster: &UpstreamCluster,
     groups: &[&GroupObservation<'_>],
     ctx: &PlanContext<'_, '_>,
 ) -> GroupStatus {
     let known = &ctx.input.standings.upstream_clusters;
-    let before = find_standing(known, Some(&cluster.name));
+    let before = find_group_status(known, Some(&cluster.name));
     let mut reports = ctx.input.cluster_reports.iter();
     let Some(report) = reports.find(|report| report.name == cluster.name) else {
-        let why = "no rollout status received yet";
+        let reason = "no rollout status received yet";
         return before
             .cloned()
-            .unwrap_or_else(|| unknown_standing(cluster, None, why, ctx.now));
+            .unwrap_or_else(|| unknown_status(cluster, None, reason, ctx.now));
     };
-    let told = match &report.standing {
-        Ok(told) => told,
-        // it goes on where it was as soon as it can be asked again
-        Err(why) => return unknown_standing(cluster, before, why, ctx.now),
+    let reported = match &report.status {
+        Ok(reported) => reported,
+        // The previous progress is kept, so the rollout resumes when the cluster is reachable
+        // again.
+        Err(reason) => return unknown_status(cluster, before, reason, ctx.now),
     };
     let mut observed = GroupObservation::new(Some(&cluster.name), cluster.soak_time, 0);
-    observed.nodes = told.nodes;
-    observed.trouble = told.unhealthy_reason.as_ref().map(|why| Trouble {
-        why: why.chars().take(LONGEST).collect(),
-        begins_anew: told.healthy_since.is_none(),
-    });
-    observed.healthy_since = told.healthy_since.as_ref().map(|since| since.0);
-    observed.needs_reboot = told.reboots.needed;
-    // what no node here lists is of no interest, however long the list there is
-    for updates in &told.updates {
-        let standing = UpdateStanding::of(updates);
+    observed.nodes = reported.nodes;
+    observed.problem = reported
+        .unhealthy_reason
+        .as_ref()
+        .map(|reason| HealthProblem {
+            reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+            restarts_soak: reported.healthy_since.is_none(),
+        });
+    observed.healthy_since = reported.healthy_since.as_ref().map(|since| since.0);
+    observed.needs_reboot = reported.reboots.needed;
+    // Updates that no local node lists are ignored, regardless of the size of the upstream list.
+    for updates in &reported.updates {
+        let state = RolloutState::of(updates);
         let listed = ListedUpdate {
-            lacks: standing.since.is_none(),
-            installed: !standing.untested,
-            had: standing.since.map(|_| standing),
+            lacks: state.since.is_none(),
+            installed: !state.untested,
+            upstream_state: state.since.map(|_| state),
         };
         let packages = updates
             .packages
@@ -138,18 +144,19 @@ fn observe_cluster(
             .filter(|name| groups.iter().any(|g| g.patches.contains_key(name)));
         observed.patches.extend(patches.map(|name| (*name, listed)));
     }
-    observed.standing(groups, before, ctx)
+    observed.group_status(groups, before, ctx)
 }
 
-/// Standing of an earlier cluster that gives no answer: as `before`, but not well.
-fn unknown_standing(
+/// Returns the rollout status of an upstream cluster without a usable report: the previous status
+/// `before` or an empty status, marked as unhealthy.
+fn unknown_status(
     cluster: &UpstreamCluster,
     before: Option<&GroupStatus>,
-    why: &str,
+    reason: &str,
     now: Timestamp,
 ) -> GroupStatus {
     GroupStatus {
-        unhealthy_reason: Some(why.chars().take(LONGEST).collect()),
+        unhealthy_reason: Some(reason.chars().take(MAX_REASON_CHARS).collect()),
         ..before.cloned().unwrap_or_else(|| GroupStatus {
             name: Some(cluster.name.clone()),
             nodes: 1,
@@ -164,68 +171,74 @@ fn unknown_standing(
     }
 }
 
-/// Standing of this cluster, for later ones.
-fn whole_cluster(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -> GroupStatus {
-    let mut whole = GroupObservation::new(None, None, 0);
+/// Returns the combined rollout status of this cluster, which downstream clusters read.
+fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -> GroupStatus {
+    let mut combined = GroupObservation::new(None, None, 0);
     for group in groups {
-        whole.add_group(group);
+        combined.add_group(group);
     }
     if ctx.spec.suspend {
-        whole.add_trouble(Trouble {
-            why: "updates are suspended for the cluster".into(),
-            begins_anew: false,
+        combined.add_problem(HealthProblem {
+            reason: "updates are suspended for the cluster".into(),
+            restarts_soak: false,
         });
     }
-    whole.standing(&[], ctx.input.standings.cluster.as_ref(), ctx)
+    combined.group_status(&[], ctx.input.standings.cluster.as_ref(), ctx)
 }
 
-/// Most characters that a status has room for in `unhealthyReason`.
-const LONGEST: usize = 1024;
+/// Maximum length of `unhealthyReason`, in characters.
+const MAX_REASON_CHARS: usize = 1024;
 
-/// State of an update, as a group reports it now.
+/// State of a package or live patch in a node group, according to the current reports of the nodes.
 #[derive(Debug, Clone, Copy, Default)]
 struct ListedUpdate {
-    /// True if a node lacks it, and could install it.
+    /// True if a node of the group lacks the update and is able to install the update, or if a
+    /// transaction with the update has not ended yet.
     lacks: bool,
-    /// True if a node has installed it, and is being looked at.
+    /// True if a node of the group has installed the update and is in the `Verifying` or
+    /// `Finalizing` phase.
     installed: bool,
-    /// Standing that an earlier cluster tells.
-    had: Option<UpdateStanding>,
+    /// Rollout state that an upstream cluster reports for the update. `None` for a local group, or
+    /// if a node of the upstream cluster lacks the update.
+    upstream_state: Option<RolloutState>,
 }
 
 impl ListedUpdate {
-    /// Takes in what another node says.
+    /// Merges the state of the same update on another node or in another group into this state.
     fn add(&mut self, other: Self) {
         self.lacks |= other.lacks;
         self.installed |= other.installed;
     }
 
-    /// Standing with an update that was not known before.
-    fn first_standing(self) -> Option<UpdateStanding> {
-        let lacking = UpdateStanding {
+    /// Returns the initial rollout state of an update that was not tracked before, or `None` if
+    /// there is nothing to track.
+    fn initial_state(self) -> Option<RolloutState> {
+        let lacking = RolloutState {
             since: None,
             untested: !self.installed,
         };
-        self.had.or(self.lacks.then_some(lacking))
+        self.upstream_state.or(self.lacks.then_some(lacking))
     }
 }
 
-/// Reason why a group is not well.
+/// Reason why a node group or an upstream cluster is unhealthy.
 #[derive(Debug, Clone)]
-struct Trouble {
-    why: String,
-    /// True if the time begins anew in which it has to be well; false: later groups only wait.
-    begins_anew: bool,
+struct HealthProblem {
+    reason: String,
+    /// True if the problem restarts the soak time. If false, later groups only wait until the
+    /// problem is resolved.
+    restarts_soak: bool,
 }
 
-/// Observation of the nodes of a group, or of an earlier cluster.
+/// Aggregated state of the nodes in a group or in an upstream cluster.
 struct GroupObservation<'a> {
     name: Option<&'a GroupName>,
     soak_time: Option<WindowDuration>,
     wave: usize,
     nodes: u32,
-    trouble: Option<Trouble>,
-    /// Time since which an earlier cluster is well.
+    problem: Option<HealthProblem>,
+    /// Time since which an upstream cluster reports that it has been healthy. `None` for a local
+    /// node group, or if the cluster reports no such time.
     healthy_since: Option<Timestamp>,
     needs_reboot: bool,
     packages: HashMap<&'a PackageName, ListedUpdate>,
@@ -239,7 +252,7 @@ impl<'a> GroupObservation<'a> {
             soak_time,
             wave,
             nodes: 0,
-            trouble: None,
+            problem: None,
             healthy_since: None,
             needs_reboot: false,
             packages: HashMap::new(),
@@ -249,25 +262,29 @@ impl<'a> GroupObservation<'a> {
 
     fn add_node(&mut self, node: &NodeInput<'a>, harmed: bool, ctx: &PlanContext<'_, '_>) {
         self.nodes += 1;
-        if let Some((why, begins_anew)) = find_trouble(node, harmed, ctx.now) {
-            let why = format!("{}: {why}", node.name());
-            self.add_trouble(Trouble { why, begins_anew });
+        if let Some((reason, restarts_soak)) = find_problem(node, harmed, ctx.now) {
+            let reason = format!("{}: {reason}", node.name());
+            self.add_problem(HealthProblem {
+                reason,
+                restarts_soak,
+            });
         }
         let Some(status) = node.status() else {
             return;
         };
         let scope = ctx.rules.node_scope(node);
-        // a need that reboots do not end keeps nobody waiting
-        let in_vain = backoff::reboot_again(&status.history, &ctx.spec.timeouts)
-            .is_some_and(|again| again > ctx.now);
-        self.needs_reboot |= eligibility::needs_reboot(status, scope) && !in_vain;
-        // nor does what was due, and could not be installed
-        let left_out = node.spec().and_then(|spec| spec.retry.as_ref());
-        let left_out = left_out.filter(|_| eligibility::was_left_out(node));
-        let could_install = |since: &Time, may: &dyn Fn() -> Permission| {
-            left_out.is_none_or(|retry| since.0 > retry.failure.at.0 || may() != Permission::Yes)
+        // A reboot requirement that persists after a reboot does not block later groups.
+        let reboot_delayed = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
+            .is_some_and(|next_reboot| next_reboot > ctx.now);
+        self.needs_reboot |= eligibility::needs_reboot(status, scope) && !reboot_delayed;
+        // Updates that were due but skipped by the host do not block later groups either.
+        let skipped_attempt = node.spec().and_then(|spec| spec.retry.as_ref());
+        let skipped_attempt = skipped_attempt.filter(|_| eligibility::were_updates_skipped(node));
+        let could_install = |since: &Time, permission: &dyn Fn() -> Permission| {
+            skipped_attempt
+                .is_none_or(|retry| since.0 > retry.failure.at.0 || permission() != Permission::Yes)
         };
-        // of a look that failed, what was known before still counts
+        // If the last check for updates failed, the previously known updates still count.
         for item in last_known(status.packages.as_ref()) {
             if !item.name.is_k3s_update() {
                 let lacks =
@@ -283,12 +300,13 @@ impl<'a> GroupObservation<'a> {
         let Some(transaction) = node.transaction() else {
             return;
         };
-        // what is being installed has not proved itself
+        // An update counts as missing until its transaction ends, because the update is not
+        // verified yet.
         let listed = ListedUpdate {
             lacks: true,
             installed: transaction.failure.is_none()
                 && matches!(transaction.phase, Phase::Verifying | Phase::Finalizing),
-            had: None,
+            upstream_state: None,
         };
         for name in &transaction.packages {
             self.packages.entry(name).or_default().add(listed);
@@ -298,19 +316,19 @@ impl<'a> GroupObservation<'a> {
         }
     }
 
-    /// Notes why the group is not well; what begins its time anew counts for more.
-    fn add_trouble(&mut self, trouble: Trouble) {
-        let known = self.trouble.as_ref();
-        if known.is_none_or(|known| trouble.begins_anew && !known.begins_anew) {
-            self.trouble = Some(trouble);
+    /// Records why the group is unhealthy. A problem that restarts the soak time takes precedence.
+    fn add_problem(&mut self, problem: HealthProblem) {
+        let known = self.problem.as_ref();
+        if known.is_none_or(|known| problem.restarts_soak && !known.restarts_soak) {
+            self.problem = Some(problem);
         }
     }
 
-    /// Takes in all that another group says.
+    /// Merges the observation of another group into this observation.
     fn add_group(&mut self, group: &Self) {
         self.nodes += group.nodes;
-        if let Some(trouble) = &group.trouble {
-            self.add_trouble(trouble.clone());
+        if let Some(problem) = &group.problem {
+            self.add_problem(problem.clone());
         }
         self.needs_reboot |= group.needs_reboot;
         for (name, listed) in &group.packages {
@@ -321,15 +339,17 @@ impl<'a> GroupObservation<'a> {
         }
     }
 
-    /// Standing of the group for those of `all` that come after it.
-    fn standing_among(&self, all: &[Self], ctx: &PlanContext<'_, '_>) -> GroupStatus {
+    /// Returns the new rollout status of this node group. The groups of later waves in `all` are
+    /// the groups that wait for this group.
+    fn status_among(&self, all: &[Self], ctx: &PlanContext<'_, '_>) -> GroupStatus {
         let later: Vec<_> = all.iter().filter(|other| other.wave > self.wave).collect();
-        let before = find_standing(&ctx.input.standings.groups, self.name);
-        self.standing(&later, before, ctx)
+        let before = find_group_status(&ctx.input.standings.groups, self.name);
+        self.group_status(&later, before, ctx)
     }
 
-    /// Standing of the group, by what it was `before`.
-    fn standing(
+    /// Returns the new rollout status of the group. `before` is the previous status, and `later`
+    /// contains the groups that wait for this group.
+    fn group_status(
         &self,
         later: &[&Self],
         before: Option<&GroupStatus>,
@@ -337,70 +357,71 @@ impl<'a> GroupObservation<'a> {
     ) -> GroupStatus {
         let now = ctx.now;
         let known_since = before.and_then(|b| Some(b.healthy_since.as_ref()?.0));
-        let is_away = self.trouble.as_ref().is_some_and(|t| t.begins_anew);
+        let is_unhealthy = self.problem.as_ref().is_some_and(|t| t.restarts_soak);
         let healthy_since = known_since.or(Some(now)).max(self.healthy_since);
-        let has_recovered = before.is_some() && !is_away && healthy_since != known_since;
-        let same_need = before
+        let has_recovered = before.is_some() && !is_unhealthy && healthy_since != known_since;
+        let unchanged_reboots = before
             .map(|before| &before.reboots)
             .filter(|before| before.needed == self.needs_reboot);
         let known = before.map_or(&[][..], |before| &before.updates);
-        let follow = UpdateFollower {
+        let tracker = UpdateTracker {
             known,
             soak_time: self.soak_time,
-            begins_at: healthy_since.filter(|_| has_recovered),
+            recovered_at: healthy_since.filter(|_| has_recovered),
             has_nodes: self.nodes > 0,
             now,
         };
         let packages = later
             .iter()
             .flat_map(|group| group.packages.keys().copied());
-        let packages = follow.standings(&self.packages, packages.collect(), |updates| {
+        let packages = tracker.rollout_states(&self.packages, packages.collect(), |updates| {
             updates.packages.iter().collect()
         });
         let patches = later.iter().flat_map(|group| group.patches.keys().copied());
-        let patches = follow.standings(&self.patches, patches.collect(), |updates| {
+        let patches = tracker.rollout_states(&self.patches, patches.collect(), |updates| {
             updates.patches.clone()
         });
-        let mut updates = BTreeMap::<UpdateStanding, GroupUpdates>::new();
-        for (name, standing) in packages {
-            let same = updates
-                .entry(standing)
-                .or_insert_with(|| standing.without_names());
-            same.packages.push(name.clone());
+        let mut updates = BTreeMap::<RolloutState, GroupUpdates>::new();
+        for (name, state) in packages {
+            let entry = updates
+                .entry(state)
+                .or_insert_with(|| state.without_names());
+            entry.packages.push(name.clone());
         }
-        for (name, standing) in patches {
-            let same = updates
-                .entry(standing)
-                .or_insert_with(|| standing.without_names());
-            same.patches.push(name);
+        for (name, state) in patches {
+            let entry = updates
+                .entry(state)
+                .or_insert_with(|| state.without_names());
+            entry.patches.push(name);
         }
         GroupStatus {
             name: self.name.cloned(),
             nodes: self.nodes,
-            healthy_since: healthy_since.filter(|_| !is_away).map(Time),
-            unhealthy_reason: self.trouble.as_ref().map(|trouble| trouble.why.clone()),
+            healthy_since: healthy_since.filter(|_| !is_unhealthy).map(Time),
+            unhealthy_reason: self.problem.as_ref().map(|problem| problem.reason.clone()),
             reboots: GroupReboots {
                 needed: self.needs_reboot,
-                since: same_need.map_or(Time(now), |before| before.since.clone()),
+                since: unchanged_reboots.map_or(Time(now), |before| before.since.clone()),
             },
             updates: updates.into_values().collect(),
         }
     }
 }
 
-/// Updates that the last successful look found.
+/// Returns the available updates that the last successful check on a node found, even if a later
+/// check failed.
 fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[crate::api::AvailableUpdate<T>] {
     listing.map(|l| l.available.as_slice()).unwrap_or_default()
 }
 
-/// Standing of a group with an update; what is lacking comes first.
+/// Rollout state of an update in a group. Updates that a node still lacks sort first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct UpdateStanding {
+struct RolloutState {
     since: Option<Timestamp>,
     untested: bool,
 }
 
-impl UpdateStanding {
+impl RolloutState {
     fn of(updates: &GroupUpdates) -> Self {
         Self {
             since: updates.since.as_ref().map(|since| since.0),
@@ -418,87 +439,95 @@ impl UpdateStanding {
     }
 }
 
-/// Follower of a group's updates from one look to the next.
-struct UpdateFollower<'k> {
+/// The state that carries the rollout of a group's updates from one pass of the planner to the
+/// next.
+struct UpdateTracker<'k> {
     known: &'k [GroupUpdates],
     soak_time: Option<WindowDuration>,
-    /// Time from which on the group has to be well anew with what later groups do not have yet.
-    begins_at: Option<Timestamp>,
+    /// Time when the group became healthy again, or `None` unless the group recovered in this pass.
+    /// The soak time of updates that have not finished soaking restarts at this time.
+    recovered_at: Option<Timestamp>,
     has_nodes: bool,
     now: Timestamp,
 }
 
-impl<'k> UpdateFollower<'k> {
-    /// Standing of the group with each update that it lists, that `later` groups list, or that was
-    /// known; by name.
-    fn standings<T: Copy + Ord + Hash>(
+impl<'k> UpdateTracker<'k> {
+    /// Returns the rollout state, by name, of each update that the group lists, that `later` groups
+    /// list, or that was already tracked.
+    fn rollout_states<T: Copy + Ord + Hash>(
         &self,
         listed: &HashMap<T, ListedUpdate>,
         later: BTreeSet<T>,
         names: impl Fn(&'k GroupUpdates) -> Vec<T>,
-    ) -> BTreeMap<T, UpdateStanding> {
+    ) -> BTreeMap<T, RolloutState> {
         let mut all = BTreeMap::new();
         let known = self.known.iter();
         let known = known.flat_map(|updates| names(updates).into_iter().map(move |n| (n, updates)));
         for (name, updates) in known {
-            let says = listed.get(&name).copied().unwrap_or_default();
-            let standing = self.next(updates, says, later.contains(&name));
-            all.insert(name, standing);
+            let current = listed.get(&name).copied().unwrap_or_default();
+            let state = self.next(updates, current, later.contains(&name));
+            all.insert(name, state);
         }
-        for (name, says) in listed {
-            all.entry(*name).or_insert(says.first_standing());
+        for (name, current) in listed {
+            all.entry(*name).or_insert(current.initial_state());
         }
-        // its agents may not have looked yet
-        let unseen = self.has_nodes.then_some(UpdateStanding {
+        // An update that only later groups list is untested, because the update agents of this
+        // group may not have checked for updates yet.
+        let unseen = self.has_nodes.then_some(RolloutState {
             since: Some(self.now),
             untested: true,
         });
         for name in later {
-            let standing = all.entry(name).or_insert(unseen);
-            *standing = standing.or(unseen);
+            let state = all.entry(name).or_insert(unseen);
+            *state = state.or(unseen);
         }
         let all = all.into_iter();
-        all.filter_map(|(name, standing)| Some((name, standing?)))
+        all.filter_map(|(name, state)| Some((name, state?)))
             .collect()
     }
 
-    /// Next standing with an update that was known; None: nobody needs to know any more.
+    /// Returns the next rollout state of a tracked update, or `None` if the update no longer needs
+    /// to be tracked.
     fn next(
         &self,
         updates: &GroupUpdates,
-        says: ListedUpdate,
+        current: ListedUpdate,
         is_awaited: bool,
-    ) -> Option<UpdateStanding> {
-        let known = UpdateStanding::of(updates);
-        let untested = known.untested && !says.installed;
+    ) -> Option<RolloutState> {
+        let known = RolloutState::of(updates);
+        let untested = known.untested && !current.installed;
         let soaked = soaked_at(updates, soak_time(self.soak_time));
         let has_soaked = soaked.is_some_and(|at| at <= self.now);
-        // later groups may have it already: a node that is new here, and lacks it, takes nothing
-        // back
-        if says.lacks && (known.untested || !has_soaked) {
+        // A tested update that has finished soaking keeps its state if a new node lacks the update,
+        // because later groups may have installed the update already.
+        if current.lacks && (known.untested || !has_soaked) {
             let since = None;
-            return Some(UpdateStanding { since, untested });
+            return Some(RolloutState { since, untested });
         }
-        if let Some(had) = says.had.filter(|_| known.untested || known.since.is_none()) {
-            return Some(had);
+        if let Some(upstream_state) = current
+            .upstream_state
+            .filter(|_| known.untested || known.since.is_none())
+        {
+            return Some(upstream_state);
         }
         let Some(since) = known.since else {
             let since = Some(self.now);
-            return Some(UpdateStanding { since, untested });
+            return Some(RolloutState { since, untested });
         };
-        // all agents of later groups look within a day
-        if !is_awaited && self.now.duration_since(since) > SILENT_AFTER {
+        // All update agents of later groups check for updates within a day, so no group needs an
+        // older update that no later group lists.
+        if !is_awaited && self.now.duration_since(since) > AGENT_REPORT_TIMEOUT {
             return None;
         }
-        let begins_at = self.begins_at.filter(|_| !has_soaked);
-        let since = Some(since).max(begins_at);
-        Some(UpdateStanding { since, untested })
+        let recovered_at = self.recovered_at.filter(|_| !has_soaked);
+        let since = Some(since).max(recovered_at);
+        Some(RolloutState { since, untested })
     }
 }
 
-/// Reason why a node is not well, and whether its group's time begins anew for that; None: it is,
-/// or it is being updated.
-fn find_trouble(
+/// Returns the reason why a node is unhealthy, and whether the problem restarts the soak time of
+/// the node's group. Returns `None` if the node is healthy or is being updated normally.
+fn find_problem(
     node: &NodeInput<'_>,
     harmed: bool,
     now: Timestamp,

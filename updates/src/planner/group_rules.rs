@@ -1,56 +1,61 @@
-//! Rules that a node has from its group, made ready to be asked about thousands of nodes.
+//! The rules of each node group, indexed for fast evaluation on thousands of nodes.
 
 use std::collections::HashMap;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::filter::Permission;
-use crate::api::{Approval, GroupStandings, GroupStatus, GroupUpdates, Reboots, UpdateManagerSpec};
-use crate::node_status::SILENT_AFTER;
+use super::permission::Permission;
+use crate::api::{
+    Approval, GroupStatus, GroupUpdates, Reboots, RolloutStatuses, UpdateManagerSpec,
+};
+use crate::node_status::AGENT_REPORT_TIMEOUT;
 use crate::{
     GroupName, MaintenanceWindow, NodeGroup, PackageName, PatchName, WindowDuration, WindowGate,
     window_gate,
 };
 
-/// Rules for the nodes of a group, or for those that belong to none.
+/// Update rules for the nodes of a node group, or for the nodes that belong to no group.
 pub(super) struct GroupRules<'a> {
-    /// Wave in which the group has its turn, from 0.
+    /// Zero-based index of the wave in which the group is updated.
     pub(super) wave: usize,
     pub(super) windows: &'a [MaintenanceWindow],
     pub(super) gate: WindowGate,
     pub(super) approval: Approval,
     pub(super) reboot: Reboots,
-    /// None: no group comes before.
+    /// Progress of the earlier groups and upstream clusters, or `None` if there are none.
     earlier: Option<EarlierGroups<'a>>,
     now: Timestamp,
 }
 
-/// Permissions that the groups of earlier waves give.
+/// Combined rollout progress of the groups in earlier waves and of the upstream clusters.
 #[derive(Default)]
 struct EarlierGroups<'a> {
-    /// True if a node of one of them is not well.
-    unwell: bool,
-    /// Number of those that have nodes: each of them has to have an update.
+    /// True if a node group in an earlier wave or an upstream cluster is unhealthy.
+    unhealthy: bool,
+    /// Number of earlier node groups and upstream clusters that have nodes. Each of them must have
+    /// an update before the update is permitted.
     groups: usize,
-    /// Updates that some of them have.
+    /// Packages that at least one earlier node group or upstream cluster has on all of its nodes,
+    /// by name.
     packages: HashMap<&'a PackageName, ProvenUpdate>,
     patches: HashMap<PatchName, ProvenUpdate>,
-    /// Time from which nodes may be rebooted that need nothing else; None: one of them has to be
-    /// rebooted before.
+    /// Time from which the earlier node groups permit reboot-only updates in the waiting group.
+    /// `None` if an earlier group must reboot first.
     reboots: Option<Timestamp>,
 }
 
-/// An update that earlier groups have.
+/// Rollout progress of a package or live patch that earlier node groups already have.
 #[derive(Clone, Copy)]
 struct ProvenUpdate {
-    /// Number of the groups that have it.
+    /// Number of earlier node groups and upstream clusters that have the update.
     groups: usize,
-    /// Time at which the last of them has had it for long enough.
+    /// Latest time at which the soak time of the update ends in any of the earlier node groups.
     from: Timestamp,
 }
 
 impl ProvenUpdate {
-    /// Counts more groups that have the update, and have had it for long enough at `from`.
+    /// Records that `groups` more earlier node groups have the update, with a soak time that ends
+    /// at `from`.
     fn add_groups(&mut self, groups: usize, from: Timestamp) {
         self.groups += groups;
         self.from = self.from.max(from);
@@ -58,12 +63,12 @@ impl ProvenUpdate {
 }
 
 impl<'a> GroupRules<'a> {
-    /// Rules of a group of the spec; None: of the nodes that belong to none. `standings`: what the
-    /// status says of the groups.
+    /// Creates the rules for a group and its wave, or for the ungrouped nodes if `group` is `None`.
+    /// `standings` is the stored rollout status of all groups.
     pub(super) fn new(
         spec: &'a UpdateManagerSpec,
         group: Option<(&'a NodeGroup, usize)>,
-        standings: &'a GroupStandings,
+        standings: &'a RolloutStatuses,
         now: Timestamp,
     ) -> Self {
         let (group, wave) = group.map_or((None, spec.groups.last_wave()), |(group, wave)| {
@@ -78,15 +83,16 @@ impl<'a> GroupRules<'a> {
             approval: group.and_then(|g| g.approval).unwrap_or(spec.approval),
             reboot: group.and_then(|g| g.reboot).unwrap_or(spec.reboot),
             earlier: {
-                let own = find_standing(&standings.groups, group.map(|group| &group.name));
+                let own = find_group_status(&standings.groups, group.map(|group| &group.name));
                 let clusters = spec.upstream_clusters.iter().map(|cluster| {
-                    let standing = find_standing(&standings.upstream_clusters, Some(&cluster.name));
-                    (cluster.soak_time, standing)
+                    let status =
+                        find_group_status(&standings.upstream_clusters, Some(&cluster.name));
+                    (cluster.soak_time, status)
                 });
                 let before = spec.groups.iter().filter(|(_, other)| *other < wave);
                 let before = before.map(|(group, _)| {
-                    let standing = find_standing(&standings.groups, Some(&group.name));
-                    (group.soak_time, standing)
+                    let status = find_group_status(&standings.groups, Some(&group.name));
+                    (group.soak_time, status)
                 });
                 EarlierGroups::new(clusters.chain(before), own)
             },
@@ -94,13 +100,16 @@ impl<'a> GroupRules<'a> {
         }
     }
 
-    /// True if updates wait until a node of an earlier group is well.
-    pub(super) fn waits_for_unwell(&self) -> bool {
-        self.earlier.as_ref().is_some_and(|earlier| earlier.unwell)
+    /// Returns true if updates are blocked until an earlier group is healthy again.
+    pub(super) fn is_upstream_unhealthy(&self) -> bool {
+        self.earlier
+            .as_ref()
+            .is_some_and(|earlier| earlier.unhealthy)
     }
 
-    /// Reason why earlier groups keep a package from being installed. k3s itself comes to servers
-    /// first, whatever their groups are.
+    /// Returns the reason why earlier groups block a package, or `None` if the package is not
+    /// blocked. Groups never block k3s, because k3s is upgraded on the servers first, regardless of
+    /// their groups.
     pub(super) fn package_hold(&self, package: &PackageName) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         if package.is_k3s_update() {
@@ -109,13 +118,15 @@ impl<'a> GroupRules<'a> {
         self.hold_until(earlier.permits_from(earlier.packages.get(package)))
     }
 
-    /// The same for a live patch.
+    /// Returns the reason why earlier groups block a live patch, or `None` if the patch is not
+    /// blocked.
     pub(super) fn patch_hold(&self, patch: PatchName) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         self.hold_until(earlier.permits_from(earlier.patches.get(&patch)))
     }
 
-    /// The same for a reboot of a node that needs nothing else.
+    /// Returns the reason why earlier groups block a reboot-only update, or `None` if the reboot is
+    /// not blocked.
     pub(super) fn reboot_hold(&self) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         self.hold_until(earlier.reboots)
@@ -130,22 +141,23 @@ impl<'a> GroupRules<'a> {
 }
 
 impl<'a> EarlierGroups<'a> {
-    /// `earlier`: soak time and standing of each group and cluster that comes before; `own`:
-    /// standing of the group that comes after them. None where none comes before.
+    /// Combines the soak time and status of each earlier group and upstream cluster. `own` is the
+    /// status of the waiting group. Returns `None` if `earlier` is empty.
     fn new(
         earlier: impl Iterator<Item = (Option<WindowDuration>, Option<&'a GroupStatus>)>,
         own: Option<&GroupStatus>,
     ) -> Option<Self> {
         let mut all: Option<Self> = None;
-        for (soak, standing) in earlier {
+        for (soak, status) in earlier {
             let all = all.get_or_insert_with(|| Self {
                 reboots: Some(Timestamp::MIN),
                 ..Self::default()
             });
-            if let Some(standing) = standing {
-                all.add(standing, soak_time(soak), own);
+            if let Some(status) = status {
+                all.add(status, soak_time(soak), own);
             } else {
-                // of a group that is new in the spec nothing is known for a moment
+                // A group that was just added to the spec has no status yet, and blocks all
+                // updates.
                 all.groups = usize::MAX;
                 all.reboots = None;
                 break;
@@ -154,32 +166,34 @@ impl<'a> EarlierGroups<'a> {
         all
     }
 
-    fn add(&mut self, standing: &'a GroupStatus, soak: SignedDuration, own: Option<&GroupStatus>) {
-        // a group without nodes keeps nobody waiting, but for what it has lost its nodes with
-        let counts = usize::from(standing.nodes > 0);
-        self.groups += counts;
-        self.unwell |= standing.unhealthy_reason.is_some();
-        if counts > 0 {
-            let rebooted = own.and_then(|own| rebooted_at(standing, own, soak));
+    fn add(&mut self, status: &'a GroupStatus, soak: SignedDuration, own: Option<&GroupStatus>) {
+        // A group without nodes blocks no update. Only the soak times that started while the group
+        // still had nodes continue to apply.
+        let group_count = usize::from(status.nodes > 0);
+        self.groups += group_count;
+        self.unhealthy |= status.unhealthy_reason.is_some();
+        if group_count > 0 {
+            let rebooted = own.and_then(|own| rebooted_at(status, own, soak));
             self.reboots = self.reboots.zip(rebooted).map(|(a, b)| a.max(b));
         }
-        for updates in &standing.updates {
+        for updates in &status.updates {
             let Some(from) = soaked_at(updates, soak) else {
                 continue;
             };
             let first = ProvenUpdate { groups: 0, from };
             for name in &updates.packages {
                 let proven = self.packages.entry(name).or_insert(first);
-                proven.add_groups(counts, from);
+                proven.add_groups(group_count, from);
             }
             for name in &updates.patches {
                 let proven = self.patches.entry(*name).or_insert(first);
-                proven.add_groups(counts, from);
+                proven.add_groups(group_count, from);
             }
         }
     }
 
-    /// Time from which an update may be installed; None: one of the groups lacks it.
+    /// Returns the time from which an update may be installed, or `None` if an earlier group lacks
+    /// the update.
     fn permits_from(&self, proven: Option<&ProvenUpdate>) -> Option<Timestamp> {
         match proven {
             Some(proven) => (proven.groups == self.groups).then_some(proven.from),
@@ -188,23 +202,25 @@ impl<'a> EarlierGroups<'a> {
     }
 }
 
-pub(super) fn find_standing<'a>(
+pub(super) fn find_group_status<'a>(
     standings: &'a [GroupStatus],
     name: Option<&GroupName>,
 ) -> Option<&'a GroupStatus> {
     standings.iter().find(|known| known.name.as_ref() == name)
 }
 
-/// Time that a group has to be well with an update, as the spec has it.
+/// Returns the soak time: the duration for which a group must be healthy with an update. Defaults
+/// to zero.
 pub(super) fn soak_time(soak: Option<WindowDuration>) -> SignedDuration {
     soak.map_or(SignedDuration::ZERO, WindowDuration::get)
 }
 
-/// Time at which a group has had updates for long enough; None: one of its nodes lacks them. Where
-/// nobody lacked them, its agents may not have looked yet: they do once a day.
+/// Returns the time when the soak time of `updates` ends in a group, or `None` if a node of the
+/// group lacks the updates. Untested updates soak for at least 25 hours, because the update agents
+/// check once a day and may not have found the updates yet.
 pub(super) fn soaked_at(updates: &GroupUpdates, soak: SignedDuration) -> Option<Timestamp> {
     let at_least = if updates.untested {
-        SILENT_AFTER
+        AGENT_REPORT_TIMEOUT
     } else {
         SignedDuration::ZERO
     };
@@ -212,8 +228,10 @@ pub(super) fn soaked_at(updates: &GroupUpdates, soak: SignedDuration) -> Option<
     Some(later(since, soak.max(at_least)))
 }
 
-/// The same for reboots alone: `group` was rebooted since `own` needs one, or needs none for as
-/// long as it takes all agents to see that.
+/// Returns the time from which the earlier `group` permits reboot-only updates in `own`, or `None`
+/// if `group` still requires a reboot. If `group` was rebooted after `own` began to require a
+/// reboot, only the soak time applies. Otherwise, the wait is also long enough for all update
+/// agents to detect a required reboot.
 fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> Option<Timestamp> {
     let (group, own) = (&group.reboots, &own.reboots);
     if group.needed {
@@ -222,10 +240,10 @@ fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> 
     Some(if group.since.0 >= own.since.0 {
         later(group.since.0, soak)
     } else {
-        later(own.since.0, soak.max(SILENT_AFTER))
+        later(own.since.0, soak.max(AGENT_REPORT_TIMEOUT))
     })
 }
 
-fn later(at: Timestamp, time: SignedDuration) -> Timestamp {
-    at.saturating_add(time).unwrap_or(Timestamp::MAX)
+fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
+    at.saturating_add(duration).unwrap_or(Timestamp::MAX)
 }

@@ -5,64 +5,70 @@ use jiff::Timestamp;
 
 use super::quorum_hold::EtcdState;
 use crate::api::{
-    ClusterReport, GroupStandings, NodeUpdateSpec, NodeUpdateStatus, UpdateManagerSpec,
+    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
-use crate::names::CORDONED_FOR;
+use crate::names::UPDATE_CORDON_REASON;
 use crate::upgrade_plan::DuePlan;
 use crate::{CrashHold, NodeRequest, UpdateStage, node_status};
 
-/// All that is looked at.
+/// Cluster state that the planner reads.
 #[derive(Debug)]
 pub struct PlanInput<'a> {
-    /// Settings; None where they are not understood: nothing starts then, and what is under way
-    /// ends as by an empty one.
+    /// The `UpdateManager` spec, or `None` if the spec is invalid. With an invalid spec, no update
+    /// starts, updates that have not modified their host are aborted, and the other updates
+    /// continue with the default settings.
     pub spec: Option<&'a UpdateManagerSpec>,
-    /// The status' holds.
+    /// Crash holds from the `UpdateManager` status.
     pub holds: &'a [CrashHold],
-    /// The status' standings.
-    pub standings: &'a GroupStandings,
-    /// Answers of earlier clusters, the last ones; none from those that were not asked yet.
+    /// Rollout status of groups and clusters from the `UpdateManager` status.
+    pub standings: &'a RolloutStatuses,
+    /// Latest report from each upstream cluster. Clusters that have not been queried yet have no
+    /// entry.
     pub cluster_reports: &'a [ClusterReport],
-    /// All nodes.
+    /// The planner's view of every node in the cluster.
     pub nodes: &'a [NodeInput<'a>],
-    /// All leases of [`crate::names::LOCK_PREFIX`].
+    /// All Leases that reserve update slots. Their names start with [`crate::names::LOCK_PREFIX`].
     pub locks: &'a [SlotLease<'a>],
-    /// Of this moment, where a server may be next.
+    /// State of the etcd members. Must be current if a server may be updated next.
     pub etcd: &'a EtcdState,
-    /// Operation of smartup's that is under way on the cluster at this moment, where a server may
-    /// be next: an upgrade, say.
+    /// The smartup operation in progress on the cluster, for example an upgrade, or `None` if there
+    /// is no such operation. Must be current if a server may be updated next.
     pub operation: Option<&'a str>,
-    /// Of this moment, where the spec has blocking alerts.
+    /// State of the blocking alerts. Must be current if the spec sets `blockingAlerts`.
     pub alerts: &'a AlertState,
 }
 
-/// A node of the cluster.
+/// The state of one cluster node, as input to the planner.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeInput<'a> {
-    /// Name, labels and `NodeUpdate`; one of a namesake that is gone is none.
+    /// Name, labels and `NodeUpdate` of the node. The `NodeUpdate` of a deleted node with the same
+    /// name counts as absent.
     pub node: node_status::StatusInput<'a>,
-    /// UID.
+    /// UID of the Node object.
     pub uid: &'a str,
-    /// True if its condition Ready is True.
+    /// True if the node's `Ready` condition is `True`.
     pub ready: bool,
-    /// True if it is a server (k3s's word for a control plane node).
+    /// True if the node is a server, which is the k3s term for a control plane node.
     pub server: bool,
-    /// Owner of the cordon, if it has one.
+    /// Whether the node is cordoned, and whether smartup or someone else owns the cordon.
     pub cordon: NodeCordon,
-    /// Value of its [`crate::names::RUN_ANNOTATION`].
+    /// Time when a user requested an immediate update of the node, from
+    /// [`crate::names::RUN_ANNOTATION`]. `None` if there is no request.
     pub run_requested: Option<Timestamp>,
-    /// Observation of its pods by the controller, the last one.
-    pub look: Option<&'a DrainObservation>,
-    /// Observation of the Job that its phase waits for, the last one.
+    /// The controller's latest observation of the node's pods.
+    pub drain_observation: Option<&'a DrainObservation>,
+    /// Latest observation of the Job that the node's current phase waits for.
     pub job: Option<&'a JobObservation>,
-    /// Value of its [`crate::names::REQUEST_ANNOTATION`].
+    /// An administrator's request for the node, from [`crate::names::REQUEST_ANNOTATION`]. `None`
+    /// if there is no request.
     pub request: Option<&'a NodeRequest>,
-    /// Plan that is due on it.
+    /// Upgrade Plan that is due on the node, or `None` if no Plan is due.
     pub plan: Option<&'a DuePlan>,
-    /// Time since which the controller has seen neither its `progress` nor its `ready` change, by
-    /// its own clock; not before it began to see all of the cluster. None: it sees it for the first
-    /// time.
+    /// Time since which the controller has observed no change in the node's `progress` or `ready`,
+    /// measured with the controller's clock. The time is never earlier than the start of the
+    /// controller's complete view of the cluster. `None` if the controller observes the node for
+    /// the first time.
     pub quiet_since: Option<Timestamp>,
 }
 
@@ -90,42 +96,44 @@ impl<'a> NodeInput<'a> {
         self.server && (!has_etcd || Role::runs_api(labels))
     }
 
-    /// Stage of the node; stable as long as it has none.
+    /// Returns the update stage of the node, or stable if no stage is assigned yet.
     pub(super) fn update_stage(&self) -> UpdateStage {
         self.spec().map_or(UpdateStage::Stable, |spec| spec.stage)
     }
 }
 
-/// Owner of the cordon that keeps pods off a node.
+/// Owner of a node's cordon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeCordon {
-    /// The node takes pods.
+    /// The node is not cordoned.
     No,
-    /// Smartup, for an update.
+    /// smartup cordoned the node for an update.
     Ours,
-    /// Somebody else, who alone takes that back.
+    /// A user or another tool cordoned the node. The operator never removes such a cordon.
     Theirs,
 }
 
 impl NodeCordon {
-    /// Owner of a node's cordon. `why`: what the annotation of smartup's cordons says.
-    pub fn of(unschedulable: bool, why: Option<&String>) -> Self {
-        match why {
+    /// Returns the owner of a node's cordon. `annotation` is the value of smartup's cordon
+    /// annotation on the node.
+    pub fn of(unschedulable: bool, annotation: Option<&String>) -> Self {
+        match annotation {
             _ if !unschedulable => Self::No,
-            Some(why) if why == CORDONED_FOR => Self::Ours,
+            Some(annotation) if annotation == UPDATE_CORDON_REASON => Self::Ours,
             _ => Self::Theirs,
         }
     }
 }
 
-/// A lease that is held for a node.
+/// A Lease that reserves an update slot for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotLease<'a> {
-    /// The number in its name.
+    /// Number of the update slot, which is part of the name of the Lease.
     pub slot: u32,
-    /// Name of the node that it is held for.
+    /// Name of the node that holds the update slot.
     pub node: &'a str,
-    /// That node's UID: a namesake's is nobody's.
+    /// UID of the node that holds the slot. The Lease of a deleted node with the same name is
+    /// orphaned.
     pub uid: &'a str,
 }
 
@@ -134,59 +142,63 @@ pub struct SlotLease<'a> {
 pub enum AlertState {
     /// No blocking alert is firing.
     Quiet,
-    /// Names of the alerts that are firing.
+    /// Blocking alerts are firing. Contains the names of the alerts.
     Firing(Vec<String>),
-    /// Prometheus cannot be asked, and why.
+    /// The state of the blocking alerts is unknown, because Prometheus cannot be queried. Contains
+    /// the error message.
     Unknown(String),
 }
 
-/// Observation of a node's pods by the controller.
+/// The controller's observation of the pods on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainObservation {
-    /// Time of the observation.
+    /// Time when the controller observed the pods on the node.
     pub at: Timestamp,
-    /// Pods that keep the node from being updated.
+    /// Pods that block the update of the node.
     pub blockers: Vec<PodBlocker>,
-    /// Number of pods that have to go and are still there.
+    /// Number of pods on the node that still have to be evicted or to terminate before the drain is
+    /// complete.
     pub left: usize,
 }
 
-/// Observed state of a hook Job: `preDrainJob` or `postUpdateJob`.
+/// The controller's observation of a Job that an update waits for: `preDrainJob`, `postUpdateJob`
+/// or the Job of an upgrade Plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobObservation {
-    /// Time of the observation.
+    /// Time when the controller observed the Job.
     pub at: Timestamp,
-    /// State of the Job.
+    /// Observed state of the Job: running, succeeded or failed.
     pub state: JobState,
 }
 
-/// State of a Job.
+/// State of a Kubernetes Job that the update of a node waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobState {
-    /// The Job has not come to its end.
+    /// The Job has not finished.
     Running,
-    /// The Job came to a good end.
+    /// The Job succeeded.
     Done,
-    /// The Job failed, or cannot be made, and why.
+    /// The Job failed or cannot be created. Contains the error message.
     Failed(String),
 }
 
-/// Obstacle to the update of a node, named so that it can be found.
+/// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PodBlocker {
-    /// A disruption budget that lets no pod go, and the pod.
+    /// A `PodDisruptionBudget` that allows no eviction. The message also names the pod.
     Budget(String),
-    /// A pod that must not be disturbed.
+    /// A pod that must not be disrupted, and therefore blocks the update of its node.
     Pod(String),
-    /// A pod that cannot be taken off with the spec's drain options, and why.
-    Stays(String),
+    /// A pod that cannot be evicted with the drain options in the spec. The message includes the
+    /// reason.
+    Unevictable(String),
 }
 
 impl PodBlocker {
-    /// Text that names the obstacle.
+    /// Returns the message that identifies the pod or `PodDisruptionBudget` that blocks the update.
     pub(super) fn as_str(&self) -> &str {
         match self {
-            Self::Budget(what) | Self::Pod(what) | Self::Stays(what) => what,
+            Self::Budget(message) | Self::Pod(message) | Self::Unevictable(message) => message,
         }
     }
 }

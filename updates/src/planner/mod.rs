@@ -1,7 +1,7 @@
-//! The planner: who is updated next, and what is done next to those that are being updated. Pure:
-//! the time is an argument.
+//! The planner decides which nodes are updated next, and the next step of each update in progress.
+//! The planner is a pure function that receives the current time as an argument.
 //!
-//! docs/development/updates.md has the phases, and what restarts lead to.
+//! docs/development/updates.md describes the phases and the effects of restarts.
 
 mod api_patch;
 mod backoff;
@@ -14,6 +14,7 @@ mod group_budget;
 mod group_observation;
 mod group_rules;
 mod input;
+mod permission;
 mod phases;
 mod plan;
 mod quorum_hold;
@@ -37,7 +38,7 @@ pub use self::quorum_hold::{EtcdState, EtcdVoter};
 pub use self::stage_gate::FailedStage;
 use crate::api::{Phase, Reason, UpdateManagerSpec};
 
-/// True if a node in this phase is, or may be, missing something that the cluster needs of it.
+/// Returns true if a node in this phase is or may be unavailable to the cluster.
 fn is_down(phase: Phase) -> bool {
     matches!(
         phase,
@@ -49,8 +50,8 @@ fn is_down(phase: Phase) -> bool {
     )
 }
 
-/// Plans what is to be done now. Asked again after that, it says what comes then; it remembers
-/// nothing.
+/// Returns the next step for every node. The planner keeps no state. Call this function again after
+/// applying the plan to get the following steps.
 pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
     let empty = UpdateManagerSpec::default();
     let spec = input.spec.unwrap_or(&empty);
@@ -76,18 +77,20 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         ..UpdatePlan::default()
     };
     let mut slots = ctx.free_slots();
-    // of servers one at a time goes further down, whatever has come about
+    // Only one server at a time may enter a disruptive phase, even if several servers have a
+    // transaction.
     let mut server = input
         .nodes
         .iter()
         .find(|node| node.server && node.transaction().is_some_and(|t| is_down(t.phase)))
         .map(NodeInput::name);
-    let mut under_way = BTreeMap::new();
+    let mut in_progress = BTreeMap::new();
     for node in input.nodes {
         let Some(transaction) = node.transaction() else {
-            // its NodeUpdate was deleted in the middle
+            // A cordon without a transaction means that the NodeUpdate was deleted during an
+            // update.
             if node.cordon == NodeCordon::Ours {
-                under_way.insert(node.name(), NextStep::Act(PlanAction::Uncordon));
+                in_progress.insert(node.name(), NextStep::Act(PlanAction::Uncordon));
             }
             continue;
         };
@@ -101,12 +104,13 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
                 next = NextStep::Wait(WaitReason::for_reason(Reason::TooManyUnavailable));
             }
         }
-        under_way.insert(node.name(), next);
+        in_progress.insert(node.name(), next);
     }
     decision.attribution = decision.attribution.or_else(|| phases::prune_holds(&ctx));
-    // nothing starts on what is about to be banned
+    // No update starts while a crash attribution is pending, because its packages may be about to
+    // be banned.
     let starts = decision.attribution.is_none();
-    let queue = scheduler::schedule_updates(&ctx, &under_way, starts, &mut slots);
+    let queue = scheduler::schedule_updates(&ctx, &in_progress, starts, &mut slots);
     decision.failed = queue.failed;
     decision.standings = queue.standings;
     decision.awaiting_drain = queue.awaiting_drain;

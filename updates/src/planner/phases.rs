@@ -1,4 +1,4 @@
-//! From phase to phase: what comes next for a node that is being updated.
+//! State machine that determines the next step of a node with an update in progress.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -8,38 +8,39 @@ use super::input::{DrainObservation, JobState, NodeCordon, NodeInput, PodBlocker
 use super::plan::{CrashAttribution, NextStep, PlanAction, WaitReason};
 use super::{backoff, eligibility};
 use crate::api::{
-    AgentProgress, Answer, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, UpdateFailure,
-    UpdateTransaction,
+    AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, Tristate,
+    UpdateFailure, UpdateTransaction,
 };
-use crate::crash_hold::{self, HoldVerdict, ObservedCrash};
+use crate::builds::crash_hold::{self, HoldVerdict, ObservedCrash};
 use crate::{CronJobName, NodeRequest, PackageName, PatchName, UpdateItem, WindowDuration};
 
-/// Time that the agent has to note a run in its history.
-const NOTE: SignedDuration = SignedDuration::from_mins(5);
-/// Number of blocking pods that a message names.
-const NAMED: usize = 3;
-/// Failure message for skipped packages if the update agent reports no reason.
-pub(super) const LEFT_OUT: &str =
+/// Time that the update agent has to record a finished update in the node's history.
+const HISTORY_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+/// Maximum number of blocking pods that a message lists.
+const MAX_LISTED_PODS: usize = 3;
+/// Failure message for an update in which the host skipped all packages, if the update agent
+/// reports no reason.
+pub(super) const SKIPPED_MESSAGE: &str =
     "all package updates depend on other updates that cannot be installed yet";
-/// The API's limit of a message, in characters.
-const LONGEST: usize = 1024;
+/// Maximum length of a failure message in a `NodeUpdate`, in characters.
+const MAX_MESSAGE_CHARS: usize = 1024;
 
-/// Next step for one node, and the attribution of its crash.
+/// Returns the next step of a node's update, and any crash attribution that must be written first.
 pub(super) fn next<'i>(
     node: &NodeInput<'i>,
     transaction: &'i UpdateTransaction,
     ctx: &PlanContext<'i, '_>,
     slots: &mut FreeSlots,
 ) -> (NextStep, Option<CrashAttribution>) {
-    let under_way = ActiveUpdate::new(node, transaction, ctx);
-    // whatever disturbs the node is done under its lock only
-    if transaction.phase != Phase::Finalizing && !under_way.is_locked() {
+    let update = ActiveUpdate::new(node, transaction, ctx);
+    // A node may be disrupted only while the node holds an update slot.
+    if transaction.phase != Phase::Finalizing && !update.is_locked() {
         if let Some(slot) = slots.reacquire(node) {
             return (NextStep::Act(PlanAction::ReacquireSlot { slot }), None);
         }
-        if under_way.is_untouched() {
+        if update.is_untouched() {
             return (
-                under_way.abort_update(
+                update.abort_update(
                     Reason::TooManyUnavailable,
                     "the node lost its update slot (a Lease that limits concurrent updates), and \
                      no other slot is free",
@@ -48,17 +49,18 @@ pub(super) fn next<'i>(
             );
         }
     }
-    match under_way.attribute_crash() {
-        // what is banned already is not known without a spec
-        Some(lesson) => (
-            under_way.keep_waiting(),
-            Some(lesson).filter(|_| ctx.input.spec.is_some()),
+    match update.attribute_crash() {
+        // Without a valid spec, the existing bans are unknown, so the attribution is withheld.
+        Some(attribution) => (
+            update.keep_waiting(),
+            Some(attribution).filter(|_| ctx.input.spec.is_some()),
         ),
-        None => (under_way.advance(), None),
+        None => (update.advance(), None),
     }
 }
 
-/// Slots that nobody has: their node is gone, or has no transaction.
+/// Returns the numbers of the update slots whose node was deleted, has no transaction or already
+/// uses another slot.
 pub(super) fn orphaned_slots(ctx: &PlanContext<'_, '_>) -> Vec<u32> {
     ctx.input
         .locks
@@ -68,9 +70,9 @@ pub(super) fn orphaned_slots(ctx: &PlanContext<'_, '_>) -> Vec<u32> {
         .collect()
 }
 
-/// True if a lease is the one of a node that has a transaction.
+/// Returns true if a Lease is the update slot of a node that has a transaction.
 fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
-    // of two leases of one node, one is enough
+    // If a node has two Leases, only one counts as in use.
     ctx.slots.get(lock.node) == Some(&lock.slot)
         && ctx
             .nodes
@@ -78,37 +80,38 @@ fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
             .is_some_and(|n| n.transaction().is_some())
 }
 
-/// Attribution that removes holds that nothing follows from any more: of nodes that are gone, of
-/// what is banned for all, and of what is over and no longer to be had on its node.
+/// Returns an attribution that removes obsolete crash holds, or `None` if no hold is obsolete. A
+/// hold is obsolete if its node was deleted, if its updates are banned for all nodes, or if the
+/// hold has expired and the node no longer lists the packages.
 pub(super) fn prune_holds(ctx: &PlanContext<'_, '_>) -> Option<CrashAttribution> {
     let holds = ctx.input.holds;
     let first = holds.first().filter(|_| ctx.input.spec.is_some())?;
-    let mut left = holds.to_vec();
-    left.retain_mut(|hold| {
-        let over = hold.until() <= ctx.now;
+    let mut remaining = holds.to_vec();
+    remaining.retain_mut(|hold| {
+        let is_expired = hold.until() <= ctx.now;
         hold.packages.retain(|p| !ctx.rules.is_banned(p));
         hold.patches.retain(|p| !ctx.rules.is_patch_banned(*p));
         let Some(node) = ctx.nodes.get(hold.node.as_str()) else {
             return false;
         };
-        if over {
-            hold.packages.retain(|p| !is_without(node, p));
+        if is_expired {
+            hold.packages.retain(|p| !is_unlisted(node, p));
             hold.patches.clear();
         }
         !hold.packages.is_empty() || !hold.patches.is_empty()
     });
-    (left != holds).then(|| CrashAttribution {
+    (remaining != holds).then(|| CrashAttribution {
         bans: Vec::new(),
-        holds: left,
+        holds: remaining,
         node: first.node.clone(),
-        because: "removed obsolete entries from the list of updates that nodes skip after a \
+        message: "removed obsolete entries from the list of updates that nodes skip after a \
             crash"
             .into(),
     })
 }
 
-/// True if a node surely does not list a package.
-fn is_without(node: &NodeInput<'_>, package: &PackageName) -> bool {
+/// Returns true if a node's last check for updates succeeded and did not list `package`.
+fn is_unlisted(node: &NodeInput<'_>, package: &PackageName) -> bool {
     let listing = node
         .status()
         .and_then(|s| s.packages.as_ref())
@@ -116,7 +119,8 @@ fn is_without(node: &NodeInput<'_>, package: &PackageName) -> bool {
     listing.is_some_and(|l| l.available.iter().all(|item| item.name != *package))
 }
 
-/// True if a package is installed in this part of an installation, or the part is not known.
+/// Returns true if a package belongs to the given part of an installation (OS packages or k3s), or
+/// if the part is unknown.
 fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
     match part {
         None => true,
@@ -126,14 +130,14 @@ fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
     }
 }
 
-/// A transaction that enters a phase now.
+/// Returns the transaction after moving to `phase` now, with the deadline of that phase.
 pub(super) fn enter_phase(
     transaction: UpdateTransaction,
     phase: Phase,
     ctx: &PlanContext<'_, '_>,
 ) -> UpdateTransaction {
-    let deadline =
-        time_limit(&transaction, phase, ctx).and_then(|limit| ctx.now.checked_add(limit).ok());
+    let deadline = phase_timeout(&transaction, phase, ctx)
+        .and_then(|timeout| ctx.now.checked_add(timeout).ok());
     UpdateTransaction {
         phase,
         since: Time(ctx.now),
@@ -142,12 +146,12 @@ pub(super) fn enter_phase(
     }
 }
 
-fn time_limit(
+fn phase_timeout(
     transaction: &UpdateTransaction,
     phase: Phase,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<SignedDuration> {
-    let limits = &ctx.spec.timeouts;
+    let timeouts = &ctx.spec.timeouts;
     let delays = &ctx.spec.drain;
     let plan = transaction.plan.as_ref();
     let drain = plan.and_then(|run| run.drain_seconds);
@@ -155,36 +159,39 @@ fn time_limit(
         Phase::Draining if drain.is_some() => {
             return drain.map(|seconds| SignedDuration::from_secs(seconds.into()));
         }
-        // its Job has a deadline of its own
+        // The Job of an upgrade Plan has its own deadline.
         Phase::Installing if plan.is_some() => return None,
-        Phase::Checking => limits.check,
-        Phase::Downloading => limits.download,
-        Phase::ReleasingVip | Phase::PreparingDrain => limits.pre_drain,
-        // pods have all of it
+        Phase::Checking => timeouts.check,
+        Phase::Downloading => timeouts.download,
+        Phase::ReleasingVip | Phase::PreparingDrain => timeouts.pre_drain,
+        // The delays are added so that the pods get the full drain timeout.
         Phase::Draining => {
             return Some(
-                limits
+                timeouts
                     .drain
                     .get()
                     .saturating_add(delay_of(delays.drain_delay))
                     .saturating_add(delay_of(delays.reboot_delay)),
             );
         }
-        Phase::Installing => limits.install,
-        Phase::Rebooting => limits.reboot,
-        Phase::Verifying => limits.verify,
+        Phase::Installing => timeouts.install,
+        Phase::Rebooting => timeouts.reboot,
+        Phase::Verifying => timeouts.verify,
         Phase::Broken => return None,
-        Phase::Finalizing => return Some(settle_time(transaction, ctx).saturating_add(NOTE)),
+        Phase::Finalizing => {
+            return Some(settle_time(transaction, ctx).saturating_add(HISTORY_TIMEOUT));
+        }
     };
     Some(span.get())
 }
 
-/// A delay of the spec's, or none.
+/// Returns the duration of an optional delay from the spec, or zero if the delay is unset.
 fn delay_of(delay: Option<WindowDuration>) -> SignedDuration {
     delay.map_or(SignedDuration::ZERO, WindowDuration::get)
 }
 
-/// Time for which a node is watched after its update.
+/// Returns the time for which a node is observed after its update. Returns zero if the update
+/// failed or changed nothing.
 fn settle_time(transaction: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> SignedDuration {
     let settles =
         transaction.failure.is_none() && (transaction.host_modified || transaction.rebooted);
@@ -198,12 +205,12 @@ fn settle_time(transaction: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> Si
     delay_of(ctx.spec.settle_time).max(SignedDuration::from_secs(of_plan.into()))
 }
 
-/// A node that is being updated.
+/// The planner's view of a node with an update in progress, from which the next step is determined.
 struct ActiveUpdate<'i, 'w> {
     node: &'w NodeInput<'i>,
     transaction: &'i UpdateTransaction,
     status: Option<&'i NodeUpdateStatus>,
-    /// Progress that the agent reports for this very phase.
+    /// Progress that the update agent reports for the current transaction and phase.
     progress: Option<&'i AgentProgress>,
     ctx: &'w PlanContext<'i, 'w>,
 }
@@ -240,7 +247,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Phase::Installing => self.on_installing(),
             Phase::Rebooting => self.on_rebooting(),
             Phase::Verifying | Phase::Broken => self.on_verifying(),
-            Phase::Finalizing => self.on_releasing(),
+            Phase::Finalizing => self.on_finalizing(),
         }
     }
 
@@ -250,21 +257,22 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         {
             return refusal;
         }
-        let Some(look) = self.drain_observation() else {
-            return if self.is_late() {
+        let Some(observation) = self.drain_observation() else {
+            return if self.is_past_deadline() {
                 self.abort_update(Reason::PrecheckTimedOut, "the pre-update checks timed out")
             } else {
                 NextStep::Act(PlanAction::ObservePods)
             };
         };
         let t = self.transaction;
-        // what keeps pods matters only where they have to go; a budget may give way once the node
-        // is cordoned, and is asked then
-        let pods_go =
-            t.drain_first || t.is_reboot_only() || !t.leaves_pods() && t.reboot == Reboots::Always;
-        let blockers = look.blockers.iter().filter(|b| match b {
+        // Pods that cannot be evicted matter only if the update drains the node. A
+        // PodDisruptionBudget is checked during the drain, because the budget may allow evictions
+        // once the node is cordoned.
+        let drains =
+            t.drain_first || t.is_reboot_only() || !t.skips_drain() && t.reboot == Reboots::Always;
+        let blockers = observation.blockers.iter().filter(|b| match b {
             PodBlocker::Pod(_) => true,
-            PodBlocker::Stays(_) => pods_go && !self.ctx.spec.drain.force_reboot,
+            PodBlocker::Unevictable(_) => drains && !self.ctx.spec.drain.force_reboot,
             PodBlocker::Budget(_) => false,
         });
         if let Some((reason, message)) = blocked_by(blockers) {
@@ -284,12 +292,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    /// The Plan's `prepare`, and then its `upgrade`.
+    /// Returns the next step while the `prepare` or `upgrade` Job of an upgrade Plan runs. Calls
+    /// `done` after the Job has succeeded.
     fn on_plan_job(&self, done: impl FnOnce() -> NextStep) -> NextStep {
         match self.job_state() {
             JobState::Done => done(),
-            JobState::Failed(why) => self.abort_update(Reason::PlanFailed, why),
-            JobState::Running if self.is_late() => {
+            JobState::Failed(message) => self.abort_update(Reason::PlanFailed, message),
+            JobState::Running if self.is_past_deadline() => {
                 self.abort_update(Reason::PlanFailed, "the Job of the upgrade Plan timed out")
             }
             JobState::Running => NextStep::Act(PlanAction::RunPlanJob),
@@ -304,11 +313,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             });
         }
         match self.agent_outcome() {
-            Outcome::Done if self.is_left_out() => {
-                self.abort_update(Reason::UpdatesSkipped, &self.agent_message(LEFT_OUT))
+            Outcome::Done if self.is_all_skipped() => {
+                self.abort_update(Reason::UpdatesSkipped, &self.agent_message(SKIPPED_MESSAGE))
             }
             Outcome::Done => {
-                // the download may have taken an hour
+                // The alerts are checked again, because the download may have taken an hour.
                 if let Some((reason, message)) = self.ctx.alert_hold() {
                     return self.abort_update(reason, &message);
                 }
@@ -323,7 +332,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Reason::DownloadFailed,
                 &self.agent_message("the download failed"),
             ),
-            Outcome::Running if self.is_late() => {
+            Outcome::Running if self.is_past_deadline() => {
                 self.abort_update(Reason::DownloadFailed, "the download timed out")
             }
             Outcome::Running => self.keep_waiting(),
@@ -339,7 +348,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Reason::PreDrainFailed,
                 &self.agent_message("cannot move the VIP to another server"),
             ),
-            _ if self.is_late() => self.abort_update(
+            _ if self.is_past_deadline() => self.abort_update(
                 Reason::PreDrainFailed,
                 &self.agent_message("timed out moving the VIP to another server"),
             ),
@@ -357,7 +366,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Reason::PreDrainFailed,
                 &self.agent_message("cannot run the pre-drain command"),
             ),
-            Outcome::Running if self.is_late() => self.abort_update(
+            Outcome::Running if self.is_past_deadline() => self.abort_update(
                 Reason::PreDrainFailed,
                 &self.agent_message("the pre-drain command timed out"),
             ),
@@ -365,22 +374,25 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    /// The pre-drain Job runs after the pre-drain command, so the Job can rely on the command.
+    /// Returns the next step for the pre-drain Job, and starts the drain once the Job has succeeded
+    /// or if no Job is configured. The Job runs after the pre-drain command, so the Job can rely on
+    /// the command.
     fn on_pre_drain_job(&self) -> NextStep {
         let job = self.ctx.spec.pre_drain_job.as_ref();
         match job.map_or(&JobState::Done, |_| self.job_state()) {
             JobState::Done => {
                 self.enter_disruptive_phase(self.transaction.clone(), Phase::Draining)
             }
-            JobState::Failed(why) => self.abort_update(Reason::PreDrainFailed, why),
-            JobState::Running if self.is_late() => {
+            JobState::Failed(message) => self.abort_update(Reason::PreDrainFailed, message),
+            JobState::Running if self.is_past_deadline() => {
                 self.abort_update(Reason::PreDrainFailed, "the pre-drain Job timed out")
             }
             JobState::Running => self.run_job(job),
         }
     }
 
-    /// State of the Job that this phase waits for.
+    /// Returns the state of the Job that the current phase waits for. Observations from an earlier
+    /// phase are ignored.
     fn job_state(&self) -> &JobState {
         let seen = self
             .node
@@ -397,7 +409,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn on_draining(&self) -> NextStep {
-        if self.transaction.leaves_pods() {
+        if self.transaction.skips_drain() {
             let plan = self.transaction.plan.as_ref();
             let cordons = plan.is_some_and(|run| run.cordon);
             return if cordons && self.node.cordon == NodeCordon::No {
@@ -407,15 +419,15 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             };
         }
         if !self.is_locked() {
-            return if self.is_late() {
-                self.on_undrained()
+            return if self.is_past_deadline() {
+                self.on_drain_timeout()
             } else {
                 self.keep_waiting()
             };
         }
         if self.node.cordon == NodeCordon::No {
-            return if self.is_late() {
-                self.on_undrained()
+            return if self.is_past_deadline() {
+                self.on_drain_timeout()
             } else {
                 NextStep::Act(PlanAction::Cordon)
             };
@@ -425,24 +437,25 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return wait_until(until);
         }
         match self.drain_observation() {
-            Some(look) if look.left == 0 => {
-                match self.pending_until(look.at, delays.reboot_delay) {
+            Some(observation) if observation.left == 0 => {
+                match self.pending_until(observation.at, delays.reboot_delay) {
                     Some(until) => wait_until(until),
                     None => self.after_drain(self.transaction.clone()),
                 }
             }
-            _ if self.is_late() => self.on_undrained(),
+            _ if self.is_past_deadline() => self.on_drain_timeout(),
             _ => NextStep::Act(PlanAction::Evict),
         }
     }
 
-    /// End of a delay that began at `since`, if it is still to come.
+    /// Returns the end of a delay that started at `since`, or `None` if the delay is unset or has
+    /// elapsed.
     fn pending_until(&self, since: Timestamp, delay: Option<WindowDuration>) -> Option<Timestamp> {
         let until = since.saturating_add(delay?.get()).ok()?;
         (self.ctx.now < until).then_some(until)
     }
 
-    /// Next step once the node's pods are gone, or are left where they are.
+    /// Returns the next step after the drain has finished or was skipped.
     fn after_drain(&self, transaction: UpdateTransaction) -> NextStep {
         if self.must_release_vip() {
             // The VIP moved to this server during the drain, or the status was outdated in
@@ -455,23 +468,23 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    fn on_undrained(&self) -> NextStep {
+    fn on_drain_timeout(&self) -> NextStep {
         let blockers = self
             .drain_observation()
-            .map(|look| look.blockers.as_slice())
+            .map(|observation| observation.blockers.as_slice())
             .unwrap_or_default();
         let (reason, message) = blocked_by(blockers.iter())
             .unwrap_or((Reason::DrainFailed, "the drain timed out".into()));
         if self.ctx.spec.drain.force_reboot && self.is_locked() {
             return self.after_drain(UpdateTransaction {
-                remaining_pods: Some(shortened(&message)),
+                remaining_pods: Some(truncate_message(&message)),
                 ..self.transaction.clone()
             });
         }
         self.abort_update(reason, &message)
     }
 
-    /// The command that somebody has asked for.
+    /// Returns the next step while a command that a user requested runs.
     fn on_command(&self, request: &NodeRequest) -> NextStep {
         match self.agent_outcome() {
             Outcome::Done if request.reboot => self.begin_reboot(self.transaction.clone()),
@@ -479,15 +492,17 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Outcome::Failed | Outcome::Crashed => {
                 self.fail_command("the command failed without an error message")
             }
-            Outcome::Running if self.is_late() => self.fail_command("the command timed out"),
+            Outcome::Running if self.is_past_deadline() => {
+                self.fail_command("the command timed out")
+            }
             Outcome::Running => self.keep_waiting(),
         }
     }
 
-    /// Ends a command that failed, with the agent's message if there is one.
-    fn fail_command(&self, otherwise: &str) -> NextStep {
-        let why = self.agent_message(otherwise);
-        self.fail_with(Reason::CommandFailed, &why, Phase::Verifying)
+    /// Records the failure of a requested command, with the update agent's message or `default`.
+    fn fail_command(&self, default: &str) -> NextStep {
+        let message = self.agent_message(default);
+        self.fail_with(Reason::CommandFailed, &message, Phase::Verifying)
     }
 
     fn on_installing(&self) -> NextStep {
@@ -498,12 +513,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return self.on_command(request);
         }
         match self.agent_outcome() {
-            Outcome::Done if self.is_left_out() => self.fail_with(
+            Outcome::Done if self.is_all_skipped() => self.fail_with(
                 Reason::UpdatesSkipped,
-                &self.agent_message(LEFT_OUT),
+                &self.agent_message(SKIPPED_MESSAGE),
                 Phase::Verifying,
             ),
-            Outcome::Done if self.wants_reboot() && self.is_clear() => {
+            Outcome::Done if self.wants_reboot() && self.is_drained() => {
                 self.begin_reboot(self.transaction.clone())
             }
             Outcome::Done if self.wants_reboot() => self
@@ -521,13 +536,14 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Phase::Verifying,
             ),
             Outcome::Running if !self.is_silent() => self.keep_waiting(),
-            // only the host can say what came of it
+            // Only the host can report the outcome, so the node stays broken until the host
+            // returns.
             Outcome::Running if !self.node.ready => self.fail_with(
                 Reason::NodeNotReady,
                 "the node became not ready during the installation",
                 Phase::Broken,
             ),
-            Outcome::Running if self.has_begun() => self.fail_with(
+            Outcome::Running if self.has_started_install() => self.fail_with(
                 Reason::Hung,
                 "the installation stopped making progress",
                 Phase::Broken,
@@ -542,13 +558,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     fn on_rebooting(&self) -> NextStep {
         match self.agent_outcome() {
-            _ if self.is_another_boot() => self.move_to(self.transaction.clone(), Phase::Verifying),
+            _ if self.has_new_boot_id() => self.move_to(self.transaction.clone(), Phase::Verifying),
             Outcome::Failed | Outcome::Crashed => self.fail_with(
                 Reason::RebootFailed,
                 &self.agent_message("the host did not reboot"),
                 Phase::Verifying,
             ),
-            _ if self.is_late() => self.fail_with(
+            _ if self.is_past_deadline() => self.fail_with(
                 Reason::RebootFailed,
                 "timed out waiting for the host to return from the reboot",
                 Phase::Broken,
@@ -561,7 +577,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let t = self.transaction;
         let reason = t.failure.as_ref().map(|f| &f.reason);
         if t.phase == Phase::Broken && reason == Some(&Reason::NodeNotReady) && self.node.ready {
-            // it is back, and says itself whether what it had begun crashed
+            // The node is ready again. Its update agent reports whether the installation crashed.
             return self.enter_disruptive_phase(
                 UpdateTransaction {
                     failure: None,
@@ -570,21 +586,22 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Phase::Installing,
             );
         }
-        // a host that did not reboot, but is well, is the one that it was: it is tried again later
-        let boot = !t.rebooted || self.is_another_boot() || reason == Some(&Reason::RebootFailed);
+        // A healthy host that failed to reboot is unchanged, so the update ends and is retried
+        // later.
+        let boot = !t.rebooted || self.has_new_boot_id() || reason == Some(&Reason::RebootFailed);
         if self.agent_outcome() == Outcome::Done
             && self.node.ready
             && boot
             && self.ctx.alert_hold().is_none()
         {
-            // it took its time, and that is all
-            let mended = !t.rolled_back
+            // If the node was only slow to reboot or to become healthy, the failure is cleared.
+            let has_recovered = !t.rolled_back
                 && match reason {
                     Some(Reason::HealthCheckFailed) => true,
-                    Some(Reason::RebootFailed) => self.is_another_boot(),
+                    Some(Reason::RebootFailed) => self.has_new_boot_id(),
                     _ => false,
                 };
-            let failure = t.failure.clone().filter(|_| !mended);
+            let failure = t.failure.clone().filter(|_| !has_recovered);
             return self.move_to(
                 UpdateTransaction {
                     failure,
@@ -596,7 +613,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if self.rolls_back() {
             return self.roll_back();
         }
-        if t.phase == Phase::Verifying && self.is_late() {
+        if t.phase == Phase::Verifying && self.is_past_deadline() {
             let message = match self.ctx.alert_hold() {
                 Some((_, message)) => message,
                 None => {
@@ -608,12 +625,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.keep_waiting()
     }
 
-    /// True if the host has to go back to the system before this update: it is not well with the
-    /// new one, and no alert says that something else may be the reason.
+    /// Returns true if the host must roll back to its previous system. That is the case if the host
+    /// did not become healthy after the reboot, and no alert suggests another cause.
     fn rolls_back(&self) -> bool {
         let t = self.transaction;
         t.phase == Phase::Verifying
-            && self.is_late()
+            && self.is_past_deadline()
             && t.host_modified
             && t.rebooted
             && !t.rolled_back
@@ -622,10 +639,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn roll_back(&self) -> NextStep {
-        let why = self.agent_message("the node did not become healthy within timeouts.verify");
+        let message = self.agent_message("the node did not become healthy within timeouts.verify");
         let failure = UpdateFailure {
             reason: Reason::HealthCheckFailed,
-            message: shortened(&format!("{why}; rolling back the host")),
+            message: truncate_message(&format!("{message}; rolling back the host")),
             at: Time(self.ctx.now),
         };
         let transaction = UpdateTransaction {
@@ -636,9 +653,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.enter_disruptive_phase(transaction, Phase::Rebooting)
     }
 
-    /// True if an update that seems to have gone well was none: the host still lacks all of it, as
-    /// one that was given an image and booted the old one.
-    fn installed_in_vain(&self) -> bool {
+    /// Returns true if an apparently successful update had no effect, because the host still lacks
+    /// all packages after the reboot. For example, a host can install a new image and then boot the
+    /// old image.
+    fn is_update_ineffective(&self) -> bool {
         let t = self.transaction;
         let listed = eligibility::listed_updates(self.status.and_then(|s| s.packages.as_ref()));
         t.failure.is_none()
@@ -650,7 +668,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 .all(|package| listed.iter().any(|item| item.name == *package))
     }
 
-    fn on_releasing(&self) -> NextStep {
+    fn on_finalizing(&self) -> NextStep {
         let t = self.transaction;
         if self.node.cordon == NodeCordon::Ours {
             return NextStep::Act(PlanAction::Uncordon);
@@ -661,13 +679,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             .saturating_add(settle_time(t, self.ctx))
             .is_ok_and(|until| self.ctx.now >= until);
         let job = self.ctx.spec.post_update_job.as_ref();
-        if job.is_some() && *self.job_state() == JobState::Running && !self.is_late() {
+        if job.is_some() && *self.job_state() == JobState::Running && !self.is_past_deadline() {
             return self.run_job(job);
         }
-        if !settled || !(self.agent_outcome() == Outcome::Done || self.is_late()) {
+        if !settled || !(self.agent_outcome() == Outcome::Done || self.is_past_deadline()) {
             return self.keep_waiting();
         }
-        if self.installed_in_vain() {
+        if self.is_update_ineffective() {
             let message = "none of the installed updates is active after the reboot";
             return self.fail_with(Reason::HealthCheckFailed, message, Phase::Finalizing);
         }
@@ -680,7 +698,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         })
     }
 
-    /// Starts the steps that lead to an installation or a reboot. The VIP moves first.
+    /// Returns the first step toward an installation or a reboot. If the node holds the VIP and
+    /// another server can take over, the first step moves the VIP.
     fn begin_disruption(&self, transaction: UpdateTransaction) -> NextStep {
         if self.must_release_vip() {
             self.enter_disruptive_phase(transaction, Phase::ReleasingVip)
@@ -704,7 +723,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
         let phase = if installs && !transaction.drain_first && !transaction.host_modified {
             Phase::Installing
-        } else if has_hook && !transaction.leaves_pods() {
+        } else if has_hook && !transaction.skips_drain() {
             Phase::PreparingDrain
         } else {
             Phase::Draining
@@ -712,15 +731,17 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.enter_disruptive_phase(transaction, phase)
     }
 
-    /// Reboots the host unless the host reports a blocker. A rollback does not use this function,
-    /// because a rollback boots the previous system.
+    /// Returns the step that enters the `Rebooting` phase, or that aborts the update if the host
+    /// reports a reboot blocker. A rollback does not use this function, because a rollback boots
+    /// the previous system.
     fn begin_reboot(&self, transaction: UpdateTransaction) -> NextStep {
         self.refuse_reboot()
             .unwrap_or_else(|| self.enter_disruptive_phase(transaction, Phase::Rebooting))
     }
 
-    /// Ends the update if the host must not reboot. After an installation, a blocker counts as a
-    /// failed installation, so that the same update does not reach the later stages.
+    /// Returns the step that aborts the update if the host reports a reboot blocker, or `None` if
+    /// the host may reboot. After an installation, a blocker counts as a failed installation, so
+    /// that the same update does not reach the later stages.
     fn refuse_reboot(&self) -> Option<NextStep> {
         let blocker = self.status?.reboot.blocked_by.as_ref()?;
         let reason = if self.transaction.host_modified && self.transaction.request.is_none() {
@@ -731,8 +752,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         Some(self.abort_update(reason, &format!("the reboot is blocked: {blocker}")))
     }
 
-    /// Into a phase that takes something from the cluster. What keeps it from that may pass until
-    /// the deadline.
+    /// Enters a phase that disrupts the node. If the node has no update slot or etcd quorum is at
+    /// risk, waits until the deadline of the current phase and then aborts the update.
     fn enter_disruptive_phase(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
         let hold = if self.is_locked() {
             self.ctx.quorum_hold(self.node)
@@ -743,7 +764,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             ))
         };
         if let Some((reason, message)) = hold {
-            return if self.is_late() {
+            return if self.is_past_deadline() {
                 self.abort_update(reason, &message)
             } else {
                 NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
@@ -775,10 +796,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn fail_with(&self, reason: Reason, message: &str, phase: Phase) -> NextStep {
-        // what came first is why
+        // The first failure is kept, because the first failure is the root cause.
         let failure = self.transaction.failure.clone().unwrap_or(UpdateFailure {
             reason,
-            message: shortened(message),
+            message: truncate_message(message),
             at: Time(self.ctx.now),
         });
         self.move_to(
@@ -790,7 +811,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         )
     }
 
-    /// Ends an update that does not go on: nothing was touched, or the host is looked at first.
+    /// Returns the step that aborts the update of the node. A host that was already modified is
+    /// verified before the update is finalized.
     fn abort_update(&self, reason: Reason, message: &str) -> NextStep {
         self.fail_with(
             reason,
@@ -816,14 +838,14 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.transaction.deadline.as_ref().map(|d| d.0)
     }
 
-    fn is_late(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         self.phase_deadline()
             .is_some_and(|deadline| self.ctx.now >= deadline)
     }
 
-    /// True if nothing new has been heard for longer than an installation may be silent. What
-    /// counts is what the controller saw, by its own clock: hosts' clocks may be wrong, and the API
-    /// may have been away.
+    /// Returns true if the node has reported no change for longer than `timeouts.install`. The time
+    /// is measured with the controller's clock from the controller's own observations, because a
+    /// host's clock may be wrong and the API may have been unavailable.
     fn is_silent(&self) -> bool {
         self.node.quiet_since.is_some_and(|since| {
             let since = since.max(self.transaction.since.0);
@@ -831,14 +853,15 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         })
     }
 
-    /// True if the agent has said that it began to install.
-    fn has_begun(&self) -> bool {
+    /// Returns true if the update agent has reported the start of the installation.
+    fn has_started_install(&self) -> bool {
         self.progress.is_some_and(|p| p.part.is_some())
     }
 
-    /// True if what was begun on a node that is there hangs.
+    /// Returns true if an installation has started and stopped making progress, although the node
+    /// is ready.
     fn is_hanging(&self) -> bool {
-        self.is_silent() && self.node.ready && self.has_begun()
+        self.is_silent() && self.node.ready && self.has_started_install()
     }
 
     fn agent_outcome(&self) -> Outcome {
@@ -849,7 +872,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.ctx.slots.contains_key(self.node.name())
     }
 
-    /// True if nothing was done to the host.
+    /// Returns true if the update has not modified the host and is in a phase before the
+    /// installation or the reboot.
     fn is_untouched(&self) -> bool {
         let phase = self.transaction.phase;
         matches!(
@@ -862,45 +886,47 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         ) && !self.transaction.host_modified
     }
 
-    /// True if its pods were taken off before, and nobody let it take new ones since.
-    fn is_clear(&self) -> bool {
+    /// Returns true if the node was drained before the installation and is still cordoned.
+    fn is_drained(&self) -> bool {
         self.transaction.drain_first && self.node.cordon != NodeCordon::No
     }
 
-    /// Those of the packages that can be installed without others.
-    fn separable_packages(&self) -> Vec<PackageName> {
-        let left_out = self
+    /// Returns the packages of the transaction that the update agent did not skip.
+    fn installable_packages(&self) -> Vec<PackageName> {
+        let skipped = self
             .progress
             .map(|p| p.skipped_packages.as_slice())
             .unwrap_or_default();
         self.transaction
             .packages
             .iter()
-            .filter(|p| !left_out.contains(p))
+            .filter(|p| !skipped.contains(p))
             .cloned()
             .collect()
     }
 
-    fn is_left_out(&self) -> bool {
+    fn is_all_skipped(&self) -> bool {
         let patches = !self.transaction.patches.is_empty()
             && !self.progress.is_some_and(|p| p.patches_skipped);
-        !patches && self.separable_packages().is_empty()
+        !patches && self.installable_packages().is_empty()
     }
 
-    fn agent_message(&self, otherwise: &str) -> String {
+    fn agent_message(&self, default: &str) -> String {
         self.progress
             .and_then(|p| p.message.clone())
-            .unwrap_or_else(|| otherwise.to_owned())
+            .unwrap_or_else(|| default.to_owned())
     }
 
-    /// A look that is of this phase.
+    /// Returns the latest observation of the node's pods, unless the observation predates the
+    /// current phase.
     fn drain_observation(&self) -> Option<&DrainObservation> {
         self.node
-            .look
-            .filter(|look| look.at >= self.transaction.since.0)
+            .drain_observation
+            .filter(|observation| observation.at >= self.transaction.since.0)
     }
 
-    /// Reason why what has touched nothing yet does not go on.
+    /// Returns the reason to abort an update that has not modified the host yet, or `None` if the
+    /// update may continue.
     fn cancel_reason(&self) -> Option<(Reason, String)> {
         match self.ctx.input.spec {
             _ if !self.is_untouched() => None,
@@ -917,13 +943,15 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    fn is_another_boot(&self) -> bool {
-        let now = self.status.and_then(|s| s.boot_id.as_ref());
-        now.is_some() && now != self.transaction.boot_id.as_ref()
+    fn has_new_boot_id(&self) -> bool {
+        let current = self.status.and_then(|s| s.boot_id.as_ref());
+        current.is_some() && current != self.transaction.boot_id.as_ref()
     }
 
     fn wants_reboot(&self) -> bool {
-        let needed = self.status.is_some_and(|s| s.reboot.needed == Answer::Yes);
+        let needed = self
+            .status
+            .is_some_and(|s| s.reboot.needed == Tristate::Yes);
         match self.transaction.reboot {
             Reboots::Never => false,
             Reboots::WhenNeeded => needed,
@@ -931,7 +959,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    /// Attribution of a crash by the installation, as long as that is not written.
+    /// Returns the changes to bans and crash holds that follow from the outcome of the
+    /// installation, or `None` if there are no unwritten changes.
     fn attribute_crash(&self) -> Option<CrashAttribution> {
         let t = self.transaction;
         if t.plan.is_some() || t.request.is_some() {
@@ -942,7 +971,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if !installing && !rolls_back {
             return None;
         }
-        let tried = self.separable_packages();
+        let tried = self.installable_packages();
         let (holds, name) = (self.ctx.input.holds, self.node.name());
         let outcome = if rolls_back || self.is_hanging() {
             Outcome::Crashed
@@ -950,12 +979,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             self.agent_outcome()
         };
         let attribution = match outcome {
-            Outcome::Crashed => self.learn_from_crash(&tried),
+            Outcome::Crashed => self.bans_and_holds_after_crash(&tried),
             Outcome::Done if !tried.is_empty() => CrashAttribution {
                 bans: Vec::new(),
                 holds: crash_hold::after_success(holds, name, &tried),
                 node: name.to_owned(),
-                because: "the packages were installed without a crash".into(),
+                message: "the packages were installed without a crash".into(),
             },
             _ => return None,
         };
@@ -963,15 +992,16 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     /// Returns the bans and holds that follow from a crash during the installation of `tried`.
-    fn learn_from_crash(&self, tried: &[PackageName]) -> CrashAttribution {
+    fn bans_and_holds_after_crash(&self, tried: &[PackageName]) -> CrashAttribution {
         let (t, rules, name) = (self.transaction, self.ctx.rules, self.node.name());
-        // of live patches a host that goes back keeps none
+        // A rollback is attributed to the packages only, because a host keeps no live patches after
+        // a rollback.
         let part = if self.rolls_back() {
             Some(Part::Packages)
         } else {
             self.progress.and_then(|p| p.part)
         };
-        // each part begins when the one before it is through
+        // The parts run in order, so the live patches are not at fault if a later part has started.
         let patches: Vec<PatchName> = if part.is_some_and(|part| part > Part::Patches) {
             Vec::new()
         } else {
@@ -995,7 +1025,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             packages,
             patches: &patches,
         };
-        // one node vetoes nothing for the others
+        // A crash on a single node must not ban an update for all nodes, unless `crashBans.nodes`
+        // is 1.
         let HoldVerdict {
             packages,
             patches,
@@ -1012,7 +1043,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             bans: patches.chain(packages.map(UpdateItem::Package)).collect(),
             holds,
             node: name.to_owned(),
-            because: self.agent_message(if self.rolls_back() {
+            message: self.agent_message(if self.rolls_back() {
                 "the node failed its health checks after the update"
             } else {
                 "the host crashed or hung during the installation"
@@ -1021,24 +1052,25 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 }
 
-/// Nothing is done to the node until then.
+/// Returns a step that leaves the updating node unchanged until the given time.
 fn wait_until(until: Timestamp) -> NextStep {
     NextStep::Wait(WaitReason::until(Reason::Updating, Some(until)))
 }
 
-/// A message as long as the API takes it.
-pub(super) fn shortened(message: &str) -> String {
-    message.chars().take(LONGEST).collect()
+/// Truncates a failure message to 1024 characters, the maximum length in a `NodeUpdate`.
+pub(super) fn truncate_message(message: &str) -> String {
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
-/// Reason and message for the pods that block an update; None if there are none.
+/// Returns the reason and message for the pods that block an update, or `None` if no pod blocks the
+/// update.
 fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Reason, String)> {
     let all: Vec<_> = blockers.collect();
     let reason = match all.first()? {
         PodBlocker::Budget(_) => Reason::PodDisruptionBudget,
         PodBlocker::Pod(_) => Reason::BlockingPod,
-        PodBlocker::Stays(_) => Reason::DrainFailed,
+        PodBlocker::Unevictable(_) => Reason::DrainFailed,
     };
     let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
-    Some((reason, cluster::shorten_list(&texts, NAMED, "; ")))
+    Some((reason, cluster::shorten_list(&texts, MAX_LISTED_PODS, "; ")))
 }

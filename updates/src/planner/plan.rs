@@ -6,48 +6,51 @@ use jiff::Timestamp;
 
 use super::stage_gate::FailedStage;
 use crate::api::{
-    DownloadRequest, GroupStandings, Reason, UpdateBackoff, UpdateFailure, UpdateTransaction,
+    DownloadRequest, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
 use crate::{CrashHold, CronJobName, UpdateItem};
 
-/// Plan for all nodes: what is to be done, and why the rest waits.
+/// Result of one pass of the planner: the next action of each node, or the reason why the node
+/// waits.
 #[derive(Debug, Default, PartialEq)]
 pub struct UpdatePlan<'a> {
-    /// Each node, in the input's order.
+    /// Name and next step of each node, in the order of the input.
     pub nodes: Vec<(&'a str, NextStep)>,
-    /// Orphaned slots. Their leases are deleted if a fresh read confirms it.
+    /// Numbers of the orphaned update slots. The controller deletes the Lease of each slot after a
+    /// fresh read confirms that the Lease is orphaned.
     pub unlock: Vec<u32>,
-    /// Attribution of a crash; it is written before anything else.
+    /// Pending changes to bans and crash holds. The controller writes the changes before any other
+    /// action.
     pub attribution: Option<CrashAttribution>,
-    /// Stages whose failures keep those after them from starting.
+    /// Update stages whose failures prevent updates in later stages from starting.
     pub failed: Vec<FailedStage>,
-    /// Standings of groups and clusters from now on, for the status.
-    pub standings: GroupStandings,
-    /// Nodes that will be drained as soon as it is their turn, where the spec wants pods to avoid
-    /// them until then (`drain.preferNoScheduleTaint`).
+    /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
+    pub standings: RolloutStatuses,
+    /// Queued nodes that will be drained for their update, and that new pods should avoid until
+    /// then. Empty unless `drain.preferNoScheduleTaint` is set.
     pub awaiting_drain: BTreeSet<&'a str>,
 }
 
-/// Next step for a node.
+/// The planner's decision for a node: an action, a reason to wait, or nothing to do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum NextStep {
-    /// An action to carry out now.
+    /// The controller runs this action for the node now.
     Act(PlanAction),
-    /// Nothing, for this reason.
+    /// The controller takes no action for the node, and the node waits for the contained reason.
     Wait(WaitReason),
-    /// Nothing: it is up to date.
+    /// The node is up to date and needs no action.
     UpToDate,
 }
 
-/// Reason why nothing is done to a node.
+/// Reason why the update of a node waits, with the end of the wait and the position in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitReason {
-    /// In one word.
+    /// Machine-readable reason why the update of the node waits.
     pub reason: Reason,
-    /// Until when, where that is known.
+    /// Time when the node's wait ends, or `None` if the time is unknown.
     pub until: Option<Timestamp>,
-    /// Place among those that wait for their turn, from 1.
-    pub place: Option<usize>,
+    /// Position in the update queue, starting at 1. `None` if the node is not queued.
+    pub queue_position: Option<usize>,
 }
 
 impl WaitReason {
@@ -55,7 +58,7 @@ impl WaitReason {
         Self {
             reason,
             until: None,
-            place: None,
+            queue_position: None,
         }
     }
 
@@ -67,65 +70,69 @@ impl WaitReason {
     }
 }
 
-/// One step. Each can be done twice, and is done only where a fresh read finds what was decided on.
+/// An action that the controller runs for a node. Every action is idempotent, and runs only if a
+/// fresh read confirms the state that the decision was based on.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PlanAction {
-    /// Writes `spec.download`. `None` withdraws the request.
+    /// Writes a download request to `spec.download` of the `NodeUpdate`. `None` withdraws the
+    /// request.
     SetDownload(Option<DownloadRequest>),
     /// Ends a download that cannot lead to an update: clears `spec.download` and sets `spec.retry`
     /// in one write.
     FailDownload {
         /// Failure of this download. `retry` can hold an older, more serious failure instead.
         failure: UpdateFailure,
-        /// Backoff before the next attempt.
+        /// Backoff before the next attempt to download and update, which is written to
+        /// `spec.retry`.
         retry: UpdateBackoff,
     },
     /// Starts the update: creates the Lease of the slot, applies `nodeMetadataBefore` to the node,
     /// and writes the transaction. The same write clears `spec.download`.
     Start {
-        /// The slot of the lease.
+        /// Number of the update slot to acquire.
         slot: u32,
-        /// Transaction that is written.
+        /// Transaction to write to the `NodeUpdate`.
         transaction: Box<UpdateTransaction>,
     },
-    /// The node's lease is gone: it takes this one, before anything else happens to it.
+    /// Acquires a new update slot for a node that lost its Lease. This action precedes all other
+    /// actions on the node.
     ReacquireSlot {
-        /// The slot of the lease.
+        /// Number of the update slot to acquire.
         slot: u32,
     },
-    /// The transaction is written in the place of the one that is there: it is in another phase.
+    /// Replaces the transaction of the node, which moves the update to another phase.
     SetTransaction(Box<UpdateTransaction>),
-    /// The controller looks at its pods.
+    /// Inspects the pods on the node to find pods that block the update.
     ObservePods,
-    /// The Job that the phase waits for is made from this `CronJob`, unless it is there already,
-    /// and looked at.
+    /// Creates the Job of the current phase from this `CronJob` unless the Job exists, and observes
+    /// the state of the Job.
     RunJob(CronJobName),
-    /// The same with the Job of the transaction's Plan: its `prepare` while it downloads, its
-    /// `upgrade` while it installs.
+    /// Creates and observes the Job of the transaction's upgrade Plan: `prepare` in the
+    /// `Downloading` phase, and `upgrade` in the `Installing` phase.
     RunPlanJob,
-    /// The node takes no more pods, and that is noted as ours.
+    /// Cordons the node, and records in an annotation that smartup owns the cordon.
     Cordon,
-    /// Pods that have to go are asked to, and looked at again.
+    /// Evicts the pods that must leave the node, and observes the remaining pods.
     Evict,
-    /// The node takes pods again, and the note is gone.
+    /// Uncordons the node, and removes smartup's cordon annotation.
     Uncordon,
-    /// The node's update is over: the transaction is deleted and `retry` written, at once; after a
-    /// good end `nodeMetadataAfter` are put on the node.
+    /// Ends the update: removes the transaction and sets `spec.retry` in one write. After a
+    /// successful update, also applies `nodeMetadataAfter` to the node.
     Finish {
-        /// Backoff after a failure.
+        /// Backoff after a failure, or `None` if the next update needs no delay.
         retry: Option<UpdateBackoff>,
     },
 }
 
-/// Attribution of a crash to packages.
+/// Changes to bans and crash holds, usually as the result of a crash during an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CrashAttribution {
-    /// To be banned from now on.
+    /// Packages and live patches to ban for all nodes because of a crash.
     pub bans: Vec<UpdateItem>,
-    /// The status' holds from now on.
+    /// Complete new list of crash holds for the `UpdateManager` status.
     pub holds: Vec<CrashHold>,
-    /// The node that taught it.
+    /// Name of the node that caused the change to the bans and crash holds.
     pub node: String,
-    /// For people.
-    pub because: String,
+    /// Human-readable reason for the change to the bans and crash holds.
+    pub message: String,
 }

@@ -1,36 +1,37 @@
-//! Hold on a server that etcd's quorum cannot do without.
+//! Blocks the update of a server if etcd would lose quorum without that server.
 
 use crate::api::Reason;
 
-/// State of etcd's members.
+/// Health of the etcd members, which determines whether a server may be taken down for an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EtcdState {
-    /// Nobody could be asked.
+    /// No etcd member could be queried.
     Unknown,
-    /// The cluster keeps its data elsewhere.
-    Elsewhere,
-    /// Those with a vote; learners have none.
+    /// The cluster does not use embedded etcd.
+    External,
+    /// The voting members of etcd. Learners are excluded.
     Voters(Vec<EtcdVoter>),
 }
 
-/// A member of etcd with a vote.
+/// A voting member of etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdVoter {
-    /// Name of its node.
+    /// Name of the node that runs the etcd member.
     pub node: String,
-    /// True if it answers, sees a leader and reports no error.
+    /// True if the etcd member responds, has a leader and reports no error.
     pub healthy: bool,
 }
 
 impl EtcdState {
-    /// Reason why `node` may not be taken down for a while.
+    /// Returns the reason why `node` must not be taken down, or `None` if etcd allows the downtime.
     ///
-    /// The others must be a majority of all voters (etcd FAQ, "What is failure tolerance"). One or
-    /// two voters bear no loss at all: whoever has no more has agreed to it, but both must be
-    /// healthy, so that the one that goes comes back to the other.
+    /// The other healthy members must be a majority of all voting members (etcd FAQ, "What is
+    /// failure tolerance"). A cluster with one or two voting members tolerates no failure, so its
+    /// owner has accepted the downtime. With two members, the other member must still be healthy,
+    /// so that quorum returns when `node` restarts.
     pub(super) fn hold_reason(&self, node: &str) -> Option<(Reason, String)> {
         let voters = match self {
-            Self::Elsewhere => return None,
+            Self::External => return None,
             Self::Voters(voters) if !voters.is_empty() => voters,
             Self::Unknown | Self::Voters(_) => {
                 let message = "cannot determine the health of the etcd members".to_owned();
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_others_must_be_a_majority() {
+    fn the_other_healthy_members_must_be_a_majority() {
         let (ok, down) = (true, false);
         for (voters, h0) in [
             (vec![ok], None),
@@ -101,6 +102,6 @@ mod tests {
             EtcdState::Unknown.hold_reason("h0").unwrap().0,
             Reason::QuorumUnknown
         );
-        assert_eq!(EtcdState::Elsewhere.hold_reason("h0"), None);
+        assert_eq!(EtcdState::External.hold_reason("h0"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The scheduler: who starts, and why the others do not.
+//! The scheduler decides which nodes start an update, and why the other nodes wait.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -13,28 +13,28 @@ use super::input::NodeInput;
 use super::plan::{NextStep, PlanAction, WaitReason};
 use super::stage_gate::{self, FailedStage};
 use super::{backoff, estimate, group_observation, phases};
-use crate::api::{GroupStandings, NodeUpdateStatus, Phase, Reason};
+use crate::api::{NodeUpdateStatus, Phase, Reason, RolloutStatuses};
 use crate::node_status::{hold_reasons, is_agent_silent};
 use crate::upgrade_plan::DuePlan;
 use crate::{NodeRequest, WindowGate};
 
-/// A request for an update now is good for so long.
-const REQUEST: SignedDuration = SignedDuration::from_hours(1);
+/// Time after which a request for an immediate update expires.
+const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
 
-/// Next step for each node, in the input's order.
+/// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
 pub(super) struct ScheduleResult<'a> {
     pub(super) nodes: Vec<NextStep>,
     pub(super) failed: Vec<FailedStage>,
-    pub(super) standings: GroupStandings,
+    pub(super) standings: RolloutStatuses,
     pub(super) awaiting_drain: BTreeSet<&'a str>,
 }
 
-/// Work of a node in the place of updates.
+/// Work that a node runs instead of package updates: an administrator's request or an upgrade Plan.
 #[derive(Debug, Clone, Copy)]
-enum NodeOrder<'a> {
-    /// An administrator's request: it goes first, and waits for no window.
+enum NodeTask<'a> {
+    /// An administrator's request, which has priority and ignores the maintenance windows.
     Request(&'a NodeRequest),
-    /// A Plan: it comes when no update is due.
+    /// An upgrade Plan, which runs if no update can start on the node.
     Plan(&'a DuePlan),
 }
 
@@ -43,57 +43,60 @@ struct UpdateCandidate<'a, 'i> {
     at: usize,
     node: &'i NodeInput<'a>,
     status: &'a NodeUpdateStatus,
-    /// Work in the place of updates.
-    order: Option<NodeOrder<'a>>,
+    /// Request or upgrade Plan that runs instead of package updates.
+    task: Option<NodeTask<'a>>,
     requested: bool,
-    /// Reason why the node cannot start now, apart from its download and its position in the queue.
+    /// Reason why the node cannot start its update now, apart from its download and its position in
+    /// the queue. `None` if there is no such reason.
     hold: Option<WaitReason>,
     may_download: bool,
-    /// Step that the download requires. If `may_download` is false, the step only withdraws an
-    /// obsolete request, which a start also does.
+    /// Step that the node's package download requires, or `None` if the download requires no step.
+    /// If `may_download` is false, the step only withdraws an obsolete download request, which the
+    /// start of an update also does.
     download_step: Option<NextStep>,
 }
 
 impl<'a> UpdateCandidate<'a, '_> {
-    /// Returns true if the node cannot start until its download has succeeded.
+    /// Returns true if the node cannot start its update until its package download has succeeded.
     fn awaits_download(&self) -> bool {
         self.may_download && self.download_step.is_some()
     }
 
     fn plan(&self) -> Option<&'a DuePlan> {
-        match self.order {
-            Some(NodeOrder::Plan(plan)) => Some(plan),
+        match self.task {
+            Some(NodeTask::Plan(plan)) => Some(plan),
             _ => None,
         }
     }
 
-    /// True if it is the server that has the floating address.
+    /// Returns true if the node is the server that holds the VIP.
     fn has_vip(&self) -> bool {
         self.node.server && self.status.has_vip
     }
 
-    /// True if its turn is for updates for which pods will have to leave.
+    /// Returns true if the node is queued for updates that require a drain.
     fn will_drain(&self, ctx: &PlanContext<'_, '_>) -> bool {
-        self.order.is_none()
+        self.task.is_none()
             && eligibility::will_drain(self.status, ctx.rules.node_scope(self.node), ctx.rules)
     }
 
-    /// Sort key: requested updates first, then the nodes whose last turn is the longest ago, then
-    /// by name. One where nothing can be installed is tried again and again, and would be in the
-    /// way of those that come after it.
+    /// Returns the sort key: requested updates first, then the nodes with the oldest last attempt,
+    /// then by name. Sorting by the last attempt prevents a node that never installs anything from
+    /// starving the nodes behind it.
     fn priority_key(&self) -> (Reverse<bool>, Option<Timestamp>, &'a str) {
         (
             Reverse(self.requested),
-            self.status.last_turn(),
+            self.status.last_attempt_at(),
             self.node.name(),
         )
     }
 }
 
-/// True if somebody asked for this node's update, and nothing came of it yet.
+/// Returns true if a user requested the update of a node, and the request has neither expired nor
+/// been attempted.
 fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp) -> bool {
     node.run_requested.is_some_and(|at| {
-        let fresh = at <= now && now.duration_since(at) <= REQUEST;
+        let fresh = at <= now && now.duration_since(at) <= REQUEST_TTL;
         let tried = status
             .history
             .first()
@@ -106,10 +109,11 @@ fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp)
     })
 }
 
-/// Nodes without a transaction; `under_way` says what comes next for the others.
+/// Decides which of the nodes without a transaction start an update, and why the others wait.
+/// `in_progress` contains the next step of all other nodes.
 pub(super) fn schedule_updates<'a>(
     ctx: &PlanContext<'a, '_>,
-    under_way: &BTreeMap<&'a str, NextStep>,
+    in_progress: &BTreeMap<&'a str, NextStep>,
     starts: bool,
     slots: &mut FreeSlots,
 ) -> ScheduleResult<'a> {
@@ -119,7 +123,7 @@ pub(super) fn schedule_updates<'a>(
         .map(|node| {
             let status = node
                 .status()
-                .filter(|_| !under_way.contains_key(node.name()));
+                .filter(|_| !in_progress.contains_key(node.name()));
             status.map(|status| {
                 let scope = ctx.rules.node_scope(node);
                 eligibility::eligibility_of(status, scope, ctx.rules)
@@ -137,14 +141,14 @@ pub(super) fn schedule_updates<'a>(
 
     let mut next = Vec::with_capacity(nodes.len());
     let mut candidates = Vec::new();
-    for (at, (node, standing)) in nodes.iter().zip(eligibilities).enumerate() {
-        if let Some(done) = under_way.get(node.name()) {
+    for (at, (node, eligibility)) in nodes.iter().zip(eligibilities).enumerate() {
+        if let Some(done) = in_progress.get(node.name()) {
             next.push(done.clone());
             continue;
         }
         let stage_failed = stage_gate::follows_failed_stage(&failed, node.update_stage());
-        let work = due_work(node, standing, stage_failed, ctx, &failed_requests);
-        let (status, order) = match work {
+        let work = due_work(node, eligibility, stage_failed, ctx, &failed_requests);
+        let (status, task) = match work {
             Ok(work) => work,
             Err(reason) => {
                 let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
@@ -153,19 +157,19 @@ pub(super) fn schedule_updates<'a>(
             }
         };
         let requested =
-            matches!(order, Some(NodeOrder::Request(_))) || is_requested(node, status, ctx.now);
+            matches!(task, Some(NodeTask::Request(_))) || is_requested(node, status, ctx.now);
         // The stored group status that the rules use can be older than the failure.
-        let is_wave_held = order.is_none()
+        let is_wave_held = task.is_none()
             && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
         let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy));
         candidates.push(UpdateCandidate {
             at,
             node,
             status,
-            order,
+            task,
             requested,
             hold: start_hold(node, requested, fleet, ctx).or(wave_hold),
-            may_download: order.is_none()
+            may_download: task.is_none()
                 && !is_wave_held
                 && download::may_download(node, status, requested, ctx),
             download_step: None,
@@ -187,10 +191,10 @@ pub(super) fn schedule_updates<'a>(
     }
     // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
     candidates.retain(|candidate| candidate.hold.is_none());
-    let mut turns = StartBudget::new(ctx, under_way);
-    for (at, now) in turns.schedule_starts(&candidates, starts, ctx, slots) {
+    let mut budget = StartBudget::new(ctx, in_progress);
+    for (at, scheduled) in budget.schedule_starts(&candidates, starts, ctx, slots) {
         if let Some(slot) = next.get_mut(at) {
-            *slot = now;
+            *slot = scheduled;
         }
     }
     let awaiting_drain = if ctx.spec.drain.prefer_no_schedule_taint {
@@ -214,7 +218,8 @@ pub(super) fn schedule_updates<'a>(
     }
 }
 
-/// Flags for all nodes, in the input's order: true if the last update did harm that is not mended.
+/// Returns one flag for each node, in the order of the input. A flag is true if the last update
+/// harmed the node, and the node has not recovered.
 fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]) -> Vec<bool> {
     let nodes = ctx.input.nodes.iter().zip(eligibilities);
     nodes
@@ -232,15 +237,15 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
 }
 
 /// Checks whether work is due on a node, regardless of maintenance windows and the health of the
-/// cluster. Returns the node's status and the order that runs instead of updates, or the reason to
+/// cluster. Returns the node's status and the task that runs instead of updates, or the reason to
 /// wait if the node has nothing to start. The reason is `None` if the node is up to date.
 fn due_work<'a>(
     node: &NodeInput<'a>,
-    standing: Option<Eligibility>,
+    eligibility: Option<Eligibility>,
     stage_failed: bool,
     ctx: &PlanContext<'_, '_>,
     failed_requests: &HashSet<(Timestamp, &str)>,
-) -> Result<(&'a NodeUpdateStatus, Option<NodeOrder<'a>>), Option<WaitReason>> {
+) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'a>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     if let Some(reason) = hold_reasons(ctx.input.spec, &node.node).into_iter().next() {
         return wait(reason);
@@ -251,20 +256,20 @@ fn due_work<'a>(
     if is_agent_silent(status, ctx.now) {
         return wait(Reason::AgentNotReporting);
     }
-    let only_reboot = standing == Some(Eligibility::Reboot);
-    let nothing = match standing {
+    let only_reboot = eligibility == Some(Eligibility::Reboot);
+    let idle_reason = match eligibility {
         Some(Eligibility::Due | Eligibility::Reboot) => None,
-        Some(Eligibility::NotYet(why)) => Some(Some(why)),
+        Some(Eligibility::NotYet(wait_reason)) => Some(Some(wait_reason)),
         Some(Eligibility::Current) => Some(None),
         None => return wait(Reason::NotReported),
     };
     let request = node
         .request
         .filter(|r| is_open(r, status, failed_requests, ctx.now));
-    if let (Some(nothing), None, None) = (&nothing, node.plan, request) {
-        return Err(nothing.clone());
+    if let (Some(idle_reason), None, None) = (&idle_reason, node.plan, request) {
+        return Err(idle_reason.clone());
     }
-    // the boot tells a crash from a success
+    // The boot ID is required to distinguish a crash from a success.
     if status.boot_id.is_none() {
         return wait(Reason::NotReported);
     }
@@ -272,11 +277,11 @@ fn due_work<'a>(
         return wait(Reason::NodeNotReady);
     }
     if let Some(request) = request {
-        return Ok((status, Some(NodeOrder::Request(request))));
+        return Ok((status, Some(NodeTask::Request(request))));
     }
     let requested = is_requested(node, status, ctx.now);
-    // a Plan does not wait until updates that failed are tried again
-    let held = if nothing.is_none() {
+    // An upgrade Plan does not wait for the retry of failed updates.
+    let held = if idle_reason.is_none() {
         updates_hold(node, status, (only_reboot, stage_failed), requested, ctx)
     } else {
         None
@@ -285,15 +290,15 @@ fn due_work<'a>(
         return Err(Some(held.clone()));
     }
     // A Plan also does not wait for packages that the host may skip forever.
-    let in_vain = !only_reboot && eligibility::was_left_out(node);
-    let first = nothing.is_some() || held.is_some() || in_vain;
-    let plan = node.plan.filter(|_| first);
-    Ok((status, plan.map(NodeOrder::Plan)))
+    let was_skipped = !only_reboot && eligibility::were_updates_skipped(node);
+    let plan_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
+    let plan = node.plan.filter(|_| plan_goes_first);
+    Ok((status, plan.map(NodeTask::Plan)))
 }
 
-/// Returns the reason why the maintenance windows or the health of the cluster prevent a start. A
-/// `requested` node ignores the windows. `fleet` is the estimated duration of an update if
-/// `fitWindow` is set.
+/// Returns the reason why the maintenance windows or the health of the cluster prevent a node from
+/// starting an update, or `None` if neither does. A `requested` node ignores the windows. `fleet`
+/// is the cluster-wide estimate of the update duration if `fitWindow` is set.
 fn start_hold(
     node: &NodeInput<'_>,
     requested: bool,
@@ -305,9 +310,11 @@ fn start_hold(
         _ if requested => {}
         WindowGate::Closed(opens) => return Some(WaitReason::until(Reason::WindowClosed, opens)),
         WindowGate::Open(end) => {
-            let takes = fleet.map(|fleet| estimate::of_node(node, fleet));
-            let left = end.duration_since(ctx.now);
-            if takes.is_some_and(|takes| !estimate::fits_windows(takes, left, group.windows)) {
+            let duration = fleet.map(|fleet| estimate::of_node(node, fleet));
+            let remaining = end.duration_since(ctx.now);
+            if duration
+                .is_some_and(|duration| !estimate::fits_windows(duration, remaining, group.windows))
+            {
                 return Some(WaitReason::for_reason(Reason::WindowTooShort));
             }
         }
@@ -317,7 +324,8 @@ fn start_hold(
     Some(WaitReason::for_reason(reason))
 }
 
-/// Reason why updates that are due on a node are not begun with now.
+/// Returns the reason why the due updates of a node must not start now: a retry delay, a reboot
+/// delay, a failed earlier stage or an unhealthy earlier group. Returns `None` if none applies.
 fn updates_hold(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
@@ -338,19 +346,19 @@ fn updates_hold(
         };
         return Some(WaitReason::until(reason, Some(retry.not_before.0)));
     }
-    let again = backoff::reboot_again(&status.history, &ctx.spec.timeouts)
+    let next_reboot = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
         .filter(|at| only_reboot && !requested && *at > ctx.now);
-    if again.is_some() {
-        return Some(WaitReason::until(Reason::RebootStillRequired, again));
+    if next_reboot.is_some() {
+        return Some(WaitReason::until(Reason::RebootStillRequired, next_reboot));
     }
     if stage_failed {
         return Some(WaitReason::for_reason(Reason::StageFailed));
     }
-    let waits = ctx.rules.node_scope(node).group.waits_for_unwell();
+    let waits = ctx.rules.node_scope(node).group.is_upstream_unhealthy();
     waits.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy))
 }
 
-/// The requests that failed on any node: when each was made, and what for.
+/// Returns the request time and the operation of each `NodeRequest` that failed on any node.
 fn failed_requests<'a>(nodes: &[NodeInput<'a>]) -> HashSet<(Timestamp, &'a str)> {
     let runs = nodes.iter().filter_map(NodeInput::status);
     let runs = runs.flat_map(|status| &status.history);
@@ -359,55 +367,59 @@ fn failed_requests<'a>(nodes: &[NodeInput<'a>]) -> HashSet<(Timestamp, &'a str)>
         .collect()
 }
 
-/// True if a request is good, was not tried yet on the node, and did not fail on any other: it was
-/// made of all of them at the same time.
+/// Returns true if a request is currently valid, has not been attempted on this node, and has not
+/// failed on any node. A request for several nodes has the same time on all of them, which
+/// identifies the request.
 fn is_open(
     request: &NodeRequest,
     status: &NodeUpdateStatus,
     failed: &HashSet<(Timestamp, &str)>,
     now: Timestamp,
 ) -> bool {
-    let tried = status.history.iter().any(|run| run.is_of(request));
-    request.is_good(now) && !tried && !failed.contains(&(request.at.0, request.describe().as_str()))
+    let tried = status.history.iter().any(|run| run.is_result_of(request));
+    request.is_valid_at(now)
+        && !tried
+        && !failed.contains(&(request.at.0, request.describe().as_str()))
 }
 
-/// Name of the Plan that is under way on a node.
+/// Returns the name of the upgrade Plan that is in progress on a node.
 fn plan_of<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     Some(node.transaction()?.plan.as_ref()?.name.as_str())
 }
 
-/// Budget for the nodes that may start beside those that are under way.
+/// Remaining capacity for starting updates on more nodes, in addition to the updates in progress.
 struct StartBudget<'i> {
-    /// Places that nobody has.
+    /// Number of additional nodes that `maxUnavailable` allows to start an update.
     free: usize,
-    /// True if nodes that are not ready have the places that those under way leave.
-    crowded: bool,
-    /// True if a server is under way.
+    /// True if no update can start because nodes that are not ready use up the rest of
+    /// `maxUnavailable`.
+    blocked_by_unready: bool,
+    /// True if a server has an update in progress.
     server: bool,
-    /// Name of the Plan that is under way, on each node that has one.
+    /// Names of the upgrade Plans in progress, with one entry for each node that runs a Plan.
     plans: Vec<&'i str>,
-    /// True if a server has a Plan, or is about to have it: those of agents wait for that, and may
-    /// count on it.
+    /// True if an upgrade Plan is due or in progress on a server. The Plans of agent nodes wait for
+    /// the servers, and may depend on that order.
     server_plan: bool,
-    /// Places of groups, racks and zones.
+    /// Remaining capacity of the node groups and topology domains.
     groups: GroupBudget<'i>,
 }
 
 impl<'i> StartBudget<'i> {
-    fn new<'a: 'i>(ctx: &PlanContext<'a, 'i>, under_way: &BTreeMap<&'a str, NextStep>) -> Self {
+    fn new<'a: 'i>(ctx: &PlanContext<'a, 'i>, in_progress: &BTreeMap<&'a str, NextStep>) -> Self {
         let nodes = ctx.input.nodes;
         let busy = |node: &&NodeInput<'_>| {
-            under_way.contains_key(node.name()) || ctx.slots.contains_key(node.name())
+            in_progress.contains_key(node.name()) || ctx.slots.contains_key(node.name())
         };
         let allowed = ctx.spec.max_unavailable.count_of(nodes.len());
         let taken = nodes.iter().filter(busy).count();
-        let away = nodes
+        let unready = nodes
             .iter()
             .filter(|node| !node.ready && !busy(node))
             .count();
         Self {
-            free: allowed.saturating_sub(taken + away),
-            crowded: taken < allowed && taken + away >= allowed,
+            free: allowed.saturating_sub(taken + unready),
+            blocked_by_unready: taken < allowed && taken + unready >= allowed,
             server: nodes.iter().filter(busy).any(|node| node.server),
             plans: nodes.iter().filter_map(plan_of).collect(),
             server_plan: nodes
@@ -417,27 +429,29 @@ impl<'i> StartBudget<'i> {
         }
     }
 
-    /// True if a candidate's Plan is under way on as many nodes as it may be, or servers come
-    /// first.
+    /// Returns true if the upgrade Plan of a candidate has reached its concurrency limit, or must
+    /// wait for the servers.
     fn is_plan_held(&self, candidate: &UpdateCandidate<'_, '_>) -> bool {
         candidate.plan().is_some_and(|plan| {
-            let under_way = self.plans.iter().filter(|name| **name == plan.run.name);
-            u32::try_from(under_way.count()).unwrap_or(u32::MAX) >= plan.concurrency
+            let running = self.plans.iter().filter(|name| **name == plan.run.name);
+            u32::try_from(running.count()).unwrap_or(u32::MAX) >= plan.concurrency
                 || self.server_plan && !candidate.node.runs_api()
         })
     }
 
-    /// Reason why groups, racks or zones keep a candidate from starting now.
+    /// Returns the reason why node groups or topology domains prevent a candidate from starting
+    /// now.
     fn group_hold(
         &self,
         candidate: &UpdateCandidate<'_, 'i>,
         ctx: &PlanContext<'_, 'i>,
     ) -> Option<Reason> {
-        let updates = candidate.order.is_none();
-        self.groups.hold(candidate.node, updates, ctx)
+        let is_update = candidate.task.is_none();
+        self.groups.hold(candidate.node, is_update, ctx)
     }
 
-    /// Schedules the candidates, which come in their order.
+    /// Chooses the candidate nodes that start an update, and returns the input index and the next
+    /// step of each candidate. `candidates` must be sorted by priority.
     fn schedule_starts<'a>(
         &mut self,
         candidates: &[UpdateCandidate<'a, 'i>],
@@ -448,66 +462,63 @@ impl<'i> StartBudget<'i> {
         if !starts {
             self.free = 0;
         }
-        // in the turn of the server that has the floating address another one goes, so that the
-        // address moves but once
-        let stand_in = candidates
+        // If the server that holds the VIP is next in the queue, another server starts instead, so
+        // that the VIP moves only once.
+        let substitute = candidates
             .iter()
             .enumerate()
             .filter(|(_, c)| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none())
             .min_by_key(|(_, c)| c.awaits_download())
-            .map(|(turn, _)| turn);
+            .map(|(index, _)| index);
         let mut started = BTreeSet::new();
         let mut passed_over = None;
-        for (turn, candidate) in candidates.iter().enumerate() {
+        for (index, candidate) in candidates.iter().enumerate() {
             if started.len() >= self.free {
                 break;
             }
             if candidate.awaits_download() {
                 continue;
             }
-            let turn = match stand_in.filter(|_| candidate.has_vip() && !self.server) {
+            let index = match substitute.filter(|_| candidate.has_vip() && !self.server) {
                 Some(other) if !started.contains(&other) => {
-                    passed_over = Some(turn);
+                    passed_over = Some(index);
                     other
                 }
-                _ => turn,
+                _ => index,
             };
-            let Some(candidate) = candidates.get(turn).filter(|c| !c.awaits_download()) else {
+            let Some(candidate) = candidates.get(index).filter(|c| !c.awaits_download()) else {
                 continue;
             };
-            if started.contains(&turn)
+            if started.contains(&index)
                 || (candidate.node.server && self.server)
                 || self.is_plan_held(candidate)
                 || self.group_hold(candidate, ctx).is_some()
             {
                 self.groups
-                    .pass_over(candidate.node, candidate.order.is_none(), ctx);
+                    .pass_over(candidate.node, candidate.task.is_none(), ctx);
                 continue;
             }
             self.plans
                 .extend(candidate.plan().map(|plan| plan.run.name.as_str()));
             self.server |= candidate.node.server;
             self.groups
-                .take(candidate.node, candidate.order.is_none(), ctx);
-            started.insert(turn);
+                .take(candidate.node, candidate.task.is_none(), ctx);
+            started.insert(index);
         }
-        let mut place = 0;
+        let mut queue_position = 0;
         let mut next = Vec::with_capacity(candidates.len());
-        for (turn, candidate) in candidates.iter().enumerate() {
-            let start = started.contains(&turn).then(|| slots.acquire()).flatten();
-            let then = if let Some(slot) = start {
+        for (index, candidate) in candidates.iter().enumerate() {
+            let start = started.contains(&index).then(|| slots.acquire()).flatten();
+            let next_step = if let Some(slot) = start {
                 let UpdateCandidate {
-                    node,
-                    status,
-                    order,
-                    ..
+                    node, status, task, ..
                 } = candidate;
                 let scope = ctx.rules.node_scope(node);
-                let transaction = match order {
-                    Some(NodeOrder::Request(request)) => {
+                let transaction = match task {
+                    Some(NodeTask::Request(request)) => {
                         eligibility::request_transaction(node, status, request, ctx.now)
                     }
-                    Some(NodeOrder::Plan(plan)) => {
+                    Some(NodeTask::Plan(plan)) => {
                         eligibility::plan_transaction(node, status, &plan.run, ctx.now)
                     }
                     None => eligibility::due_transaction(node, status, scope, ctx.rules, ctx.now),
@@ -519,18 +530,18 @@ impl<'i> StartBudget<'i> {
             } else if let Some(step) = &candidate.download_step {
                 step.clone()
             } else {
-                place += 1;
+                queue_position += 1;
                 let reason = match () {
-                    () if self.crowded => Reason::TooManyUnavailable,
-                    () if passed_over == Some(turn) => Reason::HoldsVirtualIP,
+                    () if self.blocked_by_unready => Reason::TooManyUnavailable,
+                    () if passed_over == Some(index) => Reason::HoldsVirtualIP,
                     () => self.group_hold(candidate, ctx).unwrap_or(Reason::Queued),
                 };
                 NextStep::Wait(WaitReason {
-                    place: Some(place),
+                    queue_position: Some(queue_position),
                     ..WaitReason::for_reason(reason)
                 })
             };
-            next.push((candidate.at, then));
+            next.push((candidate.at, next_step));
         }
         next
     }

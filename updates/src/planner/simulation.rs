@@ -1,5 +1,5 @@
-//! Simulation of the coming updates: the planner's own decisions, carried out in memory, with hosts
-//! on which all goes well. Pure.
+//! Forecasts upcoming updates by running the planner's decisions in memory, on simulated hosts
+//! where every step succeeds. The simulation has no side effects.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use super::{
     NodeInput, PlanAction, PlanInput, UpdatePlan, WaitReason, estimate_duration, plan_updates,
 };
 use crate::api::{
-    AgentProgress, Answer, DownloadProgress, GroupStandings, NodeUpdate, Outcome, Phase, Reboots,
-    UpdateManagerSpec, UpdateManagerStatus, UpdateRun, UpdateTransaction,
+    AgentProgress, DownloadProgress, NodeUpdate, Outcome, Phase, Reboots, RolloutStatuses,
+    Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun, UpdateTransaction,
 };
 use crate::{
     BootId, CrashHold, MaintenanceWindow, PackageName, PatchName, UpdateSlot, UpdateStage,
@@ -19,29 +19,30 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
-/// A node as it is now.
+/// Current state of a node, as input for the simulation.
 #[derive(Debug, Clone)]
 pub struct SimulatedNode {
-    /// Name.
+    /// Name of the simulated node.
     pub name: String,
-    /// UID.
+    /// UID of the Node object that the simulated node represents.
     pub uid: String,
-    /// Labels.
+    /// Kubernetes labels of the simulated node.
     pub labels: BTreeMap<String, String>,
-    /// True if it is ready.
+    /// True if the simulated node is ready.
     pub ready: bool,
-    /// True if it is a server.
+    /// True if the simulated node is a k3s server, and false if the node is an agent.
     pub server: bool,
-    /// Owner of the cordon that keeps pods off it.
+    /// Whether the simulated node is cordoned, and whether smartup or someone else owns the cordon.
     pub cordon: NodeCordon,
-    /// Time at which somebody asked for its update.
+    /// Time when a user requested an immediate update of the simulated node, or `None` if there is
+    /// no request.
     pub run_requested: Option<Timestamp>,
-    /// The node's `NodeUpdate`, as far as there is one.
+    /// The node's `NodeUpdate`, or `None` if the object does not exist.
     pub update: Option<NodeUpdate>,
 }
 
 impl SimulatedNode {
-    /// The node as the planner sees it, of whose pods and Jobs nothing is known.
+    /// Returns the planner's input for the node, without observations of pods or Jobs.
     pub(super) fn input(&self) -> NodeInput<'_> {
         NodeInput {
             node: node_status::StatusInput {
@@ -54,7 +55,7 @@ impl SimulatedNode {
             server: self.server,
             cordon: self.cordon,
             run_requested: self.run_requested,
-            look: None,
+            drain_observation: None,
             job: None,
             request: None,
             plan: None,
@@ -63,78 +64,81 @@ impl SimulatedNode {
     }
 }
 
-/// An update that would happen.
+/// An update that the simulation predicts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlannedUpdate {
-    /// The node.
+    /// Name of the node on which the predicted update runs.
     pub node: String,
-    /// Stage.
+    /// Update stage of the node on which the predicted update runs.
     pub stage: UpdateStage,
-    /// Time at which it would start.
+    /// Predicted start time of the update.
     pub start_time: Timestamp,
-    /// Time at which it would be over, by what updates took so far.
+    /// Predicted end time of the update, based on the duration of previous updates.
     pub end_time: Timestamp,
-    /// Packages that are installed.
+    /// Packages that the predicted update installs.
     pub packages: Vec<PackageName>,
-    /// Live patches that are installed.
+    /// Live patches that the predicted update installs.
     pub patches: Vec<PatchName>,
-    /// True if pods leave the node before anything is installed.
+    /// True if the predicted update drains the node before the installation.
     pub drain_first: bool,
-    /// True if the host is rebooted.
+    /// Whether the predicted update reboots the host: no, only if needed, or yes.
     pub reboot: PlannedReboot,
-    /// The boot that a reboot alone would end.
+    /// Boot ID of the host before a reboot-only update. `None` if the update installs anything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub boot_id: Option<BootId>,
 }
 
-/// Reboot of a host in a planned update.
+/// A prediction of whether an upcoming update reboots the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedReboot {
-    /// The host is not rebooted.
+    /// The predicted update does not reboot the host.
     No,
-    /// The host is rebooted if it needs one then.
+    /// The predicted update reboots the host only if the installation requires a reboot.
     IfNeeded,
-    /// The host is rebooted.
+    /// The predicted update reboots the host in any case.
     Yes,
 }
 
-/// Forecast of the coming updates.
+/// Forecast of the upcoming updates.
 #[derive(Debug)]
 pub struct UpdateForecast {
-    /// The updates, in their order.
+    /// Predicted updates, ordered by start time.
     pub planned: Vec<PlannedUpdate>,
-    /// Reasons why the other nodes are not updated now.
+    /// Name and current wait reason of each waiting node that has no predicted update.
     pub waiting: Vec<(String, WaitReason)>,
-    /// True if there are more than were looked for.
+    /// True if the forecast was truncated, and more updates would follow.
     pub more: bool,
 }
 
-/// Updates are looked for so many nodes at most, and started so far ahead.
-const NODES: usize = 100;
-const AHEAD: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// Assumed duration of an update while there is no history.
-const AT_FIRST: SignedDuration = SignedDuration::from_hours(1);
-/// However long a phase lasts, time goes on by this at least.
-const STEP: SignedDuration = SignedDuration::from_mins(1);
-/// Nothing goes on for ever.
-const ROUNDS: usize = 200_000;
+/// Number of predicted updates after which the simulation starts no further updates.
+const MAX_PLANNED_UPDATES: usize = 100;
+/// Length of the period that the forecast of upcoming updates covers.
+const FORECAST_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Duration that the simulation assumes for an update if no node has a successful update in its
+/// history.
+const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
+/// Interval by which the simulated time advances during an installation, a reboot or the
+/// finalization.
+const STEP_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
+/// Maximum number of planner passes, which guarantees that the simulation terminates.
+const MAX_ROUNDS: usize = 200_000;
 
 struct Simulation<'a> {
     spec: &'a UpdateManagerSpec,
     holds: Vec<CrashHold>,
-    standings: GroupStandings,
+    standings: RolloutStatuses,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
-    looks: BTreeMap<String, DrainObservation>,
+    drain_observations: BTreeMap<String, DrainObservation>,
     jobs: BTreeMap<String, JobObservation>,
-    usual: SignedDuration,
+    default_duration: SignedDuration,
     now: Timestamp,
     planned: Vec<PlannedUpdate>,
 }
 
-/// Runs forward from `now`.
+/// Simulates the updates of the next seven days, starting at `now`.
 pub fn simulate_updates(
     spec: &UpdateManagerSpec,
     UpdateManagerStatus {
@@ -150,10 +154,10 @@ pub fn simulate_updates(
         .iter()
         .filter_map(|n| n.update.as_ref()?.status.as_ref())
         .map(|s| s.history.as_slice());
-    let usual = histories
+    let default_duration = histories
         .filter_map(estimate_duration)
         .max()
-        .unwrap_or(AT_FIRST);
+        .unwrap_or(DEFAULT_DURATION);
     // Simulated downloads take no time, so a limit would only add rounds.
     let mut spec = spec.clone();
     spec.download.max_concurrent = u32::MAX;
@@ -163,22 +167,24 @@ pub fn simulate_updates(
         standings,
         nodes,
         locks,
-        looks: BTreeMap::new(),
+        drain_observations: BTreeMap::new(),
         jobs: BTreeMap::new(),
-        usual,
+        default_duration,
         now,
         planned: Vec::new(),
     };
-    let horizon = now.saturating_add(AHEAD).unwrap_or(Timestamp::MAX);
+    let horizon = now
+        .saturating_add(FORECAST_PERIOD)
+        .unwrap_or(Timestamp::MAX);
     let mut first = None;
     let mut more = false;
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         let decided = simulation.decide_next();
         if simulation.complete_downloads(&decided) {
             continue;
         }
         first.get_or_insert_with(|| decided.waiting.clone());
-        if simulation.planned.len() >= NODES && decided.starts_updates() {
+        if simulation.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates() {
             more = true;
             break;
         }
@@ -204,13 +210,15 @@ pub fn simulate_updates(
     }
 }
 
-/// A decision of its own, so that the world may change.
+/// An owned copy of the planner's decision, so that the simulated state can be mutated while the
+/// decision is applied.
 struct SimulatedDecision {
     acts: Vec<(usize, PlanAction)>,
     waiting: Vec<(String, WaitReason)>,
     unlock: Vec<u32>,
-    standings: GroupStandings,
-    /// New crash holds, if the planner produced an attribution.
+    standings: RolloutStatuses,
+    /// New list of crash holds from the planner's decision, or `None` if the decision contains no
+    /// crash attribution.
     holds: Option<Vec<CrashHold>>,
 }
 
@@ -246,13 +254,13 @@ impl Simulation<'_> {
             .nodes
             .iter()
             .map(|n| NodeInput {
-                look: self.looks.get(&n.name),
+                drain_observation: self.drain_observations.get(&n.name),
                 job: self.jobs.get(&n.name),
                 ..n.input()
             })
             .collect();
         let locks: Vec<_> = self.locks.iter().map(UpdateSlot::lock).collect();
-        let (etcd, alerts) = (EtcdState::Elsewhere, AlertState::Quiet);
+        let (etcd, alerts) = (EtcdState::External, AlertState::Quiet);
         let input = PlanInput {
             spec: Some(self.spec),
             holds: &self.holds,
@@ -267,8 +275,8 @@ impl Simulation<'_> {
         SimulatedDecision::from_plan(plan_updates(&input, self.now))
     }
 
-    /// Applies only the download actions, and finishes all downloads. Returns true if anything
-    /// changed, in which case `decided` is outdated.
+    /// Applies only the download actions of the planner's decision, and finishes all simulated
+    /// downloads. Returns true if anything changed, in which case `decided` is outdated.
     fn complete_downloads(&mut self, decided: &SimulatedDecision) -> bool {
         let mut changed = false;
         for (at, action) in &decided.acts {
@@ -286,19 +294,22 @@ impl Simulation<'_> {
         changed
     }
 
-    /// Notes how the groups stand; answers whether that is anything new.
+    /// Stores the rollout status of the groups from the planner's decision in the simulation.
+    /// Returns true if the status changed.
     fn observe_groups(&mut self, decided: &SimulatedDecision) -> bool {
         let is_new = self.standings != decided.standings;
         self.standings.clone_from(&decided.standings);
         is_new
     }
 
-    /// Does what the controller would; answers whether it was anything.
+    /// Applies the planner's decision to the simulated cluster in the same way as the controller.
+    /// Returns true if anything changed.
     fn apply_actions(&mut self, decided: &SimulatedDecision) -> bool {
         self.locks
             .retain(|lock| !decided.unlock.contains(&lock.number));
         if let Some(holds) = &decided.holds {
-            // what a crash has taught is nothing that a plan can foresee: it is as good as written
+            // A forecast cannot predict crashes. The holds of a pending attribution are treated as
+            // written.
             if self.holds == *holds {
                 return false;
             }
@@ -318,7 +329,7 @@ impl Simulation<'_> {
         let Some(update) = &mut node.update else {
             return;
         };
-        let look = DrainObservation {
+        let observation = DrainObservation {
             at: self.now,
             blockers: Vec::new(),
             left: 0,
@@ -346,7 +357,10 @@ impl Simulation<'_> {
                 update.spec.transaction = Some(transaction.as_ref().clone());
             }
             PlanAction::ObservePods | PlanAction::Evict => {
-                drop(self.looks.insert(node.name.clone(), look));
+                drop(
+                    self.drain_observations
+                        .insert(node.name.clone(), observation),
+                );
             }
             PlanAction::RunJob(_) | PlanAction::RunPlanJob => {
                 let job = JobObservation {
@@ -359,7 +373,7 @@ impl Simulation<'_> {
             PlanAction::Uncordon => node.cordon = NodeCordon::No,
             PlanAction::Finish { retry } => {
                 update.spec = update.spec.after_update(retry.clone());
-                self.looks.remove(&node.name);
+                self.drain_observations.remove(&node.name);
                 self.jobs.remove(&node.name);
                 let (name, now) = (&node.name, self.now);
                 if let Some(planned) = self.planned.iter_mut().rfind(|p| p.node == *name) {
@@ -369,16 +383,18 @@ impl Simulation<'_> {
         }
     }
 
-    /// Does what the hosts would; answers whether it was anything.
+    /// Simulates the update agents of all hosts. Returns true if any host made progress.
     fn run_hosts(&mut self) -> bool {
-        let (now, usual) = (self.now, self.usual);
+        let (now, default_duration) = (self.now, self.default_duration);
         self.nodes
             .iter_mut()
             .filter_map(|n| n.update.as_mut())
-            .fold(false, |did, update| simulate_host(update, now, usual) | did)
+            .fold(false, |changed, update| {
+                simulate_host(update, now, default_duration) | changed
+            })
     }
 
-    /// Time passes; agents that were not silent go on reporting.
+    /// Advances the simulated time to `at`. Update agents that were reporting continue to report.
     fn advance_to(&mut self, at: Timestamp) {
         let before = std::mem::replace(&mut self.now, at);
         for status in self
@@ -392,21 +408,22 @@ impl Simulation<'_> {
         }
     }
 
-    /// Time at which something may be different.
+    /// Returns the next simulated time at which the planner's decision can change, or `None` if
+    /// there is no such time.
     fn next_time(&self, decided: &SimulatedDecision) -> Option<Timestamp> {
         let mut transactions = self
             .nodes
             .iter()
             .filter_map(|n| n.update.as_ref()?.spec.transaction.as_ref());
-        // in these phases the time that passes is enough; in all others the host has done what it
-        // can, and something is awaited
+        // These phases complete as time passes. In all other phases, the host has finished its
+        // work, and the update waits for a deadline or another event.
         if transactions.any(|t| {
             matches!(
                 t.phase,
                 Phase::Installing | Phase::Rebooting | Phase::Finalizing
             )
         }) {
-            return self.now.checked_add(STEP).ok();
+            return self.now.checked_add(STEP_INTERVAL).ok();
         }
         let waits = decided.waiting.iter().filter_map(|(_, wait)| wait.until);
         let of_groups = self.spec.groups.iter();
@@ -425,14 +442,14 @@ fn planned_update(
     transaction: &UpdateTransaction,
     now: Timestamp,
 ) -> PlannedUpdate {
-    let alone = transaction.packages.is_empty() && transaction.patches.is_empty();
+    let is_reboot_only = transaction.packages.is_empty() && transaction.patches.is_empty();
     let needed = update
         .status
         .as_ref()
-        .is_some_and(|s| s.reboot.needed == Answer::Yes);
+        .is_some_and(|s| s.reboot.needed == Tristate::Yes);
     let reboot = match transaction.reboot {
         Reboots::Never => PlannedReboot::No,
-        _ if alone || needed => PlannedReboot::Yes,
+        _ if is_reboot_only || needed => PlannedReboot::Yes,
         Reboots::Always if !transaction.packages.is_empty() => PlannedReboot::Yes,
         Reboots::WhenNeeded if !transaction.packages.is_empty() => PlannedReboot::IfNeeded,
         Reboots::Always | Reboots::WhenNeeded => PlannedReboot::No,
@@ -446,7 +463,7 @@ fn planned_update(
         patches: transaction.patches.clone(),
         drain_first: transaction.drain_first,
         reboot,
-        boot_id: if alone {
+        boot_id: if is_reboot_only {
             transaction.boot_id.clone()
         } else {
             None
@@ -454,7 +471,8 @@ fn planned_update(
     }
 }
 
-/// Reports an unfinished download as successful. Returns true if there was such a download.
+/// Simulates the successful end of a node's unfinished download in the `NodeUpdate` status. Returns
+/// true if there was such a download.
 pub(super) fn finish_download(update: &mut NodeUpdate) -> bool {
     let (Some(request), Some(status)) = (&update.spec.download, &mut update.status) else {
         return false;
@@ -472,12 +490,17 @@ pub(super) fn finish_download(update: &mut NodeUpdate) -> bool {
     true
 }
 
-/// Does and says what an agent would; answers whether that is anything new.
-fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration) -> bool {
+/// Simulates the update agent of one host: runs the current phase and reports the progress in the
+/// `NodeUpdate` status. Returns true if the host completed a phase.
+fn simulate_host(
+    update: &mut NodeUpdate,
+    now: Timestamp,
+    default_duration: SignedDuration,
+) -> bool {
     let (Some(transaction), Some(status)) = (&update.spec.transaction, &mut update.status) else {
         return false;
     };
-    let takes = estimate_duration(&status.history).unwrap_or(usual);
+    let duration = estimate_duration(&status.history).unwrap_or(default_duration);
     let is_done = status.progress.as_ref().is_some_and(|p| {
         p.transaction == transaction.id
             && p.phase == transaction.phase
@@ -486,18 +509,20 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
     if is_done || matches!(transaction.phase, Phase::Checking | Phase::Draining) {
         return false;
     }
-    // all the time that it takes is spent where nothing but the time passes
-    let busy = now.duration_since(transaction.started_at.0) < takes;
-    let soon_late = transaction
+    // The entire estimated duration is spent in the installation or the reboot.
+    let busy = now.duration_since(transaction.started_at.0) < duration;
+    let is_near_deadline = transaction
         .deadline
         .as_ref()
-        .is_some_and(|deadline| deadline.0.duration_since(now) <= STEP);
+        .is_some_and(|deadline| deadline.0.duration_since(now) <= STEP_INTERVAL);
     match transaction.phase {
         Phase::Installing if busy => {
             status.progress = Some(agent_progress(transaction, Outcome::Running, now));
             return false;
         }
-        Phase::Rebooting if busy && !transaction.host_modified && !soon_late => return false,
+        Phase::Rebooting if busy && !transaction.host_modified && !is_near_deadline => {
+            return false;
+        }
         _ => {}
     }
     match transaction.phase {
@@ -515,11 +540,11 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
             }
         }
         Phase::Rebooting => {
-            status.boot_id = OTHER_BOOTS
+            status.boot_id = SIMULATED_BOOT_IDS
                 .iter()
                 .filter_map(|b| b.parse().ok())
                 .find(|b| Some(b) != status.boot_id.as_ref());
-            status.reboot.needed = Answer::No;
+            status.reboot.needed = Tristate::No;
         }
         Phase::Finalizing => {
             let run = UpdateRun::of_transaction(transaction, now);
@@ -533,7 +558,7 @@ fn simulate_host(update: &mut NodeUpdate, now: Timestamp, usual: SignedDuration)
     true
 }
 
-/// Progress that an agent would report for the phase that a transaction is in.
+/// Returns the progress that an update agent would report for the current phase of a transaction.
 fn agent_progress(
     transaction: &UpdateTransaction,
     outcome: Outcome,
@@ -552,8 +577,8 @@ fn agent_progress(
     }
 }
 
-/// Boots that are not the one that is.
-const OTHER_BOOTS: [&str; 2] = [
+/// Boot IDs for simulated reboots. At least one of the two differs from the current boot ID.
+const SIMULATED_BOOT_IDS: [&str; 2] = [
     "00000000-0000-0000-0000-000000000001",
     "00000000-0000-0000-0000-000000000002",
 ];
@@ -587,7 +612,7 @@ mod tests {
         }
     }
 
-    fn said(spec: Value, nodes: Vec<SimulatedNode>) -> (Vec<String>, Vec<String>) {
+    fn forecast(spec: Value, nodes: Vec<SimulatedNode>) -> (Vec<String>, Vec<String>) {
         let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
         let found = simulate_updates(
             &spec,
@@ -614,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_in_their_windows() {
+    fn forecasts_one_update_at_a_time_within_the_windows() {
         let run = |minutes: &str| json!({ "transaction": "0123456789abcdef", "startedAt": "2026-10-01T01:00:00Z", "finishedAt": format!("2026-10-01T01:{minutes}:00Z"), "packages": 1, "patches": 0, "rebooted": false });
         let nodes = || {
             vec![
@@ -637,10 +662,10 @@ mod tests {
                 ),
             ]
         };
-        let (at_once, waiting) = said(json!({ "bannedPackages": ["old-1-1.noarch"] }), nodes());
+        let (at_once, waiting) = forecast(json!({ "bannedPackages": ["old-1-1.noarch"] }), nodes());
         assert_eq!(waiting, ["h5 NotSupported", "h6 Banned"]);
         let window = json!([{ "schedule": "0 1 * * *", "duration": "30m" }]);
-        let (later, _) = said(
+        let (later, _) = forecast(
             json!({ "maintenanceWindows": window, "bannedPackages": ["old-1-1.noarch"] }),
             nodes(),
         );
@@ -653,7 +678,7 @@ mod tests {
         h1 22 01:20-22 01:40 1 IfNeeded
         h4 23 01:00-23 01:19 0 Yes
         "#);
-        let (planned, waiting) = said(json!({ "suspend": true }), nodes());
+        let (planned, waiting) = forecast(json!({ "suspend": true }), nodes());
         assert_eq!(
             (planned, waiting.first().map(String::as_str)),
             (vec![], Some("h1 ClusterSuspended"))
@@ -661,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_are_cut() {
+    fn truncates_the_forecast_for_many_nodes() {
         let nodes = (0..120)
             .map(|n| node(&format!("n{n:03}"), false, &json!({})))
             .collect();
@@ -675,38 +700,38 @@ mod tests {
             "2026-11-21T12:00:00Z".parse().unwrap(),
         );
         assert!(
-            found.more && (NODES..120).contains(&found.planned.len()),
+            found.more && (MAX_PLANNED_UPDATES..120).contains(&found.planned.len()),
             "{}",
             found.planned.len()
         );
     }
 
     #[test]
-    fn a_node_that_does_not_come_back_is_not_followed_minute_by_minute() {
+    fn an_unready_node_is_not_simulated_minute_by_minute() {
         for (phase, steps) in [("Verifying", 2), ("Broken", 1)] {
-            let mut away = node("h1", false, &json!({}));
-            away.ready = false;
+            let mut unready = node("h1", false, &json!({}));
+            unready.ready = false;
             let transaction = json!({
                 "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never", "startedAt": "2026-11-21T11:00:00Z",
                 "phase": phase, "since": "2026-11-21T11:50:00Z", "hostModified": true,
                 "deadline": if phase == "Verifying" { json!("2026-11-21T12:10:00Z") } else { Value::Null },
             });
-            away.update.as_mut().unwrap().spec.transaction =
+            unready.update.as_mut().unwrap().spec.transaction =
                 serde_json::from_value(transaction).unwrap();
             let spec = UpdateManagerSpec::default();
             let mut simulation = Simulation {
                 spec: &spec,
                 holds: Vec::new(),
-                standings: GroupStandings::default(),
-                nodes: vec![away, node("h2", false, &json!({}))],
+                standings: RolloutStatuses::default(),
+                nodes: vec![unready, node("h2", false, &json!({}))],
                 locks: vec![UpdateSlot {
                     number: 0,
                     node: "h1".into(),
                     uid: "uid-h1".into(),
                 }],
-                looks: BTreeMap::new(),
+                drain_observations: BTreeMap::new(),
                 jobs: BTreeMap::new(),
-                usual: AT_FIRST,
+                default_duration: DEFAULT_DURATION,
                 now: "2026-11-21T12:00:00Z".parse().unwrap(),
                 planned: Vec::new(),
             };

@@ -1,4 +1,4 @@
-//! A stage that failed keeps those after it from starting.
+//! Prevents later stages from starting after a stage has failed.
 
 use super::backoff;
 use super::context::PlanContext;
@@ -8,34 +8,35 @@ use crate::api::{NodeUpdateSpec, Phase};
 /// A stage whose updates failed on too many nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailedStage {
-    /// Which.
+    /// The update stage (fast, slow or stable) in which too many nodes failed.
     pub stage: UpdateStage,
-    /// Nodes whose last update failed, and that still need it.
+    /// Number of nodes in the failed stage that were harmed by their last update and have not
+    /// recovered.
     pub failed: usize,
-    /// The stage's nodes.
+    /// Total number of nodes in the failed update stage.
     pub nodes: usize,
-    /// So many failures are enough.
+    /// Number of failed nodes at which the stage counts as failed (`stageFailureThreshold`).
     pub limit: usize,
 }
 
 /// Returns true if the last update harmed a node that has not recovered. A node without a due
 /// update no longer counts, for example because the harmful packages are now banned.
 pub(super) fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
-    let now = spec.transaction.as_ref();
-    now.is_some_and(|t| {
+    let transaction = spec.transaction.as_ref();
+    transaction.is_some_and(|t| {
         t.phase == Phase::Broken
             || t.failure
                 .as_ref()
-                .is_some_and(|f| backoff::is_harm(&f.reason))
+                .is_some_and(|f| backoff::is_harmful(&f.reason))
     }) || (spec
         .retry
         .as_ref()
-        .is_some_and(|r| backoff::is_harm(&r.failure.reason))
+        .is_some_and(|r| backoff::is_harmful(&r.failure.reason))
         && is_due)
 }
 
-/// Stages in which too many nodes failed. `harmed` has each node's stage, and whether its last
-/// update did harm.
+/// Returns the stages in which too many nodes failed. `harmed` yields the stage of each node, and
+/// whether the last update harmed the node.
 pub(super) fn failed_stages(
     ctx: &PlanContext<'_, '_>,
     harmed: impl Iterator<Item = (UpdateStage, bool)>,
@@ -52,10 +53,10 @@ pub(super) fn failed_stages(
             count.failed += usize::from(harmed);
         }
     }
-    let share = ctx.spec.stage_failure_threshold;
+    let threshold = ctx.spec.stage_failure_threshold;
     counts
         .map(|c| FailedStage {
-            limit: share.count_of(c.nodes).min(c.nodes).max(1),
+            limit: threshold.count_of(c.nodes).min(c.nodes).max(1),
             ..c
         })
         .into_iter()
@@ -63,7 +64,7 @@ pub(super) fn failed_stages(
         .collect()
 }
 
-/// True if `stage` comes after one that failed.
+/// Returns true if `stage` is later than a failed stage.
 pub(super) fn follows_failed_stage(failed: &[FailedStage], stage: UpdateStage) -> bool {
     failed.iter().any(|f| f.stage < stage)
 }

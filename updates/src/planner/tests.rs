@@ -1,6 +1,6 @@
-//! A fleet that lives for years: published packages, crashes, failures, joins and leaves, edits of
-//! the spec, a controller that dies between any two writes. What must never happen is looked for at
-//! each step.
+//! Randomized simulation of a fleet over years. The simulation covers published packages, crashes,
+//! failures, nodes that join and leave, spec changes, and a controller that crashes between any two
+//! writes. The safety invariants are checked at every step.
 
 mod cases;
 mod fleet;
@@ -8,88 +8,89 @@ mod groups;
 
 use proptest::prelude::*;
 
-use self::fleet::{Fleet, Kind};
+use self::fleet::{Fleet, Scenario};
 
-/// Lives for a while, then is left in peace: everyone is updated in the end.
-fn live(seed: u64, kind: Kind) {
-    let mut fleet = Fleet::new(seed, kind);
+/// Injects random events into a fleet, then stops the events and checks that every node is
+/// eventually updated.
+fn simulate(seed: u64, scenario: Scenario) {
+    let mut fleet = Fleet::new(seed, scenario);
     for _ in 0..1500 {
-        fleet.disturb();
+        fleet.inject_event();
         fleet.step();
     }
-    fleet.leave_in_peace();
-    // a Plan takes each node's turn once more
-    for _ in 0..if kind.plans { 12_000 } else { 6000 } {
+    fleet.stop_faults();
+    // With upgrade Plans, every node needs one additional update.
+    for _ in 0..if scenario.plans { 12_000 } else { 6000 } {
         fleet.step();
         if fleet.is_done() {
-            return fleet.check_the_end();
+            return fleet.check_final_state();
         }
     }
-    panic!("not done in the end: {}", fleet.shown());
+    panic!("the fleet did not converge: {}", fleet.debug_dump());
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 5, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_life_with_bans_of_whole_transactions(seed: u64) {
-        live(seed, Kind::default());
+    fn fleet_converges_with_bans_of_entire_transactions(seed: u64) {
+        simulate(seed, Scenario::default());
     }
 
     #[test]
-    fn a_life_with_approvals(seed: u64) {
-        live(seed, Kind { manual: true, ..Kind::default() });
+    fn fleet_converges_with_manual_approval(seed: u64) {
+        simulate(seed, Scenario { manual: true, ..Scenario::default() });
     }
 
     #[test]
-    fn a_life_with_plans(seed: u64) {
-        live(seed, Kind { plans: true, ..Kind::default() });
+    fn fleet_converges_with_upgrade_plans(seed: u64) {
+        simulate(seed, Scenario { plans: true, ..Scenario::default() });
     }
 
     #[test]
-    fn a_life_in_groups_and_racks(seed: u64) {
-        live(seed, Kind { groups: true, ..Kind::default() });
+    fn fleet_converges_with_groups_and_racks(seed: u64) {
+        simulate(seed, Scenario { groups: true, ..Scenario::default() });
     }
 }
 
-/// Simulates every combination of features with the seeds in `LIVES` (default `1..2`). To search
+/// Simulates every combination of features with the seeds in `SEEDS` (default `1..2`). To search
 /// for rare failures, run
-/// `LIVES=0..250 cargo test --config profile.dev.package.updates.opt-level=2 -p updates --lib -- many_lives --nocapture`.
+/// `SEEDS=0..250 cargo test --config profile.dev.package.updates.opt-level=2 -p updates --lib -- fleet_converges_in_all_scenarios --nocapture`.
 #[test]
-fn many_lives() {
-    let lives = std::env::var("LIVES").unwrap_or_else(|_| "1..2".into());
-    let (first, end) = lives.split_once("..").expect("LIVES=0..50");
+fn fleet_converges_in_all_scenarios() {
+    let range = std::env::var("SEEDS").unwrap_or_else(|_| "1..2".into());
+    let (first, end) = range.split_once("..").expect("SEEDS=0..50");
     let (first, end): (u64, u64) = (first.parse().unwrap(), end.parse().unwrap());
-    let kinds = std::array::from_fn::<_, 8, _>(|n| Kind {
+    let scenarios = std::array::from_fn::<_, 8, _>(|n| Scenario {
         manual: n & 1 != 0,
         plans: n & 2 != 0,
         groups: n & 4 != 0,
     });
-    let lives =
-        (first..end).flat_map(|n| kinds.map(|kind| (n.wrapping_mul(0x9E37_79B9_7F4A_7C15), kind)));
-    let bad = lives.filter(|(seed, kind)| {
-        let is_bad = std::panic::catch_unwind(|| live(*seed, *kind)).is_err();
-        if is_bad {
-            println!("that was {seed}, {kind:?}");
+    let runs = (first..end)
+        .flat_map(|n| scenarios.map(|scenario| (n.wrapping_mul(0x9E37_79B9_7F4A_7C15), scenario)));
+    let failures = runs.filter(|(seed, scenario)| {
+        let has_failed = std::panic::catch_unwind(|| simulate(*seed, *scenario)).is_err();
+        if has_failed {
+            println!("failed with seed {seed}, {scenario:?}");
         }
-        is_bad
+        has_failed
     });
-    assert_eq!(bad.count(), 0);
+    assert_eq!(failures.count(), 0);
 }
 
-/// Five servers and a hundred others, whose updates are all due.
-fn hundred() -> Fleet {
+/// Returns a simulated fleet of 5 servers and 100 agent nodes, with updates due on every node.
+fn large_fleet() -> Fleet {
     Fleet::large(105, 3, false)
 }
 
 #[test]
-fn who_starts_and_why_the_others_wait() {
-    let decided = |edit: &str| {
-        let mut fleet = hundred();
+fn reports_which_nodes_start_and_why_the_others_wait() {
+    let decide = |edit: &str| {
+        let mut fleet = large_fleet();
         fleet.edit(|spec| *spec = serde_json::from_str(edit).unwrap());
         format!("{edit}: {}", fleet.decided())
     };
-    let said = [
+    let decisions = [
         r"{}",
         r#"{"maxUnavailable":"3%"}"#,
         r#"{"maintenanceWindows":[{"schedule":"0 1 * * *","duration":"1h"}]}"#,
@@ -101,8 +102,8 @@ fn who_starts_and_why_the_others_wait() {
         r#"{"stageDelays":{"fast":101,"slow":101,"stable":99}}"#,
         r#"{"bannedPackages":["package-0-1-1.noarch","package-1-1-1.noarch","package-2-1-1.noarch"]}"#,
     ]
-    .map(decided);
-    insta::assert_snapshot!(said.join("\n"), @r#"
+    .map(decide);
+    insta::assert_snapshot!(decisions.join("\n"), @r#"
     {}: a10 starts in 0, 104 Queued
     {"maxUnavailable":"3%"}: a10 starts in 0, a100 starts in 1, a101 starts in 2, 102 Queued
     {"maintenanceWindows":[{"schedule":"0 1 * * *","duration":"1h"}]}: 105 WindowClosed
@@ -114,14 +115,14 @@ fn who_starts_and_why_the_others_wait() {
     {"stageDelays":{"fast":101,"slow":101,"stable":99}}: a10 starts in 0, 51 Queued, 53 WaitingForStageDelay
     {"bannedPackages":["package-0-1-1.noarch","package-1-1-1.noarch","package-2-1-1.noarch"]}: 105 Banned
     "#);
-    let mut fleet = hundred();
-    fleet.misunderstand();
+    let mut fleet = large_fleet();
+    fleet.invalidate_spec();
     assert_eq!(fleet.decided(), "105 InvalidSpec");
 }
 
 #[test]
-fn a_request_goes_first_and_waits_for_no_window() {
-    let mut fleet = hundred();
+fn a_requested_update_has_priority_and_ignores_windows() {
+    let mut fleet = large_fleet();
     fleet.edit(|spec| {
         spec.maintenance_windows =
             vec![serde_json::from_str(r#"{"schedule":"0 1 * * *","duration":"1h"}"#).unwrap()];
@@ -133,32 +134,32 @@ fn a_request_goes_first_and_waits_for_no_window() {
 }
 
 #[test]
-fn another_server_goes_in_the_turn_of_the_one_with_the_floating_address() {
-    let mut fleet = hundred();
+fn another_server_starts_instead_of_the_server_with_the_vip() {
+    let mut fleet = large_fleet();
     fleet.request("s1");
-    fleet.give_the_vip_to("s1");
+    fleet.move_vip_to("s1");
     assert_eq!(
         fleet.decided(),
         "s0 starts in 0, 1 HoldsVirtualIP, 103 Queued"
     );
 }
 
-/// Not a test of speed, which depends on the machine and on what else it does: the shortest is what
-/// a decision costs, by
-/// `cargo test --release -p updates --lib -- how_long_a_decision_takes --ignored --nocapture`
+/// Prints the duration of a planner pass. The test asserts nothing, because the duration depends on
+/// the machine and its load. The shortest duration is the best measure of the cost. Run `cargo test
+/// --release -p updates --lib -- benchmark_planner_pass --ignored --nocapture`.
 #[test]
-#[ignore = "prints how long a decision takes"]
-fn how_long_a_decision_takes() {
-    for (words, young) in [
+#[ignore = "prints the duration of a planner pass"]
+fn benchmark_planner_pass() {
+    for (description, recent) in [
         ("all are due", false),
-        ("all have 200 that are too young", true),
+        ("all have 200 updates within their delay", true),
     ] {
-        let mut fleet = Fleet::large(5000, 200, young);
+        let mut fleet = Fleet::large(5000, 200, recent);
         fleet.finish_downloads();
-        let mut times: Vec<_> = (0..100).map(|_| fleet.time_of_a_decision()).collect();
+        let mut times: Vec<_> = (0..100).map(|_| fleet.measure_planner_pass()).collect();
         times.sort_unstable();
         println!(
-            "5000 nodes, {words}: shortest {:?}, median {:?}",
+            "5000 nodes, {description}: shortest {:?}, median {:?}",
             times[0], times[50]
         );
     }

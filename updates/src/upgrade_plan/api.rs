@@ -1,4 +1,4 @@
-//! The `Plan` as it is in the API.
+//! The API types of the `Plan` custom resource.
 
 use std::collections::BTreeMap;
 

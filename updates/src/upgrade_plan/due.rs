@@ -1,7 +1,8 @@
-//! Which Plan is due on a node.
+//! Determines which upgrade Plan is due on a node.
 
 use std::collections::BTreeMap;
 
+use cluster::json::{metadata_of, status_of};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -10,84 +11,100 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::digest::release_digest;
-use super::{PlanBackoff, PlanDrain, PlanRun, UpgradePlanSpec, UpgradePlanStatus, node_label};
-use crate::api::DrainSettings;
-use crate::{LabelValue, MarkName, PodSelector};
+use super::metadata::PlanMetadata;
+use super::{PlanDrain, PlanRun, UpgradePlanSpec, UpgradePlanStatus, node_label};
+use crate::api::{DrainSettings, PlanBackoff};
+use crate::{LabelValue, MetadataKey, PodSelector};
 
-/// A Plan never selects a node without this label.
+/// The hostname label of a node. A Plan never selects a node without this label.
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Value of a node's label with which a Plan leaves it alone.
+/// The value of a Plan's node label that excludes the node from the Plan.
 const DISABLED: &str = "disabled";
 
-/// A Plan as it is in the API.
+/// An upgrade Plan as read from the Kubernetes API.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ObservedPlan {
-    /// Namespace.
+    /// The namespace of the Plan.
     pub namespace: String,
-    /// Name.
+    /// The name of the Plan.
     pub name: String,
-    /// All of the object.
+    /// The complete Plan object as JSON.
     pub object: Value,
-    /// Spec, or the reason why it is not understood.
+    /// The spec of the Plan, or the error message if the spec cannot be parsed.
     pub spec: Result<UpgradePlanSpec, String>,
-    /// Status that it has.
+    /// The current status of the Plan. Empty if the status is missing or cannot be parsed.
     pub status: UpgradePlanStatus,
 }
 
-/// Release that a Plan brings to its nodes.
+/// The version and hash that an upgrade Plan applies to the selected nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlanRelease {
-    /// Version, as a tag of an image has it.
+    /// The resolved version of the upgrade Plan in the form of an image tag, with `+` replaced by
+    /// `-`.
     pub version: String,
-    /// Hash of all that makes the release.
+    /// The hash of the version, service account and Secrets of the Plan, and of the fields listed
+    /// in the annotation `upgrade.cattle.io/digest`.
     pub hash: String,
 }
 
 impl PlanRelease {
-    /// A text with the release in the place of its variables.
+    /// Returns `text` with `$(LATEST_VERSION)` and `$(LATEST_HASH)` replaced by the release's
+    /// values.
     fn expand(&self, text: &str) -> String {
         text.replace("$(LATEST_VERSION)", &self.version)
             .replace("$(LATEST_HASH)", &self.hash)
     }
 }
 
-/// Reason why a Plan has no release.
+/// The reason why the release of an upgrade Plan cannot be determined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlanProblem {
-    /// The spec cannot be, and why.
+    /// The spec of the upgrade Plan is invalid or refers to a missing Secret. Contains the error
+    /// message.
     Invalid(String),
-    /// The newest version cannot be found out, and why.
+    /// The version of the upgrade Plan cannot be resolved, because the channel query failed or the
+    /// spec sets neither a version nor a channel. Contains the error message.
     Unresolved(String),
-    /// The channel has not been asked yet.
+    /// The version of the upgrade Plan is not known yet, because the Plan's release channel has not
+    /// been queried.
     Awaited,
 }
 
-/// A Plan that is due on a node.
+/// An upgrade Plan that is ready to run on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuePlan {
-    /// Part of the Plan that the node's update will keep.
+    /// The parts of the Plan that are stored in the node's update transaction.
     pub run: PlanRun,
-    /// Number of nodes on which it may be under way at once.
+    /// The maximum number of nodes on which the Plan may run at the same time.
     pub concurrency: u32,
 }
 
 impl ObservedPlan {
-    /// Reads a Plan; one that was written by another version of its API may say anything.
+    /// Parses a Plan object. Tolerates unexpected content, because the object may have been written
+    /// for another version of the API.
     pub fn from_object(object: Value) -> Self {
+        let metadata: PlanMetadata = metadata_of(&object);
         Self {
-            namespace: metadata_text(&object, "namespace"),
-            name: metadata_text(&object, "name"),
+            namespace: metadata.namespace,
+            name: metadata.name,
             spec: UpgradePlanSpec::deserialize(&object["spec"]).map_err(|e| e.to_string()),
-            status: UpgradePlanStatus::deserialize(&object["status"]).unwrap_or_default(),
+            status: status_of::<UpgradePlanStatus>(&object),
             object,
         }
     }
 
-    /// Release of the Plan. `secrets` are the digests of the Secrets in its namespace, by name;
-    /// `channel` is what a URL said last.
+    /// Returns true if the Plan has a deletion timestamp.
+    pub fn is_being_deleted(&self) -> bool {
+        let metadata: PlanMetadata = metadata_of(&self.object);
+        metadata.deletion_timestamp.is_some()
+    }
+
+    /// Resolves the version and hash of the Plan. `secrets` maps the names of the Secrets in the
+    /// Plan's namespace to digests. `channel` returns the latest result for a channel URL, or
+    /// `None` if the URL has not been queried yet.
     ///
     /// # Errors
-    /// Why it has none.
+    /// Fails if the spec is invalid, a Secret is missing, or the version is not resolved.
     pub fn release(
         &self,
         secrets: &BTreeMap<String, String>,
@@ -98,36 +115,29 @@ impl ObservedPlan {
             .as_ref()
             .map_err(|e| PlanProblem::Invalid(e.clone()))?;
         validate(spec).map_err(PlanProblem::Invalid)?;
-        let counted = spec.secrets.iter().filter(|secret| !secret.ignore_updates);
-        let digests: Vec<String> = counted
+        let tracked = spec.secrets.iter().filter(|secret| !secret.ignore_updates);
+        let digests: Vec<String> = tracked
             .map(|s| find_digest(secrets, &s.name))
             .collect::<Result<_, _>>()?;
         let version = match (spec.version.as_str(), spec.channel.as_str()) {
             ("", "") => {
-                let why = "either version or channel is required";
-                return Err(PlanProblem::Unresolved(why.into()));
+                let message = "either version or channel is required";
+                return Err(PlanProblem::Unresolved(message.into()));
             }
             ("", url) => channel(url)
                 .ok_or(PlanProblem::Awaited)?
                 .map_err(PlanProblem::Unresolved)?,
             (version, _) => version.to_owned(),
         };
-        // a tag of an image has no plus
+        // An image tag cannot contain `+`.
         let version = version.replace('+', "-");
         let hash = release_digest(&self.object, &version, digests.into_iter());
         Ok(PlanRelease { version, hash })
     }
 }
 
-/// Text of a field of an object's metadata; empty where there is none.
-fn metadata_text(object: &Value, field: &str) -> String {
-    object["metadata"][field]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned()
-}
-
-/// Digest of a Secret that a Plan names.
+/// Returns the digest of the named Secret of an upgrade Plan from `secrets`. Fails if the Secret
+/// does not exist.
 fn find_digest(secrets: &BTreeMap<String, String>, name: &str) -> Result<String, PlanProblem> {
     secrets
         .get(name)
@@ -135,7 +145,9 @@ fn find_digest(secrets: &BTreeMap<String, String>, name: &str) -> Result<String,
         .ok_or_else(|| PlanProblem::Invalid(format!("Secret {name} not found")))
 }
 
-/// The first of these Plans that is due on a node with these labels. `backoffs` are the node's.
+/// Returns the first Plan that is due on a node with the given labels and backoffs. A Plan is due
+/// if the node is selected and lacks the release, no backoff applies, the Plan's window is open,
+/// and the concurrency is not 0.
 pub fn due_plan<'p>(
     plans: impl Iterator<Item = (&'p ObservedPlan, &'p PlanRelease)>,
     labels: &BTreeMap<String, String>,
@@ -159,7 +171,7 @@ pub fn due_plan<'p>(
         })
 }
 
-/// True if a Plan's release failed on a node, and is not to be tried again yet.
+/// Returns true if the Plan's release failed on a node and the backoff has not expired yet.
 fn is_in_backoff(
     plan: &ObservedPlan,
     release: &PlanRelease,
@@ -171,30 +183,30 @@ fn is_in_backoff(
     })
 }
 
-/// True if a Plan is for a node with these labels, which does not have its release.
+/// Returns true if the Plan selects a node with the given labels and the node lacks the release.
 pub(super) fn is_outstanding(
     plan: &ObservedPlan,
     release: &PlanRelease,
     labels: &BTreeMap<String, String>,
 ) -> bool {
     let Ok(spec) = &plan.spec else { return false };
-    let has = labels.get(&node_label(&plan.name));
+    let applied_hash = labels.get(&node_label(&plan.name));
     labels.contains_key(HOSTNAME)
-        && has.is_none_or(|hash| hash != DISABLED && *hash != release.hash)
+        && applied_hash.is_none_or(|hash| hash != DISABLED && *hash != release.hash)
         && spec
             .node_selector
             .as_ref()
             .is_some_and(|selector| selects_labels(selector, labels))
 }
 
-/// True if a selector is valid, and finds a node with these labels.
+/// Returns true if the selector is valid and matches the given node labels.
 fn selects_labels(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(labels))
 }
 
 fn plan_run(plan: &ObservedPlan, spec: &UpgradePlanSpec, release: &PlanRelease) -> PlanRun {
-    let more = spec.post_complete_labels.iter();
-    let mut labels: BTreeMap<_, _> = more
+    let extra_labels = spec.post_complete_labels.iter();
+    let mut labels: BTreeMap<_, _> = extra_labels
         .map(|(name, value)| (name.clone(), release.expand(value)))
         .collect();
     labels.insert(node_label(&plan.name), release.hash.clone());
@@ -237,14 +249,17 @@ fn validate(spec: &UpgradePlanSpec) -> Result<(), String> {
             version: "v1".into(),
             hash: "a".into(),
         };
-        let bad = |e: cluster::InvalidInput| format!("postCompleteLabels: {e}");
-        name.parse::<MarkName>().map_err(bad)?;
-        release.expand(value).parse::<LabelValue>().map_err(bad)?;
+        let to_message = |e: cluster::InvalidInput| format!("postCompleteLabels: {e}");
+        name.parse::<MetadataKey>().map_err(to_message)?;
+        release
+            .expand(value)
+            .parse::<LabelValue>()
+            .map_err(to_message)?;
     }
     Ok(())
 }
 
-/// The same rules as the `UpdateManager` has them.
+/// Converts the drain settings of a Plan to the drain settings type of the `UpdateManager`.
 fn drain_settings(drain: &PlanDrain) -> Result<DrainSettings, String> {
     if drain.delete_emptydir_data.is_some() && drain.delete_local_data.is_some() {
         return Err("drain: deleteEmptydirData and deleteLocalData are mutually exclusive".into());
@@ -265,7 +280,8 @@ fn drain_settings(drain: &PlanDrain) -> Result<DrainSettings, String> {
     })
 }
 
-/// Returns `None` if the drain evicts all pods. An empty label selector matches every pod.
+/// Returns the selector for the pods that the drain of an upgrade Plan evicts, or `None` if the
+/// drain evicts all pods. An empty label selector matches every pod.
 fn pod_selector(drain: &PlanDrain) -> Result<Option<PodSelector>, String> {
     let selector = drain.pod_selector.clone().unwrap_or_default();
     let selector = Selector::try_from(selector).map_err(|e| e.to_string())?;
@@ -284,11 +300,11 @@ fn drain_timeout(drain: &PlanDrain) -> Result<Option<SignedDuration>, String> {
             parse_duration(text).map_err(|e| format!("drain.timeout: {e}"))?
         }
     };
-    // 0 is kubectl's "for ever"
+    // In kubectl, 0 means no timeout.
     Ok(Some(time).filter(|time| !time.is_zero()))
 }
 
-/// A duration as Go writes it: 1h30m.
+/// Parses a non-negative duration in Go syntax, e.g. `1h30m`. An empty string means zero.
 fn parse_duration(text: &str) -> Result<SignedDuration, String> {
     let time = match text {
         "" | "0" => Ok(SignedDuration::ZERO),
@@ -313,8 +329,9 @@ pub(super) mod tests {
     use super::*;
     use crate::api::{Reason, UpdateBackoff, UpdateFailure};
 
-    /// As system-upgrade-controller's own examples have it for agents.
-    pub(in super::super) fn plan(name: &str, more: &Value) -> ObservedPlan {
+    /// Returns an upgrade Plan for tests, based on system-upgrade-controller's example for agent
+    /// nodes. The fields of `overrides` replace fields of the spec.
+    pub(in super::super) fn plan(name: &str, overrides: &Value) -> ObservedPlan {
         let mut spec = json!({
             "concurrency": 2,
             "version": "v1.37.3+k3s1",
@@ -327,7 +344,7 @@ pub(super) mod tests {
             "drain": { "force": true, "skipWaitForDeleteTimeout": 60 },
             "upgrade": { "image": "rancher/k3s-upgrade" },
         });
-        for (key, value) in more.as_object().unwrap() {
+        for (key, value) in overrides.as_object().unwrap() {
             spec[key] = value.clone();
         }
         ObservedPlan::from_object(
@@ -335,10 +352,11 @@ pub(super) mod tests {
         )
     }
 
-    pub(in super::super) fn labels(more: &[(&str, &str)]) -> BTreeMap<String, String> {
-        let own = [(HOSTNAME, "h1"), ("k3s-upgrade", "agent")];
-        own.iter()
-            .chain(more)
+    pub(in super::super) fn labels(extra: &[(&str, &str)]) -> BTreeMap<String, String> {
+        let defaults = [(HOSTNAME, "h1"), ("k3s-upgrade", "agent")];
+        defaults
+            .iter()
+            .chain(extra)
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect()
     }
@@ -378,8 +396,8 @@ pub(super) mod tests {
         assert_eq!(drain.skip_wait_for_delete_timeout_seconds, Some(60));
         let label = node_label("k3s-agent");
         assert_eq!(found.run.labels[&label], release.hash);
-        for has in [release.hash.as_str(), "disabled"] {
-            assert!(due(&labels(&[(&label, has)]), &[]).is_none(), "{has}");
+        for value in [release.hash.as_str(), "disabled"] {
+            assert!(due(&labels(&[(&label, value)]), &[]).is_none(), "{value}");
         }
         assert!(due(&labels(&[(&label, "older")]), &[]).is_some());
         assert!(due(&labels(&[("k3s-upgrade", "false")]), &[]).is_none());
@@ -408,32 +426,32 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_plan_that_cannot_be_says_why() {
-        let why = |more: Value| {
-            let plan = plan("p", &more);
+    fn an_invalid_or_unresolved_plan_reports_the_reason() {
+        let problem = |overrides: Value| {
+            let plan = plan("p", &overrides);
             let channel = |_: &str| Some(Err("connection refused".to_owned()));
             match plan.release(&BTreeMap::new(), channel) {
                 Ok(release) => panic!("{release:?}"),
-                Err(PlanProblem::Invalid(why)) => format!("invalid: {why}"),
-                Err(PlanProblem::Unresolved(why)) => format!("unresolved: {why}"),
+                Err(PlanProblem::Invalid(message)) => format!("invalid: {message}"),
+                Err(PlanProblem::Unresolved(message)) => format!("unresolved: {message}"),
                 Err(PlanProblem::Awaited) => "awaited".into(),
             }
         };
         let both = json!({ "deleteEmptydirData": true, "deleteLocalData": true });
-        let said = [
-            why(json!({ "version": "" })),
-            why(json!({ "version": "", "channel": "https://example.com" })),
-            why(json!({ "upgrade": {} })),
-            why(json!({ "secrets": [{ "name": "s" }] })),
-            why(json!({ "drain": both })),
-            why(json!({ "drain": { "timeout": "soon" } })),
-            why(json!({ "window": { "days": ["someday"] } })),
-            why(json!({ "postCompleteDelay": "-5s" })),
-            why(
+        let problems = [
+            problem(json!({ "version": "" })),
+            problem(json!({ "version": "", "channel": "https://example.com" })),
+            problem(json!({ "upgrade": {} })),
+            problem(json!({ "secrets": [{ "name": "s" }] })),
+            problem(json!({ "drain": both })),
+            problem(json!({ "drain": { "timeout": "soon" } })),
+            problem(json!({ "window": { "days": ["someday"] } })),
+            problem(json!({ "postCompleteDelay": "-5s" })),
+            problem(
                 json!({ "nodeSelector": { "matchExpressions": [{ "key": "a", "operator": "Is" }] } }),
             ),
         ];
-        insta::assert_snapshot!(said.join("\n"), @"
+        insta::assert_snapshot!(problems.join("\n"), @"
         unresolved: either version or channel is required
         unresolved: connection refused
         invalid: upgrade.image is required

@@ -1,7 +1,8 @@
-//! The Jobs that carry a Plan out on a node.
+//! Builds the Jobs that run an upgrade Plan on a node.
 
 use std::collections::BTreeMap;
 
+use cluster::json::metadata_of;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
     Affinity, Capabilities, Container, DownwardAPIVolumeFile, DownwardAPIVolumeSource, EnvVar,
@@ -10,30 +11,36 @@ use k8s_openapi::api::core::v1::{
     SecurityContext, Toleration, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde_json::{Map, Value};
 
+use super::metadata::PlanMetadata;
 use super::{GROUP, ObservedPlan, PlanContainer, PlanRun, PlanSecret, PlanVolume, node_label};
 
-/// Seconds that a Job may take unless the Plan says otherwise; and for which it is kept when it has
-/// ended (system-upgrade-controller's own manifest).
-const DEADLINE: i64 = 900;
-const KEPT: i32 = 900;
-/// Number of failed pods with which a Job goes on: one that reboots its host loses its pod (the
-/// same).
-const FAILURES: i32 = 99;
-/// Folder of the Secrets whose place a Plan does not say.
-const SECRETS: &str = "/run/system-upgrade/secrets";
+/// The default `activeDeadlineSeconds` of an upgrade Plan's Jobs, from system-upgrade-controller's
+/// manifest.
+const DEFAULT_DEADLINE_SECONDS: i64 = 900;
+/// The `ttlSecondsAfterFinished` of an upgrade Plan's Jobs, from system-upgrade-controller's
+/// manifest.
+const TTL_SECONDS_AFTER_FINISHED: i32 = 900;
+/// The `backoffLimit` of an upgrade Plan's Jobs, from system-upgrade-controller's manifest. The
+/// limit is high because a Job that reboots the host loses its pod.
+const BACKOFF_LIMIT: i32 = 99;
+/// The directory in an upgrade Plan's container under which Secrets without an absolute mount path
+/// are mounted.
+const SECRETS_DIRECTORY: &str = "/run/system-upgrade/secrets";
 
-/// Which of a Plan's containers a Job runs.
+/// The choice of which container of an upgrade Plan a Job runs: `prepare` or `upgrade`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlanStage {
-    /// `prepare`: nothing happens to the node yet.
+    /// The `prepare` container, which runs before the node is cordoned, drained or upgraded.
     Prepare,
-    /// `upgrade`.
+    /// The `upgrade` container, which upgrades the node.
     Upgrade,
 }
 
 impl PlanStage {
-    /// Name of its container, as the Plan has it.
+    /// Returns the name of the upgrade Plan's container, `prepare` or `upgrade`, which is also the
+    /// field name in the Plan's spec.
     pub fn name(self) -> &'static str {
         match self {
             Self::Prepare => "prepare",
@@ -56,7 +63,8 @@ pub fn plan_job(
         PlanStage::Prepare => spec.prepare.as_ref()?,
         PlanStage::Upgrade => &spec.upgrade,
     };
-    let mut labels = own_metadata(plan, "labels");
+    let plan_metadata: PlanMetadata = metadata_of(&plan.object);
+    let mut labels = inherited_metadata(&plan_metadata.labels);
     labels.extend(
         [
             ("controller", "smartup"),
@@ -70,7 +78,7 @@ pub fn plan_job(
     labels.insert(node_label(&plan.name), run.hash.clone());
     let metadata = ObjectMeta {
         labels: Some(labels),
-        annotations: Some(own_metadata(plan, "annotations")),
+        annotations: Some(inherited_metadata(&plan_metadata.annotations)),
         ..ObjectMeta::default()
     };
     let unschedulable = Toleration {
@@ -85,10 +93,10 @@ pub fn plan_job(
         host_network: Some(true),
         dns_policy: Some("ClusterFirstWithHostNet".into()),
         restart_policy: Some("Never".into()),
-        affinity: Some(on_node(node)),
+        affinity: Some(node_name_affinity(node)),
         tolerations: Some([vec![unschedulable], spec.tolerations.clone()].concat()),
-        service_account_name: filled(&spec.service_account_name),
-        priority_class_name: filled(&spec.priority_class_name),
+        service_account_name: non_empty(&spec.service_account_name),
+        priority_class_name: non_empty(&spec.priority_class_name),
         image_pull_secrets: Some(spec.image_pull_secrets.clone()),
         volumes: Some(volumes(&spec.secrets, &container.volumes)),
         containers: vec![job_container(container, run, stage, &spec.secrets)],
@@ -101,12 +109,12 @@ pub fn plan_job(
             ..metadata.clone()
         },
         spec: Some(JobSpec {
-            backoff_limit: Some(FAILURES),
-            ttl_seconds_after_finished: Some(KEPT),
+            backoff_limit: Some(BACKOFF_LIMIT),
+            ttl_seconds_after_finished: Some(TTL_SECONDS_AFTER_FINISHED),
             active_deadline_seconds: match spec.job_active_deadline_secs {
                 Some(0) => None,
                 Some(seconds) if seconds > 0 => Some(seconds),
-                _ => Some(DEADLINE),
+                _ => Some(DEFAULT_DEADLINE_SECONDS),
             },
             template: PodTemplateSpec {
                 metadata: Some(metadata),
@@ -118,15 +126,14 @@ pub fn plan_job(
     })
 }
 
-fn filled(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// Labels or annotations of the Plan that its Jobs have, too: those that are nobody's tools'.
-fn own_metadata(plan: &ObservedPlan, kind: &str) -> BTreeMap<String, String> {
-    let all = plan.object["metadata"][kind].as_object();
-    all.into_iter()
-        .flatten()
+/// Returns the labels or annotations that Jobs inherit from the Plan. Omits keys that contain
+/// `cattle.io/` or `kubectl.kubernetes.io/`, which belong to tools.
+fn inherited_metadata(all: &Map<String, Value>) -> BTreeMap<String, String> {
+    all.iter()
         .filter(|(name, _)| {
             !name.contains("cattle.io/") && !name.contains("kubectl.kubernetes.io/")
         })
@@ -134,9 +141,9 @@ fn own_metadata(plan: &ObservedPlan, kind: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Pins a pod to a node by name. A label is not safe for this purpose, because any kubelet can give
-/// its own node the hostname label of another node.
-fn on_node(node: &str) -> Affinity {
+/// Returns a node affinity that pins a pod to a node by name. A label is not safe for this purpose,
+/// because any kubelet can give its own node the hostname label of another node.
+fn node_name_affinity(node: &str) -> Affinity {
     let has_name = NodeSelectorRequirement {
         key: "metadata.name".into(),
         operator: "In".into(),
@@ -173,7 +180,7 @@ fn job_container(
     }
     let volumes = container.volumes.iter();
     mounts.extend(volumes.map(|volume| volume_mount(&volume.name, &volume.destination, false)));
-    let root = SecurityContext {
+    let privileged_context = SecurityContext {
         privileged: Some(true),
         capabilities: Some(Capabilities {
             add: Some(vec!["CAP_SYS_BOOT".into()]),
@@ -193,13 +200,12 @@ fn job_container(
         volume_mounts: Some(mounts),
         security_context: match stage {
             PlanStage::Prepare => security_context,
-            PlanStage::Upgrade => security_context.or(Some(root)),
+            PlanStage::Upgrade => security_context.or(Some(privileged_context)),
         },
         ..Container::default()
     }
 }
 
-/// Mount of a volume in a Job's container.
 fn volume_mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
     VolumeMount {
         name: name.into(),
@@ -209,21 +215,22 @@ fn volume_mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
     }
 }
 
-/// Folder in which a Job's container finds a Secret.
+/// Returns the mount path of a Secret in a Job's container.
 fn secret_path(secret: &PlanSecret) -> String {
     match secret.path.as_str() {
-        "" => format!("{SECRETS}/{}", secret.name),
+        "" => format!("{SECRETS_DIRECTORY}/{}", secret.name),
         path if path.starts_with('/') => path.to_owned(),
-        path => format!("{SECRETS}/{path}"),
+        path => format!("{SECRETS_DIRECTORY}/{path}"),
     }
 }
 
-/// Name of the volume of a Plan's Secret: the Secret's own may be none that a volume can have.
+/// Returns the volume name for the Secret at the given index. The name of a Secret is not always a
+/// valid volume name.
 fn secret_volume_name(number: usize) -> String {
     format!("secret-{number}")
 }
 
-fn volumes(secrets: &[PlanSecret], folders: &[PlanVolume]) -> Vec<Volume> {
+fn volumes(secrets: &[PlanSecret], directories: &[PlanVolume]) -> Vec<Volume> {
     let info = Volume {
         name: "pod-info".into(),
         downward_api: Some(DownwardAPIVolumeSource {
@@ -241,14 +248,13 @@ fn volumes(secrets: &[PlanSecret], folders: &[PlanVolume]) -> Vec<Volume> {
                 .map(|(n, secret)| secret_volume(n, secret)),
         )
         .chain(
-            folders
+            directories
                 .iter()
                 .map(|v| host_volume(&v.name, &v.source, None)),
         )
         .collect()
 }
 
-/// Volume of a path on the host.
 fn host_volume(name: &str, path: &str, kind: Option<&str>) -> Volume {
     Volume {
         name: name.into(),
@@ -260,7 +266,6 @@ fn host_volume(name: &str, path: &str, kind: Option<&str>) -> Volume {
     }
 }
 
-/// Volume of a Plan's Secret.
 fn secret_volume(number: usize, secret: &PlanSecret) -> Volume {
     Volume {
         name: secret_volume_name(number),
@@ -274,7 +279,7 @@ fn secret_volume(number: usize, secret: &PlanSecret) -> Volume {
     }
 }
 
-/// File with a field of the pod's metadata.
+/// Returns a downward API file that exposes a field of the pod's metadata.
 fn metadata_file(name: &str) -> DownwardAPIVolumeFile {
     DownwardAPIVolumeFile {
         path: name.into(),
@@ -286,7 +291,7 @@ fn metadata_file(name: &str) -> DownwardAPIVolumeFile {
     }
 }
 
-/// An image that has neither tag nor digest gets this tag.
+/// Appends `tag` to an image reference that has neither a tag nor a digest.
 fn with_tag(image: &str, tag: &str) -> String {
     let name = image.rsplit('/').next().unwrap_or(image);
     if name.contains([':', '@']) {
@@ -307,7 +312,7 @@ fn variables(run: &PlanRun) -> Vec<EnvVar> {
     ]
 }
 
-/// Environment variable with a fixed value.
+/// Returns the environment variable `SYSTEM_UPGRADE_<name>` with a fixed value.
 fn fixed_variable(name: &str, value: &str) -> EnvVar {
     EnvVar {
         name: format!("SYSTEM_UPGRADE_{name}"),
@@ -316,7 +321,7 @@ fn fixed_variable(name: &str, value: &str) -> EnvVar {
     }
 }
 
-/// Environment variable with the value of one of the pod's fields.
+/// Returns the environment variable `SYSTEM_UPGRADE_<name>` with the value of a pod field.
 fn field_variable(name: &str, path: &str) -> EnvVar {
     EnvVar {
         name: format!("SYSTEM_UPGRADE_{name}"),
@@ -338,8 +343,8 @@ mod tests {
     use super::super::due::tests::plan;
     use super::*;
 
-    fn job(more: &Value, stage: PlanStage) -> Option<Value> {
-        let plan = plan("bionic", more);
+    fn job(overrides: &Value, stage: PlanStage) -> Option<Value> {
+        let plan = plan("bionic", overrides);
         let run = PlanRun {
             namespace: "upgrades".into(),
             name: "bionic".into(),
@@ -352,11 +357,11 @@ mod tests {
     }
 
     #[test]
-    fn a_container_finds_what_it_is_used_to() {
-        let more = json!({ "secrets": [
+    fn a_job_is_compatible_with_system_upgrade_controller() {
+        let overrides = json!({ "secrets": [
             { "name": "a.b", "path": "/host/run/system-upgrade/secrets/bionic" }, { "name": "c", "ignoreUpdates": true },
         ] });
-        let job = job(&more, PlanStage::Upgrade).unwrap();
+        let job = job(&overrides, PlanStage::Upgrade).unwrap();
         assert_eq!(job["metadata"]["namespace"], "upgrades");
         assert_eq!(job["spec"]["activeDeadlineSeconds"], 900);
         let pod = &job["spec"]["template"]["spec"];
@@ -397,8 +402,8 @@ mod tests {
         assert_eq!(container["args"], json!(["prepare", "k3s-server"]));
         assert!(container["securityContext"].is_null());
         assert!(job(&json!({ "prepare": null }), PlanStage::Prepare).is_none());
-        let endless = job(&json!({ "jobActiveDeadlineSecs": 0 }), PlanStage::Upgrade).unwrap();
-        assert!(endless["spec"]["activeDeadlineSeconds"].is_null());
+        let no_deadline = job(&json!({ "jobActiveDeadlineSecs": 0 }), PlanStage::Upgrade).unwrap();
+        assert!(no_deadline["spec"]["activeDeadlineSeconds"].is_null());
     }
 
     #[test]

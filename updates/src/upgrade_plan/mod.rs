@@ -1,14 +1,16 @@
-//! Plans of system-upgrade-controller (`upgrade.cattle.io/v1`): what they ask for, where they are
-//! due, the Jobs that carry them out, and their status. Pure.
+//! Support for system-upgrade-controller's Plans (`upgrade.cattle.io/v1`): the API types, node
+//! selection, Jobs and status. This module performs no I/O.
 //!
-//! Fields, labels, variables and folders are that controller's (its `pkg/apis` and `pkg/upgrade`),
-//! so that Plans run unchanged. What differs: its Jobs drain nodes themselves, and here nodes are
-//! drained as for any other update.
+//! Fields, labels, environment variables and directories match `pkg/apis` and `pkg/upgrade` of
+//! system-upgrade-controller, so existing Plans run unchanged. Only the drain differs.
+//! system-upgrade-controller drains a node from within the Job, whereas smartup drains the node as
+//! for any other update.
 
 mod api;
 mod digest;
 mod due;
 mod job;
+mod metadata;
 mod run;
 mod status;
 mod window;
@@ -23,20 +25,21 @@ pub use api::{
 pub use digest::secret_digest;
 pub use due::{DuePlan, ObservedPlan, PlanProblem, PlanRelease, due_plan};
 pub use job::{PlanStage, plan_job};
-pub use run::{PlanBackoff, PlanRun};
+pub use run::PlanRun;
 pub use status::{PlanProgress, plan_status};
 
-/// Namespace of Plans, of their Secrets and Jobs, where nobody names another: that of
-/// system-upgrade-controller's own manifest.
+/// The default namespace of upgrade Plans and their Secrets and Jobs, from
+/// system-upgrade-controller's manifest.
 pub const NAMESPACE: &str = "system-upgrade";
-/// Name of system-upgrade-controller's Deployment there. Where it runs, Plans are its business.
+/// The name of system-upgrade-controller's Deployment. If this Deployment runs in the Plan
+/// namespace, smartup leaves the Plans to system-upgrade-controller.
 pub const FOREIGN_CONTROLLER: &str = "system-upgrade-controller";
-/// The API group of Plans.
+/// The API group of upgrade Plans.
 pub const GROUP: &str = "upgrade.cattle.io";
 
-/// Definition of the `Plan`, for clusters that system-upgrade-controller has not given one. It
-/// fills nothing in: a Plan stays as somebody wrote it.
-pub fn plan_definition() -> Value {
+/// Returns the `Plan` CRD for clusters in which system-upgrade-controller has not installed the
+/// CRD. The schema has no defaults, so the API server stores a Plan as the user wrote it.
+pub fn plan_crd() -> Value {
     fn drop_defaults(schema: &mut Value) {
         match schema {
             Value::Object(fields) => {
@@ -52,8 +55,8 @@ pub fn plan_definition() -> Value {
     definition
 }
 
-/// Label of a node that holds the hash of the Plan's last release that it has; `disabled`: the Plan
-/// leaves the node alone.
+/// Returns the name of the node label that stores the hash of the last applied release of a Plan.
+/// The label value `disabled` excludes the node from the Plan.
 pub fn node_label(plan: &str) -> String {
     format!("plan.{GROUP}/{plan}")
 }

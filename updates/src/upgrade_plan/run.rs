@@ -1,12 +1,12 @@
-//! The part of a Plan that a node's update keeps: all that is needed to bring it to its end,
-//! whatever becomes of the Plan meanwhile.
+//! The parts of an upgrade Plan that are stored in a node's update. The update can therefore finish
+//! even if the Plan is changed or deleted.
 
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{DrainSettings, UpdateBackoff};
+use crate::api::DrainSettings;
 
 /// The parts of an upgrade Plan (`upgrade.cattle.io`) that are needed to finish its run on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -39,16 +39,4 @@ pub struct PlanRun {
     /// Labels to set on the node after a successful upgrade.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-}
-
-/// Backoff for a revision of an upgrade Plan that failed on a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct PlanBackoff {
-    /// Name of the Plan.
-    pub plan: String,
-    /// Hash of the Plan revision that failed. The backoff does not apply to other revisions.
-    pub hash: String,
-    /// Backoff after the last failure.
-    pub backoff: UpdateBackoff,
 }

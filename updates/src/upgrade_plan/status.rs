@@ -1,4 +1,4 @@
-//! The status of a Plan, with system-upgrade-controller's conditions.
+//! Computes the status of an upgrade Plan, with the conditions of system-upgrade-controller.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,23 @@ use super::due::is_outstanding;
 use super::{ObservedPlan, PlanCondition, PlanProblem, PlanRelease, UpgradePlanStatus};
 use crate::api::NodeUpdateSpec;
 
-/// Progress of a Plan's release on its way to the nodes.
+/// The rollout progress of an upgrade Plan's release across all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlanProgress {
-    /// Nodes that are being upgraded.
+    /// The names of the nodes on which the upgrade Plan is currently running.
     applying: Vec<String>,
-    /// Nodes that wait for it.
+    /// The number of selected nodes that still lack the release of the upgrade Plan and are not
+    /// running the Plan.
     waiting: usize,
-    /// Node on which it failed last, and why.
+    /// The name and error message of the last listed node on which the release of the upgrade Plan
+    /// failed, or `None` if the release failed on no node.
     failed: Option<(String, String)>,
 }
 
 impl PlanProgress {
-    /// Of all nodes: their names, labels and updates.
-    pub fn of_nodes<'n>(
+    /// Computes the rollout progress of an upgrade Plan's release from the name, labels and
+    /// `NodeUpdate` spec of every node.
+    pub fn from_nodes<'n>(
         plan: &ObservedPlan,
         release: &PlanRelease,
         nodes: impl Iterator<
@@ -50,26 +53,27 @@ impl PlanProgress {
                 .iter()
                 .find(|known| known.plan == plan.name && known.hash == release.hash);
             if let Some(failed) = failed {
-                let why = failed.backoff.failure.message.clone();
-                progress.failed = Some((name.to_owned(), why));
+                let message = failed.backoff.failure.message.clone();
+                progress.failed = Some((name.to_owned(), message));
             }
         }
         progress
     }
 }
 
-/// Status of a Plan with this release and progress; times stay as they are where nothing changes.
+/// Returns the status of a Plan for the given release and progress. Unchanged conditions keep their
+/// timestamps.
 pub fn plan_status(
     plan: &ObservedPlan,
     release: Result<(&PlanRelease, &PlanProgress), &PlanProblem>,
     now: Timestamp,
 ) -> UpgradePlanStatus {
     let invalid = match release {
-        Err(PlanProblem::Invalid(why)) => Some(why),
+        Err(PlanProblem::Invalid(message)) => Some(message),
         _ => None,
     };
     let validated = match invalid {
-        Some(why) => ("False", "Error", why.clone()),
+        Some(message) => ("False", "Error", message.clone()),
         None => ("True", "PlanIsValid", String::new()),
     };
     let by_version = plan.spec.as_ref().is_ok_and(|s| !s.version.is_empty());
@@ -77,7 +81,7 @@ pub fn plan_status(
         Ok(_) if by_version => ("True", "Version", String::new()),
         Ok(_) => ("True", "Channel", String::new()),
         Err(PlanProblem::Invalid(_)) => ("Unknown", "NotReady", String::new()),
-        Err(PlanProblem::Unresolved(why)) => ("False", "Error", why.clone()),
+        Err(PlanProblem::Unresolved(message)) => ("False", "Error", message.clone()),
         Err(PlanProblem::Awaited) => ("Unknown", "Resolving", String::new()),
     };
     let complete = match release {
@@ -108,7 +112,7 @@ pub fn plan_status(
     UpgradePlanStatus {
         conditions: conditions
             .into_iter()
-            .map(|(name, says)| condition(&plan.status.conditions, name, says, now))
+            .map(|(name, state)| condition(&plan.status.conditions, name, state, now))
             .collect(),
         latest_version: version,
         latest_hash: hash,
@@ -123,12 +127,12 @@ fn describe_progress(
     let idle = plan.spec.as_ref().is_ok_and(|spec| spec.concurrency == 0);
     match progress {
         PlanProgress {
-            failed: Some((node, why)),
+            failed: Some((node, message)),
             ..
         } => (
             "False",
             "JobFailed",
-            format!("the upgrade failed on {node}: {why}"),
+            format!("the upgrade failed on {node}: {message}"),
         ),
         PlanProgress { applying, .. } if !applying.is_empty() => {
             ("False", "SyncJob", String::new())
@@ -153,20 +157,20 @@ fn describe_progress(
 }
 
 fn condition(
-    before: &[PlanCondition],
+    previous: &[PlanCondition],
     name: &str,
     (status, reason, message): (&str, &str, String),
     now: Timestamp,
 ) -> PlanCondition {
-    let known = before.iter().find(|c| c.type_ == name);
+    let existing = previous.iter().find(|c| c.type_ == name);
     let now = now.round(jiff::Unit::Second).unwrap_or(now).to_string();
-    let same = known.filter(|c| c.status == status);
-    let unchanged = same.filter(|c| c.reason == reason && c.message == message);
+    let same_status = existing.filter(|c| c.status == status);
+    let unchanged = same_status.filter(|c| c.reason == reason && c.message == message);
     PlanCondition {
         type_: name.into(),
         status: status.into(),
         last_update_time: unchanged.map_or_else(|| now.clone(), |c| c.last_update_time.clone()),
-        last_transition_time: same.map_or(now, |c| c.last_transition_time.clone()),
+        last_transition_time: same_status.map_or(now, |c| c.last_transition_time.clone()),
         reason: reason.into(),
         message,
     }
@@ -182,10 +186,10 @@ mod tests {
     use crate::{NodePolicy, UpdateStage};
 
     #[test]
-    fn a_plan_is_complete_when_all_nodes_have_it() {
+    fn a_plan_is_complete_when_all_nodes_are_upgraded() {
         let mut plan = plan("p", &json!({}));
         let release = plan.release(&BTreeMap::new(), |_| None).unwrap();
-        let has = labels(&[(&node_label("p"), &release.hash)]);
+        let upgraded = labels(&[(&node_label("p"), &release.hash)]);
         let idle = NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "a");
         let mut busy = idle.clone();
         busy.transaction = serde_json::from_value(json!({
@@ -194,24 +198,30 @@ mod tests {
         }))
         .unwrap();
         let now = Timestamp::UNIX_EPOCH;
-        let none = labels(&[]);
-        let mut says = |nodes: &[(&str, &BTreeMap<String, String>, Option<&NodeUpdateSpec>)],
-                        at| {
-            let progress = PlanProgress::of_nodes(&plan, &release, nodes.iter().copied());
-            let status = plan_status(&plan, Ok((&release, &progress)), at);
-            let complete = status.conditions[2].clone();
-            plan.status = status.clone();
-            (complete.status, complete.reason, status.applying)
-        };
-        let said = says(&[("a", &none, Some(&idle)), ("b", &none, Some(&busy))], now);
-        assert_eq!(said, ("False".into(), "SyncJob".into(), vec!["b".into()]));
-        let said = says(&[("a", &none, Some(&idle)), ("b", &has, Some(&idle))], now);
-        assert_eq!(said.1, "Waiting");
+        let outdated = labels(&[]);
+        let mut complete_condition =
+            |nodes: &[(&str, &BTreeMap<String, String>, Option<&NodeUpdateSpec>)], at| {
+                let progress = PlanProgress::from_nodes(&plan, &release, nodes.iter().copied());
+                let status = plan_status(&plan, Ok((&release, &progress)), at);
+                let complete = status.conditions[2].clone();
+                plan.status = status.clone();
+                (complete.status, complete.reason, status.applying)
+            };
+        let result = complete_condition(
+            &[("a", &outdated, Some(&idle)), ("b", &outdated, Some(&busy))],
+            now,
+        );
+        assert_eq!(result, ("False".into(), "SyncJob".into(), vec!["b".into()]));
+        let result = complete_condition(
+            &[("a", &outdated, Some(&idle)), ("b", &upgraded, Some(&idle))],
+            now,
+        );
+        assert_eq!(result.1, "Waiting");
         let later = now + jiff::SignedDuration::from_hours(1);
-        let said = says(&[("a", &has, Some(&idle))], later);
-        assert_eq!(said, ("True".into(), "Complete".into(), vec![]));
+        let result = complete_condition(&[("a", &upgraded, Some(&idle))], later);
+        assert_eq!(result, ("True".into(), "Complete".into(), vec![]));
         let [validated, _, complete] = plan.status.conditions.as_slice() else {
-            panic!("there are three")
+            panic!("expected three conditions")
         };
         assert_eq!(validated.last_update_time, "1970-01-01T00:00:00Z");
         assert_eq!(complete.last_transition_time, "1970-01-01T01:00:00Z");

@@ -1,4 +1,4 @@
-//! Times in which a Plan's window is open.
+//! Evaluates the time window of an upgrade Plan.
 
 use jiff::Timestamp;
 use jiff::civil::{Time, Weekday};
@@ -7,10 +7,11 @@ use super::PlanWindow;
 use crate::TimeZoneName;
 
 impl PlanWindow {
-    /// True if it is open. One that goes past midnight belongs to the day on which it opened.
+    /// Returns true if the time window of an upgrade Plan is open at `now`. A window that spans
+    /// midnight belongs to the day on which the window opens.
     ///
     /// # Errors
-    /// What is not understood of it.
+    /// Fails if the time zone, a day or a time of day is invalid.
     pub(super) fn contains(&self, now: Timestamp) -> Result<bool, String> {
         let zone: TimeZoneName = match self.time_zone.as_str() {
             // In Go, `Local` is the time zone of the controller's container, which defaults to UTC.
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_night_belongs_to_the_day_on_which_it_began() {
+    fn an_overnight_window_belongs_to_its_start_day() {
         let window = |days: &[&str], start: &str, end: &str| PlanWindow {
             days: days.iter().map(|day| (*day).to_owned()).collect(),
             start_time: start.into(),
@@ -81,7 +82,7 @@ mod tests {
             let at: Timestamp = at.parse().unwrap();
             window.contains(at).unwrap()
         };
-        // the 25th of December 2026 is a Friday
+        // 25 December 2026 is a Friday.
         let night = window(&["fri"], "22:00", "04:00");
         assert!(is_open(&night, "2026-12-25T21:30:00Z"));
         assert!(is_open(&night, "2026-12-26T02:30:00Z"), "Saturday, 3:30");
@@ -90,12 +91,15 @@ mod tests {
         let day = window(&["5", "saturday"], "", "");
         assert!(is_open(&day, "2026-12-25T12:00:00Z") && is_open(&day, "2026-12-26T12:00:00Z"));
         assert!(!is_open(&day, "2026-12-27T12:00:00Z"));
-        for wrong in [
+        for invalid in [
             window(&["x"], "", ""),
             window(&["8"], "", ""),
             window(&[], "25:00", ""),
         ] {
-            assert!(wrong.contains(Timestamp::UNIX_EPOCH).is_err(), "{wrong:?}");
+            assert!(
+                invalid.contains(Timestamp::UNIX_EPOCH).is_err(),
+                "{invalid:?}"
+            );
         }
     }
 
@@ -113,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn without_days_it_never_opens_as_with_system_upgrade_controller() {
+    fn a_window_without_days_never_opens_like_in_system_upgrade_controller() {
         for day in 0..7 {
             let noon = Timestamp::from_second((day * 24 + 12) * 3600).unwrap();
             assert_eq!(PlanWindow::default().contains(noon), Ok(false));

@@ -1,4 +1,4 @@
-//! Tests that hold the documentation to the code.
+//! Tests that check that the documentation matches the code.
 
 mod reference;
 
@@ -22,11 +22,12 @@ fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-/// Texts of a folder's files of one kind, by their paths in the repository.
-fn texts_in(folder: &str, suffix: &str) -> Vec<(String, String)> {
-    let entries = fs::read_dir(in_repository(folder)).unwrap();
+/// Returns the repository path and the content of each file in `directory` whose name ends in
+/// `suffix`.
+fn read_files(directory: &str, suffix: &str) -> Vec<(String, String)> {
+    let entries = fs::read_dir(in_repository(directory)).unwrap();
     entries
-        .map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display()))
+        .map(|entry| format!("{directory}/{}", entry.unwrap().file_name().display()))
         .filter(|path| path.ends_with(suffix))
         .map(|path| {
             (
@@ -43,11 +44,11 @@ fn command_line() -> Command {
     command
 }
 
-/// The first word after `smartup` that is no command or option of it. A synopsis may have brackets
-/// and alternatives.
+/// Returns the first word in `line` that is not a known subcommand or option. `line` is the text
+/// after `smartup`, and can be a synopsis with brackets and alternatives.
 fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
     let line = line.split([';', '#', '>', '(', ')', '&']).next()?;
-    // a bar before an option is an alternative, any other a pipe
+    // A `|` before an option separates alternatives. Any other `|` is a shell pipe.
     let line = match line.split_once(" | ") {
         Some((own, next)) if !next.starts_with('-') => own,
         _ => line,
@@ -86,9 +87,10 @@ fn commands_and_options_exist() {
     );
     let mut unknown = Vec::new();
     for directory in std::iter::once(".").chain(DOCS_DIRECTORIES) {
-        for (path, page) in texts_in(directory, ".md") {
+        for (path, page) in read_files(directory, ".md") {
             let code = page.split('`').skip(1).step_by(2).flat_map(str::lines);
-            // not the line with the publisher's key
+            // Skip the `smartup namespaces=...` line, which lists the publisher's key and is not a
+            // command.
             let lines = code
                 .filter_map(|line| line.trim_start().strip_prefix("smartup "))
                 .filter(|line| !line.starts_with("namespaces="));
@@ -101,23 +103,23 @@ fn commands_and_options_exist() {
 }
 
 #[test]
-fn each_page_with_commands_is_followed() {
-    let tests = texts_in("integration/tests/e2e", ".rs");
+fn each_page_with_commands_has_a_lab_test() {
+    let tests = read_files("integration/tests/e2e", ".rs");
     for (path, page) in DOCS_DIRECTORIES
         .iter()
-        .flat_map(|directory| texts_in(directory, ".md"))
+        .flat_map(|directory| read_files(directory, ".md"))
     {
         let has_commands = page
             .split("```")
             .skip(1)
             .step_by(2)
             .any(|block| block.starts_with('\n'));
-        let is_followed = tests
+        let is_tested = tests
             .iter()
             .any(|(_, test)| test.contains(&format!("{path}\")")));
         assert!(
-            is_followed || !has_commands,
-            "no lab test types the commands of {path}"
+            is_tested || !has_commands,
+            "no lab test runs the commands in {path}"
         );
     }
 }

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use super::{command_line, in_repository};
 use crate::commands::GLOBAL_OPTIONS;
+use crate::commands::connect::SSH_OPTIONS;
 use crate::commands::target::TARGET_OPTIONS;
 use crate::output::OUTPUT_OPTIONS;
-use crate::remote::SSH_OPTIONS;
 
 #[test]
-fn the_reference_is_what_the_code_says() {
+fn the_reference_pages_are_up_to_date() {
     const UPDATE: &str = "SMARTUP_UPDATE_DOCS";
     for (name, lines) in [
         ("commands", commands_page()),
@@ -57,14 +57,16 @@ fn markdown_line(text: &str) -> String {
     line
 }
 
-/// The options under one help heading that many commands have in common.
+/// A group of command-line options that have the same help heading and that many commands share.
+/// The command reference documents the group once.
 struct SharedOptions {
     heading: &'static str,
     rows: Vec<String>,
 }
 
 impl SharedOptions {
-    /// An option with fewer uses is documented with its commands.
+    /// The minimum number of commands that must have an option for the reference to list the option
+    /// as shared. An option with fewer uses is documented with its commands.
     const MIN_USES: usize = 3;
 
     fn collect(root: &Command, heading: &'static str) -> Self {
@@ -84,8 +86,8 @@ impl SharedOptions {
         self.rows.contains(&argument_row(arg))
     }
 
-    /// Returns a link to this group, or `None` if the command has none of the options. The link
-    /// lists the flags if the command has only some of the options.
+    /// Returns a Markdown link to this group of shared options, or `None` if the command has none
+    /// of the options. The flags follow the link if the command has only some of the options.
     fn link(&self, command: &Command) -> Option<String> {
         let flags: Vec<_> = command
             .get_arguments()
@@ -102,7 +104,8 @@ impl SharedOptions {
     }
 }
 
-/// Appends one row for each option under `heading`, in `command` and in all its subcommands.
+/// Appends one Markdown table row for each option under the help heading `heading`, in `command`
+/// and in all its documented subcommands.
 fn collect_rows(command: &Command, heading: &str, rows: &mut Vec<String>) {
     let has_heading = |arg: &&Arg| arg.get_help_heading() == Some(heading);
     let options = command.get_arguments().filter(has_heading);
@@ -148,7 +151,8 @@ fn description(command: &Command) -> Vec<String> {
         .collect()
 }
 
-/// Appends one section for each subcommand. `level` is the Markdown prefix of the section titles.
+/// Appends one section for each subcommand to the command reference. `level` is the Markdown prefix
+/// of the section titles.
 fn describe_subcommands(
     parent: &mut Command,
     level: &str,
@@ -233,7 +237,7 @@ fn cluster_page() -> Vec<String> {
          [cluster config guide](../guides/cluster-config.md).\n"
             .into(),
     ];
-    let schema = cluster::file::json_schema(&crate::updates_config::updates_rules());
+    let schema = cluster::file::json_schema(&control::config::updates_config::updates_rules());
     describe_object("", &schema, &mut lines);
     lines
 }
@@ -304,7 +308,8 @@ fn doctor_page() -> Vec<String> {
     lines
 }
 
-/// Appends a table of the fields of an object, and one table for each nested object.
+/// Appends a Markdown table of the fields in the JSON Schema of an object, and one table for each
+/// nested object.
 fn describe_object(path: &str, schema: &Value, lines: &mut Vec<String>) {
     if let Some(item) = schema.get("items") {
         return describe_object(&format!("{path}[]"), item, lines);

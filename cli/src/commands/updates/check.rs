@@ -1,34 +1,20 @@
-//! `smartup updates check`: has nodes look for updates at once.
+//! `smartup updates check`: requests an immediate check for updates on all nodes.
 
 use clap::Args;
-use engine::{Error, Result};
-use jiff::Timestamp;
-use serde_json::json;
-use updates::names::{CHECK_ANNOTATION, INSTANCE};
+use control::updates::client::REQUEST_TIMEOUT;
+use control::updates::immediate::request_check;
+use engine::Result;
 
-use super::client::{ApiReach, QUESTION, missing_manager};
+use super::print_line;
+use crate::commands::api_target::ApiTargetArgs;
 
 #[derive(Debug, Args)]
 pub struct CheckCommand {}
 
 impl CheckCommand {
-    pub async fn run(self, reach: &ApiReach) -> Result<()> {
-        let objects = reach.open_objects(QUESTION).await?;
-        objects.read_manager().await?;
-        if objects.node_updates.is_none() {
-            return Err(Error::failed(
-                "cannot request a check for updates: this cluster runs a third-party update \
-                 operator instead of smartup's",
-            ));
-        }
-        // nothing but the annotation is touched, so no version is needed
-        let now = Timestamp::now().to_string();
-        let patch = json!({ "metadata": { "annotations": { CHECK_ANNOTATION: now } } });
-        objects
-            .patch(&objects.managers, INSTANCE, &patch)
-            .await?
-            .ok_or_else(missing_manager)?;
-        objects.print_change("requested a check for updates on all nodes");
+    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
+        let objects = target.open_objects(REQUEST_TIMEOUT).await?;
+        request_check(&objects, print_line).await?;
         if !objects.dry_run {
             anstream::println!("Run `smartup updates status --watch` to see the results.");
         }

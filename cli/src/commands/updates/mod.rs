@@ -1,19 +1,14 @@
-//! `smartup updates …`: how the nodes' updates stand, and how they are steered.
+//! `smartup updates …`: shows and manages the updates of the nodes.
 
-mod apply_edit;
 mod bans;
 mod check;
-pub(super) mod client;
-mod group_view;
 mod history;
 pub(super) mod node_requests;
 mod nodes;
 mod plan;
-mod reports;
 mod run;
 mod share;
 mod status;
-mod view;
 mod windows;
 
 use std::process::ExitCode;
@@ -23,10 +18,10 @@ use clap::{Args, Subcommand};
 use cluster::InvalidInput;
 use engine::Result;
 
+use super::api_target::ApiTargetArgs;
 use super::args::DryRunArgs;
 use super::disable::DisableCommand;
 use super::enable_updates::EnableUpdatesCommand;
-use client::ApiReach;
 
 /// Manage the automatic patching of the nodes
 ///
@@ -70,7 +65,7 @@ Examples:
 
   # Print the UpdateManager of another kubeconfig context
   smartup updates status --context production -o yaml")]
-    Status(WithReach<status::UpdatesStatusCommand>),
+    Status(WithTarget<status::UpdatesStatusCommand>),
     /// Manage the maintenance windows
     ///
     /// Updates start only while a maintenance window is open. If the cluster has no windows,
@@ -98,7 +93,7 @@ Examples:
 Examples:
   # List all bans
   smartup updates bans")]
-    Bans(WithReach<bans::ListBansCommand>),
+    Bans(WithTarget<bans::ListBansCommand>),
     /// Set the stage of nodes, which determines how soon the nodes get updates
     ///
     /// Each node is in one of three stages: fast, slow or stable. The stage sets how long the node
@@ -161,7 +156,7 @@ Examples:
 
   # Print the packages of each node as YAML
   smartup updates plan -o yaml")]
-    Plan(WithReach<plan::PlanUpdatesCommand>),
+    Plan(WithTarget<plan::PlanUpdatesCommand>),
     /// Approve the planned updates
     ///
     /// If the UpdateManager resource sets `approval: manual`, updates wait for your approval. This
@@ -182,7 +177,7 @@ Examples:
 
   # Print the history of one node as JSON
   smartup updates history node1 -o json")]
-    History(WithReach<history::HistoryCommand>),
+    History(WithTarget<history::HistoryCommand>),
     /// Update nodes now, without waiting for a maintenance window
     ///
     /// The nodes are updated before any other waiting node. The request expires if the update
@@ -212,20 +207,20 @@ Examples:
     Share(WithDryRun<share::ShareCommand>),
 }
 
-/// A command's own arguments, and how it gets to the cluster.
+/// The arguments of a read-only command, combined with the flags that select the cluster.
 #[derive(Debug, Args)]
-struct WithReach<T: Args> {
+struct WithTarget<T: Args> {
     #[command(flatten)]
-    what: T,
+    command: T,
     #[command(flatten)]
-    reach: ApiReach,
+    target: ApiTargetArgs,
 }
 
 /// The arguments of a command that changes objects in the cluster.
 #[derive(Debug, Args)]
 struct WithDryRun<T: Args> {
     #[command(flatten)]
-    what: T,
+    command: T,
     #[command(flatten)]
     api: EditArgs,
 }
@@ -236,12 +231,12 @@ struct EditArgs {
     #[command(flatten)]
     dry_run: DryRunArgs,
     #[command(flatten)]
-    reach: ApiReach,
+    target: ApiTargetArgs,
 }
 
 impl EditArgs {
-    fn into_reach(self) -> ApiReach {
-        self.reach.with_dry_run(self.dry_run.enabled)
+    fn into_target(self) -> ApiTargetArgs {
+        self.target.with_dry_run(self.dry_run.enabled)
     }
 }
 
@@ -250,26 +245,32 @@ impl UpdatesCommand {
         match self.command {
             UpdatesAction::Enable(c) => return c.run(verbose).await,
             UpdatesAction::Disable(c) => return c.run(verbose).await,
-            UpdatesAction::Status(c) => return c.what.run(&c.reach).await,
+            UpdatesAction::Status(c) => c.command.run(&c.target).await,
             UpdatesAction::Window(c) => c.run().await,
-            UpdatesAction::Ban(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Unban(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Bans(c) => c.what.run(&c.reach).await,
-            UpdatesAction::SetStage(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Suspend(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Resume(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Check(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Plan(c) => c.what.run(&c.reach).await,
-            UpdatesAction::Approve(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::History(c) => c.what.run(&c.reach).await,
-            UpdatesAction::Run(c) => c.what.run(&c.api.into_reach()).await,
-            UpdatesAction::Share(c) => c.what.run(&c.api.into_reach()).await,
+            UpdatesAction::Ban(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Unban(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Bans(c) => c.command.run(&c.target).await,
+            UpdatesAction::SetStage(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Suspend(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Resume(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Check(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Plan(c) => c.command.run(&c.target).await,
+            UpdatesAction::Approve(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::History(c) => c.command.run(&c.target).await,
+            UpdatesAction::Run(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Share(c) => c.command.run(&c.api.into_target()).await,
         }
         .map(|()| ExitCode::SUCCESS)
     }
 }
 
-/// For clap, which says the name and the value itself.
+/// Parses a command-line value. The error contains only the reason, because clap prints the
+/// argument name and the value.
 fn parse_argument<T: FromStr<Err = InvalidInput>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|e: InvalidInput| e.why)
+    text.parse().map_err(|e: InvalidInput| e.reason)
+}
+
+/// Prints the description of a change to stdout.
+fn print_line(line: &str) {
+    anstream::println!("{line}");
 }

@@ -1,12 +1,14 @@
 //! `smartup updates set-stage`, `suspend` and `resume`.
 
 use clap::Args;
+use control::updates::client::REQUEST_TIMEOUT;
+use control::updates::edits::{patch_manager, patch_node_labels};
 use engine::Result;
 use updates::NodePolicy;
 use updates::edit::{ManagerEdit, NodeEdit};
 
-use super::client::{ApiReach, QUESTION};
-use super::{apply_edit, parse_argument};
+use super::{parse_argument, print_line};
+use crate::commands::api_target::ApiTargetArgs;
 
 #[derive(Debug, Args)]
 pub struct SetStageCommand {
@@ -19,11 +21,12 @@ pub struct SetStageCommand {
 }
 
 impl SetStageCommand {
-    pub async fn run(self, reach: &ApiReach) -> Result<()> {
-        apply_edit::patch_node_labels(
-            &reach.open_objects(QUESTION).await?,
+    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
+        patch_node_labels(
+            &target.open_objects(REQUEST_TIMEOUT).await?,
             &self.nodes,
             NodeEdit::Policy(self.policy),
+            print_line,
         )
         .await
     }
@@ -41,13 +44,13 @@ pub struct SuspendCommand {
 }
 
 impl SuspendCommand {
-    pub async fn run(self, reach: &ApiReach) -> Result<()> {
+    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let edit = if self.abort {
             ManagerEdit::SuspendAndAbort
         } else {
             ManagerEdit::Suspend
         };
-        switch_nodes(reach, &self.nodes, edit, NodeEdit::Suspend).await
+        edit_cluster_or_nodes(target, &self.nodes, edit, NodeEdit::Suspend).await
     }
 }
 
@@ -59,21 +62,21 @@ pub struct ResumeCommand {
 }
 
 impl ResumeCommand {
-    pub async fn run(self, reach: &ApiReach) -> Result<()> {
-        switch_nodes(reach, &self.nodes, ManagerEdit::Resume, NodeEdit::Resume).await
+    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
+        edit_cluster_or_nodes(target, &self.nodes, ManagerEdit::Resume, NodeEdit::Resume).await
     }
 }
 
-async fn switch_nodes(
-    reach: &ApiReach,
+async fn edit_cluster_or_nodes(
+    target: &ApiTargetArgs,
     nodes: &[String],
-    of_all: ManagerEdit,
-    of_some: NodeEdit,
+    cluster_edit: ManagerEdit,
+    node_edit: NodeEdit,
 ) -> Result<()> {
-    let objects = reach.open_objects(QUESTION).await?;
+    let objects = target.open_objects(REQUEST_TIMEOUT).await?;
     if nodes.is_empty() {
-        apply_edit::patch_manager(&objects, &[of_all]).await
+        patch_manager(&objects, &[cluster_edit], print_line).await
     } else {
-        apply_edit::patch_node_labels(&objects, nodes, of_some).await
+        patch_node_labels(&objects, nodes, node_edit, print_line).await
     }
 }

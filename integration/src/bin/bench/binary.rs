@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The target that `make` builds for.
+/// The Rust target triple that `make` builds the release binary for.
 pub const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
 /// Returns the path of the binary that `make` builds in the Cargo directory `target`.
@@ -22,18 +22,20 @@ pub fn baseline_path() -> Result<PathBuf> {
 }
 
 fn target_directory() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot determine the path of this binary")?;
-    own.ancestors()
+    let executable = std::env::current_exe().context("cannot determine the path of this binary")?;
+    executable
+        .ancestors()
         .nth(2)
         .map(Path::to_owned)
         .context("this binary is not in a target directory")
 }
 
-/// A static binary.
+/// The path and content of a statically linked executable that a benchmark runs, such as smartup or
+/// kured.
 #[derive(Debug)]
 pub struct Binary {
     path: PathBuf,
-    /// All of it.
+    /// The content of the binary file.
     pub content: Vec<u8>,
 }
 
@@ -50,7 +52,7 @@ impl Binary {
         path.exists().then(|| Self::read(&path)).transpose()
     }
 
-    /// The binary at this path.
+    /// Reads the binary at `path`.
     pub fn read(path: &Path) -> Result<Self> {
         let content =
             std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -58,7 +60,8 @@ impl Binary {
         Ok(Self { path, content })
     }
 
-    /// Its command line with these arguments, for the cluster of this file.
+    /// Returns the command line that runs the binary with `arguments` and the cluster config
+    /// `file`.
     pub fn command<'a>(&'a self, arguments: &[&'a str], file: &'a Path) -> Vec<&'a OsStr> {
         let mut words = vec![self.path.as_os_str()];
         words.extend(arguments.iter().copied().map(OsStr::new));
@@ -66,8 +69,8 @@ impl Binary {
         words
     }
 
-    /// Its size as an archive, bytes.
-    pub fn compressed(&self) -> Result<usize> {
+    /// Returns the size of the binary in bytes after compression with `xz -9e`.
+    pub fn compressed_size(&self) -> Result<usize> {
         let mut xz = Command::new("xz")
             .args(["-9e", "-c"])
             .stdin(Stdio::piped())
@@ -83,8 +86,8 @@ impl Binary {
         Ok(output.stdout.len())
     }
 
-    /// Seconds from the start to the end of `--version`, many times.
-    pub fn starts(&self) -> Result<Vec<f64>> {
+    /// Runs the binary with `--version` 51 times, and returns the duration of each run in seconds.
+    pub fn startup_times(&self) -> Result<Vec<f64>> {
         let start = || {
             let start = Instant::now();
             let status = Command::new(&self.path)

@@ -10,17 +10,20 @@ use integration::report::{Table, row};
 
 use crate::binary::{TARGET_TRIPLE, baseline_path, release_binary};
 use crate::compared::{Build, Compared, run_all};
-use crate::cpu_time::CpuTime;
 use crate::local::run;
+use crate::measure::cpu_time::CpuTime;
 use crate::target::{Limit, Target, Unit};
 
-/// The commit of this repository that the targets refer to.
+/// The Git commit of the baseline, the older smartup build that the performance targets compare
+/// with.
 const BASELINE_COMMIT: &str = "97ce9c63daf4caeb14556a9d8a242771ae9ed105";
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// Variables that would make the build reuse earlier results, or inherit the caller's make flags.
+/// The environment variables that the build benchmark unsets, because the build would otherwise
+/// reuse earlier results or inherit the caller's make flags.
 const UNSET_VARIABLES: [&str; 3] = ["CARGO_TARGET_DIR", "RUSTC_WRAPPER", "MAKEFLAGS"];
 
-/// The result of one build.
+/// The cost of one `make` in a fresh clone: the CPU time, the elapsed time and the size of the
+/// binary.
 #[derive(Debug)]
 pub struct BuildCost {
     cpu_time: Duration,
@@ -107,7 +110,8 @@ fn make(tree: &Path) -> Result<BuildCost> {
     })
 }
 
-/// Returns the targets for the size and the CPU time.
+/// Returns the performance targets for the size of the release binary and for the CPU time of
+/// `make`.
 pub fn targets(results: &Compared<BuildCost>) -> Vec<Target> {
     vec![
         Target::of(
@@ -127,7 +131,8 @@ pub fn targets(results: &Compared<BuildCost>) -> Vec<Target> {
     ]
 }
 
-/// Returns a table with one row for each build.
+/// Returns the report table of the build benchmark, with the CPU time, duration and binary size of
+/// each build.
 pub fn table(results: &Compared<BuildCost>) -> Table {
     Table {
         title: "`make` in a fresh clone",

@@ -1,4 +1,4 @@
-//! Creates and inspects lab clusters.
+//! Describes, boots and inspects lab clusters.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -9,56 +9,51 @@ use integration::clock::now;
 use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec, NETWORK, Variant, k3s_flags, until};
 
-use crate::binary::Binary;
-use crate::control::Control;
-use crate::election::etcd_timing;
-
-const READY_LIMIT: Duration = Duration::from_secs(240);
-const WRITES_LIMIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(240);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(120);
 const PORT: u16 = 9443;
-/// A fixed timeout keeps clusters comparable. By default, smartup measures the disks to choose it.
-const ELECTION_TIMEOUT_MS: u32 = 1000;
 
-/// The floating address.
+/// Returns the virtual IP (VIP) of the benchmark clusters.
 pub fn vip() -> Ipv4Addr {
     let [a, b, c, _] = NETWORK.octets();
     Ipv4Addr::new(a, b, c, 200)
 }
 
-/// The API behind it.
+/// Returns the address of the Kubernetes API on the VIP.
 pub fn api() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(vip()), PORT)
 }
 
-/// The hosts of a cluster.
+/// The lab hosts of a benchmark cluster, divided into servers and agent nodes.
 #[derive(Debug, Clone, Copy)]
-pub struct Crew<'a> {
-    /// The first one starts it.
+pub struct ClusterHosts<'a> {
+    /// The lab hosts that run as k3s servers. The first server initializes the cluster.
     pub servers: &'a [Host],
-    /// The others.
+    /// The lab hosts that run as k3s agent nodes.
     pub agents: &'a [Host],
 }
 
-impl<'a> Crew<'a> {
-    /// Three servers, and all others agents.
+impl<'a> ClusterHosts<'a> {
+    /// Assigns the first three lab hosts as servers, and the remaining hosts as agent nodes.
     pub fn of(lab: &'a Lab) -> Self {
         let (servers, agents) = lab.hosts().split_at(lab.hosts().len().min(3));
         Self { servers, agents }
     }
 
-    /// The server that starts the cluster.
+    /// Returns the server that initializes the cluster.
     pub fn first(&self) -> Result<&'a Host> {
-        self.servers.first().context("a cluster has a server")
+        self.servers.first().context("the cluster has no server")
     }
 
-    /// All, with their roles, in the order in which they start.
+    /// Returns each host with its k3s role, in startup order.
     pub fn roles(&self) -> impl Iterator<Item = (&'a Host, &'static str)> {
         let servers = self.servers.iter().map(|host| (host, "server"));
         servers.chain(self.agents.iter().map(|host| (host, "agent")))
     }
 }
 
-/// k3s's flags, as smartup sets them.
+/// Returns the k3s flags that smartup would set for `host`. `first` is true for the server that
+/// initializes the cluster.
 pub fn flags(host: &Host, role: &str, first: bool) -> String {
     let init = if first { "--cluster-init " } else { "" };
     let server = format!("{init}--tls-san={} --https-listen-port={PORT} ", vip());
@@ -70,35 +65,30 @@ pub fn flags(host: &Host, role: &str, first: bool) -> String {
     )
 }
 
-/// Boots Debian 12 hosts, because the baseline does not work with the keepalived of Debian 13.
+/// Returns the cluster.yaml line that sets the etcd election timeout to `election` milliseconds,
+/// and the heartbeat interval to a tenth of that timeout.
+pub fn etcd_timing(election: u32) -> String {
+    format!(
+        "k3sArgs: [--etcd-arg=heartbeat-interval={}, --etcd-arg=election-timeout={election}]\n",
+        election / 10
+    )
+}
+
+/// Boots a lab of Debian 12 hosts, because the baseline build of smartup does not work with the
+/// keepalived of Debian 13.
 pub fn boot(hosts: u8) -> Result<Lab> {
     let spec = LabSpec::hosts(0).and(hosts, Variant::Debian12);
     Lab::up(&spec.without_smartup())
 }
 
-/// Boots `hosts` hosts, and creates a cluster of three servers and any number of agent nodes.
-pub fn create(binary: &Binary, hosts: u8) -> Result<Lab> {
-    let lab = boot(hosts)?;
-    run_with_config(&lab, binary, &["apply", "--yes"])?;
-    settle(Crew::of(&lab).servers)?;
-    Ok(lab)
-}
-
-/// Runs a smartup command with the cluster config of [`create`].
-pub fn run_with_config(lab: &Lab, binary: &Binary, arguments: &[&str]) -> Result<()> {
-    let control = Control::new(lab)?;
-    let file = control.cluster_file(&Crew::of(lab), &etcd_timing(ELECTION_TIMEOUT_MS))?;
-    control.run(binary.command(arguments, &file))
-}
-
 /// Waits until k3s is ready on every server.
-pub fn settle(servers: &[Host]) -> Result<()> {
+pub fn wait_for_servers(servers: &[Host]) -> Result<()> {
     for host in servers {
         until(
             &format!("k3s ready on {}", host.name()),
-            READY_LIMIT,
+            READY_TIMEOUT,
             || {
-                std::thread::sleep(Duration::from_millis(250)); // each question is a process on a busy machine
+                std::thread::sleep(Duration::from_millis(250)); // Each check starts a process on a busy machine.
                 let active = host.exec(["systemctl", "is-active", "k3s-server"])?.ok();
                 Ok((active
                     && host
@@ -111,13 +101,14 @@ pub fn settle(servers: &[Host]) -> Result<()> {
     Ok(())
 }
 
-/// Since when a host's node is Ready, as Kubernetes tells a server; waits until it is.
+/// Waits until the node of `host` is Ready, and returns the time of that transition on the lab's
+/// monotonic clock. Queries the API on `server`.
 pub fn node_ready(server: &Host, host: &Host) -> Result<Duration> {
     let line = "k3s kubectl wait --for=condition=Ready --timeout=0 node/$0 >&2
         date +%s -d \"$(k3s kubectl get node $0 -o 'jsonpath={.status.conditions[?(@.type==\"Ready\")].lastTransitionTime}')\"";
     let output = until(
         &format!("{}'s node Ready", host.name()),
-        READY_LIMIT,
+        READY_TIMEOUT,
         || {
             std::thread::sleep(Duration::from_millis(250));
             server.run(["sh", "-ec", line, host.name()]).map(Some)
@@ -131,7 +122,8 @@ pub fn node_ready(server: &Host, host: &Host) -> Result<Duration> {
     Ok(now().saturating_sub(since.elapsed().unwrap_or_default()))
 }
 
-/// When systemd last began to start k3s in this role, and when k3s said that it was ready.
+/// Returns the monotonic times at which systemd last started the k3s unit for `role`, and at which
+/// k3s reported readiness.
 pub fn unit_start(host: &Host, role: &str) -> Result<Range<Duration>> {
     let timestamp = |name: &str| {
         let output = host.run([
@@ -151,32 +143,33 @@ pub fn unit_start(host: &Host, role: &str) -> Result<Range<Duration>> {
     Ok(timestamp("InactiveExitTimestampMonotonic")?..timestamp("ActiveEnterTimestampMonotonic")?)
 }
 
-/// The median of so many measurements.
+/// Calls `measure` `count` times, and returns the median result.
 pub fn median_of(count: usize, mut measure: impl FnMut() -> Result<Duration>) -> Result<Duration> {
     let mut all = (0..count).map(|_| measure()).collect::<Result<Vec<_>>>()?;
     all.sort();
     all.get(count / 2).copied().context("nothing was measured")
 }
 
-/// Status of a server's etcd member, as `etcdctl endpoint status` has it.
+/// Returns the status of a server's etcd member, as reported by `etcdctl endpoint status`.
 pub fn etcd_status(server: &Host) -> Result<serde_json::Value> {
-    let answer = integration::etcdctl(server, "endpoint status -w json")?;
-    let endpoints: serde_json::Value = serde_json::from_str(&answer)?;
+    let output = integration::etcdctl(server, "endpoint status -w json")?;
+    let endpoints: serde_json::Value = serde_json::from_str(&output)?;
     endpoints
         .pointer("/0/Status")
         .cloned()
         .context("etcd reported no status")
 }
 
-/// Waits until all writes of so long a time, from now on, were acknowledged.
-pub fn await_writes(writes: &Writes, calm: Duration) -> Result<()> {
+/// Waits until the API has acknowledged every write for a continuous `period`. Ignores writes from
+/// before this call.
+pub fn await_writes(writes: &Writes, period: Duration) -> Result<()> {
     let since = now();
-    until("writes go well", WRITES_LIMIT, || {
-        Ok(writes.go_well_for(calm, since).then_some(()))
+    until("writes succeed", WRITES_TIMEOUT, || {
+        Ok(writes.succeeded_for(period, since).then_some(()))
     })
 }
 
-/// Median time of three runs of `work`.
+/// Runs `work` three times, and returns the median duration.
 pub fn median_time(mut work: impl FnMut() -> Result<()>) -> Result<Duration> {
     median_of(3, || {
         let start = now();

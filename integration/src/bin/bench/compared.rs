@@ -3,21 +3,21 @@
 use std::fmt::Debug;
 
 use anyhow::{Result, ensure};
-use integration::report::middle;
+use integration::report::median_f64;
 
 use crate::binary::Binary;
 
 /// One of the two compared builds of smartup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
-    /// The older build that the targets refer to.
+    /// The older smartup build that the performance targets compare with.
     Baseline,
-    /// The build of this source tree.
+    /// The smartup build of this source tree, which is compared with the baseline.
     Current,
 }
 
 impl Build {
-    /// Returns the label for tables.
+    /// Returns the label of the build in report tables: `baseline` or `this build`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Baseline => "baseline",
@@ -26,16 +26,17 @@ impl Build {
     }
 }
 
-/// The binaries of both builds.
+/// The smartup binaries that a benchmark compares: the baseline and the current build.
 #[derive(Debug, Clone, Copy)]
 pub struct ComparedBinaries<'a> {
-    /// `None` if no baseline binary is available.
+    /// The binary of the older baseline build of smartup, or `None` if no such binary is available.
     pub baseline: Option<&'a Binary>,
-    /// The binary that `make` built.
+    /// The current smartup binary, which `make` built from this source tree.
     pub current: &'a Binary,
 }
 
-/// The results of all runs of one measurement.
+/// The results of all runs of one benchmark, each labeled with the measured build: baseline or
+/// current.
 #[derive(Debug)]
 pub struct Compared<T>(Vec<(Build, T)>);
 
@@ -46,13 +47,14 @@ impl<T> Default for Compared<T> {
 }
 
 impl<T: Debug> Compared<T> {
-    /// Prints a result, and adds the result to the list.
+    /// Records a benchmark result for `build`, and prints the result to stderr.
     pub fn push(&mut self, build: Build, result: T) {
         eprintln!("{}: {result:.2?}", build.name());
         self.0.push((build, result));
     }
 
-    /// Measures each available binary.
+    /// Runs `measure` with the baseline binary, if available, and with the current binary, and
+    /// records the results.
     ///
     /// # Errors
     /// Fails if a measurement fails. The other binary is still measured.
@@ -93,7 +95,7 @@ impl<T: Debug> Compared<T> {
             .filter(|(measured, _)| *measured == build)
             .filter_map(|(_, result)| value(result))
             .collect();
-        (!values.is_empty()).then(|| middle(&values))
+        (!values.is_empty()).then(|| median_f64(&values))
     }
 }
 

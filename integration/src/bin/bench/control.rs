@@ -1,5 +1,5 @@
-//! The host from which others are set up: the probe, with a key, `known_hosts` and a home of its
-//! own.
+//! The control host from which the benchmarks set up the other hosts. The control host is the lab's
+//! probe, with an SSH key, a `known_hosts` file and a separate home directory.
 
 use std::ffi::OsStr;
 use std::fs::Permissions;
@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Lab, yaml_host};
 
 use crate::binary::Binary;
-use crate::cluster::{Crew, vip};
-use crate::memory::{self, Peak};
+use crate::cluster::{ClusterHosts, vip};
+use crate::measure::memory::{self, Peak};
 
-/// A home on the probe. It ends with this value.
+/// The control host with a temporary home directory, which is deleted on drop.
 #[derive(Debug)]
 pub struct Control<'a> {
     lab: &'a Lab,
@@ -23,7 +23,7 @@ pub struct Control<'a> {
 }
 
 impl<'a> Control<'a> {
-    /// With the keys of all hosts.
+    /// Creates the home directory, with the SSH host keys of all lab hosts in `known_hosts`.
     pub fn new(lab: &'a Lab) -> Result<Self> {
         let control = Self {
             lab,
@@ -37,7 +37,7 @@ impl<'a> Control<'a> {
         let keys = lab.probe().exec(scan)?.checked()?;
         ensure!(
             keys.lines().count() == lab.hosts().len(),
-            "ssh-keyscan: not every host has shown its key"
+            "ssh-keyscan did not return a key for every host"
         );
         let known_hosts = control.write(".ssh/known_hosts", &keys)?;
         // ssh ignores $HOME, so a wrapper selects this file for the `ssh -G` calls of smartup.
@@ -52,17 +52,17 @@ impl<'a> Control<'a> {
         Ok(control)
     }
 
-    /// The home.
+    /// Returns the path of the control host's home directory.
     pub fn home(&self) -> &Path {
         self.home.path()
     }
 
-    /// The key that opens every host as root.
+    /// Returns the path of the SSH key that grants root access to every lab host.
     pub fn key(&self) -> PathBuf {
         self.lab.ssh_key()
     }
 
-    /// Writes a file below the home.
+    /// Writes a file at `path`, relative to the home directory, and returns the absolute path.
     pub fn write(&self, path: &str, content: &str) -> Result<PathBuf> {
         let path = self.home().join(path);
         std::fs::create_dir_all(path.parent().unwrap_or(self.home()))?;
@@ -76,20 +76,21 @@ impl<'a> Control<'a> {
         self.run(binary.command(&["apply", "--yes"], file))
     }
 
-    /// Writes the `cluster.yaml` of these hosts; `more` are further lines at its top.
-    pub fn cluster_file(&self, crew: &Crew<'_>, more: &str) -> Result<PathBuf> {
+    /// Writes a `cluster.yaml` for `hosts`, and returns the path. `extra_keys` contains additional
+    /// top-level lines.
+    pub fn cluster_file(&self, hosts: &ClusterHosts<'_>, extra_keys: &str) -> Result<PathBuf> {
         let mut text = format!(
-            "vip: {}\nssh: {{user: root, identityFiles: [{}]}}\n{more}hosts:\n",
+            "vip: {}\nssh: {{user: root, identityFiles: [{}]}}\n{extra_keys}hosts:\n",
             vip(),
             self.key().display()
         );
-        for (host, role) in crew.roles() {
+        for (host, role) in hosts.roles() {
             text.push_str(&yaml_host(&format!("{}, role: {role}", host.ipv4())));
         }
         self.write("cluster.yaml", &text)
     }
 
-    /// Runs a command, which must work.
+    /// Runs a command on the control host. Fails if the command exits with an error.
     pub fn run<S: AsRef<OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Result<()> {
         let mut command = self.lab.probe().command(argv);
         let inherited = std::env::var("PATH").unwrap_or_default();
@@ -103,27 +104,28 @@ impl<'a> Control<'a> {
         let output = command
             .output()
             .with_context(|| format!("cannot run {command:?}"))?;
-        let said = |stream: &[u8]| String::from_utf8_lossy(stream).into_owned();
+        let decode = |stream: &[u8]| String::from_utf8_lossy(stream).into_owned();
         ensure!(
             output.status.success(),
             "{}\n{}{}",
             output.status,
-            said(&output.stdout),
-            said(&output.stderr)
+            decode(&output.stdout),
+            decode(&output.stderr)
         );
         Ok(())
     }
 
-    /// Most memory that was used here during `work`. Looking for it costs processor time.
+    /// Runs `work`, and returns the peak memory of the control host's processes during that time.
+    /// The sampling uses CPU time.
     pub fn peak_memory(&self, work: impl FnOnce() -> Result<()>) -> Result<Peak> {
         let network = self.lab.probe().exec(["readlink", "/proc/self/ns/net"])?;
         let network = PathBuf::from(network.checked()?.trim());
-        let over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let peak = scope.spawn(|| memory::peak(&network, None, &over));
-            let done = work();
-            over.store(true, Ordering::Relaxed);
-            done.map(|()| peak.join().unwrap_or_default())
+            let peak = scope.spawn(|| memory::peak(&network, None, &stop));
+            let result = work();
+            stop.store(true, Ordering::Relaxed);
+            result.map(|()| peak.join().unwrap_or_default())
         })
     }
 }

@@ -1,6 +1,6 @@
-//! A hundred hosts: three real servers, and agents in which something small stands in for k3s, as
-//! two cores do not bear 97 kubelets. All that smartup compares is there: units, files, firewall,
-//! and a node that is Ready in the API.
+//! Measures `apply` on 100 hosts: three real servers, and 97 agent nodes on which a small script
+//! replaces k3s, because two CPU cores cannot run 97 kubelets. The agent nodes have everything that
+//! smartup checks: units, files, firewall rules and a Ready Node.
 
 use std::time::Duration;
 
@@ -10,37 +10,39 @@ use integration::{Host, until};
 use serde_json::json;
 
 use crate::binary::Binary;
-use crate::cluster::{Crew, api, boot, median_time, settle};
+use crate::cluster::{ClusterHosts, api, boot, median_time, wait_for_servers};
 use crate::compared::{Build, Compared};
 use crate::control::Control;
 use crate::target::{Limit, Target, Unit};
 
-/// How many there are.
+/// The number of hosts in the cluster of the large-cluster benchmark, including the three servers.
 pub const HOSTS: u8 = 100;
-/// A node that nobody looks after stays Ready for as long.
-const PATIENCE: &str = "k3sArgs: [--kube-controller-manager-arg=node-monitor-grace-period=5h]\n";
+/// A cluster.yaml line that keeps a Node Ready for five hours without a kubelet.
+const LONG_GRACE_PERIOD: &str =
+    "k3sArgs: [--kube-controller-manager-arg=node-monitor-grace-period=5h]\n";
 
-/// So many take smartup in and change themselves at a time: more, and the servers on the same two
-/// cores fall behind.
-const FEW: &str = "8";
-const LIMIT: Duration = Duration::from_secs(600);
-/// A login on each host of `known_hosts` with the key `$0`, as many at a time as `apply` makes, and
-/// with the cheapest key exchange.
+/// The number of agent nodes that receive the smartup binary and are set up in parallel. A higher
+/// number starves the servers, which share the same two CPU cores.
+const JOIN_PARALLELISM: &str = "8";
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A script that logs in to each host in `known_hosts` with the key `$0`. The script uses the same
+/// parallelism as `apply`, and the cheapest key exchange.
 const LOGINS: &str = "cut -d ' ' -f 1 .ssh/known_hosts | xargs -P 32 -I HOST ssh -i \"$0\" \
                       -o UserKnownHostsFile=.ssh/known_hosts -o KexAlgorithms=curve25519-sha256 \
                       root@HOST true";
-/// Prints values that change if smartup modifies a host or restarts a unit.
+/// A shell script that prints values that change if smartup modifies a host or restarts a unit.
 const HOST_STATE: &str = "sha256sum /var/lib/smartup/journal.jsonl
     systemctl show -p Id,InvocationID k3s-server k3s-agent keepalived smartup-node-filter";
 
-/// Measurements of one binary.
+/// The measurements of one smartup binary on a cluster of 100 hosts.
 #[derive(Debug, Clone, Copy)]
 pub struct Crowd {
-    /// Time of an `apply` that changes nothing.
-    again: Duration,
-    /// Time of a login on each host that does nothing.
+    /// The median duration of an `apply` that changes nothing.
+    unchanged_apply: Duration,
+    /// The median time to log in to all hosts over SSH and run `true`.
     logins: Duration,
-    /// Peak of the control side's memory in KiB, while the agents join or when nothing is changed.
+    /// The peak memory of the largest process on the control host in KiB, while the agent nodes
+    /// join or during an `apply` without changes.
     memory: u64,
 }
 
@@ -51,40 +53,39 @@ pub struct Crowd {
 pub fn measure(binary: &Binary) -> Result<Crowd> {
     let lab = boot(HOSTS)?;
     eprintln!("{HOSTS} hosts are up");
-    let crew = Crew::of(&lab);
-    // or the agents' work starves them: the VIP goes, and the wait for it would be measured
-    crew.servers
-        .iter()
-        .try_for_each(Host::prefer_on_processors)?;
+    let hosts = ClusterHosts::of(&lab);
+    // Otherwise, the agent nodes starve the servers of CPU time, and the measurement includes the
+    // wait for the lost VIP.
+    hosts.servers.iter().try_for_each(Host::prioritize_cpu)?;
     let control = Control::new(&lab)?;
-    let servers = Crew {
+    let servers = ClusterHosts {
         agents: &[],
-        ..crew
+        ..hosts
     };
-    control.apply(binary, &control.cluster_file(&servers, PATIENCE)?)?;
-    stand_in(crew.first()?, crew.agents)?;
-    let file = control.cluster_file(&crew, PATIENCE)?;
-    let join = binary.command(&["apply", "--yes", "--parallel", FEW], &file);
-    // all runs count, not only the last one, which may have had little left to send
+    control.apply(binary, &control.cluster_file(&servers, LONG_GRACE_PERIOD)?)?;
+    install_fake_agents(hosts.first()?, hosts.agents)?;
+    let file = control.cluster_file(&hosts, LONG_GRACE_PERIOD)?;
+    let join = binary.command(&["apply", "--yes", "--parallel", JOIN_PARALLELISM], &file);
+    // Measure all attempts, because the last attempt may have little data left to send.
     let joining = control.peak_memory(|| {
-        until("the agents have joined", LIMIT, || {
+        until("the agents have joined", JOIN_TIMEOUT, || {
             control
                 .run(&join)
-                .inspect_err(|error| eprintln!("once more, after {:.600}", error.to_string()))
+                .inspect_err(|error| eprintln!("retrying after error: {:.600}", error.to_string()))
                 .map(Some)
         })
     })?;
-    settle(crew.servers)?;
+    wait_for_servers(hosts.servers)?;
     control
         .run(binary.command(&["plan", "--exit-code"], &file))
         .context("the cluster differs from its config")?;
     let states = lab.hosts().iter().map(|host| host.sh(HOST_STATE));
     let states = states.collect::<Result<Vec<_>>>()?;
     let unchanged = control.peak_memory(|| control.apply(binary, &file))?;
-    eprintln!("memory: {joining:?} while they join, {unchanged:?} when nothing is changed");
+    eprintln!("memory: {joining:?} while the agent nodes join, {unchanged:?} without changes");
     let key = control.key().display().to_string();
     let crowd = Crowd {
-        again: median_time(|| control.apply(binary, &file))?,
+        unchanged_apply: median_time(|| control.apply(binary, &file))?,
         logins: median_time(|| control.run(["sh", "-c", LOGINS, &key]))?,
         memory: joining.largest.max(unchanged.largest),
     };
@@ -99,7 +100,8 @@ pub fn measure(binary: &Binary) -> Result<Crowd> {
     Ok(crowd)
 }
 
-/// Returns the target for the duration of `apply`.
+/// Returns the performance target for an `apply` without changes on 100 hosts, relative to the time
+/// for SSH logins to all hosts.
 pub fn targets(results: &Compared<Crowd>) -> Vec<Target> {
     let limit = Limit::Times {
         factor: 1.5,
@@ -111,11 +113,11 @@ pub fn targets(results: &Compared<Crowd>) -> Vec<Target> {
         Unit::Seconds,
         limit,
         results,
-        |crowd| crowd.again.as_secs_f64(),
+        |crowd| crowd.unchanged_apply.as_secs_f64(),
     )]
 }
 
-/// Returns a table with one row for each run.
+/// Returns the report table of the benchmark with 100 hosts, with one row for each run.
 pub fn table(results: &Compared<Crowd>) -> Table {
     Table {
         title: "100 hosts",
@@ -128,9 +130,12 @@ pub fn table(results: &Compared<Crowd>) -> Table {
         ]),
         rows: results.rows(|crowd| {
             [
-                Unit::Seconds.format(Some(crowd.again.as_secs_f64())),
+                Unit::Seconds.format(Some(crowd.unchanged_apply.as_secs_f64())),
                 Unit::Seconds.format(Some(crowd.logins.as_secs_f64())),
-                format!("{:.2}", crowd.again.div_duration_f64(crowd.logins)),
+                format!(
+                    "{:.2}",
+                    crowd.unchanged_apply.div_duration_f64(crowd.logins)
+                ),
                 mebibytes(crowd.memory),
             ]
         }),
@@ -141,7 +146,7 @@ pub fn table(results: &Compared<Crowd>) -> Table {
 ///
 /// The Node must not exist before the join, because smartup would remove the Node as stale. smartup
 /// also requires a Lease that was renewed after k3s started.
-fn stand_in(server: &Host, agents: &[Host]) -> Result<()> {
+fn install_fake_agents(server: &Host, agents: &[Host]) -> Result<()> {
     let version = server.run(["k3s", "--version"])?;
     let release = version
         .split_whitespace()

@@ -1,5 +1,5 @@
-//! The power of etcd's leader is cut, with each timing that smartup gives etcd and with k3s's own:
-//! for how long nothing can be written.
+//! Measures the write downtime after a power cut of the etcd leader, with each etcd timing that
+//! smartup can set and with the k3s default.
 
 use std::time::Duration;
 
@@ -10,56 +10,51 @@ use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec};
 
 use crate::binary::Binary;
-use crate::cluster::{Crew, api, await_writes, etcd_status, settle};
+use crate::cluster::{ClusterHosts, api, await_writes, etcd_status, etcd_timing, wait_for_servers};
 use crate::control::Control;
 
-/// Election timeouts in milliseconds, starting with the k3s default. The heartbeat interval is a
-/// tenth of the timeout.
+/// The etcd election timeouts to benchmark, in milliseconds, starting with the k3s default. The
+/// heartbeat interval is a tenth of the timeout.
 const TIMINGS: [u32; 3] = [5000, 1000, 500];
-/// Power cuts for each timing: etcd draws the time until an election by chance.
+/// The number of power cuts of the etcd leader for each election timeout. Repetitions are necessary
+/// because etcd randomizes the election timeout.
 const CUTS: usize = 10;
-/// So long writes have to go well before and after a cut.
-const CALM: Duration = Duration::from_secs(2);
+/// The time for which writes must succeed before and after a power cut.
+const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Times without an acknowledged write, for each of [`TIMINGS`].
+/// The longest gap between acknowledged writes after each power cut, for each entry of [`TIMINGS`].
 pub type WriteOutages = [Vec<Duration>; 3];
 
-/// Measures each timing on a cluster of its own, and adds to `outages`.
+/// Measures the write downtime after power cuts of the etcd leader, on a separate cluster for each
+/// election timeout. Appends the results to `outages`.
 pub fn measure(binary: &Binary, outages: &mut WriteOutages) -> Result<()> {
     for (election, outages) in TIMINGS.into_iter().zip(outages) {
         let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
         let control = Control::new(&lab)?;
-        let file = control.cluster_file(&Crew::of(&lab), &etcd_timing(election))?;
+        let file = control.cluster_file(&ClusterHosts::of(&lab), &etcd_timing(election))?;
         control.apply(binary, &file)?;
         let writes = Writes::start(lab.probe(), lab.host("h1")?, api())?;
         for _ in 0..CUTS {
             let outage = cut_leader(&lab, &writes)?;
-            eprintln!("elections after {election} ms: no writes for {outage:.2?}");
+            eprintln!("election timeout {election} ms: no writes for {outage:.2?}");
             outages.push(outage);
         }
-        writes.are_kept(lab.host("h1")?)?;
+        writes.verify_persisted(lab.host("h1")?)?;
     }
     Ok(())
 }
 
-/// The line of a cluster.yaml for this election timeout, in milliseconds.
-pub fn etcd_timing(election: u32) -> String {
-    format!(
-        "k3sArgs: [--etcd-arg=heartbeat-interval={}, --etcd-arg=election-timeout={election}]\n",
-        election / 10
-    )
-}
-
-/// The outage that one power cut of the leader makes; the host is back afterwards.
+/// Cuts the power of the etcd leader, and returns the longest gap between acknowledged writes.
+/// Boots the host again before returning.
 fn cut_leader(lab: &Lab, writes: &Writes) -> Result<Duration> {
-    await_writes(writes, CALM)?;
+    await_writes(writes, STABLE_PERIOD)?;
     let leader = etcd_leader(lab)?;
     let cut = now();
     leader.power_cut()?;
-    await_writes(writes, CALM)?;
+    await_writes(writes, STABLE_PERIOD)?;
     let outage = writes.longest_pause(cut, now());
     leader.power_on()?;
-    settle(lab.hosts())?;
+    wait_for_servers(lab.hosts())?;
     Ok(outage)
 }
 
@@ -74,11 +69,12 @@ fn etcd_leader(lab: &Lab) -> Result<&Host> {
     bail!("etcd has no leader")
 }
 
-/// The outages, and their medians beside that with k3s's own timing.
+/// Returns a table with the write downtime for each timing, and the ratio of each median to the
+/// median with the k3s default.
 pub fn table(outages: &WriteOutages) -> Table {
-    let [of_k3s, ..] = outages;
+    let [k3s_default, ..] = outages;
     let rows = TIMINGS.iter().zip(outages).map(|(election, times)| {
-        let ratio = median(times).div_duration_f64(median(of_k3s));
+        let ratio = median(times).div_duration_f64(median(k3s_default));
         row([
             &format!("{} / {election} ms", election / 10),
             &spread(times),

@@ -8,35 +8,39 @@ use integration::report::{NOT_MEASURED, Table, row};
 use integration::{Host, Lab};
 
 use crate::binary::Binary;
-use crate::cluster::{self, vip};
+use crate::cluster::vip;
 use crate::compared::{Build, Compared};
-use crate::cpu_time::CpuTime;
-use crate::kured;
-use crate::memory::Resident;
+use crate::measure::cpu_time::CpuTime;
+use crate::measure::memory::Resident;
 use crate::operator::Operator;
+use crate::peers::kured;
+use crate::provision;
 use crate::target::{Limit, Target, Unit};
 
 /// The time between the creation of the cluster and the first sample.
 const SETTLE_DELAY: Duration = Duration::from_secs(30);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(120);
-/// kured sends its first API request up to 90 s after its start.
+/// The delay between starting the update agent and kured and measuring their memory. kured sends
+/// its first API request up to 90 s after its start.
 const MEMORY_DELAY: Duration = Duration::from_secs(120);
-/// Prints the `stat` file of each process of the unit `$0`. A process can exit at any time.
+/// A shell script that prints `/proc/PID/stat` for each process of the systemd unit `$0`. The
+/// script ignores processes that exit in the meantime.
 const UNIT_STATS: &str = r#"for file in $(grep -lsF "/$0" /proc/[0-9]*/cgroup); do
     cat "${file%cgroup}stat" 2>/dev/null || true
 done"#;
 
-/// The measurements of one binary.
+/// The CPU use and memory that were measured for one smartup binary on an idle cluster.
 #[derive(Debug)]
 pub struct Idle {
-    /// The server that holds the VIP.
+    /// The CPU use on the server that holds the VIP.
     active: ServerLoad,
     standby: ServerLoad,
     agent: Resident,
     kured: Option<Resident>,
 }
 
-/// CPU use in percent of one core, including child processes such as health checks.
+/// The CPU use of keepalived and of the smartup daemon on a server, in percent of one core. The
+/// values include child processes such as health checks.
 #[derive(Debug, Clone, Copy)]
 struct ServerLoad {
     keepalived: f64,
@@ -115,7 +119,7 @@ impl ServerSample {
 /// # Errors
 /// Fails if the VIP moves or a measured unit restarts during the measurement.
 pub fn measure(binary: &Binary, kured_binary: Option<&Binary>) -> Result<Idle> {
-    let lab = cluster::create(binary, 3)?;
+    let lab = provision::create(binary, 3)?;
     std::thread::sleep(SETTLE_DELAY);
     let (active, standby) = measure_load(&lab)?;
     eprintln!("percent of a core: active server {active:.2?}, standby server {standby:.2?}");
@@ -176,7 +180,8 @@ fn resident(host: &Host, pattern: &str) -> Result<Resident> {
     Resident::parse(&host.read(&format!("/proc/{pid}/status"))?)
 }
 
-/// Returns the targets for the CPU use and the memory.
+/// Returns the performance targets for the CPU use on an idle server and for the memory of the
+/// update agent.
 pub fn targets(results: &Compared<Idle>) -> Vec<Target> {
     let half_of_kured = Limit::Times {
         factor: 0.5,
@@ -201,7 +206,7 @@ pub fn targets(results: &Compared<Idle>) -> Vec<Target> {
     ]
 }
 
-/// Returns a table with one row for each run.
+/// Returns the report table of the idle cluster benchmark, with one row for each run.
 pub fn table(results: &Compared<Idle>) -> Table {
     let load = |load: ServerLoad| format!("{:.2}% + {:.2}%", load.keepalived, load.daemon);
     Table {

@@ -6,48 +6,53 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
-use integration::report::{Table, mebibytes, middle, row, spread};
+use integration::report::{Table, mebibytes, median_f64, row, spread};
 use integration::{Host, Lab, LabSpec, smartup_command};
 
 use crate::binary::Binary;
-use crate::cluster::{median_of, node_ready, settle, unit_start, vip};
-use crate::memory;
+use crate::cluster::{median_of, node_ready, unit_start, vip, wait_for_servers};
+use crate::measure::memory;
 
-/// The intervals of one `init` or `join`.
+/// The durations of the consecutive phases of one `smartup init` or `smartup join`.
 #[derive(Debug, Clone, Copy)]
 struct Timing {
-    /// From the start of the command until systemd starts k3s.
+    /// The time from the start of `smartup init` or `smartup join` until systemd starts k3s.
     before: Duration,
-    /// Until k3s reports readiness.
+    /// The time from the start of k3s until k3s reports readiness.
     k3s: Duration,
-    /// Until the node is Ready. Kubernetes rounds this time down to whole seconds.
+    /// The time from the readiness of k3s until the node is Ready. Kubernetes rounds the time of
+    /// the Ready condition down to whole seconds.
     node: Duration,
-    /// Until the command exits.
+    /// The time from the node's Ready condition until `smartup init` or `smartup join` exits.
     rest: Duration,
 }
 
-/// The measurements of one run.
+/// The measurements of one run of the benchmark for `smartup init` and `smartup join`.
 #[derive(Debug, Clone)]
 pub struct Timings {
     init: Timing,
     joins: [Timing; 2],
-    /// The duration of `init` without changes.
-    again: Duration,
-    /// The duration of `init --dry-run` without changes.
-    dry: Duration,
-    /// The peak resident memory of `init`, in KiB.
+    /// The median duration of a repeated `smartup init` that changes nothing.
+    rerun: Duration,
+    /// The median duration of `smartup init --dry-run` on a host that needs no changes.
+    dry_run: Duration,
+    /// The peak resident memory of `smartup init`, in KiB.
     memory: u64,
-    /// The size of the binary, in bytes.
+    /// The size of the smartup binary, in bytes.
     size: usize,
     /// The size of the binary after compression with xz, in bytes.
     compressed_size: usize,
-    /// The median duration of `--version`, in seconds.
+    /// The median duration of `smartup --version`, in seconds.
     startup: f64,
 }
 
-/// Creates a cluster of three servers with `init` and `join`.
+/// Creates a cluster of three servers with `smartup init` and `smartup join`. Measures the
+/// durations of the commands, and the size and startup time of the binary.
 pub fn measure(binary: &Binary) -> Result<Timings> {
-    let (compressed_size, startup) = (binary.compressed()?, middle(&binary.starts()?));
+    let (compressed_size, startup) = (
+        binary.compressed_size()?,
+        median_f64(&binary.startup_times()?),
+    );
     let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
     for host in lab.hosts() {
         host.write("/usr/local/bin/smartup", 0o755, &binary.content)?;
@@ -57,14 +62,14 @@ pub fn measure(binary: &Binary) -> Result<Timings> {
     let (h1, h2, h3) = (lab.host("h1")?, lab.host("h2")?, lab.host("h3")?);
     let address = vip().to_string();
     let arguments = ["init", "--vip", &address];
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let (init, memory) = std::thread::scope(|scope| {
         let memory = scope.spawn(|| {
             let network = memory::network(Path::new(&format!("/proc/{}", h1.leader()?)))?;
-            Some(memory::peak(&network, Some("smartup"), &over).largest)
+            Some(memory::peak(&network, Some("smartup"), &stop).largest)
         });
         let init = timed(h1, &arguments, "");
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         (init, memory.join().ok().flatten().unwrap_or(0))
     });
     let init = init?;
@@ -77,16 +82,16 @@ pub fn measure(binary: &Binary) -> Result<Timings> {
         )
     };
     let joins = [join(h2)?, join(h3)?];
-    settle(lab.hosts())?;
-    let again = median_of(5, || run(h1, &arguments, ""))?;
-    let dry = median_of(5, || {
+    wait_for_servers(lab.hosts())?;
+    let rerun = median_of(5, || run(h1, &arguments, ""))?;
+    let dry_run = median_of(5, || {
         run(h1, &[&arguments[..], &["--dry-run"]].concat(), "")
     })?;
     Ok(Timings {
         init,
         joins,
-        again,
-        dry,
+        rerun,
+        dry_run,
         memory,
         size: binary.content.len(),
         compressed_size,
@@ -97,11 +102,11 @@ pub fn measure(binary: &Binary) -> Result<Timings> {
 fn run(host: &Host, arguments: &[&str], input: &str) -> Result<Duration> {
     let start = now();
     let outcome = host.exec_with(smartup_command(arguments), input.as_bytes())?;
-    let took = now().saturating_sub(start);
+    let elapsed = now().saturating_sub(start);
     outcome
         .checked()
         .with_context(|| format!("{}: smartup {}", host.name(), arguments.join(" ")))?;
-    Ok(took)
+    Ok(elapsed)
 }
 
 fn timed(host: &Host, arguments: &[&str], input: &str) -> Result<Timing> {
@@ -122,7 +127,8 @@ fn timed(host: &Host, arguments: &[&str], input: &str) -> Result<Timing> {
     })
 }
 
-/// Returns the table for the binary and the table for the commands.
+/// Returns two report tables: the size, startup time and memory of the binary, and the durations of
+/// `smartup init` and `smartup join`.
 pub fn tables(runs: &[Timings]) -> Vec<Table> {
     vec![binary_table(runs), time_table(runs)]
 }
@@ -171,8 +177,8 @@ fn time_table(runs: &[Timings]) -> Table {
                 t.before + t.node + t.rest
             }),
             interval("Overhead of smartup", |t| t.before + t.rest),
-            unchanged("Second run, without changes", |run| run.again),
-            unchanged("Dry run, without changes", |run| run.dry),
+            unchanged("Second run, without changes", |run| run.rerun),
+            unchanged("Dry run, without changes", |run| run.dry_run),
         ],
     }
 }

@@ -1,38 +1,28 @@
 //! `bench` compares smartup with an older build and with other tools on lab hosts. See
 //! `docs/development/performance.md`.
 
-mod ansible;
 mod apply;
-mod ask;
 mod binary;
 mod build_cost;
-mod by_hand;
 mod cluster;
 mod compared;
 mod control;
-mod course;
-mod cpu_time;
 mod crowd;
 mod election;
-mod failover;
-mod failover_results;
-mod fault;
 mod idle;
 mod init;
-mod kube_vip;
-mod kured;
-mod load;
 mod local;
 mod maintenance;
-mod memory;
+mod measure;
 mod operator;
+mod peers;
+mod provision;
 mod rollout;
-mod scene;
-mod side;
 mod simulate;
 mod stability;
 mod target;
 mod upgrade;
+mod vip;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -41,14 +31,14 @@ use anyhow::Result;
 use clap::{Parser, Subcommand, ValueEnum, value_parser};
 use integration::report::Table;
 
-use ansible::Playbook;
-use ask::Ask;
 use binary::Binary;
 use compared::{Compared, ComparedBinaries, run_all};
-use fault::Fault;
-use side::Side;
+use measure::reader::ProbeArgs;
+use peers::ansible::Playbook;
 use simulate::Simulate;
 use target::Target;
+use vip::fault::Fault;
+use vip::side::Side;
 
 /// Benchmark smartup on lab hosts
 #[derive(Debug, Parser)]
@@ -112,7 +102,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Cmd {
     #[command(hide = true)]
-    Ask(Ask),
+    Ask(ProbeArgs),
     #[command(hide = true)]
     Simulate(Simulate),
 }
@@ -144,41 +134,41 @@ enum Part {
     Updates,
 }
 
-/// The binaries that the benchmarks run. All are read before the first benchmark, so that a wrong
-/// path fails immediately.
+/// The binaries that the benchmarks run. All binaries are read before the first benchmark, so that
+/// a wrong path fails immediately.
 #[derive(Debug)]
 struct Binaries {
     current: Binary,
-    /// The binary from `--baseline`.
+    /// The older smartup binary from the `--baseline` flag, or `None` if the flag is not set.
     baseline: Option<Binary>,
     kured: Option<Binary>,
     kube_vip: Option<Binary>,
 }
 
-/// The results of all runs.
+/// The accumulated results of all runs of all benchmarks.
 #[derive(Debug, Default)]
 struct Results {
     builds: Compared<build_cost::BuildCost>,
     idle: Compared<idle::Idle>,
-    failovers: failover_results::FailoverResults,
+    failovers: vip::results::FailoverResults,
     rollouts: Compared<rollout::Rollout>,
     crowds: Compared<crowd::Crowd>,
     elections: election::WriteOutages,
     inits: Vec<init::Timings>,
     stability: Vec<stability::Stability>,
-    applied: Vec<apply::Applied>,
-    upgrades: Vec<upgrade::Upgraded>,
+    applies: Vec<apply::ApplyResults>,
+    upgrades: Vec<upgrade::UpgradeResults>,
     updates: Vec<maintenance::Updates>,
 }
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let ended = match cli.command {
-        Some(Cmd::Ask(ask)) => ask.run(),
+    let result = match cli.command {
+        Some(Cmd::Ask(args)) => args.run(),
         Some(Cmd::Simulate(simulate)) => simulate.run(),
         None => bench(&cli),
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -211,7 +201,7 @@ fn bench(cli: &Cli) -> Result<()> {
 impl Results {
     fn measure(&mut self, part: Part, cli: &Cli, binaries: &Binaries) -> Result<()> {
         let current = &binaries.current;
-        // The build benchmark can have created this binary since the start.
+        // The build benchmark may have created the baseline binary since this process started.
         let built_baseline = Binary::find_baseline()?;
         let builds = ComparedBinaries {
             baseline: binaries.baseline.as_ref().or(built_baseline.as_ref()),
@@ -222,7 +212,7 @@ impl Results {
             Part::Idle => self.idle.measure(builds, |binary| {
                 idle::measure(binary, binaries.kured.as_ref())
             })?,
-            Part::Failover => failover::measure(
+            Part::Failover => vip::failover::measure(
                 builds,
                 binaries.kube_vip.as_ref(),
                 &cli.sides,
@@ -239,7 +229,7 @@ impl Results {
                 let playbook = Playbook::find()
                     .inspect_err(|error| eprintln!("warning: skipping Ansible: {error:#}"))
                     .ok();
-                self.applied
+                self.applies
                     .push(apply::measure(current, playbook.as_ref())?);
             }
             Part::Upgrade => self.upgrades.push(upgrade::measure(current)?),
@@ -248,7 +238,8 @@ impl Results {
         Ok(())
     }
 
-    /// Returns the target table, followed by the tables of `parts`. Omits empty tables.
+    /// Renders the table of performance targets, followed by the result tables of the benchmarks in
+    /// `parts`. Omits empty tables.
     fn report(&self, parts: &[Part], markdown: bool) -> String {
         let targets: Vec<Target> = parts.iter().flat_map(|part| self.targets(*part)).collect();
         let texts: Vec<String> = std::iter::once(target::table(&targets))
@@ -263,7 +254,7 @@ impl Results {
         match part {
             Part::Build => build_cost::targets(&self.builds),
             Part::Idle => idle::targets(&self.idle),
-            Part::Failover => failover_results::targets(&self.failovers),
+            Part::Failover => vip::results::targets(&self.failovers),
             Part::Rollout => rollout::targets(&self.rollouts),
             Part::Crowd => crowd::targets(&self.crowds),
             _ => Vec::new(),
@@ -274,7 +265,7 @@ impl Results {
         match part {
             Part::Build => vec![build_cost::table(&self.builds)],
             Part::Idle => vec![idle::table(&self.idle)],
-            Part::Failover => failover_results::tables(&self.failovers),
+            Part::Failover => vip::results::tables(&self.failovers),
             Part::Rollout => vec![rollout::table(&self.rollouts)],
             Part::Crowd => vec![crowd::table(&self.crowds)],
             Part::Stability => vec![stability::table(&self.stability)],
@@ -282,7 +273,7 @@ impl Results {
                 vec![election::table(&self.elections)]
             }
             Part::Init if !self.inits.is_empty() => init::tables(&self.inits),
-            Part::Apply if !self.applied.is_empty() => vec![apply::table(&self.applied)],
+            Part::Apply if !self.applies.is_empty() => vec![apply::table(&self.applies)],
             Part::Upgrade if !self.upgrades.is_empty() => vec![upgrade::table(&self.upgrades)],
             Part::Updates if !self.updates.is_empty() => vec![maintenance::table(&self.updates)],
             _ => Vec::new(),

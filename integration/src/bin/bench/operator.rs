@@ -7,10 +7,11 @@ use integration::{Host, Lab, until};
 use serde_json::Value;
 
 use crate::binary::Binary;
-use crate::cluster::{api, run_with_config};
+use crate::cluster::api;
+use crate::provision::run_with_config;
 
 const NAMESPACE: &str = "vz-maintenance-operator";
-/// No update starts until the benchmark resumes the updates.
+/// An `UpdateManager` that prevents updates from starting until the benchmark resumes updates.
 const UPDATE_MANAGER: &str = "
 apiVersion: maintenance.virtuozzo.io/v1
 kind: UpdateManager
@@ -19,14 +20,15 @@ spec:
   suspend: true
   stageDelays: {fast: 0, slow: 0, stable: 0}
 ";
-/// Requests the URL `$0` as the administrator. Polling with kubectl would use too much CPU time.
+/// A shell script that sends a GET request to the API URL `$0` as the cluster administrator.
+/// Polling with kubectl would use too much CPU time.
 const GET: &str = "cd /var/lib/rancher/k3s/server/tls
     exec curl -fsS --max-time 10 --cacert server-ca.crt --cert ./client-admin.crt \
         --key client-admin.key \"$0\"";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The operator of a lab cluster.
+/// A handle through which a benchmark controls the update operator of a lab cluster.
 #[derive(Debug)]
 pub struct Operator<'a> {
     server: &'a Host,
@@ -75,7 +77,7 @@ impl<'a> Operator<'a> {
         })
     }
 
-    /// Allows updates to start.
+    /// Sets `spec.suspend` of the `UpdateManager` to false, so that updates can start.
     pub fn resume(&self) -> Result<()> {
         self.kubectl(r#"patch updatemanager default --type=merge -p '{"spec":{"suspend":false}}'"#)
     }
@@ -83,7 +85,7 @@ impl<'a> Operator<'a> {
     /// Waits until the `NodeUpdate` of every node satisfies `condition`.
     pub fn wait_for(
         &self,
-        what: &str,
+        description: &str,
         timeout: Duration,
         condition: impl Fn(&Value) -> bool,
     ) -> Result<()> {
@@ -91,7 +93,7 @@ impl<'a> Operator<'a> {
             "https://127.0.0.1:{}/apis/maintenance.virtuozzo.io/v1/namespaces/{NAMESPACE}/nodeupdates",
             api().port()
         );
-        until(what, timeout, || {
+        until(description, timeout, || {
             std::thread::sleep(POLL_INTERVAL);
             let list: Value = serde_json::from_str(&self.server.run(["sh", "-ec", GET, &url])?)?;
             let updates = list["items"]

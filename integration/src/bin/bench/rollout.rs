@@ -10,21 +10,24 @@ use integration::report::{Table, row};
 use serde_json::Value;
 
 use crate::binary::Binary;
-use crate::cluster;
 use crate::compared::Compared;
 use crate::local::run;
 use crate::operator::Operator;
+use crate::provision;
 use crate::target::{Limit, Target, Unit};
 
 const NODES: u8 = 8;
-/// The name of a kernel package causes a drain. This package does not request a reboot.
+/// The package to update. The name of a kernel package causes a drain, but this package does not
+/// request a reboot.
 const PACKAGE: &str = "linux-image-amd64";
-/// The duration of one download, and of one installation, in seconds.
+/// The duration of one package download, and of one package installation, in the rolling update
+/// benchmark, in seconds.
 const STEP_SECONDS: u64 = 20;
 /// The speed of each connection to the mirror, in bytes per second.
 const MIRROR_RATE: u64 = 1_000_000;
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(40 * 60);
-/// Builds version 2 of the package `$0`, with `$1` bytes of data and a script that takes `$2` s.
+/// A shell script that builds version 2 of the Debian package `$0`, with `$1` bytes of data and a
+/// `postinst` script that sleeps for `$2` seconds.
 const BUILD_PACKAGE: &str = r#"umask 022
 mkdir -p root/DEBIAN "root/usr/share/$0"
 head -c "$1" /dev/urandom >"root/usr/share/$0/data"
@@ -40,10 +43,10 @@ chmod 755 root/DEBIAN/postinst
 dpkg-deb -Znone --root-owner-group --build root "$0_2.deb"
 rm -r root"#;
 
-/// The result of one rolling update.
+/// The duration and the number of package downloads of one benchmarked rolling update.
 #[derive(Debug)]
 pub struct Rollout {
-    /// The time from the end of the suspension until the last node has finished.
+    /// The time from resuming updates until the last node has finished its update.
     duration: Duration,
     downloads: usize,
 }
@@ -51,7 +54,8 @@ pub struct Rollout {
 /// Creates a cluster of three servers and five agent nodes, and updates one package on all nodes.
 ///
 /// # Errors
-/// Fails if a download starts before the timing, or if a node does not install the package.
+/// Fails if a download starts while updates are still suspended, or if a node does not install the
+/// package.
 pub fn measure(binary: &Binary) -> Result<Rollout> {
     let repository = tempfile::tempdir()?;
     let numbers = [STEP_SECONDS * MIRROR_RATE, STEP_SECONDS];
@@ -61,7 +65,7 @@ pub fn measure(binary: &Binary) -> Result<Rollout> {
         .current_dir(repository.path()))?;
     write_index(repository.path())?;
 
-    let lab = cluster::create(binary, NODES)?;
+    let lab = provision::create(binary, NODES)?;
     let operator = Operator::enable(&lab, binary)?;
     let mirror = Mirror::serve(lab.probe(), repository.path(), Some(MIRROR_RATE))?;
     for host in lab.hosts() {
@@ -97,7 +101,7 @@ fn is_updated(update: &Value) -> bool {
     update["status"]["lastUpdate"].is_string() && update["spec"]["transaction"].is_null()
 }
 
-/// Returns the target for the duration.
+/// Returns the performance target for the duration of the rolling update.
 pub fn targets(results: &Compared<Rollout>) -> Vec<Target> {
     vec![Target::of(
         "Rolling update of 8 nodes with a slow mirror",
@@ -108,7 +112,7 @@ pub fn targets(results: &Compared<Rollout>) -> Vec<Target> {
     )]
 }
 
-/// Returns a table with one row for each run.
+/// Returns the report table of the rolling update benchmark, with one row for each run.
 pub fn table(results: &Compared<Rollout>) -> Table {
     Table {
         title: "Rolling update of 8 nodes",

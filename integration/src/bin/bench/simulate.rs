@@ -1,5 +1,5 @@
-//! Thousands of nodes that are objects and nothing else, and what their agents would write. Runs on
-//! the lab's wire.
+//! Simulates thousands of nodes that exist only as API objects, and writes the reports of their
+//! update agents. The simulator runs on the lab's network.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,17 +22,20 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use updates::names;
 
-/// Requests at once: agents are many, and the machine is small.
-const AT_ONCE: usize = 48;
-/// Updates that a node lacks, and how many there are in all.
-const LACKS: usize = 80;
-const KNOWN: usize = 120;
-/// How often the `UpdateManager` is read, which is a megabyte.
-const LOOK: Duration = Duration::from_millis(250);
-const LIMIT: Duration = Duration::from_secs(600);
-/// How often something is asked again that got no answer, and after how long.
-const TRIES: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(1);
+/// The maximum number of concurrent API requests. The limit keeps thousands of simulated update
+/// agents from overloading the small machine.
+const CONCURRENCY: usize = 48;
+/// The number of package updates that each simulated node reports as available.
+const UPDATES_PER_NODE: usize = 80;
+/// The number of distinct package updates across all simulated nodes.
+const TOTAL_UPDATES: usize = 120;
+/// The interval between two polls of the API. Each read of the `UpdateManager` transfers a
+/// megabyte.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The maximum number of attempts for a request that receives no response.
+const MAX_ATTEMPTS: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Simulate nodes (internal)
 #[derive(Debug, Args)]
@@ -43,50 +46,53 @@ pub struct Simulate {
     nodes: usize,
 }
 
-/// What was seen.
+/// The operator's reaction times and related measurements from one run with simulated nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Simulated {
-    /// From the last node's creation until there is a `NodeUpdate` of each.
+    /// The time from the creation of the last Node until every Node has a `NodeUpdate`.
     pub made: Duration,
-    /// For all agents to report.
+    /// The time to write the `NodeUpdate` status reports of all simulated update agents.
     pub reported: Duration,
-    /// From there until the `UpdateManager` has it.
+    /// The time from the last report until the `UpdateManager` status contains all reports.
     pub settled: Duration,
-    /// How often it was written in both times.
+    /// The number of writes to the `UpdateManager` from the first report until the status contains
+    /// all reports.
     pub writes: usize,
-    /// From a changed spec, with a window instead of a suspension, until the `UpdateManager` says of
-    /// all nodes that they wait for it.
+    /// The time from replacing the suspension with a maintenance window until the `UpdateManager`
+    /// status shows that all nodes wait for the window.
     pub window: Duration,
-    /// From a ban until every node is told to look for updates.
+    /// The time from banning a package until every `NodeUpdate` requests a new check for updates.
     pub ban: Duration,
-    /// From a node's label until the `UpdateManager` says that it is suspended.
+    /// The time from adding the suspend label to a Node until the `UpdateManager` status shows the
+    /// node as suspended.
     pub suspended: Duration,
-    /// Of the `UpdateManager` as JSON.
+    /// The size of the `UpdateManager` as JSON, in bytes.
     pub bytes: usize,
 }
 
 impl Simulate {
-    /// Makes the nodes, reports, steers; prints what was seen as JSON.
+    /// Creates the Nodes, writes their reports and changes the update settings. Prints the
+    /// measurements as JSON.
     pub fn run(self) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .context("cannot start tokio")?;
-        let seen = runtime.block_on(async {
+        let results = runtime.block_on(async {
             let kubeconfig = Kubeconfig::read_from(&self.kubeconfig)?;
             let config =
                 Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-            Crowd::new(&Client::try_from(config)?, self.nodes)
+            Simulator::new(&Client::try_from(config)?, self.nodes)
                 .all()
                 .await
         })?;
-        println!("{}", serde_json::to_string(&seen)?);
+        println!("{}", serde_json::to_string(&results)?);
         Ok(())
     }
 }
 
-/// The nodes, and the API.
-struct Crowd {
+/// The number of simulated nodes, and the API clients of the simulation.
+struct Simulator {
     count: usize,
     nodes: Api<DynamicObject>,
     updates: Api<DynamicObject>,
@@ -94,25 +100,25 @@ struct Crowd {
     client: Client,
 }
 
-/// Of the `UpdateManager`, what is looked at.
+/// The fields of the `UpdateManager` status that the simulation reads.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[derive(Default)]
-struct Standing {
+struct ManagerStatus {
     observed_generation: i64,
-    nodes: Vec<NodeStanding>,
+    nodes: Vec<NodeStatus>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct NodeStanding {
+struct NodeStatus {
     id: String,
-    rpm_packages: Items,
+    rpm_packages: PackageStatus,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Items {
+struct PackageStatus {
     status: String,
     reason: Option<String>,
     number_of_packages_to_update: Option<u32>,
@@ -126,27 +132,30 @@ fn name(n: usize) -> String {
     format!("node{n:05}.example.local")
 }
 
-/// The network of a node's pods, eight addresses of 10.42.0.0/16; the server has the first.
-fn pods(n: usize) -> String {
+/// Returns the pod CIDR of node `n`, which is a /29 block in 10.42.0.0/16. The first block belongs
+/// to the server.
+fn pod_cidr(n: usize) -> String {
     let first = (n + 1) * 8;
     format!("10.42.{}.{}/29", first / 256, first % 256)
 }
 
-fn boot(n: usize) -> String {
+fn boot_id(n: usize) -> String {
     format!("{n:08x}-0000-4000-8000-000000000000")
 }
 
-/// Asks again where there was no answer, and not where there was one.
-async fn again<T>(ask: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
-    let mut tries = 1;
+/// Calls `request`, and retries if no response arrives. Does not retry if the API returns an error.
+async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
+    let mut attempts = 1;
     loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
-            Err(e) if tries >= TRIES || matches!(e, kube::Error::Api(_)) => return Err(e.into()),
-            Err(e) => eprintln!("once more, after {e}"),
+        match request().await {
+            Ok(response) => return Ok(response),
+            Err(e) if attempts >= MAX_ATTEMPTS || matches!(e, kube::Error::Api(_)) => {
+                return Err(e.into());
+            }
+            Err(e) => eprintln!("retrying after error: {e}"),
         }
-        tries += 1;
-        tokio::time::sleep(PAUSE).await;
+        attempts += 1;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -160,88 +169,98 @@ fn package(n: usize) -> String {
     )
 }
 
-impl Crowd {
+impl Simulator {
     fn new(client: &Client, count: usize) -> Self {
-        let ours = |of: &str| {
+        let operator_api = |of: &str| {
             Api::namespaced_with(client.clone(), names::NAMESPACE, &kind(names::GROUP, of))
         };
         Self {
             count,
             nodes: Api::all_with(client.clone(), &kind("", "Node")),
-            updates: ours("NodeUpdate"),
-            managers: ours("UpdateManager"),
+            updates: operator_api("NodeUpdate"),
+            managers: operator_api("UpdateManager"),
             client: client.clone(),
         }
     }
 
     async fn all(&self) -> Result<Simulated> {
-        self.each(|n| self.make(n)).await.context("nodes")?;
-        eprintln!("{} nodes are made", self.count);
-        let began = Instant::now();
-        // the lab's own host is a node as well
+        self.for_each_node(|n| self.create_node(n))
+            .await
+            .context("cannot create the nodes")?;
+        eprintln!("created {} nodes", self.count);
+        let start = Instant::now();
+        // The real server also has a NodeUpdate.
         self.until("all NodeUpdates", async || {
-            Ok(self.there().await? > self.count)
+            Ok(self.count_node_updates().await? > self.count)
         })
         .await?;
-        let made = began.elapsed();
-        eprintln!("their NodeUpdates are there: {made:.1?}");
+        let made = start.elapsed();
+        eprintln!("all NodeUpdates exist after {made:.1?}");
 
         let writes = self.count_writes();
-        let check =
-            again(async || self.updates.get(&name(0)).await).await?.data["spec"]["check"].clone();
-        let began = Instant::now();
-        self.each(|n| self.report(n, &check))
+        let check = with_retries(async || self.updates.get(&name(0)).await)
+            .await?
+            .data["spec"]["check"]
+            .clone();
+        let start = Instant::now();
+        self.for_each_node(|n| self.report(n, &check))
             .await
-            .context("reports")?;
-        let reported = began.elapsed();
-        let began = Instant::now();
-        self.standing("all reports", |s| {
+            .context("cannot write the reports")?;
+        let reported = start.elapsed();
+        let start = Instant::now();
+        self.wait_for_status("all reports", |s| {
             s.count("Suspended", "ClusterSuspended") == self.count
         })
         .await?;
-        let settled = began.elapsed();
+        let settled = start.elapsed();
         let writes = writes.load(Ordering::Relaxed);
-        eprintln!("reported: {reported:.1?}; seen: {settled:.1?}; written {writes} times");
+        eprintln!(
+            "reports written in {reported:.1?}, visible after {settled:.1?}, with {writes} UpdateManager writes"
+        );
 
-        let told = self.follow_generations();
-        let began = Instant::now();
+        let changed = self.watch_generations();
+        let start = Instant::now();
         let window = json!([{ "schedule": "0 3 29 2 *", "duration": "1h" }]);
         let generation = self
-            .want(&json!({ "suspend": false, "maintenanceWindows": window }))
+            .patch_spec(&json!({ "suspend": false, "maintenanceWindows": window }))
             .await?;
-        let waits = |s: &Standing| {
+        let all_wait_for_window = |s: &ManagerStatus| {
             s.observed_generation >= generation && s.count("Pending", "WindowClosed") == self.count
         };
-        self.standing("a window", waits).await?;
-        let window = began.elapsed();
+        self.wait_for_status("a window", all_wait_for_window)
+            .await?;
+        let window = start.elapsed();
 
-        let began = Instant::now();
-        self.want(&json!({ "bannedPackages": [package(KNOWN / 2)] }))
+        let start = Instant::now();
+        self.patch_spec(&json!({ "bannedPackages": [package(TOTAL_UPDATES / 2)] }))
             .await?;
         self.until("a ban", async || {
-            Ok(told.lock().is_ok_and(|told| told.len() > self.count))
+            Ok(changed
+                .lock()
+                .is_ok_and(|changed| changed.len() > self.count))
         })
         .await?;
-        let ban = began.elapsed();
+        let ban = start.elapsed();
 
-        let began = Instant::now();
+        let start = Instant::now();
         let label = json!({ "metadata": { "labels": { names::SUSPEND_LABEL: "" } } });
-        again(async || {
+        with_retries(async || {
             self.nodes
                 .patch_metadata(&name(7), &PatchParams::default(), &Patch::Merge(&label))
                 .await
         })
         .await?;
-        let held = |s: &Standing| {
+        let is_suspended = |s: &ManagerStatus| {
             s.nodes
                 .iter()
                 .any(|n| n.id == name(7) && n.rpm_packages.status == "Suspended")
         };
-        self.standing("a label", held).await?;
-        let suspended = began.elapsed();
-        let bytes =
-            serde_json::to_vec(&again(async || self.managers.get(names::INSTANCE).await).await?)?
-                .len();
+        self.wait_for_status("a label", is_suspended).await?;
+        let suspended = start.elapsed();
+        let bytes = serde_json::to_vec(
+            &with_retries(async || self.managers.get(names::INSTANCE).await).await?,
+        )?
+        .len();
         Ok(Simulated {
             made,
             reported,
@@ -254,16 +273,19 @@ impl Crowd {
         })
     }
 
-    /// Does it for every node, some at a time.
-    async fn each<F: Future<Output = Result<()>>>(&self, act: impl Fn(usize) -> F) -> Result<()> {
+    /// Runs `act` for the index of every node, with at most [`CONCURRENCY`] calls in progress.
+    async fn for_each_node<F: Future<Output = Result<()>>>(
+        &self,
+        act: impl Fn(usize) -> F,
+    ) -> Result<()> {
         futures::stream::iter((0..self.count).map(act))
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY)
             .try_collect()
             .await
     }
 
-    /// Makes a node, with the labels that k3s gives one.
-    async fn make(&self, n: usize) -> Result<()> {
+    /// Creates Node `n` with the labels that k3s sets.
+    async fn create_node(&self, n: usize) -> Result<()> {
         let name = name(n);
         let node = json!({
             "apiVersion": "v1",
@@ -278,55 +300,55 @@ impl Crowd {
                 "node.kubernetes.io/instance-type": "k3s",
                 "topology.kubernetes.io/zone": format!("zone-{}", n % 3),
             } },
-            "spec": { "podCIDR": pods(n), "taints": [{ "key": "simulated", "effect": "NoSchedule" }] },
+            "spec": { "podCIDR": pod_cidr(n), "taints": [{ "key": "simulated", "effect": "NoSchedule" }] },
             "status": { "conditions": [{ "type": "Ready", "status": "True", "reason": "Simulated" }] },
         });
         let node: DynamicObject = serde_json::from_value(node)?;
         let create = async || match self.nodes.create(&PostParams::default(), &node).await {
-            // it is there, though nobody said so
+            // An earlier attempt created the Node, but the response was lost.
             Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
             other => other.map(drop),
         };
-        again(create).await
+        with_retries(create).await
     }
 
-    /// As its agent would.
+    /// Writes the `NodeUpdate` status that the update agent of node `n` would report.
     async fn report(&self, n: usize, check: &Value) -> Result<()> {
-        let lacks = (0..LACKS).map(|at| (n + at) % KNOWN);
-        let available: Vec<_> = lacks
+        let pending = (0..UPDATES_PER_NODE).map(|at| (n + at) % TOTAL_UPDATES);
+        let available: Vec<_> = pending
             .map(|p| json!({ "name": package(p), "since": "2026-01-01T00:00:00Z" }))
             .collect();
         let now = jiff::Timestamp::now().to_string();
         let status = json!({ "status": {
             "agentVersion": env!("CARGO_PKG_VERSION"),
             "reportedAt": now,
-            "bootId": boot(n),
+            "bootId": boot_id(n),
             "kernel": format!("5.14.0-503.{}.1.el9_5.x86_64", n % 40),
             "check": check,
             "packages": { "checkedAt": now, "available": available },
             "patches": { "checkedAt": now, "available": [] },
         } });
-        let how = PatchParams::apply(names::AGENT_MANAGER);
-        again(async || {
+        let params = PatchParams::apply(names::AGENT_MANAGER);
+        with_retries(async || {
             self.updates
-                .patch_status(&name(n), &how, &Patch::Merge(&status))
+                .patch_status(&name(n), &params, &Patch::Merge(&status))
                 .await
                 .map(drop)
         })
         .await
     }
 
-    /// How many `NodeUpdates` there are. Of a list of metadata, Kubernetes 1.20 does not say how
-    /// many more there are.
-    async fn there(&self) -> Result<usize> {
+    /// Returns the number of `NodeUpdates`. Lists a full object, because Kubernetes 1.20 omits
+    /// `remainingItemCount` from metadata-only lists.
+    async fn count_node_updates(&self) -> Result<usize> {
         let list = self.updates.list(&ListParams::default().limit(1)).await?;
         Ok(list.items.len() + usize::try_from(list.metadata.remaining_item_count.unwrap_or(0))?)
     }
 
-    /// Changes the spec; answers its generation.
-    async fn want(&self, spec: &Value) -> Result<i64> {
+    /// Merges `spec` into the `UpdateManager` spec, and returns the new generation.
+    async fn patch_spec(&self, spec: &Value) -> Result<i64> {
         let patch = Patch::Merge(json!({ "spec": spec }));
-        let after = again(async || {
+        let after = with_retries(async || {
             self.managers
                 .patch_metadata(names::INSTANCE, &PatchParams::default(), &patch)
                 .await
@@ -335,14 +357,15 @@ impl Crowd {
         after
             .metadata
             .generation
-            .context("an UpdateManager without a generation")
+            .context("the UpdateManager has no generation")
     }
 
-    /// Tells of every change of a kind, of which nothing but the metadata is asked for.
-    fn follow(
+    /// Starts a metadata-only watch of the operator's resource kind `of`, and calls `on_event` for
+    /// each event.
+    fn watch_metadata(
         &self,
         of: &str,
-        mut tell: impl FnMut(Event<PartialObjectMeta<DynamicObject>>) + Send + 'static,
+        mut on_event: impl FnMut(Event<PartialObjectMeta<DynamicObject>>) + Send + 'static,
     ) {
         let api = Api::namespaced_with(
             self.client.clone(),
@@ -353,17 +376,17 @@ impl Crowd {
             watcher(api, watcher::Config::default())
                 .default_backoff()
                 .for_each(move |event| {
-                    event.into_iter().for_each(&mut tell);
+                    event.into_iter().for_each(&mut on_event);
                     std::future::ready(())
                 }),
         );
     }
 
-    /// Counts how often the `UpdateManager` is written from now on.
+    /// Returns a counter of the writes to the `UpdateManager` after this call.
     fn count_writes(&self) -> Arc<AtomicUsize> {
         let count = Arc::new(AtomicUsize::new(0));
         let counted = count.clone();
-        self.follow("UpdateManager", move |event| {
+        self.watch_metadata("UpdateManager", move |event| {
             if matches!(event, Event::Apply(_)) {
                 counted.fetch_add(1, Ordering::Relaxed);
             }
@@ -371,63 +394,73 @@ impl Crowd {
         count
     }
 
-    /// The nodes whose `NodeUpdate` asks for something else than at first.
-    fn follow_generations(&self) -> Arc<Mutex<BTreeSet<String>>> {
-        let told = Arc::new(Mutex::new(BTreeSet::new()));
-        let known = told.clone();
-        self.follow("NodeUpdate", move |event| {
-            if let (Event::Apply(object) | Event::InitApply(object), Ok(mut known)) =
-                (event, known.lock())
+    /// Returns a continuously updated set of the nodes whose `NodeUpdate` spec has changed since
+    /// creation.
+    fn watch_generations(&self) -> Arc<Mutex<BTreeSet<String>>> {
+        let changed = Arc::new(Mutex::new(BTreeSet::new()));
+        let names_seen = changed.clone();
+        self.watch_metadata("NodeUpdate", move |event| {
+            if let (Event::Apply(object) | Event::InitApply(object), Ok(mut names_seen)) =
+                (event, names_seen.lock())
                 && object.metadata.generation > Some(1)
             {
-                known.insert(object.name_any());
+                names_seen.insert(object.name_any());
             }
         });
-        told
+        changed
     }
 
-    /// Waits until the `UpdateManager` says so.
-    async fn standing(&self, what: &str, says: impl Fn(&Standing) -> bool) -> Result<()> {
-        self.until(what, async || {
+    /// Waits until the `UpdateManager` status satisfies `condition`.
+    async fn wait_for_status(
+        &self,
+        description: &str,
+        condition: impl Fn(&ManagerStatus) -> bool,
+    ) -> Result<()> {
+        self.until(description, async || {
             let manager = self.managers.get(names::INSTANCE).await?;
             Ok(manager
                 .data
                 .get("status")
-                .and_then(|s| Standing::deserialize(s).ok())
-                .is_some_and(|s| says(&s)))
+                .and_then(|s| ManagerStatus::deserialize(s).ok())
+                .is_some_and(|s| condition(&s)))
         })
         .await
     }
 
-    /// A question that got no answer is asked again: an API server with so much to say may close a
-    /// connection.
-    async fn until(&self, what: &str, mut is: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-        let began = Instant::now();
+    /// Polls until `condition` returns true. Retries after errors, because an API server under
+    /// heavy load can close connections.
+    async fn until(
+        &self,
+        description: &str,
+        mut condition: impl AsyncFnMut() -> Result<bool>,
+    ) -> Result<()> {
+        let start = Instant::now();
         loop {
-            let last_error = match is().await {
+            let last_error = match condition().await {
                 Ok(true) => return Ok(()),
-                Ok(false) => "it is not so".into(),
+                Ok(false) => "the condition is false".into(),
                 Err(e) => format!("{e:#}"),
             };
             ensure!(
-                began.elapsed() < LIMIT,
-                "not within {LIMIT:?}: {what}: {last_error}"
+                start.elapsed() < WAIT_TIMEOUT,
+                "timed out after {WAIT_TIMEOUT:?} waiting for {description}: {last_error}"
             );
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-impl Standing {
-    /// Counts the simulated nodes in this state whose report has reached the status.
+impl ManagerStatus {
+    /// Counts the simulated nodes that the `UpdateManager` status lists with the given `status` and
+    /// `reason`, and with a reported number of package updates.
     fn count(&self, status: &str, reason: &str) -> usize {
-        let is = |n: &&NodeStanding| {
+        let is_match = |n: &&NodeStatus| {
             n.id.starts_with("node")
                 && n.rpm_packages.number_of_packages_to_update.is_some()
                 && n.rpm_packages.status == status
                 && n.rpm_packages.reason.as_deref() == Some(reason)
         };
-        self.nodes.iter().filter(is).count()
+        self.nodes.iter().filter(is_match).count()
     }
 }
 
@@ -436,18 +469,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_has_a_network_of_its_own() {
+    fn each_node_has_a_distinct_pod_cidr() {
         assert_eq!(
-            [pods(0), pods(31), pods(4999)],
+            [pod_cidr(0), pod_cidr(31), pod_cidr(4999)],
             ["10.42.0.8/29", "10.42.1.0/29", "10.42.156.64/29"]
         );
     }
 
     #[test]
-    fn packages_and_boots_are_what_the_api_takes() {
-        assert!((0..5000).all(|n| boot(n).parse::<updates::BootId>().is_ok()));
-        let names: BTreeSet<updates::PackageName> =
-            (0..KNOWN).map(|n| package(n).parse().unwrap()).collect();
-        assert_eq!(names.len(), KNOWN);
+    fn generated_package_names_and_boot_ids_are_valid() {
+        assert!((0..5000).all(|n| boot_id(n).parse::<updates::BootId>().is_ok()));
+        let names: BTreeSet<updates::PackageName> = (0..TOTAL_UPDATES)
+            .map(|n| package(n).parse().unwrap())
+            .collect();
+        assert_eq!(names.len(), TOTAL_UPDATES);
     }
 }

@@ -1,5 +1,5 @@
-//! An hour of writes on a busy machine without any fault: etcd, with the timing that smartup chose
-//! for these hosts, must keep its leader.
+//! Writes to a cluster for one hour under CPU load and without faults. With the timing that smartup
+//! chose for the hosts, etcd must keep the same leader.
 
 use std::time::Duration;
 
@@ -11,53 +11,54 @@ use integration::{Host, Lab, LabSpec};
 use serde_json::Value;
 
 use crate::binary::Binary;
-use crate::cluster::{Crew, api, etcd_status, settle};
+use crate::cluster::{ClusterHosts, api, etcd_status, wait_for_servers};
 use crate::control::Control;
-use crate::load::{busy_threads, keep_busy};
+use crate::measure::load::{busy_threads, keep_busy};
 
 const MINUTES: usize = 60;
 
-/// Result of one such hour.
+/// The measurements of one hour of writes under CPU load.
 #[derive(Debug)]
 pub struct Stability {
-    /// etcd's election timeout, in milliseconds.
+    /// The etcd election timeout, in milliseconds.
     election_ms: u32,
-    /// Rise of Raft's term.
+    /// The number of etcd leader elections during the run, measured as the increase of the Raft
+    /// term.
     elections: u64,
     writes: usize,
-    /// Writes that were not acknowledged in time.
+    /// The number of API writes that failed or were not acknowledged within the timeout.
     late_writes: usize,
     longest_pause: Duration,
 }
 
-/// Makes a cluster of three servers, and watches it for an hour.
+/// Creates a cluster of three servers, and writes to the cluster for one hour under CPU load.
 pub fn measure(binary: &Binary) -> Result<Stability> {
     let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
     let control = Control::new(&lab)?;
-    control.apply(binary, &control.cluster_file(&Crew::of(&lab), "")?)?;
-    settle(lab.hosts())?;
+    control.apply(binary, &control.cluster_file(&ClusterHosts::of(&lab), "")?)?;
+    wait_for_servers(lab.hosts())?;
     let server = lab.host("h1")?;
     let election_ms = election_timeout(server)?;
-    eprintln!("etcd elects after {election_ms} ms");
+    eprintln!("etcd election timeout: {election_ms} ms");
     let writes = Writes::start(lab.probe(), server, api())?;
-    let (began, first_term) = (now(), raft_term(server)?);
+    let (start, first_term) = (now(), raft_term(server)?);
     for minute in 1..=MINUTES {
         keep_busy(busy_threads(), Duration::from_secs(60));
         match raft_term(server) {
-            Ok(term) => eprintln!("minute {minute}: term {term}, at first {first_term}"),
+            Ok(term) => eprintln!("minute {minute}: term {term}, initially {first_term}"),
             Err(error) => eprintln!("minute {minute}: {error:#}"),
         }
     }
-    let gets = writes.gets();
+    let gets = writes.write_requests();
     let stability = Stability {
         election_ms,
-        longest_pause: writes.longest_pause(began, now()),
+        longest_pause: writes.longest_pause(start, now()),
         elections: raft_term(server)?.saturating_sub(first_term),
         writes: gets.len(),
-        late_writes: gets.iter().filter(|write| !write.answered).count(),
+        late_writes: gets.iter().filter(|write| !write.succeeded).count(),
     };
     eprintln!("{stability:.2?}");
-    writes.are_kept(server)?;
+    writes.verify_persisted(server)?;
     Ok(stability)
 }
 
@@ -77,7 +78,7 @@ fn raft_term(server: &Host) -> Result<u64> {
         .context("etcd reported no term")
 }
 
-/// One row for each hour.
+/// Returns the report table of the etcd stability benchmark, with one row for each one-hour run.
 pub fn table(hours: &[Stability]) -> Table {
     let rows = hours.iter().map(|hour| {
         row([

@@ -35,14 +35,14 @@ impl Unit {
     }
 }
 
-/// The highest value that meets a target.
+/// The rule that determines the highest measured value that meets a performance target.
 #[derive(Debug, Clone, Copy)]
 pub enum Limit {
-    /// The value of the baseline, multiplied by this factor.
+    /// A limit that is the baseline's measured value, multiplied by this factor.
     TimesBaseline(f64),
-    /// The value of the baseline, plus this tolerance.
+    /// A limit that is the baseline's measured value, plus this tolerance.
     BaselinePlus(f64),
-    /// The value of another measurement in the same lab, multiplied by `factor`.
+    /// A limit that is the value of another measurement in the same lab, multiplied by `factor`.
     Times {
         factor: f64,
         name: &'static str,
@@ -50,23 +50,24 @@ pub enum Limit {
     },
 }
 
-/// One row of the target table. Lower values are better.
+/// A performance target with its measured values and its limit. Lower values are better.
 #[derive(Debug)]
 pub struct Target {
-    /// The name of the measurement.
+    /// The name of the measurement in the table of performance targets.
     pub name: String,
-    /// The unit of all values.
+    /// The unit of the measured values of the performance target.
     pub unit: Unit,
-    /// The value of the baseline, if measured.
+    /// The benchmark result of the baseline build, or `None` if the baseline was not measured.
     pub baseline: Option<f64>,
-    /// The value of the current build, if measured.
+    /// The benchmark result of the current build, or `None` if the current build was not measured.
     pub current: Option<f64>,
-    /// The limit for `current`.
+    /// The upper limit that the result of the current build must not exceed.
     pub limit: Limit,
 }
 
 impl Target {
-    /// Returns the target for the median of `value` over all runs.
+    /// Creates a performance target that compares the medians of `value` over the runs of the
+    /// baseline and of the current build.
     pub fn of<T: Debug>(
         name: &str,
         unit: Unit,
@@ -84,7 +85,8 @@ impl Target {
         }
     }
 
-    /// Returns the value that the limit refers to.
+    /// Returns the measured value from which the limit is computed: the result of the baseline or
+    /// of another measurement. Returns `None` if that value was not measured.
     fn reference(&self) -> Option<f64> {
         match self.limit {
             Limit::TimesBaseline(_) | Limit::BaselinePlus(_) => self.baseline,
@@ -92,7 +94,8 @@ impl Target {
         }
     }
 
-    /// Returns `None` if a required value was not measured.
+    /// Returns whether the current build meets the target, or `None` if a required value was not
+    /// measured.
     fn is_met(&self) -> Option<bool> {
         let (current, reference) = (self.current?, self.reference()?);
         let limit = match self.limit {
@@ -138,7 +141,7 @@ impl Target {
     }
 }
 
-/// Returns the target table.
+/// Returns the report table that shows whether the current build meets each performance target.
 pub fn table(targets: &[Target]) -> Table {
     Table {
         title: "Targets",

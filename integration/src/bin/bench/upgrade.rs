@@ -1,5 +1,5 @@
-//! `smartup upgrade` of three servers, beside `systemctl restart` on each of them by hand where
-//! etcd has k3s's own settings: for how long nothing can be written.
+//! Compares the write downtime of `smartup upgrade` on three servers with a manual
+//! `systemctl restart` of each server. The manual restart uses the default etcd timing of k3s.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,36 +8,35 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use integration::clock::now;
-use integration::report::{Table, gap, middle, row};
+use integration::report::{Table, gap, median_f64, row};
 use integration::writes::Writes;
 use integration::{Lab, LabSpec};
 
 use crate::binary::Binary;
-use crate::cluster::{Crew, api, await_writes, settle};
+use crate::cluster::{ClusterHosts, api, await_writes, etcd_timing, wait_for_servers};
 use crate::control::Control;
-use crate::election::etcd_timing;
 
-/// k3s's own (its `pkg/etcd/etcd.go`).
+/// The default etcd election timeout of k3s in milliseconds, from `pkg/etcd/etcd.go`.
 const K3S_ELECTION_MS: u32 = 5000;
-/// Another release in name.
+/// The target release of the upgrade. The new k3s binary differs only in the version string.
 const RELEASE: &str = "v1.37.3+k3s1";
-/// From one write to the next.
-const GAP: Duration = Duration::from_millis(20);
-/// So long writes have to go well before it counts as over.
-const CALM: Duration = Duration::from_secs(5);
+/// The interval between two API writes during the upgrade benchmark.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// The time for which writes must succeed before the measurement ends.
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Longest times in which no write was acknowledged.
+/// The longest gaps between acknowledged writes, for each upgrade method.
 #[derive(Debug, Clone, Copy)]
-pub struct Upgraded {
-    /// During `smartup upgrade`.
-    pub ours: Duration,
-    /// While k3s was restarted by hand on one server after the other.
-    pub by_hand: Duration,
+pub struct UpgradeResults {
+    /// The longest gap between writes during `smartup upgrade`.
+    pub smartup: Duration,
+    /// The longest gap between writes during a manual restart of k3s on one server at a time.
+    pub manual: Duration,
 }
 
-/// Measures both, each on a cluster of its own.
-pub fn measure(binary: &Binary) -> Result<Upgraded> {
-    let ours = without_writes(binary, "", |_, control, file| {
+/// Measures `smartup upgrade` and the manual restart, each on a separate cluster.
+pub fn measure(binary: &Binary) -> Result<UpgradeResults> {
+    let smartup = measure_write_gap(binary, "", |_, control, file| {
         let k3s = control.home().join("k3s");
         let mut content = std::fs::read(integration::k3s()?).context("cannot read k3s")?;
         content.extend(format!("\nlab-k3s-release={RELEASE}\n").into_bytes());
@@ -45,44 +44,45 @@ pub fn measure(binary: &Binary) -> Result<Upgraded> {
         std::fs::set_permissions(&k3s, Permissions::from_mode(0o755))?;
         control.run(binary.command(&["upgrade", "--yes", "--k3s-binary", "./k3s"], file))
     })?;
-    eprintln!("smartup upgrade: no writes for {ours:.2?}");
-    let by_hand = without_writes(binary, &etcd_timing(K3S_ELECTION_MS), |lab, _, _| {
-        // each returns when k3s says that it is ready
+    eprintln!("smartup upgrade: no writes for {smartup:.2?}");
+    let manual = measure_write_gap(binary, &etcd_timing(K3S_ELECTION_MS), |lab, _, _| {
+        // Each restart blocks until k3s reports readiness.
         for host in lab.hosts() {
             host.run(["systemctl", "restart", "k3s-server"])?;
         }
-        settle(lab.hosts())
+        wait_for_servers(lab.hosts())
     })?;
-    eprintln!("systemctl restart: no writes for {by_hand:.2?}");
-    Ok(Upgraded { ours, by_hand })
+    eprintln!("systemctl restart: no writes for {manual:.2?}");
+    Ok(UpgradeResults { smartup, manual })
 }
 
-/// Longest time in which no write was acknowledged during `work` on a new cluster of three servers; `more` stands at
-/// the top of its file.
-fn without_writes(
+/// Runs `work` on a new cluster of three servers, and returns the longest gap between acknowledged
+/// writes. `extra_keys` contains additional top-level lines for cluster.yaml.
+fn measure_write_gap(
     binary: &Binary,
-    more: &str,
+    extra_keys: &str,
     work: impl FnOnce(&Lab, &Control<'_>, &Path) -> Result<()>,
 ) -> Result<Duration> {
     let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
     let control = Control::new(&lab)?;
-    let file = control.cluster_file(&Crew::of(&lab), more)?;
+    let file = control.cluster_file(&ClusterHosts::of(&lab), extra_keys)?;
     control.apply(binary, &file)?;
-    settle(lab.hosts())?;
-    let writes = Writes::start_every(GAP, lab.probe(), lab.host("h1")?, api())?;
-    let began = now();
+    wait_for_servers(lab.hosts())?;
+    let writes = Writes::start_every(WRITE_INTERVAL, lab.probe(), lab.host("h1")?, api())?;
+    let started_at = now();
     work(&lab, &control, &file)?;
-    await_writes(&writes, CALM)?;
-    writes.are_kept(lab.host("h1")?)?;
-    Ok(writes.longest_pause(began, now()))
+    await_writes(&writes, STABLE_PERIOD)?;
+    writes.verify_persisted(lab.host("h1")?)?;
+    Ok(writes.longest_pause(started_at, now()))
 }
 
-/// Returns a table that compares both methods.
-pub fn table(upgrades: &[Upgraded]) -> Table {
-    let times = |of: fn(&Upgraded) -> Duration| upgrades.iter().map(of).collect::<Vec<_>>();
+/// Returns the report table that compares the write downtime of `smartup upgrade` and of a manual
+/// restart.
+pub fn table(upgrades: &[UpgradeResults]) -> Table {
+    let times = |of: fn(&UpgradeResults) -> Duration| upgrades.iter().map(of).collect::<Vec<_>>();
     let ratios: Vec<f64> = upgrades
         .iter()
-        .map(|u| u.ours.div_duration_f64(u.by_hand))
+        .map(|u| u.smartup.div_duration_f64(u.manual))
         .collect();
     Table {
         title: "Upgrading k3s on three servers",
@@ -90,10 +90,10 @@ pub fn table(upgrades: &[Upgraded]) -> Table {
         rows: vec![
             row([
                 "`systemctl restart`, with the default etcd timing",
-                &gap(&times(|u| u.by_hand)),
+                &gap(&times(|u| u.manual)),
             ]),
-            row(["`smartup upgrade`", &gap(&times(|u| u.ours))]),
-            row(["Ratio", &format!("{:.2}", middle(&ratios))]),
+            row(["`smartup upgrade`", &gap(&times(|u| u.smartup))]),
+            row(["Ratio", &format!("{:.2}", median_f64(&ratios))]),
         ],
     }
 }

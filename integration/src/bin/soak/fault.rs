@@ -1,4 +1,4 @@
-//! What is thrown at the cluster.
+//! The faults that the soak test injects into the cluster.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use integration::{Host, SeededRng};
 
 use crate::site::Cluster;
 
-/// A file that takes all the room of k3s's disk.
+/// The path of the file that the soak test writes to fill the k3s disk.
 const FILLER: &str = "/var/lib/rancher/filler";
 
 /// A kind of fault.
@@ -47,45 +47,46 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// What happens, for the report.
+    /// Returns the label of the fault for the report.
     pub fn title(self) -> &'static str {
         match self {
             Self::Power => "power cut",
             Self::Reboot => "reboot",
-            Self::Freeze => "freeze of all processes",
-            Self::Cable => "cable pulled",
-            Self::Silence => "silent partition from all",
+            Self::Freeze => "all processes frozen",
+            Self::Cable => "cable unplugged",
+            Self::Silence => "partition from all hosts",
             Self::Cut => "partition between two hosts",
             Self::K3s => "k3s killed (-9)",
             Self::Keepalived => "keepalived killed (-9)",
-            Self::Disk => "k3s's disk full",
+            Self::Disk => "k3s disk full",
             Self::Clock => "clock jump",
         }
     }
 
-    /// Whether it lasts until somebody ends it.
-    pub fn stays(self) -> bool {
+    /// Returns true if the fault persists until the test reverts the fault.
+    pub fn is_persistent(self) -> bool {
         !matches!(self, Self::Reboot | Self::K3s | Self::Keepalived)
     }
 
-    /// Whether there must be one holder while it lasts. A frozen host cannot let go, and one of two
-    /// that do not hear each other has to think that the other is gone; that is what VRRP can know.
-    pub fn lets_go(self) -> bool {
+    /// Returns true if exactly one host must hold the VIP during the fault. A frozen host cannot
+    /// release the VIP. If two hosts cannot reach each other, VRRP cannot distinguish the partition
+    /// from a failure of the peer.
+    pub fn requires_single_vip_holder(self) -> bool {
         !matches!(self, Self::Freeze | Self::Cut)
     }
 }
 
-/// A fault of certain hosts.
+/// A fault together with the affected hosts.
 #[derive(Debug)]
 pub struct Case<'a> {
-    /// Its kind.
+    /// The kind of fault that the soak test injects, for example a power cut.
     pub fault: Fault,
     host: &'a Host,
-    /// k3s's unit there.
+    /// The name of the k3s unit on the host that the fault affects: `k3s-server` or `k3s-agent`.
     k3s: &'static str,
-    /// The one that the host does not hear any more.
+    /// The second host of a partition between two hosts. `None` for all other faults.
     other: Option<&'a Host>,
-    /// By how much its clock jumps, seconds.
+    /// The offset of a clock jump in seconds. The offset is 0 for all other faults.
     jump: i64,
 }
 
@@ -103,10 +104,11 @@ impl fmt::Display for Case<'_> {
 }
 
 impl<'a> Case<'a> {
-    /// Draws the hosts of a fault.
+    /// Randomly selects the affected hosts and the clock offset for `fault`.
     pub fn draw(fault: Fault, cluster: &'a Cluster, rng: &mut SeededRng) -> Self {
         let mut hosts: Vec<&Host> = match fault {
-            // an agent has no keepalived, and nothing of k3s's that needs its disk at once
+            // An agent node runs no keepalived, and a full disk does not affect its k3s
+            // immediately.
             Fault::Keepalived | Fault::Disk => cluster.servers.iter().collect(),
             _ => cluster.hosts().collect(),
         };
@@ -128,8 +130,8 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Makes it happen.
-    pub fn begin(&self) -> Result<()> {
+    /// Injects the fault.
+    pub fn inject(&self) -> Result<()> {
         let kill = |unit: &str| {
             self.host
                 .run([
@@ -151,7 +153,7 @@ impl<'a> Case<'a> {
             Fault::K3s => kill(self.k3s),
             Fault::Keepalived => kill("keepalived"),
             Fault::Clock => self.host.shift_clock(self.jump),
-            // large blocks, then what is left
+            // Large blocks fill the disk quickly, and small blocks fill the remainder.
             Fault::Disk => self
                 .host
                 .sh(&format!(
@@ -161,14 +163,17 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Ends it.
-    pub fn end(&self) -> Result<()> {
+    /// Reverts the injected fault. Does nothing for a reboot or a killed process, from which the
+    /// host recovers without intervention.
+    pub fn revert(&self) -> Result<()> {
         match self.fault {
             Fault::Power => self.host.power_on(),
             Fault::Freeze => self.host.thaw(),
             Fault::Cable => self.host.cable_plug(),
             Fault::Silence => self.host.heal(),
-            Fault::Cut => self.other.map_or(Ok(()), |other| self.host.mend(other)),
+            Fault::Cut => self
+                .other
+                .map_or(Ok(()), |other| self.host.reconnect(other)),
             Fault::Disk => self.host.run(["rm", FILLER]).map(drop),
             Fault::Clock => self.host.shift_clock(0),
             Fault::Reboot | Fault::K3s | Fault::Keepalived => Ok(()),
@@ -176,7 +181,7 @@ impl<'a> Case<'a> {
     }
 }
 
-/// Half a minute to two hours, forward or back.
+/// Returns a random clock offset in seconds, from 30 s to two hours, forward or backward.
 fn jump(rng: &mut SeededRng) -> i64 {
     let seconds = i64::try_from(30 + rng.below(7170)).unwrap_or(30);
     if rng.below(2) == 0 { seconds } else { -seconds }

@@ -1,9 +1,9 @@
-//! `soak`: random faults, one after the other, at a cluster that is written to all the time. See
+//! `soak` injects random faults, one at a time, into a cluster that receives continuous writes. See
 //! `docs/development/reliability.md`.
 
 mod fault;
+mod report;
 mod site;
-mod tally;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,25 +12,28 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum as _};
 use integration::clock::now;
 use integration::outage::{longest, shared};
-use integration::writes::GAP;
+use integration::writes::WRITE_INTERVAL;
 use integration::{SeededRng, until};
 
 use fault::{Case, Fault};
+use report::{Report, Round};
 use site::Site;
-use tally::{Round, Tally};
 
-/// How long writes may fail while a fault lasts, and after it.
-const AWAY_LIMIT: Duration = Duration::from_secs(60);
-/// How long two hosts, or none, may have the VIP when all can hear each other.
-const HOLDER_LIMIT: Duration = Duration::from_secs(10);
-/// A holder that is cut off lets go when the check of everything has failed 16 times, a second
-/// apart; twice that on a busy machine.
-const CUT_OFF_LIMIT: Duration = Duration::from_secs(32);
-/// From a fault's end until the cluster is whole.
-const WHOLE_LIMIT: Duration = Duration::from_secs(240);
-/// How long writes must have gone well to be said to go well.
-const CALM: Duration = Duration::from_secs(2);
-/// A write that was under way when the fault began may be lost in it.
+/// The maximum time for which writes may fail after a fault is injected, and after the fault is
+/// reverted.
+const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum time after a fault is reverted until exactly one host holds the VIP.
+const SINGLE_HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum time until a partitioned server releases the VIP. The server releases the VIP after
+/// 16 failures of the full health check, which runs once per second. The timeout doubles that time
+/// for a busy machine.
+const VIP_RELEASE_TIMEOUT: Duration = Duration::from_secs(32);
+/// The maximum time from reverting a fault until the cluster is healthy.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// The time for which all writes must succeed before writes count as recovered.
+const STABLE_PERIOD: Duration = Duration::from_secs(2);
+/// The time by which the measurement starts before a fault, because the fault can interrupt a write
+/// that is already in progress.
 const MARGIN: Duration = Duration::from_millis(200);
 
 /// Inject random faults into a cluster of three servers and one agent node, and check for data loss
@@ -66,7 +69,7 @@ fn main() -> ExitCode {
     match soak(&cli, seed) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error:#}\nhint: the same faults again: soak --seed {seed}");
+            eprintln!("error: {error:#}\nhint: to repeat the same faults, run soak --seed {seed}");
             ExitCode::FAILURE
         }
     }
@@ -75,72 +78,85 @@ fn main() -> ExitCode {
 fn soak(cli: &Cli, seed: u64) -> Result<()> {
     ensure!(
         cli.least <= cli.most,
-        "--least {} is more than --most {}",
+        "--least {} is greater than --most {}",
         cli.least,
         cli.most
     );
-    let site = Site::make()?;
-    let (begun, mut tally) = (now(), Tally::new(seed));
-    let (mut rng, mut bag) = (SeededRng::new(seed), Vec::new());
-    let mut ended = Ok(());
-    while ended.is_ok() && now() < begun + Duration::from_secs(60 * cli.minutes) {
-        if bag.is_empty() {
-            // each kind comes before one comes again
-            bag.clone_from(&cli.faults);
+    let site = Site::create()?;
+    let (start, mut report) = (now(), Report::new(seed));
+    let (mut rng, mut remaining) = (SeededRng::new(seed), Vec::new());
+    let mut result = Ok(());
+    while result.is_ok() && now() < start + Duration::from_secs(60 * cli.minutes) {
+        if remaining.is_empty() {
+            // Every kind of fault occurs once before any kind repeats.
+            remaining.clone_from(&cli.faults);
         }
-        let fault = rng.take(&mut bag).context("there is no fault to throw")?;
+        let fault = rng.take(&mut remaining).context("no fault is selected")?;
         let case = Case::draw(fault, site.cluster(), &mut rng);
-        let lasts = Duration::from_secs(cli.least + rng.below(1 + cli.most - cli.least));
+        let duration = Duration::from_secs(cli.least + rng.below(1 + cli.most - cli.least));
         eprintln!(
             "{:>5.0} s  {case}",
-            now().saturating_sub(begun).as_secs_f64()
+            now().saturating_sub(start).as_secs_f64()
         );
         let from = now();
-        let thrown = round(&site, &case, lasts);
-        site.tell_what_was_seen(from);
-        ended = thrown.with_context(|| format!("{case}")).map(|round| {
+        let outcome = round(&site, &case, duration);
+        site.print_observations(from);
+        result = outcome.with_context(|| format!("{case}")).map(|round| {
             eprintln!("         {round}");
-            tally.add(fault, round);
+            report.add(fault, round);
         });
     }
-    ended = ended.and_then(|()| site.is_as_it_was());
-    tally.wrote(&site.writes.all());
-    // what was measured is not lost with what went wrong
-    print!("{}", tally.text(now().saturating_sub(begun)));
-    ended.inspect_err(|_| site.tell_logs())
+    result = result.and_then(|()| site.check_hosts_unchanged());
+    report.record_writes(&site.writes.all());
+    // Print the measurements even if the test failed.
+    print!("{}", report.text(now().saturating_sub(start)));
+    result.inspect_err(|_| site.print_logs())
 }
 
-/// One fault, its end, and all that must hold then.
-fn round(site: &Site, case: &Case<'_>, lasts: Duration) -> Result<Round> {
-    let begun = now();
-    case.begin()?;
+/// Injects and reverts one fault, checks all invariants, and returns the measurements. A persistent
+/// fault remains for at least `duration`.
+fn round(site: &Site, case: &Case<'_>, duration: Duration) -> Result<Round> {
+    let injected_at = now();
+    case.inject()?;
     until(
-        "writes go through the VIP while it lasts",
-        AWAY_LIMIT,
-        || Ok(site.writes.go_well_for(CALM, begun).then_some(())),
+        "writes succeed through the VIP during the fault",
+        WRITES_TIMEOUT,
+        || {
+            Ok(site
+                .writes
+                .succeeded_for(STABLE_PERIOD, injected_at)
+                .then_some(()))
+        },
     )?;
-    if case.fault.stays() {
-        if case.fault.lets_go() {
-            site.has_one_holder(CUT_OFF_LIMIT)?;
+    if case.fault.is_persistent() {
+        if case.fault.requires_single_vip_holder() {
+            site.wait_for_single_vip_holder(VIP_RELEASE_TIMEOUT)?;
         }
-        std::thread::sleep((begun + lasts).saturating_sub(now()));
+        std::thread::sleep((injected_at + duration).saturating_sub(now()));
     }
-    case.end()?;
-    let ended = now();
-    site.has_one_holder(HOLDER_LIMIT)?;
-    until("writes go through the VIP afterwards", AWAY_LIMIT, || {
-        Ok(site.writes.go_well_for(CALM, ended).then_some(()))
-    })?;
-    site.is_whole(WHOLE_LIMIT)?;
-    let whole = now();
-    site.keeps_what_it_acknowledged()?;
-    site.is_settled()?;
-    // nothing between two faults is left out
-    let (from, to) = (begun.saturating_sub(MARGIN), now());
+    case.revert()?;
+    let reverted_at = now();
+    site.wait_for_single_vip_holder(SINGLE_HOLDER_TIMEOUT)?;
+    until(
+        "writes succeed through the VIP after the fault",
+        WRITES_TIMEOUT,
+        || {
+            Ok(site
+                .writes
+                .succeeded_for(STABLE_PERIOD, reverted_at)
+                .then_some(()))
+        },
+    )?;
+    site.wait_until_healthy(RECOVERY_TIMEOUT)?;
+    let healthy_at = now();
+    site.check_no_lost_writes()?;
+    site.wait_until_converged()?;
+    // The measurement includes the final checks, so that no time between two faults is omitted.
+    let (from, to) = (injected_at.saturating_sub(MARGIN), now());
     Ok(Round {
-        away: longest(&site.writes.questions(), GAP, from, to),
-        no_writes: longest(&site.writes.gets(), GAP, from, to),
-        shared: shared(&site.watch.changes(), begun, to),
-        whole: whole.saturating_sub(ended),
+        no_reads: longest(&site.writes.read_requests(), WRITE_INTERVAL, from, to),
+        no_writes: longest(&site.writes.write_requests(), WRITE_INTERVAL, from, to),
+        shared: shared(&site.watch.changes(), injected_at, to),
+        recovery: healthy_at.saturating_sub(reverted_at),
     })
 }

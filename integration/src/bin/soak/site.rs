@@ -1,4 +1,5 @@
-//! The cluster, what it is looked at with, and what must hold of it.
+//! The cluster of the soak test, with the clients that observe the cluster and the checks of the
+//! invariants.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,48 +11,48 @@ use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec, NETWORK, until, yaml_host};
 use serde_json::Value;
 
-/// Room enough for etcd, MiB.
+/// The size of the k3s disk in MiB, which is large enough for etcd.
 const K3S_DISK: u32 = 768;
-const SETTLED_LIMIT: Duration = Duration::from_secs(30);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
 const FILE: &str = "/root/cluster.yaml";
 
-/// Three servers and an agent.
+/// The hosts of a cluster with three servers and one agent node.
 #[derive(Debug)]
 pub struct Cluster {
-    /// Those with etcd, the API, and the VIP.
+    /// The servers, which run etcd, the API server and keepalived.
     pub servers: Vec<Host>,
-    /// The other one.
+    /// The only agent node of the soak test's cluster.
     pub agent: Host,
 }
 
 impl Cluster {
-    /// All of them.
+    /// Returns the servers, followed by the agent node.
     pub fn hosts(&self) -> impl Iterator<Item = &Host> {
         self.servers.iter().chain([&self.agent])
     }
 
     fn first(&self) -> Result<&Host> {
-        self.servers.first().context("there is a server")
+        self.servers.first().context("the cluster has no server")
     }
 }
 
-/// The lab with a cluster in it that is written to.
+/// A lab with a cluster that receives continuous writes.
 #[derive(Debug)]
 pub struct Site {
-    // in this order they end
-    /// The stream of writes through the VIP.
+    // The fields are dropped in this order, so the clients stop before the lab is removed.
+    /// The background client that continuously writes to the Kubernetes API through the VIP.
     pub writes: Writes,
-    /// Who holds the VIP.
+    /// The watcher that records which servers hold the VIP.
     pub watch: Watch,
     cluster: Cluster,
-    /// Where smartup is run, with the file.
+    /// The host that has cluster.yaml and runs smartup.
     control: Host,
-    /// How the hosts were when all was well.
+    /// The files and firewall rules of each host before the first fault.
     before: Vec<State>,
     _lab: Lab,
 }
 
-/// What no fault may change for good.
+/// The files and firewall rules of a host, which no fault may change permanently.
 #[derive(Debug, PartialEq, Eq)]
 struct State {
     files: Snapshot,
@@ -60,7 +61,7 @@ struct State {
 
 impl State {
     fn of(host: &Host) -> Result<Self> {
-        // elsewhere k3s, pods and the system itself write all the time
+        // k3s, pods and the operating system continuously write to the other directories.
         let files = host
             .tree_snapshot()?
             .filter(|path| path.starts_with("/etc/") || path.starts_with("/usr/local/"));
@@ -72,11 +73,11 @@ impl State {
 }
 
 impl Site {
-    /// Boots the hosts, makes a cluster of them with `smartup apply`, and begins to write.
-    pub fn make() -> Result<Self> {
+    /// Boots the hosts, creates a cluster with `smartup apply`, and starts the writes.
+    pub fn create() -> Result<Self> {
         let lab = Lab::up(&LabSpec::hosts(5).k3s_disk(K3S_DISK))?;
         let [servers @ .., agent, control] = lab.hosts() else {
-            bail!("there are five hosts")
+            bail!("the lab must have five hosts")
         };
         let (cluster, control) = (
             Cluster {
@@ -87,11 +88,11 @@ impl Site {
         );
         let first = cluster.first()?;
         let vip = Ipv4Addr::from(u32::from(NETWORK) + 200);
-        let mut known = String::new();
+        let mut known_hosts = String::new();
         let mut file = format!("vip: {vip}\nssh: {{user: root}}\nhosts:\n");
         for host in cluster.hosts() {
             let name = host.name();
-            known.extend([name, " ", &host.read("/etc/ssh/ssh_host_ed25519_key.pub")?]);
+            known_hosts.extend([name, " ", &host.read("/etc/ssh/ssh_host_ed25519_key.pub")?]);
             let role = if name == cluster.agent.name() {
                 "agent"
             } else {
@@ -99,7 +100,7 @@ impl Site {
             };
             file.push_str(&yaml_host(&format!("{name}, role: {role}")));
         }
-        control.write("/root/.ssh/known_hosts", 0o600, known)?;
+        control.write("/root/.ssh/known_hosts", 0o600, known_hosts)?;
         control.write(FILE, 0o644, file)?;
         control.run(["smartup", "apply", "--yes", "-f", FILE])?;
         let writes = Writes::start(lab.probe(), first, SocketAddr::new(IpAddr::V4(vip), 9443))?;
@@ -112,13 +113,13 @@ impl Site {
             before: Vec::new(),
             _lab: lab,
         };
-        site.is_whole(crate::WHOLE_LIMIT)?;
-        site.is_settled()?;
+        site.wait_until_healthy(crate::RECOVERY_TIMEOUT)?;
+        site.wait_until_converged()?;
         site.before = site.states()?;
         Ok(site)
     }
 
-    /// The cluster's hosts.
+    /// Returns the hosts of the cluster.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
@@ -128,19 +129,19 @@ impl Site {
     }
 
     /// Waits until exactly one host has the VIP.
-    pub fn has_one_holder(&self, limit: Duration) -> Result<()> {
-        until("one host has the VIP", limit, || {
+    pub fn wait_for_single_vip_holder(&self, timeout: Duration) -> Result<()> {
+        until("one host has the VIP", timeout, || {
             let holders = self.watch.holders();
-            ensure!(holders.len() == 1, "holders: {holders:?}");
+            ensure!(holders.len() == 1, "hosts with the VIP: {holders:?}");
             Ok(Some(()))
         })
     }
 
-    /// Waits until every member of etcd is healthy, every API server ready, and every node has said
-    /// lately that it is; and no unit has failed.
-    pub fn is_whole(&self, limit: Duration) -> Result<()> {
+    /// Waits until every etcd member is healthy, every API server is ready, every node is Ready
+    /// with a recently renewed Lease, and no systemd unit has failed.
+    pub fn wait_until_healthy(&self, timeout: Duration) -> Result<()> {
         let since = unix_now();
-        until("the cluster is whole", limit, || {
+        until("the cluster is healthy", timeout, || {
             for host in self.cluster.hosts() {
                 let failed = host.run([
                     "systemctl",
@@ -151,21 +152,22 @@ impl Site {
                 ])?;
                 ensure!(
                     failed.trim().is_empty(),
-                    "{}: failed: {failed}",
+                    "{}: failed units: {failed}",
                     host.name()
                 );
             }
             for server in &self.cluster.servers {
                 server.run(["k3s", "kubectl", "get", "--raw", "/readyz"])?;
             }
-            self.nodes_are_ready(since)?;
-            self.etcd_is_whole()?;
+            self.check_nodes(since)?;
+            self.check_etcd()?;
             Ok(Some(()))
         })
     }
 
-    /// A node says that it lives through its Lease; its condition alone may be a minute old.
-    fn nodes_are_ready(&self, since: u64) -> Result<()> {
+    /// Checks that every node is Ready and has renewed its Lease since the Unix time `since`. The
+    /// Ready condition alone can be a minute old.
+    fn check_nodes(&self, since: u64) -> Result<()> {
         let first = self.cluster.first()?;
         for host in self.cluster.hosts() {
             first.run([
@@ -179,17 +181,19 @@ impl Site {
             let renewed = first.lease_renewed(host.name())?;
             ensure!(
                 (since..=unix_now() + 1).contains(&renewed),
-                "{} last renewed its Lease at {renewed}, and not since {since}",
+                "{} last renewed its Lease at {renewed}, but expected a renewal since {since}",
                 host.name()
             );
         }
         Ok(())
     }
 
-    fn etcd_is_whole(&self) -> Result<()> {
+    fn check_etcd(&self) -> Result<()> {
         let first = self.cluster.first()?;
         let status: Value = serde_json::from_str(&first.run(["smartup", "status", "-o", "json"])?)?;
-        let members = status["etcd"].as_array().context("no members of etcd")?;
+        let members = status["etcd"]
+            .as_array()
+            .context("the status has no etcd members")?;
         let healthy = members
             .iter()
             .filter(|m| m["learner"] == false && m["error"].is_null())
@@ -201,41 +205,45 @@ impl Site {
         Ok(())
     }
 
-    /// Fails unless every write that was acknowledged is there.
-    pub fn keeps_what_it_acknowledged(&self) -> Result<()> {
-        self.writes.are_kept(self.cluster.first()?)
+    /// Fails if an acknowledged write is missing from the cluster.
+    pub fn check_no_lost_writes(&self) -> Result<()> {
+        self.writes.verify_persisted(self.cluster.first()?)
     }
 
-    /// Waits until smartup finds nothing to do. It waits for an API that answers, too, which a busy
-    /// machine may be late with.
-    pub fn is_settled(&self) -> Result<()> {
+    /// Waits until `smartup plan` reports no changes. Retries are necessary because the API can
+    /// respond late on a busy machine.
+    pub fn wait_until_converged(&self) -> Result<()> {
         let plan = ["smartup", "plan", "--exit-code", "-f", FILE];
-        until("smartup finds nothing to do", SETTLED_LIMIT, || {
+        until("smartup plan reports no changes", CONVERGE_TIMEOUT, || {
             self.control.run(plan).map(|_| Some(()))
         })
     }
 
-    /// Fails when a file of the system or a firewall's rule is not as it was before all faults.
-    pub fn is_as_it_was(&self) -> Result<()> {
-        for ((was, is), host) in self
+    /// Fails if a system file or a firewall rule differs from the state before the first fault.
+    pub fn check_hosts_unchanged(&self) -> Result<()> {
+        for ((initial, current), host) in self
             .before
             .iter()
             .zip(self.states()?)
             .zip(self.cluster.hosts())
         {
-            let (files, firewall) = (was.files.diff(&is.files), was.firewall.diff(&is.firewall));
+            let (files, firewall) = (
+                initial.files.diff(&current.files),
+                initial.firewall.diff(&current.firewall),
+            );
             ensure!(
                 files.is_empty() && firewall.is_empty(),
-                "{} is not as it was:\n{files}{firewall}",
+                "{} differs from the initial state:\n{files}{firewall}",
                 host.name()
             );
         }
         Ok(())
     }
 
-    /// Prints who took the VIP (`+h2`) or gave it away (`-h1`), how many seconds later, and why
-    /// writes were not acknowledged.
-    pub fn tell_what_was_seen(&self, since: Duration) {
+    /// Prints the VIP changes with the number of seconds after `since`, and the errors of
+    /// unacknowledged writes. `+h2` means that h2 acquired the VIP, and `-h1` means that h1
+    /// released the VIP.
+    pub fn print_observations(&self, since: Duration) {
         let moves = self
             .watch
             .changes()
@@ -251,17 +259,17 @@ impl Site {
             });
         let reasons = self
             .writes
-            .why_not(since)
+            .failure_reasons(since)
             .into_iter()
-            .map(|(why, count)| format!("; {count} writes: {why}"));
-        let seen: String = moves.chain(reasons).collect();
-        if !seen.is_empty() {
-            eprintln!("        {seen}");
+            .map(|(reason, count)| format!("; {count} writes: {reason}"));
+        let summary: String = moves.chain(reasons).collect();
+        if !summary.is_empty() {
+            eprintln!("        {summary}");
         }
     }
 
-    /// Prints what the hosts said last.
-    pub fn tell_logs(&self) {
+    /// Prints the last 80 log lines of k3s and keepalived from each running host.
+    pub fn print_logs(&self) {
         for host in self.cluster.hosts().filter(|host| host.is_up()) {
             let log = host.run([
                 "journalctl",

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use cluster::{SnapshotStore, StoreUrl};
+use cluster::{BackupTarget, BackupUrl};
 
 use super::{OpenStore, StoredName};
 
@@ -17,7 +17,7 @@ struct Bucket {
 
 /// A bucket that is served on a loopback port until the process exits.
 pub(crate) struct FakeS3 {
-    pub(crate) url: StoreUrl,
+    pub(crate) url: BackupUrl,
     bucket: Arc<Mutex<Bucket>>,
 }
 
@@ -42,7 +42,7 @@ impl FakeS3 {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("key"), "id:secret").unwrap();
-        let store = SnapshotStore {
+        let store = BackupTarget {
             url: self.url.clone(),
             key_file: "key".into(),
             host_key: None,

@@ -1,4 +1,4 @@
-//! Stores of snapshots, away from the servers: what lies there, and how it comes and goes.
+//! Lists, uploads, downloads and deletes snapshots in backup targets (SSH or S3).
 
 #[cfg(test)]
 pub(super) mod fake_s3;
@@ -8,7 +8,7 @@ mod stored_name;
 
 use std::path::Path;
 
-use cluster::{SnapshotStore, StoreUrl};
+use cluster::{BackupTarget, BackupUrl};
 use engine::{Context as _, Error, Result};
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
@@ -21,40 +21,43 @@ use s3_store::S3Store;
 use ssh_store::SshStore;
 pub use stored_name::StoredName;
 
-/// Snapshot in a store: encrypted, with its token.
+/// An encrypted archive of a snapshot and its server token in a backup target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSnapshot {
-    /// Name, which says whose it is, and when it was taken.
+    /// The name of the archive, which identifies the cluster, the node and the time of the
+    /// snapshot.
     pub name: StoredName,
-    /// Size in bytes.
+    /// The size of the encrypted snapshot archive in the backup target, in bytes.
     pub size: u64,
 }
 
-/// Store that can be asked.
+/// A client for a backup target.
 pub enum OpenStore {
-    /// Folder on another host.
+    /// The client for a backup target that is a directory on an SSH host.
     Ssh(SshStore),
-    /// Bucket.
+    /// The client for a backup target that is an S3 bucket.
     S3(S3Store),
 }
 
 impl OpenStore {
-    /// Makes ready to ask it; relative paths of keys are meant from `folder`.
+    /// Creates the client for a backup target. A relative key file path is resolved against
+    /// `directory`.
     ///
     /// # Errors
-    /// Invalid when its key cannot be read or is none.
-    pub fn new(store: &SnapshotStore, folder: &Path) -> Result<Self> {
-        let key_file = folder.join(&store.key_file);
+    /// Returns `Invalid` if the key file cannot be read or does not contain valid credentials.
+    pub fn new(store: &BackupTarget, directory: &Path) -> Result<Self> {
+        let key_file = directory.join(&store.key_file);
         match &store.url {
-            StoreUrl::Ssh { .. } => SshStore::new(store, key_file).map(Self::Ssh),
-            StoreUrl::S3 { .. } => S3Store::new(store, &key_file).map(Self::S3),
+            BackupUrl::Ssh { .. } => SshStore::new(store, key_file).map(Self::Ssh),
+            BackupUrl::S3 { .. } => S3Store::new(store, &key_file).map(Self::S3),
         }
     }
 
-    /// All snapshots there, the oldest first; files of others are passed over.
+    /// Returns all snapshots in the backup target, sorted by name, so the snapshots of each cluster
+    /// are listed oldest first. Other files are ignored.
     ///
     /// # Errors
-    /// When it does not answer, or refuses.
+    /// Fails if the backup target is unreachable or rejects the request.
     pub async fn list(&self) -> Result<Vec<StoredSnapshot>> {
         let files = match self {
             Self::Ssh(store) => store.list_files().await?,
@@ -71,7 +74,8 @@ impl OpenStore {
         Ok(found)
     }
 
-    /// Uploads an archive, reads the copy back, and compares the SHA-256 checksums.
+    /// Uploads a snapshot archive to the backup target, reads the copy back, and compares the
+    /// SHA-256 checksums.
     ///
     /// # Errors
     /// Fails if the upload or the verification fails. A corrupt copy is deleted. A copy that cannot
@@ -89,17 +93,17 @@ impl OpenStore {
         if engine::encode_hex(&hash.finalize()) == expected {
             return Ok(());
         }
-        let what = format!("the copy of {name} in {} has a wrong checksum", self.url());
+        let description = format!("the copy of {name} in {} has a wrong checksum", self.url());
         Err(match self.remove(name).await {
-            Ok(()) => Error::failed(format!("{what} and was deleted"))
+            Ok(()) => Error::failed(format!("{description} and was deleted"))
                 .hint("check the storage of the backup target"),
-            Err(e) => Error::failed(format!("{what} and cannot be deleted"))
+            Err(e) => Error::failed(format!("{description} and cannot be deleted"))
                 .because(e)
                 .hint("delete the corrupt copy, and check the storage of the backup target"),
         })
     }
 
-    fn url(&self) -> &StoreUrl {
+    fn url(&self) -> &BackupUrl {
         match self {
             Self::Ssh(store) => &store.url,
             Self::S3(store) => &store.url,
@@ -113,19 +117,19 @@ impl OpenStore {
         }
     }
 
-    /// Downloads and decrypts a snapshot.
+    /// Downloads a snapshot from this backup target, and decrypts the snapshot.
     async fn fetch(&self, name: &StoredName, identities: &[AgeIdentity]) -> Result<OpenedSnapshot> {
-        let what = "cannot create a temporary file for the download";
-        let sealed = NamedTempFile::new().context(what)?;
-        let mut target = tokio::fs::File::from_std(sealed.reopen().context(what)?);
+        let context = "cannot create a temporary file for the download";
+        let sealed = NamedTempFile::new().context(context)?;
+        let mut target = tokio::fs::File::from_std(sealed.reopen().context(context)?);
         self.get(name, &mut target).await?;
         open_snapshot(sealed.path(), identities).map_err(|e| e.within(self.url().to_string()))
     }
 
-    /// Removes a snapshot.
+    /// Deletes a snapshot from the backup target.
     ///
     /// # Errors
-    /// When the store does not answer, or refuses.
+    /// Fails if the backup target is unreachable or rejects the request.
     pub async fn remove(&self, name: &StoredName) -> Result<()> {
         match self {
             Self::Ssh(store) => store.remove(&name.to_string()).await,
@@ -190,7 +194,7 @@ mod tests {
         assert_eq!(fs::read(&opened.path).unwrap(), b"data");
 
         let failed = fetch_snapshot(&stores[..2], &name, &identities, |_| {}).await;
-        let reasons = failed.unwrap_err().what;
+        let reasons = failed.unwrap_err().message;
         assert!(reasons.contains("cannot unpack"), "{reasons}");
         assert!(reasons.contains("404 Not Found"), "{reasons}");
     }

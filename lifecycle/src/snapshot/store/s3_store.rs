@@ -1,10 +1,10 @@
-//! A bucket that speaks S3.
+//! The backup target for S3-compatible buckets.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{SnapshotStore, StoreUrl};
+use cluster::{BackupTarget, BackupUrl};
 use engine::{Context as _, Error, Result};
 use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
@@ -13,26 +13,29 @@ use tokio::fs::File;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::io::ReaderStream;
 
-/// Region that stores without regions take.
-const REGION: &str = "us-east-1";
-/// Time for which a signed request is good: as long as a big snapshot takes on a slow line.
-const SIGNED_FOR: Duration = Duration::from_secs(3600);
-/// Size up to which S3 takes an object at once, in bytes.
-const LARGEST: u64 = 5 << 30;
+/// The S3 region that is used if the backup target specifies no region. S3 services without regions
+/// accept this value.
+const DEFAULT_REGION: &str = "us-east-1";
+/// The validity period of a presigned S3 request, which is also the request timeout. The period
+/// allows for the transfer of a large snapshot over a slow connection.
+const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
+/// The maximum size of an object that S3 accepts in a single PUT request, in bytes.
+const MAX_OBJECT_SIZE: u64 = 5 << 30;
 
-/// Bucket of a store.
+/// A client for the S3 bucket of a backup target.
 pub struct S3Store {
-    pub(super) url: StoreUrl,
+    pub(super) url: BackupUrl,
     bucket: Bucket,
-    /// Prefix of the objects' names: empty, or with a slash at its end.
+    /// The prefix of the backup target's object keys in the S3 bucket. The prefix is empty or ends
+    /// with a slash.
     prefix: String,
     credentials: Credentials,
     http: reqwest::Client,
 }
 
 impl S3Store {
-    pub(super) fn new(store: &SnapshotStore, key_file: &Path) -> Result<Self> {
-        let StoreUrl::S3 {
+    pub(super) fn new(store: &BackupTarget, key_file: &Path) -> Result<Self> {
+        let BackupUrl::S3 {
             tls,
             endpoint,
             bucket,
@@ -55,37 +58,37 @@ impl S3Store {
             ))
         })?;
         let scheme = if *tls { "https" } else { "http" };
-        let what = format!("invalid S3 backup target {}", store.url);
-        let endpoint: Url = format!("{scheme}://{endpoint}").parse().context(&what)?;
-        let region = store.region.clone().unwrap_or_else(|| REGION.into());
+        let context = format!("invalid S3 backup target {}", store.url);
+        let endpoint: Url = format!("{scheme}://{endpoint}").parse().context(&context)?;
+        let region = store
+            .region
+            .clone()
+            .unwrap_or_else(|| DEFAULT_REGION.into());
         let bucket = Bucket::new(endpoint, UrlStyle::Path, bucket.clone(), region);
         let slash = if prefix.is_empty() { "" } else { "/" };
         Ok(Self {
             url: store.url.clone(),
-            bucket: bucket.context(&what)?,
+            bucket: bucket.context(&context)?,
             prefix: format!("{prefix}{slash}"),
             credentials: Credentials::new(id, secret),
-            http: reqwest::Client::builder()
-                .connect_timeout(Duration::from_secs(10))
-                // for all of it: one for reading alone would count while an upload is sent
-                .timeout(SIGNED_FOR)
-                .build()
+            http: k3s::http_client::for_object_storage(SIGNATURE_TTL)
                 .context("cannot create an HTTP client")?,
         })
     }
 
-    /// Names without the prefix, and sizes.
+    /// Lists the S3 objects below the prefix of the backup target. Returns the name of each object,
+    /// without the prefix, and the size in bytes.
     pub(super) async fn list_objects(&self) -> Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
-        let mut continue_at: Option<String> = None;
+        let mut continuation_token: Option<String> = None;
         loop {
             let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
             list.with_prefix(self.prefix.as_str());
-            if let Some(token) = &continue_at {
+            if let Some(token) = &continuation_token {
                 list.with_continuation_token(token.as_str());
             }
-            let request = self.http.get(list.sign(SIGNED_FOR));
-            let text = self.answer(request).await?.text().await;
+            let request = self.http.get(list.sign(SIGNATURE_TTL));
+            let text = self.send_request(request).await?.text().await;
             let text = text.context("cannot read the object list");
             let page =
                 ListObjectsV2::parse_response(&text.map_err(|e| e.within(self.url.to_string()))?);
@@ -96,18 +99,18 @@ impl S3Store {
                     found.push((name.to_owned(), object.size.unwrap_or_default()));
                 }
             }
-            continue_at = page.next_continuation_token;
-            if continue_at.is_none() {
+            continuation_token = page.next_continuation_token;
+            if continuation_token.is_none() {
                 return Ok(found);
             }
         }
     }
 
     pub(super) async fn put(&self, name: &str, file: &Path) -> Result<()> {
-        let what = format!("cannot read {}", file.display());
-        let source = File::open(file).await.context(&what)?;
-        let size = source.metadata().await.context(&what)?.len();
-        if size > LARGEST {
+        let context = format!("cannot read {}", file.display());
+        let source = File::open(file).await.context(&context)?;
+        let size = source.metadata().await.context(&context)?.len();
+        if size > MAX_OBJECT_SIZE {
             return Err(Error::refused(format!(
                 "cannot upload to {}: the snapshot ({} MiB) exceeds the S3 upload limit of 5 GiB",
                 self.url,
@@ -122,10 +125,10 @@ impl S3Store {
         let put = self.bucket.put_object(Some(&self.credentials), &key);
         let request = self
             .http
-            .request(Method::PUT, put.sign(SIGNED_FOR))
+            .request(Method::PUT, put.sign(SIGNATURE_TTL))
             .header(http::header::CONTENT_LENGTH, size)
             .body(reqwest::Body::wrap_stream(ReaderStream::new(source)));
-        self.answer(request).await.map(drop)
+        self.send_request(request).await.map(drop)
     }
 
     pub(super) async fn get(
@@ -135,46 +138,50 @@ impl S3Store {
     ) -> Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(Some(&self.credentials), &key);
-        let mut answer = self.answer(self.http.get(get.sign(SIGNED_FOR))).await?;
-        let what = "cannot write the downloaded data";
-        let broke_off = format!("{}: the download was interrupted", self.url);
-        while let Some(chunk) = answer.chunk().await.context(&broke_off)? {
-            target.write_all(&chunk).await.context(what)?;
+        let mut response = self
+            .send_request(self.http.get(get.sign(SIGNATURE_TTL)))
+            .await?;
+        let context = "cannot write the downloaded data";
+        let interrupted = format!("{}: the download was interrupted", self.url);
+        while let Some(chunk) = response.chunk().await.context(&interrupted)? {
+            target.write_all(&chunk).await.context(context)?;
         }
-        target.flush().await.context(what)
+        target.flush().await.context(context)
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {
         let key = self.key(name);
         let delete = self.bucket.delete_object(Some(&self.credentials), &key);
-        let request = self.http.delete(delete.sign(SIGNED_FOR));
-        self.answer(request).await.map(drop)
+        let request = self.http.delete(delete.sign(SIGNATURE_TTL));
+        self.send_request(request).await.map(drop)
     }
 
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
-    /// A good answer, or what the store says is wrong. The URL is not repeated: it is signed.
-    async fn answer(&self, request: reqwest::RequestBuilder) -> Result<Response> {
-        let answer = request.send().await.map_err(|e| {
-            let why = Error::failed("request failed").because(e.without_url());
-            why.within(self.url.to_string())
+    /// Sends a request, and returns the response if the status is successful. Otherwise fails with
+    /// the S3 error code and message. Errors omit the request URL, because the URL contains a
+    /// signature.
+    async fn send_request(&self, request: reqwest::RequestBuilder) -> Result<Response> {
+        let response = request.send().await.map_err(|e| {
+            let error = Error::failed("request failed").because(e.without_url());
+            error.within(self.url.to_string())
         })?;
-        let status = answer.status();
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let text = answer.text().await.unwrap_or_default();
-        let said = ["Code", "Message"].map(|tag| element(&text, tag));
-        let said: Vec<&str> = said.into_iter().flatten().collect();
-        let why = Error::failed(format!("{status} {}", said.join(": ")).trim_end())
+        let text = response.text().await.unwrap_or_default();
+        let details = ["Code", "Message"].map(|tag| element(&text, tag));
+        let details: Vec<&str> = details.into_iter().flatten().collect();
+        let error = Error::failed(format!("{status} {}", details.join(": ")).trim_end())
             .hint("check the bucket name, the region, the credentials and the clock of this host");
-        Err(why.within(self.url.to_string()))
+        Err(error.within(self.url.to_string()))
     }
 }
 
-/// Text of an element in an error of S3's.
+/// Returns the text of an XML element in an S3 error response.
 fn element<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{tag}>"))?;
     Some(rest.split_once("</")?.0)

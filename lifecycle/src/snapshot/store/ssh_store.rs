@@ -1,8 +1,8 @@
-//! A folder on another host, reached over SSH with nothing but what POSIX has there.
+//! A backup target that is a directory on an SSH host. The host needs only POSIX tools.
 
 use std::path::{Path, PathBuf};
 
-use cluster::{SnapshotStore, StoreUrl};
+use cluster::{BackupTarget, BackupUrl};
 use engine::{Context as _, Error, Result};
 use fleet::ssh::{self, CommandExit, SshConnection, SshOptions, SshTarget};
 use tokio::fs::File;
@@ -10,20 +10,20 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::StoredName;
 
-/// Folder on another host.
+/// A client for a backup target that is a directory on an SSH host.
 pub struct SshStore {
-    pub(super) url: StoreUrl,
+    pub(super) url: BackupUrl,
     target: SshTarget,
-    folder: String,
+    directory: String,
 }
 
 impl SshStore {
-    pub(super) fn new(store: &SnapshotStore, key_file: PathBuf) -> Result<Self> {
-        let StoreUrl::Ssh {
+    pub(super) fn new(store: &BackupTarget, key_file: PathBuf) -> Result<Self> {
+        let BackupUrl::Ssh {
             user,
             host,
             port,
-            folder,
+            directory,
         } = &store.url
         else {
             return Err(Error::invalid(format!("{} is not an SSH URL", store.url)));
@@ -38,13 +38,13 @@ impl SshStore {
                 host_key: store.host_key.clone(),
                 ..SshTarget::default()
             },
-            folder: folder.clone(),
+            directory: directory.clone(),
         })
     }
 
-    /// Names and sizes of all files.
+    /// Returns the name and the size in bytes of each file in the backup directory.
     pub(super) async fn list_files(&self) -> Result<Vec<(String, u64)>> {
-        let directory = quote(&self.folder)?;
+        let directory = quote(&self.directory)?;
         let command = format!("test ! -e {directory} || ls -ln {directory}/");
         let mut listed = Vec::new();
         self.run(&command, None, &mut listed).await?;
@@ -53,22 +53,25 @@ impl SshStore {
     }
 
     pub(super) async fn put(&self, name: &StoredName, file: &Path) -> Result<()> {
-        let what = format!("cannot read {}", file.display());
-        let source = File::open(file).await.context(&what)?;
-        let size = source.metadata().await.context(&what)?.len();
-        let folder = quote(&self.folder)?;
-        // what an earlier try has left behind, of this node alone; neither has a character of the
-        // shell's
+        let read_error = format!("cannot read {}", file.display());
+        let source = File::open(file).await.context(&read_error)?;
+        let size = source.metadata().await.context(&read_error)?.len();
+        let directory = quote(&self.directory)?;
+        // This pattern matches the partial files of earlier uploads from this node only. The names
+        // contain no shell metacharacters, so the pattern needs no quotes.
         let leftovers = format!(
-            "{}{}-*-{}.tar.age{PART}",
+            "{}{}-*-{}.tar.age{PART_SUFFIX}",
             name.cluster, name.lineage, name.node
         );
-        let (part, whole) = (quote(&format!("{name}{PART}"))?, quote(&name.to_string())?);
-        // a connection that breaks off is an end of the input as well
+        let (part, complete) = (
+            quote(&format!("{name}{PART_SUFFIX}"))?,
+            quote(&name.to_string())?,
+        );
+        // A broken connection also looks like the end of the input, so the command checks the size.
         let command = format!(
-            "umask 077 && mkdir -p {folder} && cd {folder} && rm -f {leftovers} \
+            "umask 077 && mkdir -p {directory} && cd {directory} && rm -f {leftovers} \
              && {{ cat > {part} && test $(wc -c < {part}) -eq {size} \
-             && mv {part} {whole} || {{ rm -f {part}; exit 1; }}; }} && sync"
+             && mv {part} {complete} || {{ rm -f {part}; exit 1; }}; }} && sync"
         );
         self.run(&command, Some(source), &mut tokio::io::sink())
             .await
@@ -79,18 +82,19 @@ impl SshStore {
         name: &str,
         target: &mut (impl AsyncWrite + Unpin),
     ) -> Result<()> {
-        let path = quote(&format!("{}/{name}", self.folder))?;
+        let path = quote(&format!("{}/{name}", self.directory))?;
         // `tokio::io::copy` flushes the target.
         self.run(&format!("cat {path}"), None, target).await
     }
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {
-        let path = quote(&format!("{}/{name}", self.folder))?;
+        let path = quote(&format!("{}/{name}", self.directory))?;
         let command = format!("rm -f {path}");
         self.run(&command, None, &mut tokio::io::sink()).await
     }
 
-    /// Runs a command there to its end.
+    /// Connects to the SSH host of the backup target, runs a shell command, and waits for the
+    /// command to exit.
     async fn run(
         &self,
         command: &str,
@@ -99,9 +103,9 @@ impl SshStore {
     ) -> Result<()> {
         let connection = ssh::connect(&self.target, &SshOptions::default()).await;
         let connection = connection.map_err(|e| e.within(self.url.to_string()))?;
-        let done = run_on(&connection, command, input, output).await;
+        let result = run_on(&connection, command, input, output).await;
         connection.close().await;
-        done.map_err(|e| e.within(self.url.to_string()))
+        result.map_err(|e| e.within(self.url.to_string()))
     }
 }
 
@@ -126,18 +130,18 @@ async fn run_on(
         }
         Ok::<_, std::io::Error>(())
     };
-    let (input_done, output_done) = tokio::join!(send, receive);
+    let (send_result, receive_result) = tokio::join!(send, receive);
     match process.wait().await {
         CommandExit::Code(0) => {
-            input_done.context("the upload was interrupted")?;
-            output_done.context("cannot write the downloaded data")
+            send_result.context("the upload was interrupted")?;
+            receive_result.context("cannot write the downloaded data")
         }
         CommandExit::Lost => Err(Error::failed("the SSH connection was lost")),
         CommandExit::Code(_) | CommandExit::Signal(_) => {
-            let said = process.stderr();
-            let said = said.lines().rfind(|line| !line.trim().is_empty());
-            let said = said.unwrap_or("the file transfer is incomplete");
-            Err(Error::failed(said.to_owned()).hint(
+            let stderr = process.stderr();
+            let stderr = stderr.lines().rfind(|line| !line.trim().is_empty());
+            let stderr = stderr.unwrap_or("the file transfer is incomplete");
+            Err(Error::failed(stderr.to_owned()).hint(
                 "check that the backup target has free disk space, and that the SSH user can \
                      write to the directory",
             ))
@@ -145,15 +149,16 @@ async fn run_on(
     }
 }
 
-/// Suffix of a file that is on its way.
-const PART: &str = ".part";
+/// The suffix of a file whose upload is in progress.
+const PART_SUFFIX: &str = ".part";
 
 fn quote(word: &str) -> Result<String> {
     let quoted = shlex::try_quote(word).context("the path contains a NUL character")?;
     Ok(quoted.into_owned())
 }
 
-/// Name and size from a line of `ls -ln`; its columns are POSIX's.
+/// Parses the name and the size of a regular file from a line of `ls -ln`. POSIX specifies the
+/// columns.
 fn parse_ls_line(line: &str) -> Option<(String, u64)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let is_file = line.starts_with('-') && words.len() >= 9;
@@ -168,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_told_from_what_else_ls_says() {
+    fn parses_only_regular_files_from_ls_output() {
         let listed = "total 8\n\
             drwxr-xr-x 2 0 0 4096 Dec 22 18:33 old\n\
             -rw------- 1 1000 1000 610336 Dec 22 18:33 3f9a0c1b-20261222T183342Z-h1.tar.age\n\

@@ -1,4 +1,4 @@
-//! Names of snapshots in stores: whose, and when.
+//! Names of snapshots in backup locations. A name identifies the cluster, the time and the node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 const SUFFIX: &str = ".tar.age";
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// The name of a snapshot in a backup location, for example
 /// `3f9a0c1b7d2e4a60-20261222T183342Z-node1.tar.age`. The first 16 digits are the cluster and the
@@ -17,45 +17,47 @@ const TIME: &str = "%Y%m%dT%H%M%SZ";
 pub struct StoredName {
     /// Eight hexadecimal digits that identify the cluster by its CA and its API address.
     pub cluster: String,
-    /// Time at which it was taken.
+    /// The time at which the snapshot was taken.
     pub taken: Timestamp,
-    /// Eight hexadecimal digits that change with every restore. The lineage distinguishes a
-    /// restored copy of a cluster from the original.
+    /// The backup lineage: eight hexadecimal digits that change with every restore. The lineage
+    /// distinguishes a restored copy of a cluster from the original.
     pub lineage: String,
-    /// Node that took it.
+    /// The name of the node that took the snapshot.
     pub node: String,
 }
 
 impl fmt::Display for StoredName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let taken = self.taken.strftime(TIME);
+        let taken = self.taken.strftime(TIME_FORMAT);
         let (cluster, lineage, node) = (&self.cluster, &self.lineage, &self.node);
         write!(f, "{cluster}{lineage}-{taken}-{node}{SUFFIX}")
     }
 }
 
-/// Text that is no name of a snapshot.
+/// The error for a string that is not a valid name of a snapshot in a backup target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a backup name such as 3f9a0c1b7d2e4a60-20261222T183342Z-node1")]
-pub struct NotStored;
+pub struct InvalidStoredName;
 
 impl FromStr for StoredName {
-    type Err = NotStored;
+    type Err = InvalidStoredName;
 
-    /// The suffix may be left out.
-    fn from_str(text: &str) -> Result<Self, NotStored> {
+    /// Parses a snapshot name. The `.tar.age` suffix is optional.
+    fn from_str(text: &str) -> Result<Self, InvalidStoredName> {
         let text = text.strip_suffix(SUFFIX).unwrap_or(text);
         let mut parts = text.splitn(3, '-');
-        let mut next = || parts.next().ok_or(NotStored);
+        let mut next = || parts.next().ok_or(InvalidStoredName);
         let (digits, taken, node) = (next()?, next()?, next()?);
         let is_digits = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
-        // one that is still on its way has more behind the suffix
-        let is_whole = !node.is_empty() && !node.contains(SUFFIX);
-        if !is_digits || !is_whole || !node.chars().all(is_node_name_char) {
-            return Err(NotStored);
+        // An upload in progress has an additional suffix after `.tar.age`.
+        let is_complete = !node.is_empty() && !node.contains(SUFFIX);
+        if !is_digits || !is_complete || !node.chars().all(is_node_name_char) {
+            return Err(InvalidStoredName);
         }
-        let taken = DateTime::strptime(TIME, taken).map_err(|_| NotStored)?;
-        let taken = taken.to_zoned(TimeZone::UTC).map_err(|_| NotStored)?;
+        let taken = DateTime::strptime(TIME_FORMAT, taken).map_err(|_| InvalidStoredName)?;
+        let taken = taken
+            .to_zoned(TimeZone::UTC)
+            .map_err(|_| InvalidStoredName)?;
         let (cluster, lineage) = digits.split_at(8);
         Ok(Self {
             cluster: cluster.to_owned(),
@@ -66,7 +68,7 @@ impl FromStr for StoredName {
     }
 }
 
-/// True if a node's name may have this character.
+/// Returns true if the character is valid in a node name.
 fn is_node_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '.'
 }
@@ -76,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_and_nothing_else_does() {
+    fn round_trips_valid_names_and_rejects_other_names() {
         let text = "3f9a0c1b7d2e4a60-20261222T183342Z-node-1.example.tar.age";
         let name: StoredName = text.parse().unwrap();
         assert_eq!(name.taken.to_string(), "2026-12-22T18:33:42Z");

@@ -30,30 +30,30 @@ pub(super) fn download_state<'a>(
         return DownloadState::Due;
     };
     match state {
-        TaskState::Runs => DownloadState::Running,
+        TaskState::Running => DownloadState::Running,
         TaskState::Ended(TaskResult::Done(TaskOutput::Downloaded { left_out, .. })) => {
             DownloadState::Done(left_out)
         }
         TaskState::Ended(TaskResult::Done(_)) => DownloadState::Done(&[]),
-        TaskState::Ended(TaskResult::Failed(why) | TaskResult::Refused(why)) => {
-            DownloadState::Failed(why.clone())
+        TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
+            DownloadState::Failed(reason.clone())
         }
-        TaskState::NotBegun if update.unit == TaskUnitState::Failed => {
+        TaskState::NotStarted if update.unit == TaskUnitState::Failed => {
             DownloadState::Failed(start_failure())
         }
-        TaskState::NotBegun | TaskState::Died => DownloadState::Due,
+        TaskState::NotStarted | TaskState::Died => DownloadState::Due,
     }
 }
 
 /// Returns true if a download is running that belongs to neither the transaction nor the request.
 pub(super) fn has_abandoned_download(case: &Observed<'_>) -> bool {
-    let wanted = match case.transaction {
+    let current_id = match case.transaction {
         Some(transaction) => Some(&transaction.id),
         None => case.download.map(|request| &request.id),
     };
     case.update
         .running_download()
-        .is_some_and(|task| task.transaction.as_ref() != wanted)
+        .is_some_and(|task| task.transaction.as_ref() != current_id)
 }
 
 /// Returns the action for a download request on a node without a transaction.
@@ -73,7 +73,8 @@ pub(super) fn download_ahead(case: &Observed<'_>, request: &DownloadRequest) -> 
     }
 }
 
-/// Derives `status.download` from the task files, so that a restarted agent reports the same value.
+/// Returns the progress of a download request for `status.download`. The progress is derived from
+/// the task files, so that a restarted update agent reports the same value.
 pub(in crate::agent) fn download_progress(
     request: &DownloadRequest,
     update: &TaskUnitSnapshot<'_>,
@@ -81,7 +82,7 @@ pub(in crate::agent) fn download_progress(
     let (outcome, message, skipped_packages) = match download_state(&request.id, update) {
         DownloadState::Due | DownloadState::Running => (Outcome::Running, None, Vec::new()),
         DownloadState::Done(skipped) => (Outcome::Done, None, skipped.to_vec()),
-        DownloadState::Failed(why) => (Outcome::Failed, Some(shorten_text(&why)), Vec::new()),
+        DownloadState::Failed(reason) => (Outcome::Failed, Some(shorten_text(&reason)), Vec::new()),
     };
     DownloadProgress {
         id: request.id.clone(),

@@ -5,13 +5,13 @@ use updates::{HostCommand, PackageName};
 
 use super::*;
 
-const PATIENCE: SignedDuration = SignedDuration::from_mins(30);
+const TIMEOUT: SignedDuration = SignedDuration::from_mins(30);
 
 fn at(minutes: i64) -> Timestamp {
     Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1_000_000 + minutes)
 }
 
-/// The same by the clock that nobody sets.
+/// Returns the host's monotonic uptime at the given minute of the test.
 fn uptime(minutes: i64) -> SignedDuration {
     SignedDuration::from_mins(1_000 + minutes)
 }
@@ -35,7 +35,7 @@ fn transaction(phase: Phase) -> UpdateTransaction {
         boot_id: Some(boot(1)),
         phase,
         since: Time(at(0)),
-        deadline: Some(Time(at(0) + PATIENCE)),
+        deadline: Some(Time(at(0) + TIMEOUT)),
         host_modified: false,
         rebooted: false,
         rolled_back: false,
@@ -45,15 +45,16 @@ fn transaction(phase: Phase) -> UpdateTransaction {
     }
 }
 
-/// How far the program is that carries out an order.
+/// The state of the simulated task runner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Program {
+enum Runner {
     None,
+    Spawned,
     Started,
-    Begun,
 }
 
-/// A host with its agent, and a controller that does as docs/development/updates.md says.
+/// A simulated host with an update agent, and a controller that follows
+/// `docs/development/updates.md`.
 #[derive(Debug)]
 struct World {
     now: Timestamp,
@@ -62,16 +63,16 @@ struct World {
     transaction: Option<UpdateTransaction>,
     task: Option<HostTask>,
     journal: Option<TaskLog>,
-    program: Program,
-    /// It does nothing any more.
+    runner: Runner,
+    /// True if the simulated task runner hangs.
     stuck: bool,
-    services_noted_for: bool,
+    services_recorded_for: bool,
     reboots: bool,
     rules: HostRules,
-    said: Option<(Phase, ProgressReport)>,
-    // what happened
-    begun: Vec<Part>,
-    begun_in: Vec<Phase>,
+    reported: Option<(Phase, ProgressReport)>,
+    // The remaining fields record the history of the simulation.
+    started: Vec<Part>,
+    started_in: Vec<Phase>,
     ended: Vec<Part>,
     died: Option<Part>,
     seen: Vec<(Phase, Outcome)>,
@@ -79,19 +80,19 @@ struct World {
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// The agent looks and acts.
+    /// The update agent observes the host and acts.
     Agent,
-    /// The agent is killed between writing an order down and starting it.
+    /// The update agent is killed between writing a task and starting the task.
     AgentDies,
-    /// The program goes on.
-    Program,
-    ProgramDies,
-    ProgramHangs,
+    /// The simulated task runner advances by one step.
+    Runner,
+    RunnerDies,
+    RunnerHangs,
     PowerCut,
     Controller,
-    Passes(SignedDuration),
-    /// The clock is set, on or back.
-    IsSet(SignedDuration),
+    TimePasses(SignedDuration),
+    /// The wall clock of the simulated host is set forward or back. The uptime does not change.
+    ClockJumps(SignedDuration),
 }
 
 impl World {
@@ -103,14 +104,14 @@ impl World {
             transaction: Some(transaction(Phase::Downloading)),
             task: None,
             journal: None,
-            program: Program::None,
+            runner: Runner::None,
             stuck: false,
-            services_noted_for: false,
+            services_recorded_for: false,
             reboots,
             rules: HostRules::default(),
-            said: None,
-            begun: vec![],
-            begun_in: vec![],
+            reported: None,
+            started: vec![],
+            started_in: vec![],
             ended: vec![],
             died: None,
             seen: vec![],
@@ -118,10 +119,10 @@ impl World {
     }
 
     fn next(&self) -> AgentStep {
-        let unit = if self.program == Program::None {
-            TaskUnitState::Gone
+        let unit = if self.runner == Runner::None {
+            TaskUnitState::Inactive
         } else {
-            TaskUnitState::Runs
+            TaskUnitState::Running
         };
         let boot = boot(self.boot);
         let id = transaction(Phase::Checking).id;
@@ -136,18 +137,18 @@ impl World {
                 task: self.task.as_ref(),
                 journal: self.journal.as_ref(),
                 unit,
-                sign: None,
+                last_progress: None,
                 damaged: false,
             },
-            look: TaskUnitSnapshot {
+            check: TaskUnitSnapshot {
                 task: None,
                 journal: None,
-                unit: TaskUnitState::Gone,
-                sign: None,
+                unit: TaskUnitState::Inactive,
+                last_progress: None,
                 damaged: false,
             },
-            services_noted_for: self.services_noted_for.then_some(&id),
-            floating: FloatingAddress::None,
+            services_recorded_for: self.services_recorded_for.then_some(&id),
+            vip_location: VipLocation::None,
             vip_released: false,
             stopped_services: &[],
             listing_stale: false,
@@ -159,28 +160,31 @@ impl World {
     }
 
     fn agent(&mut self, dies: bool) {
-        let AgentStep { act, say } = self.next();
-        match act {
+        let AgentStep { action, report } = self.next();
+        match action {
             None => {}
-            Some(HostAction::NoteServices) => self.services_noted_for = true,
+            Some(HostAction::RecordServices) => self.services_recorded_for = true,
             Some(HostAction::Stop(TaskUnit::Update)) => {
                 let silent = self.task.as_ref().is_some_and(|o| {
-                    self.uptime - o.uptime > PATIENCE
+                    self.uptime - o.uptime > TIMEOUT
                         || matches!(o.action, TaskKind::Download { .. })
                 });
-                assert!(silent, "what makes progress is not ended: {self:#?}");
-                self.program_dies();
+                assert!(
+                    silent,
+                    "a task that makes progress must not be stopped: {self:#?}"
+                );
+                self.kill_runner();
             }
             Some(HostAction::StartTask {
                 unit: TaskUnit::Update,
                 action,
                 progress_timeout,
             }) => {
-                assert_eq!(self.program, Program::None, "one at a time");
+                assert_eq!(self.runner, Runner::None, "only one task runs at a time");
                 if matches!(action, TaskKind::Install { .. }) {
-                    self.begun_in.extend(self.phase());
+                    self.started_in.extend(self.phase());
                 }
-                self.step(Step::Passes(SignedDuration::from_secs(1)));
+                self.step(Step::TimePasses(SignedDuration::from_secs(1)));
                 let (transaction, phase) = self
                     .transaction
                     .as_ref()
@@ -196,39 +200,39 @@ impl World {
                     action,
                 });
                 if !dies {
-                    self.program = Program::Started;
+                    self.runner = Runner::Spawned;
                 }
             }
             Some(other) => panic!("{other:?}"),
         }
-        if let (Some(say), Some(phase), false) = (say, self.phase(), dies) {
-            self.said = Some((phase, say));
+        if let (Some(report), Some(phase), false) = (report, self.phase(), dies) {
+            self.reported = Some((phase, report));
         }
     }
 
-    fn program(&mut self) {
+    fn runner(&mut self) {
         let Some(task) = &self.task else { return };
-        let note = |result| {
+        let task_log = |result| {
             Some(TaskLog {
                 task: task.at,
                 transaction: None,
                 result,
             })
         };
-        match self.program {
-            Program::None => {}
+        match self.runner {
+            Runner::None => {}
             _ if self.stuck => {}
-            Program::Started if self.journal.as_ref().is_some_and(|j| j.task == task.at) => {
-                self.program = Program::None;
+            Runner::Spawned if self.journal.as_ref().is_some_and(|j| j.task == task.at) => {
+                self.runner = Runner::None;
             }
-            Program::Started => {
-                self.journal = note(None);
-                self.program = Program::Begun;
+            Runner::Spawned => {
+                self.journal = task_log(None);
+                self.runner = Runner::Started;
                 if let TaskKind::Install { items, .. } = &task.action {
-                    self.begun.push(items.part_kind());
+                    self.started.push(items.part_kind());
                 }
             }
-            Program::Begun => {
+            Runner::Started => {
                 let found = match &task.action {
                     TaskKind::Reboot { .. } => return self.power_cut(),
                     TaskKind::Download { .. } => TaskOutput::Downloaded {
@@ -243,37 +247,38 @@ impl World {
                     }
                     _ => TaskOutput::Nothing {},
                 };
-                self.journal = note(Some(TaskResult::Done(found)));
-                self.program = Program::None;
+                self.journal = task_log(Some(TaskResult::Done(found)));
+                self.runner = Runner::None;
             }
         }
     }
 
-    fn program_dies(&mut self) {
-        if self.program == Program::Begun
+    fn kill_runner(&mut self) {
+        if self.runner == Runner::Started
             && let TaskKind::Install { items, .. } = &self.task.as_ref().unwrap().action
         {
             self.died = Some(items.part_kind());
         }
-        self.program = Program::None;
+        self.runner = Runner::None;
         self.stuck = false;
     }
 
     fn power_cut(&mut self) {
-        self.program_dies();
+        self.kill_runner();
         self.boot += 1;
         self.uptime = SignedDuration::from_secs(10);
     }
 
     fn controller(&mut self) {
-        let (Some(transaction), Some((phase, say))) = (&mut self.transaction, &self.said) else {
+        let (Some(transaction), Some((phase, report))) = (&mut self.transaction, &self.reported)
+        else {
             return;
         };
         if *phase != transaction.phase {
             return;
         }
-        self.seen.push((*phase, say.outcome));
-        let to = match (phase, say.outcome) {
+        self.seen.push((*phase, report.outcome));
+        let to = match (phase, report.outcome) {
             (_, Outcome::Running) => return,
             (Phase::Downloading, Outcome::Done) => Phase::Installing,
             (Phase::Installing, Outcome::Done) if self.reboots => Phase::Rebooting,
@@ -289,16 +294,16 @@ impl World {
         }
         transaction.phase = to;
         transaction.since = Time(self.now);
-        transaction.deadline = Some(Time(self.now + PATIENCE));
+        transaction.deadline = Some(Time(self.now + TIMEOUT));
     }
 
     fn step(&mut self, step: Step) {
         match step {
             Step::Agent => self.agent(false),
             Step::AgentDies => self.agent(true),
-            Step::Program => self.program(),
-            Step::ProgramDies => self.program_dies(),
-            Step::ProgramHangs => {
+            Step::Runner => self.runner(),
+            Step::RunnerDies => self.kill_runner(),
+            Step::RunnerHangs => {
                 let installs = matches!(
                     &self.task,
                     Some(HostTask {
@@ -306,15 +311,15 @@ impl World {
                         ..
                     })
                 );
-                self.stuck |= self.program == Program::Begun && installs;
+                self.stuck |= self.runner == Runner::Started && installs;
             }
             Step::PowerCut => self.power_cut(),
             Step::Controller => self.controller(),
-            Step::Passes(time) => {
+            Step::TimePasses(time) => {
                 self.now += time;
                 self.uptime += time;
             }
-            Step::IsSet(by) => self.now += by,
+            Step::ClockJumps(by) => self.now += by,
         }
     }
 
@@ -327,13 +332,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         8 => Just(Step::Agent),
         2 => Just(Step::AgentDies),
-        8 => Just(Step::Program),
-        1 => Just(Step::ProgramDies),
-        1 => Just(Step::ProgramHangs),
+        8 => Just(Step::Runner),
+        1 => Just(Step::RunnerDies),
+        1 => Just(Step::RunnerHangs),
         1 => Just(Step::PowerCut),
         5 => Just(Step::Controller),
-        1 => (1..100_i64).prop_map(|minutes| Step::Passes(SignedDuration::from_mins(minutes))),
-        1 => (-10_000_000..10_000_000_i64).prop_map(|millis| Step::IsSet(SignedDuration::from_millis(millis))),
+        1 => (1..100_i64).prop_map(|minutes| Step::TimePasses(SignedDuration::from_mins(minutes))),
+        1 => (-10_000_000..10_000_000_i64).prop_map(|millis| Step::ClockJumps(SignedDuration::from_millis(millis))),
     ];
     proptest::collection::vec(step, 0..60)
 }
@@ -342,20 +347,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn whatever_dies_whenever_nothing_is_installed_twice_and_no_crash_is_lost(steps in steps(), reboots: bool) {
+    fn crashes_are_always_reported_and_never_repeat_an_installation(steps in steps(), reboots: bool) {
         let mut world = World::new(reboots);
         for step in steps {
             world.step(step);
         }
         for _ in 0..40 {
-            for step in [Step::Agent, Step::Program, Step::Agent, Step::Program, Step::Agent, Step::Controller, Step::Passes(SignedDuration::from_mins(11))] {
+            for step in [Step::Agent, Step::Runner, Step::Agent, Step::Runner, Step::Agent, Step::Controller, Step::TimePasses(SignedDuration::from_mins(11))] {
                 world.step(step);
             }
         }
         for part in [Part::Patches, Part::Packages] {
-            prop_assert!(world.begun.iter().filter(|p| **p == part).count() <= 1, "{world:#?}");
+            prop_assert!(world.started.iter().filter(|p| **p == part).count() <= 1, "{world:#?}");
         }
-        prop_assert!(world.begun_in.iter().all(|phase| *phase == Phase::Installing), "{world:#?}");
+        prop_assert!(world.started_in.iter().all(|phase| *phase == Phase::Installing), "{world:#?}");
         prop_assert_eq!(world.died.is_some(), world.saw(Phase::Installing, Outcome::Crashed), "{:#?}", world);
         if world.saw(Phase::Installing, Outcome::Done) {
             prop_assert_eq!(&world.ended, &vec![Part::Patches, Part::Packages], "{:#?}", world);
@@ -367,19 +372,20 @@ proptest! {
     }
 }
 
-/// What is decided about one order in one phase.
-struct Asked {
+/// The test inputs for a decision of the update agent about one task in one phase.
+struct Scenario {
     transaction: UpdateTransaction,
-    /// If set, the node has this request instead of the transaction.
+    /// The download request of the node in the test scenario. If set, the update agent sees this
+    /// request instead of the transaction.
     download: Option<DownloadRequest>,
     task: Option<HostTask>,
     journal: Option<TaskLog>,
     unit: TaskUnitState,
-    sign: Option<SignedDuration>,
+    last_progress: Option<SignedDuration>,
     damaged: bool,
     boot: u32,
     rules: HostRules,
-    floating: FloatingAddress,
+    vip_location: VipLocation,
     vip_released: bool,
     stopped_services: Vec<String>,
     listing_stale: bool,
@@ -387,24 +393,24 @@ struct Asked {
     check_unit: TaskUnitState,
 }
 
-impl Asked {
+impl Scenario {
     fn of(phase: Phase) -> Self {
         Self {
             transaction: transaction(phase),
             download: None,
             task: None,
             journal: None,
-            unit: TaskUnitState::Gone,
-            sign: None,
+            unit: TaskUnitState::Inactive,
+            last_progress: None,
             damaged: false,
             boot: 1,
             rules: HostRules::default(),
-            floating: FloatingAddress::None,
+            vip_location: VipLocation::None,
             vip_released: false,
             stopped_services: vec![],
             listing_stale: false,
             gate: None,
-            check_unit: TaskUnitState::Gone,
+            check_unit: TaskUnitState::Inactive,
         }
     }
 
@@ -417,7 +423,7 @@ impl Asked {
             uptime: uptime(1),
             transaction,
             phase,
-            progress_timeout: Some(PATIENCE),
+            progress_timeout: Some(TIMEOUT),
             action,
         });
         self
@@ -438,7 +444,7 @@ impl Asked {
             task,
             journal,
             unit: self.unit,
-            sign: self.sign,
+            last_progress: self.last_progress,
             damaged: self.damaged,
         }
     }
@@ -454,24 +460,24 @@ impl Asked {
             download: self.download.as_ref(),
             rules: &self.rules,
             update: self.update(),
-            look: TaskUnitSnapshot {
+            check: TaskUnitSnapshot {
                 task: gate.map(|(o, _)| o),
                 journal: gate.map(|(_, j)| j),
                 unit: self.check_unit,
-                sign: None,
+                last_progress: None,
                 damaged: false,
             },
-            services_noted_for: Some(&id),
-            floating: self.floating,
+            services_recorded_for: Some(&id),
+            vip_location: self.vip_location,
             vip_released: self.vip_released,
             stopped_services: &self.stopped_services,
             listing_stale: self.listing_stale,
         })
     }
 
-    fn said(&self, minutes: i64) -> (Outcome, String) {
-        let say = self.next(minutes).say.unwrap();
-        (say.outcome, say.message.unwrap_or_default())
+    fn reported(&self, minutes: i64) -> (Outcome, String) {
+        let report = self.next(minutes).report.unwrap();
+        (report.outcome, report.message.unwrap_or_default())
     }
 }
 
@@ -488,60 +494,69 @@ fn install() -> TaskKind {
 }
 
 #[test]
-fn what_makes_no_progress_is_ended_and_was_a_crash() {
-    let mut asked = Asked {
-        unit: TaskUnitState::Runs,
-        sign: Some(uptime(20)),
-        ..Asked::of(Phase::Installing).task(install()).ended(None)
+fn a_hung_installation_is_stopped_and_reported_as_a_crash() {
+    let mut scenario = Scenario {
+        unit: TaskUnitState::Running,
+        last_progress: Some(uptime(20)),
+        ..Scenario::of(Phase::Installing).task(install()).ended(None)
     };
-    let running = asked.next(50);
+    let running = scenario.next(50);
     assert_eq!(
-        (running.act, running.say.as_ref().map(|s| (s.outcome, s.at))),
+        (
+            running.action,
+            running.report.as_ref().map(|s| (s.outcome, s.at))
+        ),
         (None, Some((Outcome::Running, at(20))))
     );
-    assert_eq!(asked.next(51).act, Some(HostAction::Stop(TaskUnit::Update)));
-    // also when the controller has given up before
-    asked.transaction.phase = Phase::Broken;
-    assert_eq!(asked.next(51).act, Some(HostAction::Stop(TaskUnit::Update)));
-    asked.transaction.phase = Phase::Installing;
-    asked.unit = TaskUnitState::Gone;
-    assert_eq!(asked.said(52).0, Outcome::Crashed);
-    insta::assert_snapshot!(asked.said(52).1, @"the installation was interrupted or stopped making progress");
-    asked.boot = 2;
-    assert_eq!(asked.said(52).0, Outcome::Crashed);
-    insta::assert_snapshot!(asked.said(52).1, @"the host rebooted during the installation");
+    assert_eq!(
+        scenario.next(51).action,
+        Some(HostAction::Stop(TaskUnit::Update))
+    );
+    // The hung task is also stopped if the controller has already marked the update as broken.
+    scenario.transaction.phase = Phase::Broken;
+    assert_eq!(
+        scenario.next(51).action,
+        Some(HostAction::Stop(TaskUnit::Update))
+    );
+    scenario.transaction.phase = Phase::Installing;
+    scenario.unit = TaskUnitState::Inactive;
+    assert_eq!(scenario.reported(52).0, Outcome::Crashed);
+    insta::assert_snapshot!(scenario.reported(52).1, @"the installation was interrupted or stopped making progress");
+    scenario.boot = 2;
+    assert_eq!(scenario.reported(52).0, Outcome::Crashed);
+    insta::assert_snapshot!(scenario.reported(52).1, @"the host rebooted during the installation");
 }
 
 #[test]
-fn k3s_comes_last_and_one_that_does_not_run_counts_as_a_crash() {
-    let mut asked = Asked::of(Phase::Installing).task(install());
+fn k3s_is_installed_last_and_a_failed_k3s_update_counts_as_a_crash() {
+    let mut scenario = Scenario::of(Phase::Installing).task(install());
     let k3s: PackageName = "k3s=1.37.3+k3s1".parse().unwrap();
     let update = K3sUpdate::of_package(&k3s).unwrap();
     let renewal = "k3s-certificates=2027.03.01".parse().unwrap();
-    asked.transaction.packages.splice(0..0, [k3s, renewal]);
+    scenario.transaction.packages.splice(0..0, [k3s, renewal]);
     let reboot = RebootNeed::default();
-    let asked = asked.ended(Some(TaskResult::Done(TaskOutput::Installed { reboot })));
-    let Some(HostAction::StartTask { action, .. }) = asked.next(2).act else {
-        panic!("{:?}", asked.next(2))
+    let scenario = scenario.ended(Some(TaskResult::Done(TaskOutput::Installed { reboot })));
+    let Some(HostAction::StartTask { action, .. }) = scenario.next(2).action else {
+        panic!("{:?}", scenario.next(2))
     };
     let items = InstallItems::K3s(update.clone());
     assert!(matches!(&action, TaskKind::Install { items: i, .. } if *i == items));
-    let begun = Asked {
-        transaction: asked.transaction.clone(),
-        ..Asked::of(Phase::Installing).task(action)
+    let started = Scenario {
+        transaction: scenario.transaction.clone(),
+        ..Scenario::of(Phase::Installing).task(action)
     };
-    let failed = begun.ended(Some(TaskResult::Failed(
+    let failed = started.ended(Some(TaskResult::Failed(
         "the update was rolled back".into(),
     )));
     assert_eq!(
-        failed.said(3),
+        failed.reported(3),
         (Outcome::Crashed, "the update was rolled back".into())
     );
-    assert_eq!(failed.next(3).say.unwrap().part, Some(Part::K3s));
-    // half-way, it is gone on with
+    assert_eq!(failed.next(3).report.unwrap().part, Some(Part::K3s));
+    // An interrupted k3s update is resumed.
     let mut died = failed.ended(None);
     died.transaction.phase = Phase::Verifying;
-    let Some(HostAction::StartTask { action, .. }) = died.next(4).act else {
+    let Some(HostAction::StartTask { action, .. }) = died.next(4).action else {
         panic!("{:?}", died.next(4))
     };
     assert_eq!(
@@ -554,40 +569,49 @@ fn k3s_comes_last_and_one_that_does_not_run_counts_as_a_crash() {
 }
 
 #[test]
-fn what_waits_to_be_installed_has_not_begun() {
-    let mut asked = Asked {
-        unit: TaskUnitState::Runs,
-        ..Asked::of(Phase::Installing).task(TaskKind::Recover {
+fn a_waiting_installation_is_not_reported_as_started() {
+    let mut scenario = Scenario {
+        unit: TaskUnitState::Running,
+        ..Scenario::of(Phase::Installing).task(TaskKind::Recover {
             interrupted: None,
             k3s: None,
         })
     };
-    asked.task.as_mut().unwrap().transaction = None;
-    let part = |asked: &Asked| asked.next(2).say.and_then(|say| say.part);
-    assert_eq!((asked.said(2).0, part(&asked)), (Outcome::Running, None));
-    asked.unit = TaskUnitState::Gone;
-    assert_eq!(part(&asked), Some(Part::Patches));
-    // nor has it where the API could not be asked whether it is still wanted
-    let say = asked.next(2).say.unwrap();
-    assert_eq!(say.clone().put_off(), ProgressReport { part: None, ..say });
+    scenario.task.as_mut().unwrap().transaction = None;
+    let part = |scenario: &Scenario| scenario.next(2).report.and_then(|report| report.part);
+    assert_eq!(
+        (scenario.reported(2).0, part(&scenario)),
+        (Outcome::Running, None)
+    );
+    scenario.unit = TaskUnitState::Inactive;
+    assert_eq!(part(&scenario), Some(Part::Patches));
+    // The installation has also not started if the API was unreachable for the final confirmation.
+    let report = scenario.next(2).report.unwrap();
+    assert_eq!(
+        report.clone().postponed(),
+        ProgressReport {
+            part: None,
+            ..report
+        }
+    );
 }
 
 #[test]
-fn what_could_not_be_started_has_failed_and_what_failed_says_why() {
-    let mut asked = Asked {
+fn reports_start_failures_and_installation_errors() {
+    let mut scenario = Scenario {
         unit: TaskUnitState::Failed,
-        ..Asked::of(Phase::Installing).task(install())
+        ..Scenario::of(Phase::Installing).task(install())
     };
-    let failed = asked.next(2).say.unwrap();
+    let failed = scenario.next(2).report.unwrap();
     assert_eq!(
         (failed.outcome, failed.part),
         (Outcome::Failed, None),
-        "it has not begun"
+        "the installation has not started"
     );
-    asked.unit = TaskUnitState::Gone;
+    scenario.unit = TaskUnitState::Inactive;
     assert!(
         matches!(
-            asked.next(2).act,
+            scenario.next(2).action,
             Some(HostAction::StartTask {
                 action: TaskKind::Install { .. },
                 ..
@@ -595,63 +619,63 @@ fn what_could_not_be_started_has_failed_and_what_failed_says_why() {
         ),
         "killed before it was started"
     );
-    let asked = asked.ended(Some(TaskResult::Failed("postinst".into())));
-    assert_eq!(asked.said(2), (Outcome::Failed, "postinst".into()));
+    let scenario = scenario.ended(Some(TaskResult::Failed("postinst".into())));
+    assert_eq!(scenario.reported(2), (Outcome::Failed, "postinst".into()));
 }
 
 #[test]
-fn a_download_that_died_is_begun_again() {
+fn an_interrupted_download_is_restarted() {
     let download = TaskKind::Download {
         packages: transaction(Phase::Downloading)
             .packages
             .into_iter()
             .collect(),
     };
-    for (boot, unit) in [(2, TaskUnitState::Gone), (1, TaskUnitState::Failed)] {
-        let asked = Asked {
+    for (boot, unit) in [(2, TaskUnitState::Inactive), (1, TaskUnitState::Failed)] {
+        let scenario = Scenario {
             unit,
             boot,
-            ..Asked::of(Phase::Downloading)
+            ..Scenario::of(Phase::Downloading)
                 .task(download.clone())
                 .ended(None)
         };
-        let again = Some(HostAction::StartTask {
+        let restart = Some(HostAction::StartTask {
             unit: TaskUnit::Update,
             action: download.clone(),
             progress_timeout: None,
         });
         assert_eq!(
-            (asked.next(2).act, asked.said(2).0),
-            (again, Outcome::Running)
+            (scenario.next(2).action, scenario.reported(2).0),
+            (restart, Outcome::Running)
         );
     }
 }
 
 #[test]
-fn what_cannot_be_understood_is_not_installed_again() {
-    let mut asked = Asked {
+fn damaged_task_files_do_not_repeat_the_installation() {
+    let mut scenario = Scenario {
         damaged: true,
-        ..Asked::of(Phase::Installing)
+        ..Scenario::of(Phase::Installing)
     };
     assert_eq!(
-        (asked.next(1).act, asked.said(1).0),
+        (scenario.next(1).action, scenario.reported(1).0),
         (None, Outcome::Failed)
     );
-    (asked.unit, asked.sign) = (TaskUnitState::Runs, Some(uptime(1)));
-    let running = asked.next(20);
+    (scenario.unit, scenario.last_progress) = (TaskUnitState::Running, Some(uptime(1)));
+    let running = scenario.next(20);
     assert_eq!(
-        (running.act, running.say.map(|s| (s.outcome, s.at))),
+        (running.action, running.report.map(|s| (s.outcome, s.at))),
         (None, Some((Outcome::Running, at(1))))
     );
-    // nor is it in the way of the next one, once it has ended
-    asked.transaction.phase = Phase::Downloading;
+    // The damaged task does not block the next task once the unit has exited.
+    scenario.transaction.phase = Phase::Downloading;
     assert_eq!(
-        (asked.next(20).act, asked.said(20).0),
+        (scenario.next(20).action, scenario.reported(20).0),
         (None, Outcome::Running)
     );
-    asked.unit = TaskUnitState::Gone;
+    scenario.unit = TaskUnitState::Inactive;
     assert!(matches!(
-        asked.next(20).act,
+        scenario.next(20).action,
         Some(HostAction::StartTask {
             action: TaskKind::Download { .. },
             ..
@@ -660,41 +684,49 @@ fn what_cannot_be_understood_is_not_installed_again() {
 }
 
 #[test]
-fn a_host_that_cannot_be_told_anything_is_given_up_after_a_while() {
-    let said = |seconds| report_stuck("no space left", Duration::from_secs(seconds), at(1));
+fn a_persistent_host_error_fails_the_phase_after_a_timeout() {
+    let reported = |seconds| report_stuck("no space left", Duration::from_secs(seconds), at(1));
     assert_eq!(
-        (said(0).outcome, said(179).outcome, said(180).outcome),
+        (
+            reported(0).outcome,
+            reported(179).outcome,
+            reported(180).outcome
+        ),
         (Outcome::Running, Outcome::Running, Outcome::Failed)
     );
-    assert_eq!(said(180).message.as_deref(), Some("no space left"));
+    assert_eq!(reported(180).message.as_deref(), Some("no space left"));
 }
 
 #[test]
-fn what_was_refused_changed_nothing_and_is_left_out() {
-    let no = || Some(TaskResult::Refused("it would also remove bash".into()));
-    let asked = Asked::of(Phase::Installing).task(install()).ended(no());
+fn a_refused_installation_is_skipped_without_failing_the_update() {
+    let refused = || Some(TaskResult::Refused("it would also remove bash".into()));
+    let scenario = Scenario::of(Phase::Installing)
+        .task(install())
+        .ended(refused());
     assert_eq!(
-        asked.said(2),
+        scenario.reported(2),
         (Outcome::Done, "it would also remove bash".into())
     );
-    let held = |asked: &Asked| refused_part(&asked.transaction, &asked.update());
-    assert_eq!(held(&asked), Some(Part::Packages));
+    let refused_in = |scenario: &Scenario| refused_part(&scenario.transaction, &scenario.update());
+    assert_eq!(refused_in(&scenario), Some(Part::Packages));
     assert_eq!(
-        held(
-            &Asked::of(Phase::Installing)
+        refused_in(
+            &Scenario::of(Phase::Installing)
                 .task(install())
                 .ended(Some(TaskResult::Failed("no".into())))
         ),
         None
     );
-    // the packages come after the live patches all the same
+    // The packages are still installed after the live patches were refused.
     let patches = TaskKind::Install {
         items: InstallItems::Patches(transaction(Phase::Installing).patches.into_iter().collect()),
         rules: Box::new(HostRules::default()),
     };
-    let asked = Asked::of(Phase::Installing).task(patches).ended(no());
+    let scenario = Scenario::of(Phase::Installing)
+        .task(patches)
+        .ended(refused());
     assert!(matches!(
-        asked.next(2).act,
+        scenario.next(2).action,
         Some(HostAction::StartTask {
             action: TaskKind::Install {
                 items: InstallItems::Packages(_),
@@ -703,26 +735,26 @@ fn what_was_refused_changed_nothing_and_is_left_out() {
             ..
         })
     ));
-    assert_eq!(held(&asked), Some(Part::Patches));
-    let asked = Asked {
+    assert_eq!(refused_in(&scenario), Some(Part::Patches));
+    let scenario = Scenario {
         transaction: UpdateTransaction {
             packages: vec![],
             ..transaction(Phase::Installing)
         },
-        ..asked
+        ..scenario
     };
     assert_eq!(
-        (asked.next(2).act, asked.said(2)),
+        (scenario.next(2).action, scenario.reported(2)),
         (None, (Outcome::Done, "it would also remove bash".into()))
     );
 }
 
 #[test]
-fn a_host_that_does_not_reboot_is_asked_again() {
-    let mut asked = Asked::of(Phase::Rebooting)
+fn the_reboot_is_retried_if_the_host_stays_up() {
+    let mut scenario = Scenario::of(Phase::Rebooting)
         .task(install())
         .ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
-    let wanted = Some(HostAction::StartTask {
+    let expected = Some(HostAction::StartTask {
         unit: TaskUnit::Update,
         action: TaskKind::Reboot {
             command: None,
@@ -730,59 +762,59 @@ fn a_host_that_does_not_reboot_is_asked_again() {
         },
         progress_timeout: None,
     });
-    assert_eq!(asked.next(2).act, wanted);
-    assert!(wanted.as_ref().is_some_and(HostAction::disturbs_host));
-    asked = Asked::of(Phase::Rebooting)
+    assert_eq!(scenario.next(2).action, expected);
+    assert!(expected.as_ref().is_some_and(HostAction::disturbs_host));
+    scenario = Scenario::of(Phase::Rebooting)
         .task(TaskKind::Reboot {
             command: None,
             rolls_back: false,
         })
         .ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
-    assert_eq!(asked.next(2).act, None);
-    assert_eq!(asked.next(4).act, wanted);
-    asked.boot = 2;
-    assert_eq!(asked.said(4).0, Outcome::Done);
-    // one that has rebooted since, by whatever
-    asked = Asked {
+    assert_eq!(scenario.next(2).action, None);
+    assert_eq!(scenario.next(4).action, expected);
+    scenario.boot = 2;
+    assert_eq!(scenario.reported(4).0, Outcome::Done);
+    // A reboot from any other cause also counts.
+    scenario = Scenario {
         boot: 2,
-        ..Asked::of(Phase::Rebooting)
+        ..Scenario::of(Phase::Rebooting)
     };
-    assert_eq!(asked.said(4).0, Outcome::Done);
+    assert_eq!(scenario.reported(4).0, Outcome::Done);
 }
 
 #[test]
-fn a_reboot_that_a_command_has_put_off_is_waited_for_and_not_put_off_again() {
+fn waits_for_a_scheduled_reboot_without_rerunning_the_command() {
     let command: HostCommand = "in-five-minutes".parse().unwrap();
     let action = || TaskKind::Reboot {
         command: Some(command.clone()),
         rolls_back: false,
     };
-    let mut asked = Asked::of(Phase::Rebooting)
+    let mut scenario = Scenario::of(Phase::Rebooting)
         .task(action())
         .ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
     assert_eq!(
-        (asked.next(20).act, asked.said(20).0),
+        (scenario.next(20).action, scenario.reported(20).0),
         (None, Outcome::Running)
     );
     for phase in [Phase::Verifying, Phase::Broken] {
-        asked.transaction.phase = phase;
+        scenario.transaction.phase = phase;
         assert_eq!(
-            asked.said(60),
+            scenario.reported(60),
             (Outcome::Running, "waiting for a pending reboot".into())
         );
-        assert_eq!(asked.said(61).0, Outcome::Done);
+        assert_eq!(scenario.reported(61).0, Outcome::Done);
     }
-    asked.boot = 2;
-    assert_eq!(asked.said(20), (Outcome::Done, String::new()));
-    // one that fails says why, and is tried again
-    let mut asked = Asked::of(Phase::Rebooting)
+    scenario.boot = 2;
+    assert_eq!(scenario.reported(20), (Outcome::Done, String::new()));
+    // A failed reboot command is reported with the error and retried.
+    let mut scenario = Scenario::of(Phase::Rebooting)
         .task(action())
         .ended(Some(TaskResult::Failed("shutdown ended with 1: no".into())));
-    assert_eq!(asked.said(2).0, Outcome::Running);
-    insta::assert_snapshot!(asked.said(2).1, @"the reboot request failed, will retry: shutdown ended with 1: no");
-    asked.rules.reboot_command = Some(command.clone());
+    assert_eq!(scenario.reported(2).0, Outcome::Running);
+    insta::assert_snapshot!(scenario.reported(2).1, @"the reboot request failed, will retry: shutdown ended with 1: no");
+    scenario.rules.reboot_command = Some(command.clone());
     assert!(matches!(
-        asked.next(4).act,
+        scenario.next(4).action,
         Some(HostAction::StartTask {
             action: TaskKind::Reboot {
                 command: Some(_),
@@ -791,34 +823,34 @@ fn a_reboot_that_a_command_has_put_off_is_waited_for_and_not_put_off_again() {
             ..
         })
     ));
-    asked.transaction.phase = Phase::Verifying;
-    assert_eq!(asked.said(4).0, Outcome::Done);
-    insta::assert_snapshot!(asked.said(4).1, @"the host did not reboot: shutdown ended with 1: no");
+    scenario.transaction.phase = Phase::Verifying;
+    assert_eq!(scenario.reported(4).0, Outcome::Done);
+    insta::assert_snapshot!(scenario.reported(4).1, @"the host did not reboot: shutdown ended with 1: no");
 }
 
 #[test]
-fn a_host_of_the_same_name_installs_nothing_that_another_one_was_to() {
-    let mut asked = Asked {
+fn a_replacement_host_does_not_install_the_update_of_the_old_host() {
+    let mut scenario = Scenario {
         boot: 2,
-        ..Asked::of(Phase::Installing)
+        ..Scenario::of(Phase::Installing)
     };
     assert_eq!(
-        (asked.next(1).act, asked.said(1).0),
+        (scenario.next(1).action, scenario.reported(1).0),
         (None, Outcome::Failed)
     );
-    // the same host, which was rebooted after the download
+    // The original host continues if the host was rebooted after the download.
     let downloaded = || TaskKind::Download {
         packages: transaction(Phase::Installing)
             .packages
             .into_iter()
             .collect(),
     };
-    asked = Asked {
+    scenario = Scenario {
         boot: 2,
-        ..Asked::of(Phase::Installing).task(downloaded())
+        ..Scenario::of(Phase::Installing).task(downloaded())
     };
     assert!(matches!(
-        asked.next(1).act,
+        scenario.next(1).action,
         Some(HostAction::StartTask {
             action: TaskKind::Install { .. },
             ..
@@ -827,52 +859,59 @@ fn a_host_of_the_same_name_installs_nothing_that_another_one_was_to() {
 }
 
 #[test]
-fn a_command_runs_before_the_drain_and_another_one_at_the_end() {
+fn runs_the_pre_drain_and_post_update_commands() {
     let (before, after): (HostCommand, HostCommand) =
         ("noout".parse().unwrap(), "no-noout".parse().unwrap());
     for (phase, command) in [
         (Phase::PreparingDrain, &before),
         (Phase::Finalizing, &after),
     ] {
-        let mut asked = Asked::of(phase);
-        assert_eq!(asked.said(1).0, Outcome::Done, "{phase} without a command");
-        asked.rules.pre_drain_command = Some(before.clone());
-        asked.rules.post_update_command = Some(after.clone());
+        let mut scenario = Scenario::of(phase);
+        assert_eq!(
+            scenario.reported(1).0,
+            Outcome::Done,
+            "{phase} without a command"
+        );
+        scenario.rules.pre_drain_command = Some(before.clone());
+        scenario.rules.post_update_command = Some(after.clone());
         let command = command.clone();
         assert_eq!(
-            asked.next(1).act,
+            scenario.next(1).action,
             Some(HostAction::StartTask {
                 unit: TaskUnit::Check,
                 action: TaskKind::Gate { command },
                 progress_timeout: None
             })
         );
-        assert_eq!(asked.said(1).0, Outcome::Running);
+        assert_eq!(scenario.reported(1).0, Outcome::Running);
     }
 }
 
 #[test]
-fn a_node_is_well_when_its_services_run_and_its_gate_is_open() {
-    let mut asked = Asked {
+fn verification_requires_running_services_and_a_passing_health_check() {
+    let mut scenario = Scenario {
         stopped_services: vec!["ssh.service (failed)".into()],
-        ..Asked::of(Phase::Verifying)
+        ..Scenario::of(Phase::Verifying)
     };
-    assert_eq!(asked.said(1).0, Outcome::Running);
-    insta::assert_snapshot!(asked.said(1).1, @"waiting for these services to start again after the update: ssh.service (failed)");
-    asked.stopped_services.clear();
-    assert_eq!(asked.said(1).0, Outcome::Done);
+    assert_eq!(scenario.reported(1).0, Outcome::Running);
+    insta::assert_snapshot!(scenario.reported(1).1, @"waiting for these services to start again after the update: ssh.service (failed)");
+    scenario.stopped_services.clear();
+    assert_eq!(scenario.reported(1).0, Outcome::Done);
     let command: HostCommand = "gate".parse().unwrap();
-    asked.rules.health_check_command = Some(command.clone());
+    scenario.rules.health_check_command = Some(command.clone());
     let action = TaskKind::Gate { command };
     assert_eq!(
-        asked.next(1).act,
+        scenario.next(1).action,
         Some(HostAction::StartTask {
             unit: TaskUnit::Check,
             action: action.clone(),
             progress_timeout: None
         })
     );
-    let (transaction, phase) = (Some(asked.transaction.id.clone()), Some(Phase::Verifying));
+    let (transaction, phase) = (
+        Some(scenario.transaction.id.clone()),
+        Some(Phase::Verifying),
+    );
     let task = HostTask {
         at: at(1),
         boot: boot(1),
@@ -887,11 +926,14 @@ fn a_node_is_well_when_its_services_run_and_its_gate_is_open() {
         transaction: None,
         result: Some(TaskResult::Failed("no".into())),
     };
-    asked.gate = Some((task.clone(), closed));
-    assert_eq!(asked.said(1).0, Outcome::Running);
-    insta::assert_snapshot!(asked.said(1).1, @"waiting for healthCheckCommand to succeed: no");
-    assert!(asked.next(2).act.is_some(), "the health check is retried");
-    asked.gate = Some((
+    scenario.gate = Some((task.clone(), closed));
+    assert_eq!(scenario.reported(1).0, Outcome::Running);
+    insta::assert_snapshot!(scenario.reported(1).1, @"waiting for healthCheckCommand to succeed: no");
+    assert!(
+        scenario.next(2).action.is_some(),
+        "the health check is retried"
+    );
+    scenario.gate = Some((
         task,
         TaskLog {
             task: at(1),
@@ -899,61 +941,68 @@ fn a_node_is_well_when_its_services_run_and_its_gate_is_open() {
             result: Some(TaskResult::Done(TaskOutput::Nothing {})),
         },
     ));
-    asked.transaction.since = Time(at(500));
+    scenario.transaction.since = Time(at(500));
     assert_eq!(
-        asked.said(2).0,
+        scenario.reported(2).0,
         Outcome::Done,
-        "also where the controller's clock is ahead"
+        "the result counts even if the controller's clock is ahead"
     );
-    asked.transaction.phase = Phase::Broken;
+    scenario.transaction.phase = Phase::Broken;
     assert!(
-        asked.next(2).act.is_some(),
-        "what was open in another phase does not count"
+        scenario.next(2).action.is_some(),
+        "a health check from another phase does not count"
     );
-    (asked.transaction.phase, asked.boot) = (Phase::Verifying, 2);
+    (scenario.transaction.phase, scenario.boot) = (Phase::Verifying, 2);
     assert!(
-        asked.next(2).act.is_some(),
-        "what was open before the reboot does not count"
+        scenario.next(2).action.is_some(),
+        "a health check from before the reboot does not count"
     );
 }
 
 #[test]
-fn an_update_is_over_when_what_it_installed_is_not_listed_any_more() {
-    let mut asked = Asked {
+fn an_update_finishes_only_after_the_listing_is_refreshed() {
+    let mut scenario = Scenario {
         listing_stale: true,
-        ..Asked::of(Phase::Finalizing)
+        ..Scenario::of(Phase::Finalizing)
             .task(install())
             .ended(Some(TaskResult::Done(TaskOutput::Nothing {})))
     };
-    assert_eq!(asked.said(2).0, Outcome::Done, "nothing was installed");
-    asked.transaction.host_modified = true;
     assert_eq!(
-        (asked.next(2).act, asked.said(2)),
+        scenario.reported(2).0,
+        Outcome::Done,
+        "nothing was installed"
+    );
+    scenario.transaction.host_modified = true;
+    assert_eq!(
+        (scenario.next(2).action, scenario.reported(2)),
         (
             None,
             (Outcome::Running, "checking for remaining updates".into())
         )
     );
-    asked.listing_stale = false;
-    assert_eq!(asked.said(2).0, Outcome::Done);
+    scenario.listing_stale = false;
+    assert_eq!(scenario.reported(2).0, Outcome::Done);
 }
 
 #[test]
-fn the_floating_address_is_given_away_and_taken_back() {
-    let mut asked = Asked {
-        floating: FloatingAddress::Here,
-        ..Asked::of(Phase::ReleasingVip)
+fn releases_the_vip_and_rejoins_vrrp() {
+    let mut scenario = Scenario {
+        vip_location: VipLocation::Here,
+        ..Scenario::of(Phase::ReleasingVip)
     };
-    assert_eq!(asked.next(1).act, Some(HostAction::ReleaseVip));
-    (asked.floating, asked.vip_released) = (FloatingAddress::Lost, true);
+    assert_eq!(scenario.next(1).action, Some(HostAction::ReleaseVip));
+    (scenario.vip_location, scenario.vip_released) = (VipLocation::Lost, true);
     assert_eq!(
-        (asked.next(1).act, asked.said(1).0),
+        (scenario.next(1).action, scenario.reported(1).0),
         (None, Outcome::Running)
     );
-    asked.floating = FloatingAddress::Elsewhere;
-    assert_eq!((asked.next(1).act, asked.said(1).0), (None, Outcome::Done));
+    scenario.vip_location = VipLocation::Elsewhere;
+    assert_eq!(
+        (scenario.next(1).action, scenario.reported(1).0),
+        (None, Outcome::Done)
+    );
     for phase in Phase::ALL {
-        asked.transaction.phase = *phase;
+        scenario.transaction.phase = *phase;
         let stays = matches!(
             phase,
             Phase::ReleasingVip
@@ -963,7 +1012,7 @@ fn the_floating_address_is_given_away_and_taken_back() {
                 | Phase::Rebooting
         );
         assert_eq!(
-            asked.next(1).act == Some(HostAction::RejoinVrrp),
+            scenario.next(1).action == Some(HostAction::RejoinVrrp),
             !stays,
             "{phase}"
         );
@@ -971,24 +1020,24 @@ fn the_floating_address_is_given_away_and_taken_back() {
 }
 
 #[test]
-fn packages_that_a_crash_left_half_installed_are_mended_before_the_node_is_well() {
-    let asked = Asked::of(Phase::Verifying).task(install()).ended(None);
+fn repairs_partially_installed_packages_before_verification_succeeds() {
+    let scenario = Scenario::of(Phase::Verifying).task(install()).ended(None);
     assert!(matches!(
-        asked.next(2).act,
+        scenario.next(2).action,
         Some(HostAction::StartTask {
             action: TaskKind::Recover { .. },
             ..
         })
     ));
     let recover = || {
-        Asked::of(Phase::Broken).task(TaskKind::Recover {
+        Scenario::of(Phase::Broken).task(TaskKind::Recover {
             interrupted: None,
             k3s: None,
         })
     };
     let died = recover().ended(None);
     assert_eq!(
-        (died.next(60).act, died.said(60)),
+        (died.next(60).action, died.reported(60)),
         (
             None,
             (
@@ -996,19 +1045,19 @@ fn packages_that_a_crash_left_half_installed_are_mended_before_the_node_is_well(
                 "cannot repair the interrupted installation".into()
             )
         ),
-        "once is enough"
+        "the repair is attempted only once"
     );
     let failed = recover().ended(Some(TaskResult::Failed("no space".into())));
-    assert_eq!(failed.said(5), (Outcome::Done, "no space".into()));
-    let mended = recover().ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
-    assert_eq!(mended.said(2), (Outcome::Done, String::new()));
-    // what is listed as available is from before
-    assert_eq!(installed_at(&mended.update()), Some(at(1)));
+    assert_eq!(failed.reported(5), (Outcome::Done, "no space".into()));
+    let repaired = recover().ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
+    assert_eq!(repaired.reported(2), (Outcome::Done, String::new()));
+    // The update listing predates the repair.
+    assert_eq!(installed_at(&repaired.update()), Some(at(1)));
     assert_eq!(
         installed_at(
-            &Asked {
-                unit: TaskUnitState::Runs,
-                ..mended
+            &Scenario {
+                unit: TaskUnitState::Running,
+                ..repaired
             }
             .update()
         ),
@@ -1018,39 +1067,49 @@ fn packages_that_a_crash_left_half_installed_are_mended_before_the_node_is_well(
 
 #[test]
 fn a_sole_server_keeps_the_vip_and_runs_the_pre_drain_command() {
-    let mut asked = Asked {
-        floating: FloatingAddress::Here,
-        ..Asked::of(Phase::PreparingDrain)
+    let mut scenario = Scenario {
+        vip_location: VipLocation::Here,
+        ..Scenario::of(Phase::PreparingDrain)
     };
-    assert_eq!((asked.next(1).act, asked.said(1).0), (None, Outcome::Done));
-    asked.rules.pre_drain_command = Some("noout".parse().unwrap());
+    assert_eq!(
+        (scenario.next(1).action, scenario.reported(1).0),
+        (None, Outcome::Done)
+    );
+    scenario.rules.pre_drain_command = Some("noout".parse().unwrap());
     assert!(matches!(
-        asked.next(1).act,
+        scenario.next(1).action,
         Some(HostAction::StartTask {
             action: TaskKind::Gate { .. },
             ..
         })
     ));
     // Releasing the VIP runs no command.
-    (asked.transaction.phase, asked.floating) = (Phase::ReleasingVip, FloatingAddress::Elsewhere);
-    assert_eq!((asked.next(1).act, asked.said(1).0), (None, Outcome::Done));
+    (scenario.transaction.phase, scenario.vip_location) =
+        (Phase::ReleasingVip, VipLocation::Elsewhere);
+    assert_eq!(
+        (scenario.next(1).action, scenario.reported(1).0),
+        (None, Outcome::Done)
+    );
 }
 
 #[test]
 fn a_refused_reboot_fails_at_once_and_is_not_awaited() {
-    let mut asked = Asked::of(Phase::Rebooting)
+    let mut scenario = Scenario::of(Phase::Rebooting)
         .task(TaskKind::Reboot {
             command: None,
             rolls_back: false,
         })
         .ended(Some(TaskResult::Refused("no initrd".into())));
     for minutes in [1, 20] {
-        let (outcome, message) = asked.said(minutes);
-        assert_eq!((asked.next(minutes).act, outcome), (None, Outcome::Failed));
+        let (outcome, message) = scenario.reported(minutes);
+        assert_eq!(
+            (scenario.next(minutes).action, outcome),
+            (None, Outcome::Failed)
+        );
         assert!(message.contains("no initrd"), "{message}");
     }
-    asked.transaction.phase = Phase::Verifying;
-    let (outcome, message) = asked.said(1);
+    scenario.transaction.phase = Phase::Verifying;
+    let (outcome, message) = scenario.reported(1);
     assert_eq!(outcome, Outcome::Done);
     assert!(message.contains("no initrd"), "{message}");
 }
@@ -1077,33 +1136,34 @@ fn start_download() -> HostAction {
     }
 }
 
-/// Returns a node with a download request whose task has been written.
-fn downloading_ahead(unit: TaskUnitState) -> Asked {
-    let mut asked = Asked::of(Phase::Checking).task(download_task());
-    let task = asked.task.as_mut().unwrap();
+/// Returns a test scenario in which the node has a download request, and the update agent has
+/// already written the download task.
+fn downloading_ahead(unit: TaskUnitState) -> Scenario {
+    let mut scenario = Scenario::of(Phase::Checking).task(download_task());
+    let task = scenario.task.as_mut().unwrap();
     (task.transaction, task.phase) = (Some(download_request().id), None);
-    (asked.download, asked.unit) = (Some(download_request()), unit);
-    asked
+    (scenario.download, scenario.unit) = (Some(download_request()), unit);
+    scenario
 }
 
-fn download_step(asked: &Asked) -> (Option<HostAction>, Outcome) {
-    let step = asked.next(2);
-    assert_eq!(step.say, None);
-    let progress = download_progress(asked.download.as_ref().unwrap(), &asked.update());
-    (step.act, progress.outcome)
+fn download_step(scenario: &Scenario) -> (Option<HostAction>, Outcome) {
+    let step = scenario.next(2);
+    assert_eq!(step.report, None);
+    let progress = download_progress(scenario.download.as_ref().unwrap(), &scenario.update());
+    (step.action, progress.outcome)
 }
 
 #[test]
 fn the_task_files_alone_determine_the_state_of_a_download() {
-    use TaskUnitState::{Failed, Gone, Runs};
+    use TaskUnitState::{Failed, Inactive, Running};
 
     let start = (Some(start_download()), Outcome::Running);
-    let mut new = downloading_ahead(Gone);
+    let mut new = downloading_ahead(Inactive);
     assert_eq!(download_step(&new), start, "the unit was never started");
     new.task = None;
     assert_eq!(download_step(&new), start);
     assert_eq!(
-        download_step(&downloading_ahead(Runs).ended(None)),
+        download_step(&downloading_ahead(Running).ended(None)),
         (None, Outcome::Running),
         "a restarted agent follows the running download"
     );
@@ -1117,16 +1177,17 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
         (None, Outcome::Failed)
     );
 
-    let failed = downloading_ahead(Gone).ended(Some(TaskResult::Failed("no space".into())));
+    let failed = downloading_ahead(Inactive).ended(Some(TaskResult::Failed("no space".into())));
     assert_eq!(download_step(&failed), (None, Outcome::Failed));
     let progress = download_progress(&download_request(), &failed.update());
     assert_eq!(progress.message.as_deref(), Some("no space"));
 
     let skipped: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
-    let mut done = downloading_ahead(Gone).ended(Some(TaskResult::Done(TaskOutput::Downloaded {
-        left_out: skipped.clone(),
-        drain_first: false,
-    })));
+    let mut done =
+        downloading_ahead(Inactive).ended(Some(TaskResult::Done(TaskOutput::Downloaded {
+            left_out: skipped.clone(),
+            drain_first: false,
+        })));
     assert_eq!(download_step(&done), (None, Outcome::Done));
     let progress = download_progress(&download_request(), &done.update());
     assert_eq!(progress.skipped_packages, skipped);
@@ -1134,7 +1195,7 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
     assert_eq!(download_step(&done), start, "the request is new");
     (done.download, done.transaction.phase) = (None, Phase::Downloading);
     assert_eq!(
-        done.next(2).act,
+        done.next(2).action,
         Some(start_download()),
         "the transaction verifies the cache"
     );
@@ -1142,29 +1203,32 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
 
 #[test]
 fn a_download_waits_for_a_check_and_for_an_installation() {
-    let mut asked = Asked {
+    let mut scenario = Scenario {
         download: Some(download_request()),
-        unit: TaskUnitState::Runs,
-        ..Asked::of(Phase::Installing).task(install()).ended(None)
+        unit: TaskUnitState::Running,
+        ..Scenario::of(Phase::Installing).task(install()).ended(None)
     };
-    assert_eq!(download_step(&asked), (None, Outcome::Running));
-    assert_eq!(asked.next(40).act, Some(HostAction::Stop(TaskUnit::Update)));
-    (asked.unit, asked.check_unit) = (TaskUnitState::Gone, TaskUnitState::Runs);
-    assert_eq!(download_step(&asked), (None, Outcome::Running));
-    asked.check_unit = TaskUnitState::Gone;
-    assert_eq!(asked.next(2).act, Some(start_download()));
+    assert_eq!(download_step(&scenario), (None, Outcome::Running));
+    assert_eq!(
+        scenario.next(40).action,
+        Some(HostAction::Stop(TaskUnit::Update))
+    );
+    (scenario.unit, scenario.check_unit) = (TaskUnitState::Inactive, TaskUnitState::Running);
+    assert_eq!(download_step(&scenario), (None, Outcome::Running));
+    scenario.check_unit = TaskUnitState::Inactive;
+    assert_eq!(scenario.next(2).action, Some(start_download()));
 }
 
 #[test]
 fn a_download_with_another_id_is_stopped() {
     let stop = Some(HostAction::Stop(TaskUnit::Update));
-    let mut asked = downloading_ahead(TaskUnitState::Runs).ended(None);
-    asked.download.as_mut().unwrap().id = "0000000000000001".parse().unwrap();
-    assert_eq!(asked.next(2).act, stop);
-    asked.download = None;
-    assert_eq!(asked.next(2).act, stop, "a transaction has started");
+    let mut scenario = downloading_ahead(TaskUnitState::Running).ended(None);
+    scenario.download.as_mut().unwrap().id = "0000000000000001".parse().unwrap();
+    assert_eq!(scenario.next(2).action, stop);
+    scenario.download = None;
+    assert_eq!(scenario.next(2).action, stop, "a transaction has started");
     let mut world = World::new(false);
-    (world.transaction, world.task) = (None, asked.task);
-    world.program = Program::Begun;
-    assert_eq!(world.next().act, stop, "the request was withdrawn");
+    (world.transaction, world.task) = (None, scenario.task);
+    world.runner = Runner::Started;
+    assert_eq!(world.next().action, stop, "the request was withdrawn");
 }

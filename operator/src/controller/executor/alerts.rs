@@ -1,4 +1,4 @@
-//! Which alerts are firing, as Prometheus says.
+//! Queries Prometheus for firing alerts.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use updates::planner::AlertState;
 
 use super::http_client::{error_causes, http_client};
 
-/// Answer of Prometheus, and of all that speak its query API (Prometheus, "HTTP API", instant
-/// queries).
+/// The response to an instant query from Prometheus or a compatible server (Prometheus
+/// documentation, "HTTP API", instant queries).
 #[derive(Deserialize)]
-struct QueryAnswer {
+struct QueryResponse {
     data: QueryData,
 }
 
@@ -31,40 +31,40 @@ struct AlertLabels {
     alertname: String,
 }
 
-/// `count by (alertname) (ALERTS{alertstate="firing"})`: pending ones do not count, and of each
-/// name one series is enough.
-const FIRING: &str =
+/// The URL path for the query `count by (alertname) (ALERTS{alertstate="firing"})`. The query
+/// excludes pending alerts and returns one series per alert name.
+const FIRING_ALERTS_PATH: &str =
     "/api/v1/query?query=count%20by%20(alertname)%20(ALERTS%7Balertstate%3D%22firing%22%7D)";
-/// Largest answer in bytes: whoever sends more is no Prometheus; a name of an alert takes a hundred
-/// of them.
-const MOST: usize = 4 * 1024 * 1024;
+/// The maximum size in bytes of the response to the query for firing alerts. Each alert name takes
+/// about 100 bytes, so a larger response does not come from Prometheus.
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Asks whether alerts are firing that block. One that cannot be asked is no quiet one.
-/// `authorities` are trusted beside Mozilla's.
+/// Checks whether any blocking alerts are firing. Returns `Unknown` instead of `Quiet` if the query
+/// fails. The CAs in `ca_bundle` are trusted in addition to Mozilla's root CAs.
 pub(super) async fn firing_alerts(
-    authorities: Option<&CaBundle>,
+    ca_bundle: Option<&CaBundle>,
     rules: &BlockingAlerts,
 ) -> AlertState {
-    match query_alerts(authorities, rules).await {
+    match query_alerts(ca_bundle, rules).await {
         Ok(names) if names.is_empty() => AlertState::Quiet,
         Ok(names) => AlertState::Firing(names.into_iter().collect()),
-        Err(why) => AlertState::Unknown(why),
+        Err(reason) => AlertState::Unknown(reason),
     }
 }
 
-/// Asks for the alerts that block. What is answered, by whom ever, is in no error: errors are shown
-/// to all who may read the status.
+/// Returns the names of the firing alerts that block updates. Errors never include the response
+/// body, because every user who can read the status sees the errors.
 async fn query_alerts(
-    authorities: Option<&CaBundle>,
+    ca_bundle: Option<&CaBundle>,
     rules: &BlockingAlerts,
 ) -> Result<BTreeSet<String>, String> {
-    let http = http_client(authorities).map_err(|e| e.chain())?;
+    let http = http_client(ca_bundle).map_err(|e| e.chain())?;
     let url = format!(
-        "{}{FIRING}",
+        "{}{FIRING_ALERTS_PATH}",
         rules.prometheus_url.as_str().trim_end_matches('/')
     );
-    let mut answer = http.get(url).send().await.map_err(error_causes)?;
-    let status = answer.status();
+    let mut response = http.get(url).send().await.map_err(error_causes)?;
+    let status = response.status();
     if status.is_redirection() {
         return Err(format!(
             "Prometheus returned HTTP {status} (redirects are not followed)"
@@ -74,13 +74,15 @@ async fn query_alerts(
         return Err(format!("Prometheus returned HTTP {status}"));
     }
     let mut body = Vec::new();
-    while let Some(part) = answer.chunk().await.map_err(error_causes)? {
-        body.extend_from_slice(&part);
-        if body.len() > MOST {
-            return Err(format!("the Prometheus response exceeds {MOST} bytes"));
+    while let Some(chunk) = response.chunk().await.map_err(error_causes)? {
+        body.extend_from_slice(&chunk);
+        if body.len() > MAX_RESPONSE_BYTES {
+            return Err(format!(
+                "the Prometheus response exceeds {MAX_RESPONSE_BYTES} bytes"
+            ));
         }
     }
-    let QueryAnswer { data } = serde_json::from_slice(&body)
+    let QueryResponse { data } = serde_json::from_slice(&body)
         .map_err(|_| "the response is not a valid Prometheus query result".to_owned())?;
     Ok(data
         .result
@@ -94,7 +96,7 @@ async fn query_alerts(
 mod tests {
     use serde_json::json;
 
-    use super::super::http_client::tests::{install_provider, served};
+    use super::super::http_client::tests::{install_provider, serve_responses};
     use super::*;
 
     fn rules(url: &str) -> BlockingAlerts {
@@ -105,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_about_missing_updates_keep_none_from_starting() {
+    fn the_bundled_alerts_do_not_block_updates() {
         let all: BlockingAlerts =
             serde_json::from_value(json!({ "prometheusUrl": "http://prometheus" })).unwrap();
         assert!(all.blocks("KubeDown"));
@@ -128,7 +130,7 @@ mod tests {
             json!({ "status": "success", "data": { "resultType": "vector", "result": all } })
                 .to_string()
         };
-        let (url, asked) = served(vec![
+        let (url, requests) = serve_responses(vec![
             (
                 200,
                 series(&["KubeDown", "Watchdog", "KubeDown", "KubeQuiet", "KubeApi"]),
@@ -137,36 +139,40 @@ mod tests {
             (503, String::new()),
             (302, series(&[])),
             (200, r#"{"data": "s3cret"}"#.into()),
-            (200, " ".repeat(MOST + 1)),
+            (200, " ".repeat(MAX_RESPONSE_BYTES + 1)),
         ])
         .await;
         install_provider();
         let rules = rules(&format!("{url}/prom/t0ken/"));
-        let ask = async || firing_alerts(None, &rules).await;
+        let query = async || firing_alerts(None, &rules).await;
         assert_eq!(
-            ask().await,
+            query().await,
             AlertState::Firing(vec!["KubeApi".into(), "KubeDown".into()])
         );
-        assert_eq!(ask().await, AlertState::Quiet);
-        let AlertState::Unknown(why) = ask().await else {
-            panic!("it is not known")
+        assert_eq!(query().await, AlertState::Quiet);
+        let AlertState::Unknown(reason) = query().await else {
+            panic!("expected an unknown alert state")
         };
-        assert!(why.contains("503") && !why.contains("t0ken"), "{why}");
-        let why = [ask().await, ask().await, ask().await, ask().await].map(|a| format!("{a:?}"));
         assert!(
-            why[0].contains("302") && why[0].contains("not followed"),
-            "{why:?}"
+            reason.contains("503") && !reason.contains("t0ken"),
+            "{reason}"
+        );
+        let reason =
+            [query().await, query().await, query().await, query().await].map(|a| format!("{a:?}"));
+        assert!(
+            reason[0].contains("302") && reason[0].contains("not followed"),
+            "{reason:?}"
         );
         assert!(
-            why[1].contains("Prometheus") && !why[1].contains("s3cret"),
-            "{why:?}"
+            reason[1].contains("Prometheus") && !reason[1].contains("s3cret"),
+            "{reason:?}"
         );
-        assert!(why[2].contains("4194304"), "{why:?}");
+        assert!(reason[2].contains("4194304"), "{reason:?}");
         assert!(
-            why[3].contains("onnect") && !why[3].contains("t0ken"),
-            "expected a connection error without the token: {why:?}"
+            reason[3].contains("onnect") && !reason[3].contains("t0ken"),
+            "expected a connection error without the token: {reason:?}"
         );
-        let first = asked.lock().unwrap().first().cloned().unwrap();
+        let first = requests.lock().unwrap().first().cloned().unwrap();
         assert!(
             first.starts_with("GET /prom/t0ken/api/v1/query?query=count%20by%20(alertname)%20(ALERTS%7Balertstate%3D%22firing%22%7D) "),
             "{first}"

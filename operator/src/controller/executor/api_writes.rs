@@ -1,5 +1,5 @@
-//! One step of one node. Each is carried out on what is there now: where that is not what was
-//! decided on, nothing is done, and the decision is made anew.
+//! The API writes for one step of a node's update. Each write is conditional on the state that the
+//! planner saw. If the state has changed, nothing is written and the planner decides again.
 
 use engine::{Error, Result};
 use jiff::Timestamp;
@@ -11,11 +11,11 @@ use updates::api::{NodeUpdate, NodeUpdateSpec};
 use updates::names;
 use updates::planner::spec_patch;
 
-use super::mark_changes::MarkChanges;
+use super::metadata_changes::MetadataChanges;
 use super::slot_leases::{self};
 use updates::UpdateSlot;
 
-/// The node as it was decided on.
+/// The identity and `NodeUpdate` spec of a node at the time of the planner's decision.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DecidedNode<'a> {
     pub(super) node: &'a str,
@@ -23,39 +23,45 @@ pub(super) struct DecidedNode<'a> {
     pub(super) spec: &'a NodeUpdateSpec,
 }
 
-/// Result of a write.
+/// The result of a conditional write to the Kubernetes API: written or stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteResult {
     Written,
-    /// Somebody was faster, or something has changed.
+    /// The write was skipped or rejected, because the object has changed since the planner's
+    /// decision.
     Stale,
 }
 
-fn write_error(what: impl Into<String>, e: &kube::Error) -> Error {
-    Error::failed(format!("{}: {}", what.into(), k3s::describe_api_error(e)))
+fn write_error(error_context: impl Into<String>, e: &kube::Error) -> Error {
+    Error::failed(format!(
+        "{}: {}",
+        error_context.into(),
+        k3s::describe_api_error(e)
+    ))
 }
 
-/// An answer, or that things have changed.
-fn settle_answer(what: impl Into<String>, done: kube::Result<()>) -> Result<WriteResult> {
-    match done {
+/// Converts the result of an API call to a `WriteResult`. HTTP 404 and 409 become `Stale`.
+fn write_result(error_context: impl Into<String>, result: kube::Result<()>) -> Result<WriteResult> {
+    match result {
         Ok(()) => Ok(WriteResult::Written),
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(WriteResult::Stale),
-        Err(e) => Err(write_error(what, &e)),
+        Err(e) => Err(write_error(error_context, &e)),
     }
 }
 
-/// Makes the `NodeUpdate`'s spec `after`, where it is still the one that was decided on.
+/// Sets the spec of a `NodeUpdate` to `after` if the current spec is still the spec that the
+/// planner saw.
 pub(super) async fn write_spec(
     client: &Client,
     decided: DecidedNode<'_>,
     after: &NodeUpdateSpec,
 ) -> Result<WriteResult> {
     let api = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
-    let what = format!("cannot update NodeUpdate {}", decided.node);
+    let error_context = format!("cannot update NodeUpdate {}", decided.node);
     let found = api
         .get_opt(decided.node)
         .await
-        .map_err(|e| write_error(&what, &e))?;
+        .map_err(|e| write_error(&error_context, &e))?;
     let Some(found) = found.filter(|f| f.spec == *decided.spec && f.belongs_to(decided.uid)) else {
         return Ok(WriteResult::Stale);
     };
@@ -71,17 +77,17 @@ pub(super) async fn write_spec(
             }),
         );
     }
-    let how = PatchParams::apply(names::CONTROLLER_MANAGER);
-    settle_answer(
-        what,
-        api.patch(decided.node, &how, &Patch::Merge(patch))
+    let params = PatchParams::apply(names::CONTROLLER_MANAGER);
+    write_result(
+        error_context,
+        api.patch(decided.node, &params, &Patch::Merge(patch))
             .await
             .map(drop),
     )
 }
 
-/// Asks whether all slots are still as they were when something was decided.
-pub(super) async fn are_as_seen(client: &Client, seen: &[UpdateSlot]) -> Result<bool> {
+/// Returns true if the update slots in the API still equal the slots that the planner saw.
+pub(super) async fn are_slots_unchanged(client: &Client, seen: &[UpdateSlot]) -> Result<bool> {
     let taken = slot_leases::taken_slots(client).await.map_err(|e| {
         write_error(
             format!(
@@ -94,19 +100,19 @@ pub(super) async fn are_as_seen(client: &Client, seen: &[UpdateSlot]) -> Result<
     Ok(taken == seen)
 }
 
-/// Takes a slot.
+/// Acquires an update slot by creating the slot's Lease.
 pub(super) async fn take_slot(
     client: &Client,
     slot: &UpdateSlot,
     now: Timestamp,
 ) -> Result<WriteResult> {
-    settle_answer(
+    write_result(
         format!("cannot create Lease {}{}", names::LOCK_PREFIX, slot.number),
         slot_leases::take_slot(client, slot, now).await,
     )
 }
 
-/// Frees a slot, unless its node is being updated after all.
+/// Releases an update slot, unless the slot's node still needs the slot for an update.
 pub(super) async fn release_slot(client: &Client, number: u32) -> Result<WriteResult> {
     let freed = slot_leases::free_slot(client, number, async |slot: &UpdateSlot| {
         is_spare_slot(client, slot).await
@@ -125,40 +131,41 @@ pub(super) async fn release_slot(client: &Client, number: u32) -> Result<WriteRe
     })
 }
 
-/// True if the node of a slot is not being updated, or has another slot.
+/// Returns true if the node that holds a slot is not being updated, or also holds another slot.
 async fn is_spare_slot(client: &Client, slot: &UpdateSlot) -> kube::Result<bool> {
     let updates = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
     let update = updates.get_opt(&slot.node).await?;
     if !update.is_some_and(|u| u.belongs_to(&slot.uid) && u.spec.transaction.is_some()) {
         return Ok(true);
     }
-    // or has two of them
+    // A node that is being updated needs only one slot.
     let all = slot_leases::taken_slots(client).await?;
     Ok(all.iter().any(|other| {
         other.number != slot.number && (&other.node, &other.uid) == (&slot.node, &slot.uid)
     }))
 }
 
-/// Puts labels and annotations on the node of that UID, or takes them off. Answers why they were
-/// refused, if they were: that keeps no update from its end.
-pub(super) async fn mark_node(
+/// Sets or removes labels and annotations on the node with the expected UID. If the API server
+/// rejects the change, returns the message instead of an error, so that the update can still
+/// finish.
+pub(super) async fn patch_node_metadata(
     client: &Client,
     decided: DecidedNode<'_>,
-    marks: &MarkChanges,
+    changes: &MetadataChanges,
 ) -> Result<Option<String>> {
-    if marks.is_empty() {
+    if changes.is_empty() {
         return Ok(None);
     }
     let patch = json!({
         "metadata": {
             "uid": decided.uid,
-            "labels": marks.labels,
-            "annotations": marks.annotations,
+            "labels": changes.labels,
+            "annotations": changes.annotations,
         },
     });
-    let how = PatchParams::apply(names::CONTROLLER_MANAGER);
+    let params = PatchParams::apply(names::CONTROLLER_MANAGER);
     match Api::<Node>::all(client.clone())
-        .patch_metadata(decided.node, &how, &Patch::Merge(patch))
+        .patch_metadata(decided.node, &params, &Patch::Merge(patch))
         .await
     {
         Ok(_) => Ok(None),
@@ -233,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_step_is_done_only_on_what_was_decided_on() {
+    async fn writes_the_spec_only_if_unchanged_since_the_decision() {
         let (idle, checking, draining) = (idle(), busy("Checking"), busy("Draining"));
         let api = api(&checking);
         let client = api.client();
@@ -242,14 +249,14 @@ mod tests {
                 .await
                 .unwrap(),
             WriteResult::Stale,
-            "it has a transaction by now"
+            "the NodeUpdate has a transaction by now"
         );
-        let namesake = DecidedNode {
+        let recreated = DecidedNode {
             uid: "u2",
             ..decided(&checking)
         };
         assert_eq!(
-            write_spec(&client, namesake, &draining).await.unwrap(),
+            write_spec(&client, recreated, &draining).await.unwrap(),
             WriteResult::Stale
         );
         assert!(api.changes().is_empty());
@@ -277,12 +284,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn somebody_who_writes_between_the_look_and_the_step_is_not_overwritten() {
+    async fn does_not_overwrite_a_concurrent_write() {
         let (checking, draining) = (busy("Checking"), busy("Draining"));
         let api = api(&checking);
         let mut first = true;
-        api.on(move |objects, asked| {
-            if asked.method == "PATCH" && std::mem::take(&mut first) {
+        api.on(move |objects, request| {
+            if request.method == "PATCH" && std::mem::take(&mut first) {
                 objects.change(UPDATE, |u| {
                     u["spec"]["transaction"]["phase"] = json!("Broken");
                 });
@@ -306,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_is_freed_only_when_its_node_does_nothing() {
+    async fn releases_a_slot_only_if_the_node_is_idle() {
         let api = api(&busy("Draining"));
         let client = api.client();
         slot_leases::take_slot(&client, &slot(), Timestamp::UNIX_EPOCH)
@@ -315,7 +322,7 @@ mod tests {
         assert_eq!(
             release_slot(&client, 0).await.unwrap(),
             WriteResult::Stale,
-            "the watch was behind"
+            "the decision was based on an outdated watch"
         );
         api.change(UPDATE, |u| u["spec"]["transaction"] = Value::Null);
         assert_eq!(
@@ -323,7 +330,7 @@ mod tests {
             WriteResult::Written
         );
         assert!(api.get(LEASE).is_none());
-        // a ghost's
+        // A slot that belongs to a nonexistent node is released.
         slot_leases::take_slot(
             &client,
             &UpdateSlot {
@@ -341,22 +348,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn marks_are_put_on_that_node_only() {
+    async fn sets_metadata_only_on_the_node_with_the_expected_uid() {
         let api = api(&idle());
-        let marks: NodeMetadata =
+        let changes: NodeMetadata =
             serde_json::from_value(json!({ "labels": { "a": "b" }, "annotations": { "c": "d" } }))
                 .unwrap();
-        let marks = MarkChanges::default().with_marks(&marks);
+        let changes = MetadataChanges::default().with_metadata(&changes);
         let idle = idle();
         assert_eq!(
-            mark_node(&api.client(), decided(&idle), &MarkChanges::default())
+            patch_node_metadata(&api.client(), decided(&idle), &MetadataChanges::default())
                 .await
                 .unwrap(),
             None
         );
         assert!(api.changes().is_empty());
         assert_eq!(
-            mark_node(&api.client(), decided(&idle), &marks)
+            patch_node_metadata(&api.client(), decided(&idle), &changes)
                 .await
                 .unwrap(),
             None
@@ -369,12 +376,12 @@ mod tests {
             ),
             (&json!("b"), &json!("d"))
         );
-        let namesake = DecidedNode {
+        let recreated = DecidedNode {
             uid: "u2",
             ..decided(&idle)
         };
         assert_eq!(
-            mark_node(&api.client(), namesake, &marks)
+            patch_node_metadata(&api.client(), recreated, &changes)
                 .await
                 .unwrap()
                 .as_deref(),
@@ -382,10 +389,10 @@ mod tests {
         );
         api.fail("PATCH", "/api/v1/nodes/h1", 503);
         assert!(
-            mark_node(&api.client(), decided(&idle), &marks)
+            patch_node_metadata(&api.client(), decided(&idle), &changes)
                 .await
                 .is_err(),
-            "it may be taken later"
+            "a transient error is returned so that the write is retried"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! The consequences of crashes are written down: bans into the spec, as an edit like anybody's, and
-//! holds into the status. Bans that have run out are taken back.
+//! Records the consequences of crashes in the `UpdateManager`. Bans are added to the spec like a
+//! user's edit, and holds are written to the status. Expired bans are removed.
 
 use engine::{Context as _, Error, Result};
 use jiff::{SignedDuration, Timestamp};
@@ -11,91 +11,94 @@ use updates::api::{CrashBans, UpdateManager};
 use updates::names::{CONTROLLER_MANAGER, INSTANCE, NAMESPACE};
 use updates::planner::{CrashAttribution, bans_patch, unban_patch};
 
-/// Number of times that an edit is made anew because somebody else was faster.
-const TRIES: usize = 10;
+/// The maximum number of attempts to write crash bans to the `UpdateManager` if the write conflicts
+/// with concurrent writes.
+const MAX_ATTEMPTS: usize = 10;
 
-/// The `UpdateManager` as it is: an entry that is not understood, or a field of a later version, is
-/// nothing to be lost.
+/// Returns an untyped API for the `UpdateManager`, so that edits preserve invalid entries and
+/// fields from newer versions.
 fn manager_api(client: &Client) -> Api<DynamicObject> {
     let resource = ApiResource::erase::<UpdateManager>(&());
     Api::namespaced_with(client.clone(), NAMESPACE, &resource)
 }
 
-/// Writes the bans and holds of a crash to the `UpdateManager`. Done twice, it changes nothing
-/// the second time.
+/// Writes the bans and holds of a crash to the `UpdateManager`. The write is idempotent.
 ///
 /// # Errors
-/// When the API does not answer or refuses, or others are faster each time.
+/// Fails if the API is unavailable or rejects the request, or if every attempt conflicts with a
+/// concurrent write.
 pub(super) async fn write_bans(
     client: &Client,
     attribution: &CrashAttribution,
     now: Timestamp,
 ) -> Result<()> {
     let api = manager_api(client);
-    let how = PatchParams::apply(CONTROLLER_MANAGER);
-    let cannot = |e: kube::Error| {
+    let params = PatchParams::apply(CONTROLLER_MANAGER);
+    let to_error = |e: kube::Error| {
         Error::failed(format!(
             "cannot record the crash of node {} in the UpdateManager: {}",
             attribution.node,
             k3s::describe_api_error(&e)
         ))
     };
-    for _ in 0..TRIES {
-        let manager = serde_json::to_value(api.get(INSTANCE).await.map_err(cannot)?)
+    for _ in 0..MAX_ATTEMPTS {
+        let manager = serde_json::to_value(api.get(INSTANCE).await.map_err(to_error)?)
             .context("cannot serialize the UpdateManager")?;
         let patch =
             bans_patch(&manager, attribution, now).map_err(|e| Error::failed(e.to_string()))?;
         if let Some(patch) = patch {
-            match api.patch(INSTANCE, &how, &Patch::Merge(patch)).await {
+            match api.patch(INSTANCE, &params, &Patch::Merge(patch)).await {
                 Ok(_) => {}
                 Err(kube::Error::Api(status)) if status.code == 409 => continue,
-                Err(e) => return Err(cannot(e)),
+                Err(e) => return Err(to_error(e)),
             }
         }
         let status = json!({ "status": { "crashHolds": attribution.holds } });
         return api
-            .patch_status(INSTANCE, &how, &Patch::Merge(status))
+            .patch_status(INSTANCE, &params, &Patch::Merge(status))
             .await
             .map(drop)
-            .map_err(cannot);
+            .map_err(to_error);
     }
     Err(Error::failed(format!(
-        "cannot record a crash: the UpdateManager was modified concurrently {TRIES} times"
+        "cannot record a crash: the UpdateManager was modified concurrently {MAX_ATTEMPTS} times"
     )))
 }
 
-/// Time before which bans after crashes were made that have run out; None: they never do.
+/// Returns the cutoff time for crash bans. Bans that were created before the cutoff have expired.
+/// Returns `None` if crash bans never expire.
 pub(super) fn ban_expiry(bans: CrashBans, now: Timestamp) -> Option<Timestamp> {
     let days = SignedDuration::from_hours(24 * i64::from(bans.days));
     (bans.days > 0).then(|| now.saturating_sub(days).unwrap_or(Timestamp::MIN))
 }
 
-/// Takes back the bans after crashes that were made before `until`; answers which.
+/// Removes the crash bans that were created before `until`, and returns the unbanned items.
 ///
 /// # Errors
-/// When the API does not answer or refuses, or somebody else was faster: it is tried again.
+/// Fails if the API is unavailable or rejects the request, or if a concurrent write conflicts. The
+/// next pass retries the removal.
 pub(super) async fn remove_expired_bans(
     client: &Client,
     until: Timestamp,
 ) -> Result<Vec<UpdateItem>> {
     let api = manager_api(client);
-    let cannot = |e: kube::Error| {
+    let to_error = |e: kube::Error| {
         Error::failed(format!(
             "cannot remove expired bans: {}",
             k3s::describe_api_error(&e)
         ))
     };
-    let manager = serde_json::to_value(api.get(INSTANCE).await.map_err(cannot)?)
+    let manager = serde_json::to_value(api.get(INSTANCE).await.map_err(to_error)?)
         .context("cannot serialize the UpdateManager")?;
     let found = unban_patch(&manager, until).map_err(|e| Error::failed(e.to_string()))?;
-    let Some((over, patch)) = found else {
+    let Some((expired, patch)) = found else {
         return Ok(Vec::new());
     };
-    let how = PatchParams::apply(CONTROLLER_MANAGER);
-    api.patch(INSTANCE, &how, &Patch::Merge(patch))
+    let params = PatchParams::apply(CONTROLLER_MANAGER);
+    api.patch(INSTANCE, &params, &Patch::Merge(patch))
         .await
-        .map_err(cannot)?;
-    Ok(over)
+        .map_err(to_error)?;
+    Ok(expired)
 }
 
 #[cfg(test)]
@@ -114,20 +117,20 @@ mod tests {
             bans,
             holds: Vec::new(),
             node: "h1".into(),
-            because: "the host rebooted".into(),
+            message: "the host rebooted".into(),
         }
     }
 
     #[tokio::test]
-    async fn an_edit_of_the_users_in_between_is_kept() {
+    async fn preserves_concurrent_edits_by_users() {
         let api = FakeApi::default();
         api.put(
             MANAGER,
             json!({ "spec": { "bannedPackages": ["old-1-1.noarch"], "suspend": false } }),
         );
         let mut edits = 0;
-        api.on(move |objects, asked| {
-            if asked.method == "PATCH" && asked.path == MANAGER && edits < 3 {
+        api.on(move |objects, request| {
+            if request.method == "PATCH" && request.path == MANAGER && edits < 3 {
                 edits += 1;
                 objects.change(MANAGER, |m| {
                     m["spec"]["suspend"] = json!(true);
@@ -137,7 +140,7 @@ mod tests {
                         .push(json!(format!("users{edits}-1-1.noarch")));
                 });
             }
-            (asked.path == format!("{MANAGER}/status"))
+            (request.path == format!("{MANAGER}/status"))
                 .then(|| (200, objects.get(MANAGER).cloned().unwrap()))
         });
         let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
@@ -172,9 +175,9 @@ mod tests {
         ];
         assert!(
             words.iter().all(|word| note.contains(word)),
-            "who, when and why: {note}"
+            "the note must name the items, node, time and cause: {note}"
         );
-        // written a second time, as after a crash of the controller, nothing changes
+        // A repeated write, for example after a controller crash, changes nothing.
         let before = api
             .changes()
             .iter()
@@ -193,13 +196,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_never_fast_enough_gives_up() {
+    async fn gives_up_after_repeated_conflicts() {
         let api = FakeApi::default();
         api.put(MANAGER, json!({ "spec": {} }));
         api.fail("PATCH", MANAGER, 409);
         let e = write_bans(&api.client(), &attribution(), Timestamp::UNIX_EPOCH)
             .await
             .unwrap_err();
-        assert!(e.what.contains("10 times"), "{}", e.what);
+        assert!(e.message.contains("10 times"), "{}", e.message);
     }
 }

@@ -1,4 +1,4 @@
-//! Pods that keep a node from being updated.
+//! Finds the pods that block the update of a node.
 
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainProgress, DrainRules, PodName};
@@ -9,7 +9,8 @@ use updates::api::{DrainSettings, UpdateManagerSpec};
 use updates::names;
 use updates::planner::{DrainObservation, PodBlocker};
 
-/// kubectl's options, as k3s knows them.
+/// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
+/// `k3s` crate.
 pub fn drain_rules(drain: &DrainSettings) -> DrainRules {
     DrainRules {
         force: drain.force,
@@ -26,18 +27,19 @@ pub fn drain_rules(drain: &DrainSettings) -> DrainRules {
     }
 }
 
-/// Label of the controller's own pods.
-const CONTROLLERS: &str = "app.kubernetes.io/component=controller";
+/// The label selector for the controller's own pods.
+const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
 
-/// The controller's own pods on a node, where none is ready on another one: they can start on
-/// servers only, so that without them nobody would finish the update of the last server.
+/// Returns the controller pods on a node that must not be evicted, because no controller pod is
+/// ready on another node. Controller pods run only on servers, so an eviction would leave no
+/// controller to finish the update of the last server.
 ///
 /// # Errors
-/// When the API does not answer or refuses.
+/// Fails if the API is unavailable or rejects the request.
 pub(super) async fn needed_controllers(client: &Client, node: &str) -> kube::Result<Vec<PodName>> {
-    let ours = ListParams::default().labels(CONTROLLERS);
+    let params = ListParams::default().labels(CONTROLLER_SELECTOR);
     let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
-        .list(&ours)
+        .list(&params)
         .await?;
     if pods
         .iter()
@@ -45,8 +47,8 @@ pub(super) async fn needed_controllers(client: &Client, node: &str) -> kube::Res
     {
         return Ok(Vec::new());
     }
-    let here = pods.iter().filter(|pod| is_on_node(pod, node));
-    Ok(here
+    let on_node = pods.iter().filter(|pod| is_on_node(pod, node));
+    Ok(on_node
         .map(|pod| PodName {
             namespace: names::NAMESPACE.into(),
             name: pod.name_any(),
@@ -54,7 +56,7 @@ pub(super) async fn needed_controllers(client: &Client, node: &str) -> kube::Res
         .collect())
 }
 
-/// True if a pod is on this node.
+/// Returns true if a pod is assigned to the given node.
 fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
 }
@@ -68,10 +70,10 @@ fn is_ready(pod: &Pod) -> bool {
             .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// Looks at a node's pods, which would be taken off by the rules of `drain`; nothing is changed.
+/// Checks which pods on a node would block a drain with the settings `drain`. Evicts no pods.
 ///
 /// # Errors
-/// When the API does not answer or refuses.
+/// Fails if the API is unavailable or rejects the request.
 pub(super) async fn observe_pods(
     client: &Client,
     node: &str,
@@ -81,12 +83,12 @@ pub(super) async fn observe_pods(
     let at = Timestamp::now();
     let mut blockers = Vec::new();
     for selector in &spec.blocking_pods {
-        let here = ListParams::default()
+        let on_node = ListParams::default()
             .fields(&format!("spec.nodeName={node}"))
             .labels(selector.as_str());
-        let pods = Api::<Pod>::all(client.clone()).list(&here).await?;
-        let runs = pods.items.iter().find(|pod| !is_over(pod));
-        blockers.extend(runs.map(|pod| {
+        let pods = Api::<Pod>::all(client.clone()).list(&on_node).await?;
+        let running = pods.items.iter().find(|pod| !is_finished(pod));
+        blockers.extend(running.map(|pod| {
             PodBlocker::Pod(format!(
                 "pod {}/{} matches the blockingPods selector {selector}",
                 pod.namespace().unwrap_or_default(),
@@ -95,7 +97,7 @@ pub(super) async fn observe_pods(
         }));
     }
     let found = k3s::find_obstacles(client, node, &drain_rules(drain)).await?;
-    blockers.extend(found.blocked.into_iter().map(PodBlocker::Stays));
+    blockers.extend(found.blocked.into_iter().map(PodBlocker::Unevictable));
     Ok(DrainObservation {
         at,
         blockers,
@@ -103,34 +105,34 @@ pub(super) async fn observe_pods(
     })
 }
 
-fn is_over(pod: &Pod) -> bool {
+fn is_finished(pod: &Pod) -> bool {
     pod.status
         .as_ref()
         .and_then(|s| s.phase.as_deref())
         .is_some_and(|phase| matches!(phase, "Succeeded" | "Failed"))
 }
 
-/// Observation that a round of a drain has come to.
+/// Converts the result of one drain round to an observation for the planner.
 pub(super) fn observation_after(
     round: engine::Result<DrainProgress>,
     at: Timestamp,
 ) -> DrainObservation {
     match round {
-        Ok(standing) => DrainObservation {
+        Ok(progress) => DrainObservation {
             at,
-            left: standing.kept.len() + standing.awaited.len(),
-            // what is awaited ends by itself, or the deadline ends it
-            blockers: standing
-                .kept
+            left: progress.budget_blocked.len() + progress.awaited.len(),
+            // The drain waits until these conditions resolve or the phase reaches the deadline.
+            blockers: progress
+                .budget_blocked
                 .into_iter()
                 .map(PodBlocker::Budget)
-                .chain(standing.awaited.into_iter().map(PodBlocker::Stays))
+                .chain(progress.awaited.into_iter().map(PodBlocker::Unevictable))
                 .collect(),
         },
         Err(e) => DrainObservation {
             at,
             left: 1,
-            blockers: vec![PodBlocker::Stays(e.chain())],
+            blockers: vec![PodBlocker::Unevictable(e.chain())],
         },
     }
 }
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blocking_pods_are_named() {
+    async fn reports_running_pods_that_match_a_blocking_selector() {
         let api = FakeApi::default();
         pod(&api, "web", "web", "Running");
         pod(&api, "job", "long", "Succeeded");
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_controller_goes_only_where_another_one_is_ready_elsewhere() {
+    async fn evicts_a_controller_only_if_another_is_ready_elsewhere() {
         let api = FakeApi::default();
         let put = |name: &str, node: &str, ready: &str| {
             let labels = json!({ "app.kubernetes.io/component": "controller" });
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_says_what_is_left() {
+    fn a_drain_round_reports_the_remaining_pods() {
         let at = Timestamp::UNIX_EPOCH;
         assert_eq!(
             observation_after(Ok(DrainProgress::default()), at),
@@ -216,26 +218,26 @@ mod tests {
                 left: 0
             }
         );
-        let standing = DrainProgress {
-            kept: vec!["a".into()],
+        let progress = DrainProgress {
+            budget_blocked: vec!["a".into()],
             awaited: vec!["b".into()],
             ..DrainProgress::default()
         };
-        let found = observation_after(Ok(standing), at);
+        let found = observation_after(Ok(progress), at);
         assert_eq!(
             (found.left, found.blockers),
             (
                 2,
                 vec![
                     PodBlocker::Budget("a".into()),
-                    PodBlocker::Stays("b".into())
+                    PodBlocker::Unevictable("b".into())
                 ]
             )
         );
         assert_eq!(
             observation_after(Err(engine::Error::refused("no")), at).left,
             1,
-            "who cannot be drained is not empty"
+            "a failed drain round must not report the node as empty"
         );
     }
 }

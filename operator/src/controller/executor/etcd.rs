@@ -1,9 +1,9 @@
-//! Health of etcd's members, as far as a pod without rights over etcd can find out.
+//! Determines the health of the etcd members without direct access to etcd.
 //!
-//! Each server's own API server is asked whether it is ready. That includes a read from its etcd,
-//! which on k3s is the member on the same host, and a read needs a leader and a quorum
-//! (kube-apiserver's etcd health check). So a server that is ready has a healthy member; one that
-//! is not ready counts as one that is not, which is on the safe side. A witness has no API server.
+//! The controller queries `/readyz` on the API server of each server. The etcd health check of
+//! kube-apiserver reads from etcd, which on k3s is the member on the same host. A read requires a
+//! leader and a quorum, so a ready server has a healthy member. To be safe, the member of a server
+//! that is not ready counts as unhealthy. A witness has no API server.
 
 use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -14,20 +14,20 @@ use updates::planner::{EtcdState, EtcdVoter};
 use super::super::observed::NodeView;
 use crate::client::ClusterClients;
 
-/// Number of servers that are asked at the same time.
-const ASKED: usize = 8;
-/// Lease in `kube-system` that k3s creates only if it runs embedded etcd. Agent nodes cannot write
-/// Leases in that namespace.
+/// The maximum number of servers whose etcd health is probed concurrently.
+const MAX_CONCURRENT_PROBES: usize = 8;
+/// The name of the Lease in `kube-system` that k3s creates only if k3s runs embedded etcd. Agent
+/// nodes cannot write Leases in that namespace.
 const ETCD_LEASE: &str = "k3s-etcd";
 
-/// State of etcd's members. `nodes` are all nodes, by name.
+/// Returns the health of the etcd members. `nodes` contains all nodes with their names.
 pub(in super::super) async fn etcd_state<'n>(
     clients: &ClusterClients,
     nodes: impl Iterator<Item = (&'n str, &'n NodeView)>,
 ) -> EtcdState {
     let servers: Vec<_> = nodes.filter(|(_, node)| node.etcd).collect();
     if servers.is_empty() {
-        return state_without_labels(&clients.asking).await;
+        return state_without_labels(&clients.request_client).await;
     }
     let port = match api_port(clients).await {
         Ok(Some(port)) => port,
@@ -44,19 +44,20 @@ pub(in super::super) async fn etcd_state<'n>(
         .into_iter()
         .map(|(name, node)| probe_voter(clients, name, node, port));
     let mut voters: Vec<_> = futures::stream::iter(probes)
-        .buffer_unordered(ASKED)
+        .buffer_unordered(MAX_CONCURRENT_PROBES)
         .collect()
         .await;
     voters.sort_by(|a, b| a.node.cmp(&b.node));
     EtcdState::Voters(voters)
 }
 
-/// Returns the state if no node has the etcd label. Either the cluster uses another datastore, or
-/// the labels were removed. Missing labels must not disable the quorum check.
+/// Returns the etcd state for a cluster in which no node has the etcd label. The state is
+/// `External` if the Lease `k3s-etcd` does not exist, and `Unknown` otherwise, because removed
+/// labels must not disable the quorum check.
 async fn state_without_labels(client: &kube::Client) -> EtcdState {
     let leases = Api::<Lease>::namespaced(client.clone(), "kube-system");
     match leases.get_opt(ETCD_LEASE).await {
-        Ok(None) => EtcdState::Elsewhere,
+        Ok(None) => EtcdState::External,
         Ok(Some(_)) => {
             tracing::warn!(
                 "cannot check the etcd quorum: the cluster uses embedded etcd, but no node has \
@@ -74,7 +75,8 @@ async fn state_without_labels(client: &kube::Client) -> EtcdState {
     }
 }
 
-/// A server's member of etcd, healthy if its API server says that it is ready.
+/// Probes the etcd member of a server. The member is healthy if the server's API server is ready.
+/// On a witness, the member is healthy if the node is ready.
 async fn probe_voter(
     clients: &ClusterClients,
     name: &str,
@@ -82,14 +84,18 @@ async fn probe_voter(
     port: u16,
 ) -> EtcdVoter {
     let ready = match &node.address {
-        // its etcd is in one process with its kubelet, whose word is all that there is
+        // On a witness, etcd runs in the same process as the kubelet, so the `Ready` condition is
+        // the only available signal.
         _ if !node.runs_api && node.ready => Ok(()),
         _ if !node.runs_api => Err("the witness node is NotReady".into()),
         Some(address) => is_ready(clients, address, port).await,
         None => Err("the node has no InternalIP address".into()),
     };
-    if let Err(why) = &ready {
-        tracing::info!(node = name, "treating the etcd member as unhealthy: {why}");
+    if let Err(reason) = &ready {
+        tracing::info!(
+            node = name,
+            "treating the etcd member as unhealthy: {reason}"
+        );
     }
     EtcdVoter {
         node: name.to_owned(),
@@ -97,9 +103,9 @@ async fn probe_voter(
     }
 }
 
-/// Port where API servers listen on their own addresses.
+/// Returns the port on which the API servers listen on their node addresses.
 async fn api_port(clients: &ClusterClients) -> kube::Result<Option<u16>> {
-    let endpoints = Api::<Endpoints>::namespaced(clients.asking.clone(), "default")
+    let endpoints = Api::<Endpoints>::namespaced(clients.request_client.clone(), "default")
         .get("kubernetes")
         .await?;
     let ports = endpoints
@@ -114,7 +120,7 @@ async fn api_port(clients: &ClusterClients) -> kube::Result<Option<u16>> {
 }
 
 async fn is_ready(clients: &ClusterClients, address: &str, port: u16) -> Result<(), String> {
-    let client = clients.of_server(address, port).map_err(|e| e.chain())?;
+    let client = clients.for_server(address, port).map_err(|e| e.chain())?;
     let request = http::Request::get("/readyz")
         .body(Vec::new())
         .map_err(|e| e.to_string())?;
@@ -136,9 +142,9 @@ mod tests {
     async fn missing_etcd_labels_disable_the_quorum_check_only_without_embedded_etcd() {
         let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/k3s-etcd";
         let api = FakeApi::default();
-        let clients = ClusterClients::of_test(api.client());
+        let clients = ClusterClients::for_test(api.client());
         let state = etcd_state(&clients, std::iter::empty()).await;
-        assert_eq!(state, EtcdState::Elsewhere);
+        assert_eq!(state, EtcdState::External);
 
         api.put(lease, json!({}));
         let state = etcd_state(&clients, std::iter::empty()).await;

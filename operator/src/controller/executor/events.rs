@@ -1,27 +1,29 @@
-//! Events that tell people about an update of a node.
+//! Builds the Events that report the progress of a node's update.
 
 use jiff::{SignedDuration, Timestamp};
 use updates::api::{NodeUpdateSpec, Notice, Phase, Reason, UpdateFailure, UpdateTransaction};
 use updates::planner::{CrashAttribution, JobState};
 
-/// Something that happened to a node's update.
+/// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct UpdateEvent {
     pub(in super::super) node: String,
     pub(in super::super) transaction: String,
-    /// In one word, as Events have it.
+    /// The reason of the Kubernetes Event, as a single word such as `UpdateStarted`.
     pub(in super::super) reason: &'static str,
     pub(in super::super) note: String,
-    /// Notice that goes to the webhook; None: it is in the Events only.
-    pub(in super::super) tells: Option<Notice>,
+    /// The kind of webhook notification to send for the update event. If `None`, no notification is
+    /// sent.
+    pub(in super::super) notice: Option<Notice>,
 }
 
 impl UpdateEvent {
-    /// The same, and that marks were refused, if they were.
+    /// Appends the API server's error to the event's message if the API server rejected the node
+    /// labels and annotations.
     pub(super) fn with_refusal(mut self, refused: Option<String>) -> Self {
-        if let Some(why) = refused {
+        if let Some(error) = refused {
             self.note = format!(
-                "{}; cannot set node labels and annotations: {why}",
+                "{}; cannot set node labels and annotations: {error}",
                 self.note
             );
         }
@@ -34,24 +36,24 @@ fn update_event(
     transaction: &UpdateTransaction,
     reason: &'static str,
     text: String,
-    tells: Option<Notice>,
+    notice: Option<Notice>,
 ) -> UpdateEvent {
     UpdateEvent {
         node: node.to_owned(),
         transaction: transaction.id.to_string(),
         reason,
         note: text,
-        tells,
+        notice,
     }
 }
 
-fn count_of(count: usize, what: &str) -> Option<String> {
-    (count > 0).then(|| cluster::pluralize(count, what))
+fn count_of(count: usize, noun: &str) -> Option<String> {
+    (count > 0).then(|| cluster::pluralize(count, noun))
 }
 
-/// Describes what a transaction is for.
+/// Describes the contents of a transaction for an Event message.
 fn describe_work(transaction: &UpdateTransaction) -> String {
-    if let Some(order) = transaction.describe_order() {
+    if let Some(order) = transaction.describe_operation() {
         return order;
     }
     let items = [
@@ -66,7 +68,7 @@ fn describe_work(transaction: &UpdateTransaction) -> String {
     }
 }
 
-/// An update starts.
+/// Returns the event for the start of an update.
 pub(super) fn update_started(node: &str, transaction: &UpdateTransaction) -> UpdateEvent {
     let text = format!("update started ({})", describe_work(transaction));
     update_event(
@@ -78,7 +80,8 @@ pub(super) fn update_started(node: &str, transaction: &UpdateTransaction) -> Upd
     )
 }
 
-/// Event for an update that failed in this phase change; None if it did not.
+/// Returns the event for an update that failed during this phase change. Returns `None` if no new
+/// failure occurred.
 pub(super) fn update_failed(
     node: &str,
     before: &UpdateTransaction,
@@ -91,22 +94,22 @@ pub(super) fn update_failed(
     let UpdateFailure {
         reason, message, ..
     } = failure;
-    let asked_for = matches!(reason, Reason::SpecChanged | Reason::ClusterSuspended);
-    let (word, what) = if after.host_modified || after.rebooted {
+    let is_requested = matches!(reason, Reason::SpecChanged | Reason::ClusterSuspended);
+    let (event_reason, outcome) = if after.host_modified || after.rebooted {
         ("UpdateFailed", "failed")
     } else {
         ("UpdateDeferred", "deferred")
     };
     let text = format!(
-        "update {what} ({}): {reason}: {message}",
+        "update {outcome} ({}): {reason}: {message}",
         describe_work(after)
     );
     Some(update_event(
         node,
         after,
-        word,
+        event_reason,
         text,
-        (!asked_for).then_some(Notice::Failed),
+        (!is_requested).then_some(Notice::Failed),
     ))
 }
 
@@ -134,12 +137,13 @@ pub(super) fn download_failed(
             failure.reason,
             failure.message
         ),
-        tells: Some(Notice::Failed),
+        notice: Some(Notice::Failed),
     })
 }
 
-/// Event for a node whose drain was given up in this phase change, and which goes on all the same.
-pub(super) fn left_undrained(
+/// Returns the event for an update that continues after an incomplete drain. Returns `None` unless
+/// the drain was abandoned during this phase change.
+pub(super) fn drain_incomplete(
     node: &str,
     before: &UpdateTransaction,
     after: &UpdateTransaction,
@@ -153,17 +157,18 @@ pub(super) fn left_undrained(
     Some(update_event(node, after, "DrainIncomplete", text, None))
 }
 
-/// Event for a Job at the end of an update that did not come to a good end itself; None: it did, or
-/// the update ends for it (`preDrainJob`).
-pub(super) fn release_job_failed(
+/// Returns the event for a failed `postUpdateJob`. Returns `None` if the Job has not failed. Also
+/// returns `None` for a `preDrainJob`, whose failure aborts the update.
+pub(super) fn post_update_job_failed(
     node: &str,
     transaction: &UpdateTransaction,
     job: &JobState,
 ) -> Option<UpdateEvent> {
     match job {
-        JobState::Failed(why) if transaction.phase == Phase::Finalizing => {
-            let text =
-                format!("the node is schedulable again, but postUpdateJob did not succeed: {why}");
+        JobState::Failed(error) if transaction.phase == Phase::Finalizing => {
+            let text = format!(
+                "the node is schedulable again, but postUpdateJob did not succeed: {error}"
+            );
             Some(update_event(
                 node,
                 transaction,
@@ -176,20 +181,24 @@ pub(super) fn release_job_failed(
     }
 }
 
-/// Event for a node whose `nodeMetadataDuring` the API refuses.
-pub(super) fn not_marked(node: &str, transaction: &UpdateTransaction, why: &str) -> UpdateEvent {
-    let text = format!("cannot set node labels and annotations, continuing the update: {why}");
+/// Returns the event for a node whose `nodeMetadataDuring` the API server rejected.
+pub(super) fn metadata_rejected(
+    node: &str,
+    transaction: &UpdateTransaction,
+    error: &str,
+) -> UpdateEvent {
+    let text = format!("cannot set node labels and annotations, continuing the update: {error}");
     update_event(node, transaction, "NodeMetadataRejected", text, None)
 }
 
-/// An update is over.
-pub(super) fn update_over(
+/// Returns the event for a finished update, or `None` if the update has failed.
+pub(super) fn update_succeeded(
     node: &str,
     transaction: &UpdateTransaction,
     now: Timestamp,
 ) -> Option<UpdateEvent> {
     if transaction.failure.is_some() {
-        // that was told when it failed
+        // The failure has already been reported.
         return None;
     }
     let rebooted = if transaction.rebooted {
@@ -211,15 +220,15 @@ pub(super) fn update_over(
     ))
 }
 
-/// Describes what was banned.
-pub(super) fn describe_bans(learnt: &CrashAttribution) -> Option<String> {
-    let bans: Vec<_> = learnt.bans.iter().map(ToString::to_string).collect();
+/// Describes the items that were banned after a crash. Returns `None` if no items were banned.
+pub(super) fn describe_bans(attribution: &CrashAttribution) -> Option<String> {
+    let bans: Vec<_> = attribution.bans.iter().map(ToString::to_string).collect();
     (!bans.is_empty()).then(|| {
         format!(
             "banned after a crash of node {}: {} ({})",
-            learnt.node,
+            attribution.node,
             bans.join(", "),
-            learnt.because
+            attribution.message
         )
     })
 }
@@ -250,11 +259,11 @@ mod tests {
     }
 
     #[test]
-    fn in_words() {
+    fn formats_event_messages() {
         let now: Timestamp = "2026-11-21T12:10:00Z".parse().unwrap();
         let failure = |reason: &str| json!({ "reason": reason, "message": "n/web is kept", "at": "2026-11-21T12:05:00Z" });
         let plain = transaction(&json!({}));
-        let put_off = transaction(&json!({ "failure": failure("PodDisruptionBudget") }));
+        let deferred = transaction(&json!({ "failure": failure("PodDisruptionBudget") }));
         let aborted = transaction(&json!({ "failure": failure("ClusterSuspended") }));
         let broken = transaction(
             &json!({ "failure": failure("HealthCheckFailed"), "hostModified": true, "packages": [], "patches": [] }),
@@ -263,27 +272,27 @@ mod tests {
         let rebooted = transaction(&json!({ "rebooted": true, "patches": [] }));
         let all = [
             Some(update_started("h1", &plain)),
-            update_failed("h1", &plain, &put_off),
+            update_failed("h1", &plain, &deferred),
             update_failed("h1", &plain, &aborted),
             update_failed("h1", &plain, &broken),
             update_failed("h1", &broken, &broken),
-            left_undrained("h1", &plain, &forced),
-            left_undrained("h1", &forced, &forced),
-            Some(not_marked("h1", &plain, "no such label")),
-            update_over("h1", &rebooted, now),
-            update_over("h1", &broken, now),
+            drain_incomplete("h1", &plain, &forced),
+            drain_incomplete("h1", &forced, &forced),
+            Some(metadata_rejected("h1", &plain, "no such label")),
+            update_succeeded("h1", &rebooted, now),
+            update_succeeded("h1", &broken, now),
         ];
-        let said = |h: &Option<UpdateEvent>| {
-            h.as_ref().map_or("-".into(), |h| {
+        let describe = |event: &Option<UpdateEvent>| {
+            event.as_ref().map_or("-".into(), |event| {
                 format!(
                     "{} ({:?}): {}",
-                    h.reason,
-                    h.tells.map(|n| n.to_string()),
-                    h.note
+                    event.reason,
+                    event.notice.map(|n| n.to_string()),
+                    event.note
                 )
             })
         };
-        insta::assert_snapshot!(all.iter().map(said).collect::<Vec<_>>().join("\n"), @r#"
+        insta::assert_snapshot!(all.iter().map(describe).collect::<Vec<_>>().join("\n"), @r#"
         UpdateStarted (Some("started")): update started (2 packages and 1 live patch)
         UpdateDeferred (Some("failed")): update deferred (2 packages and 1 live patch): PodDisruptionBudget: n/web is kept
         UpdateDeferred (None): update deferred (2 packages and 1 live patch): ClusterSuspended: n/web is kept

@@ -10,19 +10,19 @@ use updates::api::{Phase, UpdateTransaction};
 use updates::planner::{JobObservation, JobState};
 use updates::{CronJobName, TransactionId, names};
 
-/// Variable by which a Job's containers know the node.
+/// The environment variable that passes the node name to the containers of a hook Job.
 const NODE_NAME: &str = "NODE_NAME";
-/// Annotation of such Jobs: the node that they are about.
+/// The annotation that records the node to which a hook Job belongs.
 const NODE_ANNOTATION: &str = "maintenance.virtuozzo.io/node";
-/// Seconds after which a Job that has ended goes, unless its template says otherwise: people may
-/// want to read its pods' logs.
-const KEPT: i32 = 24 * 3600;
+/// The default `ttlSecondsAfterFinished` of a hook Job, which gives users time to read the pod
+/// logs. The Job template can override the value.
+const JOB_TTL_SECONDS: i32 = 24 * 3600;
 
-/// Makes the Job that this phase of the node's update waits for, unless it is there, and looks at
-/// it.
+/// Creates the hook Job for the current phase of a node's update if the Job does not exist, and
+/// returns the state of the Job.
 ///
 /// # Errors
-/// When the API does not answer. What it refuses is a failure of the Job.
+/// Fails if the API is unavailable. A rejected request is reported as a failed Job instead.
 pub(super) async fn run_job(
     client: &Client,
     node: &str,
@@ -57,22 +57,22 @@ pub(super) async fn run_job(
     Ok(JobObservation { at, state })
 }
 
-/// A name of its own for each phase of each update: whoever looks again finds the Job that is
-/// there.
+/// Returns a deterministic Job name for a phase of an update, so that a later pass finds the
+/// existing Job.
 fn job_name(transaction: &TransactionId, phase: Phase) -> String {
-    let when = if phase == Phase::Finalizing {
+    let hook = if phase == Phase::Finalizing {
         "release"
     } else {
         "drain"
     };
-    format!("smartup-{when}-{transaction}")
+    format!("smartup-{hook}-{transaction}")
 }
 
-/// The Job of this name, made where it is not there; None: there is nothing that it could be made
-/// from.
+/// Returns the Job with the given name, and creates the Job if necessary. Returns `None` if the Job
+/// does not exist and `build` returns `None`.
 ///
 /// # Errors
-/// When the API does not answer or refuses.
+/// Fails if the API is unavailable or rejects the request.
 pub(super) async fn ensure_job(
     jobs: &Api<Job>,
     name: &str,
@@ -85,20 +85,21 @@ pub(super) async fn ensure_job(
         return Ok(None);
     };
     match jobs.create(&PostParams::default(), &job).await {
-        // another controller was faster
+        // Another controller created the Job first.
         Err(kube::Error::Api(status)) if status.code == 409 => jobs.get_opt(name).await,
-        made => made.map(Some),
+        created => created.map(Some),
     }
 }
 
-/// The Job of a `CronJob`'s template, which knows the node.
+/// Builds a Job from the template of a `CronJob`, and passes the node name to all containers.
 fn build_job(name: &str, node: &str, template: CronJob) -> Job {
     let owner = OwnerReference {
         api_version: "batch/v1".into(),
         kind: "CronJob".into(),
         name: template.name_any(),
         uid: template.uid().unwrap_or_default(),
-        // its controller would count it among those of its schedule, and delete it
+        // If the CronJob were the controlling owner, the CronJob controller would treat the Job as
+        // a scheduled run and delete the Job.
         controller: None,
         ..OwnerReference::default()
     };
@@ -110,12 +111,13 @@ fn build_job(name: &str, node: &str, template: CronJob) -> Job {
     let mut annotations = metadata.annotations.unwrap_or_default();
     annotations.insert(NODE_ANNOTATION.into(), node.into());
     let mut spec: JobSpec = template.spec.unwrap_or_default();
-    spec.ttl_seconds_after_finished.get_or_insert(KEPT);
+    spec.ttl_seconds_after_finished
+        .get_or_insert(JOB_TTL_SECONDS);
     if let Some(pod) = &mut spec.template.spec {
         let containers = pod.containers.iter_mut();
         containers
             .chain(pod.init_containers.iter_mut().flatten())
-            .for_each(|container| name_node(container, node));
+            .for_each(|container| set_node_env(container, node));
     }
     Job {
         metadata: ObjectMeta {
@@ -131,7 +133,7 @@ fn build_job(name: &str, node: &str, template: CronJob) -> Job {
     }
 }
 
-fn name_node(container: &mut Container, node: &str) {
+fn set_node_env(container: &mut Container, node: &str) {
     let env = container.env.get_or_insert_default();
     env.retain(|variable| variable.name != NODE_NAME);
     env.push(EnvVar {
@@ -141,7 +143,7 @@ fn name_node(container: &mut Container, node: &str) {
     });
 }
 
-/// State of a Job, by its conditions (Kubernetes, "Jobs").
+/// Returns the state of a Job from the Job's conditions (Kubernetes documentation, "Jobs").
 pub(super) fn job_state(name: &str, job: &Job) -> JobState {
     let conditions = job.status.iter().filter_map(|s| s.conditions.as_ref());
     let mut ended = conditions.flatten().filter(|c| c.status == "True");
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_knows_its_node_and_goes_by_itself() {
+    fn a_job_gets_the_node_name_and_a_ttl() {
         let template: CronJob = serde_json::from_value(json!({
             "metadata": { "name": "pause" },
             "spec": { "schedule": "@yearly", "suspend": true, "jobTemplate": {
@@ -181,7 +183,7 @@ mod tests {
         assert_eq!(job["metadata"]["name"], "smartup-drain-0123456789abcdef");
         assert_eq!(job["metadata"]["labels"], json!({ "app": "backups" }));
         assert_eq!(job["metadata"]["annotations"][NODE_ANNOTATION], "h4");
-        assert_eq!(job["spec"]["ttlSecondsAfterFinished"], KEPT);
+        assert_eq!(job["spec"]["ttlSecondsAfterFinished"], JOB_TTL_SECONDS);
         assert_eq!(job["spec"]["backoffLimit"], 2);
         let pod = &job["spec"]["template"]["spec"];
         let named = json!({ "name": "NODE_NAME", "value": "h4" });
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_ended_when_it_says_so() {
+    fn derives_the_job_state_from_the_conditions() {
         let of = |conditions| {
             let job = json!({ "metadata": {}, "status": { "conditions": conditions } });
             job_state("j", &serde_json::from_value(job).unwrap())

@@ -1,41 +1,30 @@
-//! The controller's way to what is not Kubernetes: Prometheus, Alertmanager, whom it notifies,
-//! and k3s's release channels.
-
-use std::time::Duration;
+//! The controller's HTTP client for services outside Kubernetes: Prometheus, Alertmanager,
+//! notification webhooks and the k3s release channels.
 
 use engine::{Context as _, Result};
-use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client};
 use updates::CaBundle;
 
-/// Time that an answer may take.
-const LIMIT: Duration = Duration::from_secs(5);
-
-/// A client that trusts whom Mozilla trusts, since the image has no certificates of its own, and
-/// these authorities. It goes where it is sent and nowhere else: redirects are not followed.
+/// Builds an HTTP client that trusts Mozilla's root CAs and the CAs in `ca_bundle`. The roots are
+/// compiled in, because the container image contains no CA certificates. The client does not follow
+/// redirects.
 ///
 /// # Errors
-/// When one of the authorities' certificates is none.
-pub(in super::super) fn http_client(authorities: Option<&CaBundle>) -> Result<Client> {
-    let what = "cannot create an HTTP client with spec.caBundle";
+/// Fails if `ca_bundle` contains an invalid certificate.
+pub(in super::super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Client> {
+    let error_context = "cannot create an HTTP client with spec.caBundle";
     let mut roots: Vec<_> = webpki_root_certs::TLS_SERVER_ROOT_CERTS
         .iter()
         .filter_map(|der| Certificate::from_der(der).ok())
         .collect();
-    if let Some(pem) = authorities {
-        roots.extend(Certificate::from_pem_bundle(pem.as_str().as_bytes()).context(what)?);
+    if let Some(pem) = ca_bundle {
+        roots.extend(Certificate::from_pem_bundle(pem.as_str().as_bytes()).context(error_context)?);
     }
-    Client::builder()
-        .tls_certs_only(roots)
-        .redirect(Policy::none())
-        .timeout(LIMIT)
-        .connect_timeout(LIMIT)
-        .build()
-        .context(what)
+    k3s::http_client::for_external_service(roots).context(error_context)
 }
 
-/// An error and what lies under it, which reqwest's own text does not say; without the address,
-/// which may hold a token.
+/// Formats an error with all underlying causes, which reqwest's message omits. Removes the URL,
+/// which may contain a token.
 pub(in super::super) fn error_causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     let mut text = error.to_string();
@@ -59,47 +48,50 @@ pub(in super::super) mod tests {
 
     use super::*;
 
-    /// Without it no client can be made; smartup's `main` does the same.
+    /// Installs the rustls crypto provider, which every HTTP client requires. smartup's `main` also
+    /// installs the provider.
     pub(in super::super::super) fn install_provider() {
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
 
-    /// Answers one request after the other, each as it is told to, and then no more. What was asked
-    /// is kept. Each answer also names another place, for those who follow redirects.
-    pub(in super::super::super) async fn served(
-        answers: Vec<(u16, String)>,
+    /// Starts an HTTP server that sends the given responses in order and then stops. Returns the
+    /// server's URL and the recorded requests. Every response has a `Location` header for testing
+    /// redirects.
+    pub(in super::super::super) async fn serve_responses(
+        responses: Vec<(u16, String)>,
     ) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let (kept, mut answers) = (Arc::clone(&asked), VecDeque::from(answers));
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let (recorded, mut responses) = (Arc::clone(&requests), VecDeque::from(responses));
         tokio::spawn(async move {
-            while let Some((code, body)) = answers.pop_front() {
+            while let Some((code, body)) = responses.pop_front() {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = Vec::new();
-                while !is_whole(&request) {
-                    let mut part = [0; 4096];
-                    let read = stream.read(&mut part).await.unwrap();
-                    request.extend_from_slice(&part[..read]);
+                while !is_complete(&request) {
+                    let mut chunk = [0; 4096];
+                    let read = stream.read(&mut chunk).await.unwrap();
+                    request.extend_from_slice(&chunk[..read]);
                     if read == 0 {
                         break;
                     }
                 }
-                kept.lock()
+                recorded
+                    .lock()
                     .unwrap()
                     .push(String::from_utf8(request).unwrap());
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 {code} x\r\nlocation: /elsewhere\r\ncontent-length: {}\r\n\
                      connection: close\r\n\r\n{body}",
                     body.len()
                 );
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
-        (url, asked)
+        (url, requests)
     }
 
-    fn is_whole(request: &[u8]) -> bool {
+    fn is_complete(request: &[u8]) -> bool {
         let text = String::from_utf8_lossy(request);
         let Some((head, body)) = text.split_once("\r\n\r\n") else {
             return false;
@@ -114,7 +106,7 @@ pub(in super::super) mod tests {
     }
 
     #[test]
-    fn all_roots_are_taken() {
+    fn loads_all_root_certificates() {
         let all = webpki_root_certs::TLS_SERVER_ROOT_CERTS;
         assert!(all.len() > 50 && all.iter().all(|der| Certificate::from_der(der).is_ok()));
         install_provider();
@@ -122,23 +114,23 @@ pub(in super::super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_private_authority_is_trusted_where_it_is_named() {
+    async fn trusts_a_private_ca_only_if_configured() {
         install_provider();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
-        let authority: CaBundle = params.self_signed(&key).unwrap().pem().parse().unwrap();
-        let own = KeyPair::generate().unwrap();
+        let ca: CaBundle = params.self_signed(&key).unwrap().pem().parse().unwrap();
+        let server_key = KeyPair::generate().unwrap();
         let names = vec!["127.0.0.1".to_owned()];
         let certificate = CertificateParams::new(names)
             .unwrap()
-            .signed_by(&own, &Issuer::new(params, key))
+            .signed_by(&server_key, &Issuer::new(params, key))
             .unwrap();
         let config = rustls::ServerConfig::builder()
             .with_no_client_auth()
             .with_single_cert(
                 vec![certificate.der().clone()],
-                own.serialize_der().try_into().unwrap(),
+                server_key.serialize_der().try_into().unwrap(),
             )
             .unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -148,23 +140,27 @@ pub(in super::super) mod tests {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 if let Ok(mut stream) = acceptor.accept(stream).await {
-                    // the request is short
+                    // The request is short enough for a single read.
                     assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
-                    let answer = b"HTTP/1.1 204 x\r\nconnection: close\r\n\r\n";
-                    stream.write_all(answer).await.unwrap();
+                    let response = b"HTTP/1.1 204 x\r\nconnection: close\r\n\r\n";
+                    stream.write_all(response).await.unwrap();
                     stream.shutdown().await.unwrap();
                 }
             }
         });
-        let ask = async |authorities: Option<&CaBundle>| {
-            let client = http_client(authorities).unwrap();
-            client.get(&url).send().await.map(|answer| answer.status())
+        let send = async |ca_bundle: Option<&CaBundle>| {
+            let client = http_client(ca_bundle).unwrap();
+            client
+                .get(&url)
+                .send()
+                .await
+                .map(|response| response.status())
         };
-        assert_eq!(ask(Some(&authority)).await.unwrap(), 204);
-        assert!(ask(None).await.unwrap_err().is_connect());
+        assert_eq!(send(Some(&ca)).await.unwrap(), 204);
+        assert!(send(None).await.unwrap_err().is_connect());
 
-        let nonsense = "-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----";
-        let why = http_client(Some(&nonsense.parse().unwrap())).unwrap_err();
-        assert!(why.what.contains("spec.caBundle"), "{why}");
+        let invalid = "-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----";
+        let error = http_client(Some(&invalid.parse().unwrap())).unwrap_err();
+        assert!(error.message.contains("spec.caBundle"), "{error}");
     }
 }

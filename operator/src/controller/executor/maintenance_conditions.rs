@@ -1,8 +1,8 @@
-//! The conditions by which other tools see that a node is in maintenance (Kubernetes 1.37).
+//! The node conditions that report a node's maintenance to other tools (Kubernetes 1.37).
 
+use cluster::K3sVersion;
 use engine::{Error, Result};
 use jiff::Timestamp;
-use k3s::ComparableVersion;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
@@ -10,29 +10,34 @@ use serde_json::{Value, json};
 use updates::api::Phase;
 use updates::planner::NodeCordon;
 
-/// The first minor version of Kubernetes whose API names them (its core/v1, `NodeConditionType`).
-const SINCE: (u64, u64) = (1, 37);
+/// The first Kubernetes version that defines the maintenance conditions (core/v1,
+/// `NodeConditionType`).
+const MIN_VERSION: (u64, u64) = (1, 37);
 
-/// Which of the conditions are True.
+/// The maintenance conditions of a node. A field is true if the condition has the status `True`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a condition")]
 pub(in super::super) struct MaintenanceConditions {
-    /// `MaintenancePlanned`: the node will be updated.
+    /// True if the node has the condition `MaintenancePlanned`, which means that the node will be
+    /// updated.
     pub(in super::super) planned: bool,
-    /// `MaintenanceInProgress`: it is being updated.
+    /// True if the node has the condition `MaintenanceInProgress`, which means that the node is
+    /// being updated.
     pub(in super::super) in_progress: bool,
-    /// `DrainInProgress`: its pods are being taken off.
+    /// True if the node has the condition `DrainInProgress`, which means that the node's pods are
+    /// being evicted.
     pub(in super::super) draining: bool,
-    /// `Drained`: they are elsewhere.
+    /// True if the node has the condition `Drained`, which means that the node's pods have been
+    /// evicted.
     pub(in super::super) drained: bool,
 }
 
 impl MaintenanceConditions {
-    /// Reason of those that smartup sets.
+    /// The reason of all node conditions that smartup sets.
     pub(in super::super) const REASON: &str = "SmartupUpdate";
 
-    /// The conditions of a node whose update is in this phase. `awaits_drain`: one without an
-    /// update under way that waits for its turn.
+    /// Returns the conditions for a node whose update is in `phase`. `awaits_drain` is true for a
+    /// node that is queued for an update with a drain.
     pub(super) fn of(phase: Option<Phase>, cordon: NodeCordon, awaits_drain: bool) -> Self {
         let is_ours = cordon == NodeCordon::Ours;
         match phase {
@@ -53,7 +58,7 @@ impl MaintenanceConditions {
         }
     }
 
-    /// Reads them from a node's: the types of those that are True, and smartup's.
+    /// Builds the conditions from the types of the node conditions that smartup has set to `True`.
     pub(in super::super) fn from_types<'a>(types: impl Iterator<Item = &'a str>) -> Self {
         let mut found = Self::default();
         for name in types {
@@ -77,8 +82,8 @@ impl MaintenanceConditions {
         ]
     }
 
-    /// Patch of a node's status from `before` to this: only what changes, since each has the time
-    /// of its change.
+    /// Returns the node status patch that changes the conditions from `before` to `self`. The patch
+    /// contains only changed conditions, to preserve the transition times of the other conditions.
     fn status_patch(self, before: Self, now: Timestamp) -> Value {
         let pairs = self.by_type().into_iter().zip(before.by_type());
         let changed = pairs.filter(|(now, before)| now != before);
@@ -98,16 +103,16 @@ impl MaintenanceConditions {
     }
 }
 
-/// True if a node of this version is to have them.
-pub(super) fn knows_conditions(version: &str) -> bool {
-    let version = version.parse::<ComparableVersion>();
-    version.is_ok_and(|version| version.minor() >= SINCE)
+/// Returns true if a node with this k3s version supports the maintenance conditions.
+pub(super) fn supports_conditions(version: &str) -> bool {
+    let version = version.parse::<K3sVersion>();
+    version.is_ok_and(|version| version.minor() >= MIN_VERSION)
 }
 
-/// Writes them to the node of that UID.
+/// Writes the changed maintenance conditions to the node with the given name and UID.
 ///
 /// # Errors
-/// When the API does not answer, or refuses.
+/// Fails if the API is unavailable or rejects the request.
 pub(super) async fn write_conditions(
     client: &Client,
     (name, uid): (&str, &str),
@@ -121,7 +126,7 @@ pub(super) async fn write_conditions(
     let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
     match nodes.patch_status(name, &params, &patch).await {
         Ok(_) => Ok(()),
-        // gone, or a namesake's by now
+        // The node was deleted, or was recreated with another UID.
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         Err(e) => Err(Error::failed(format!(
             "cannot update the conditions of node {name}: {}",
@@ -135,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_see_where_the_node_is() {
+    fn the_conditions_follow_the_update_phase() {
         let of = |phase, cordon| MaintenanceConditions::of(phase, cordon, false).by_type();
         let names = |phase, cordon| -> Vec<&str> {
             let all = of(phase, cordon).into_iter();
@@ -169,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_is_written() {
+    fn patches_only_changed_conditions() {
         let before = MaintenanceConditions::from_types(["Ready", "DrainInProgress"].into_iter());
         let after = MaintenanceConditions {
             drained: true,
@@ -186,9 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn older_nodes_do_not_get_them() {
-        assert!(knows_conditions("v1.37.2+k3s1"));
-        assert!(!knows_conditions("v1.36.5+k3s1"));
-        assert!(!knows_conditions(""));
+    fn the_conditions_require_kubernetes_1_37() {
+        assert!(supports_conditions("v1.37.2+k3s1"));
+        assert!(!supports_conditions("v1.36.5+k3s1"));
+        assert!(!supports_conditions(""));
     }
 }

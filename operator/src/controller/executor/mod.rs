@@ -1,8 +1,8 @@
-//! The executor of what `updates::planner` decides: the planner is given what is seen, and each
-//! step that it answers is done.
+//! Executes the decisions of `updates::planner`. The executor passes the observed state to the
+//! planner and runs each step that the planner returns.
 //!
-//! Nothing is remembered that a restart must not lose. Looks at pods, and drains that are under
-//! way, are begun anew.
+//! The executor keeps no state that must survive a restart. After a restart, pod checks and drains
+//! in progress start again.
 
 mod alerts;
 mod api_writes;
@@ -13,7 +13,7 @@ mod events;
 mod hook_jobs;
 mod http_client;
 mod maintenance_conditions;
-mod mark_changes;
+mod metadata_changes;
 mod notify;
 mod notify_url;
 mod plan_jobs;
@@ -33,7 +33,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::task::JoinSet;
 use updates::api::{
-    DownloadRequest, DrainSettings, GroupStandings, NodeUpdateSpec, NotifySettings, Phase, Reason,
+    DownloadRequest, DrainSettings, NodeUpdateSpec, NotifySettings, Phase, Reason, RolloutStatuses,
     UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates::planner::{
@@ -54,64 +54,69 @@ pub(super) use self::wait_reason::explain_wait;
 use updates::UpdateSlot;
 
 use self::api_writes::WriteResult;
-use self::maintenance_conditions::{knows_conditions, write_conditions};
-use self::mark_changes::MarkChanges;
+use self::maintenance_conditions::{supports_conditions, write_conditions};
+use self::metadata_changes::MetadataChanges;
 use self::stall_detector::StallDetector;
 use super::observed::{NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
-use crate::CORDONED_FOR;
+use crate::UPDATE_CORDON_REASON;
 use crate::client::ClusterClients;
 
 pub use self::drain_check::drain_rules;
 pub use self::slot_leases::updating_nodes;
 
-/// Time for which what was found out about others holds.
+/// The cache lifetime of a healthy etcd state and of the alert state.
 const CACHE_TTL: Duration = Duration::from_secs(5);
 /// The cache lifetime of an etcd state that is unknown or has an unhealthy member. The next
 /// server's update waits for that state to change.
 const UNHEALTHY_ETCD_TTL: Duration = Duration::from_secs(1);
-/// So long a controller that ends waits for its notifications. The kubelet gives it 10 s in all.
-const LAST: Duration = Duration::from_secs(4);
-/// Nodes at once.
-const NODES: usize = 8;
-/// Time after which a Plan is tried again on a node that did not get its label.
-const UNMARKED: SignedDuration = SignedDuration::from_hours(4);
-/// Number of leases that are taken in a pass; what is under way does not wait for more.
-const STARTS: usize = 16;
+/// The time for which the controller waits for pending notifications during shutdown. The kubelet
+/// allows 10 s for the entire shutdown.
+const NOTIFY_FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum number of nodes for which the controller executes update steps, or writes taints and
+/// conditions, concurrently.
+const MAX_CONCURRENT_NODES: usize = 8;
+/// The delay before an upgrade Plan is retried on a node whose Plan label could not be set.
+const LABEL_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
+/// The maximum number of update slots acquired per pass, so that updates in progress are not
+/// delayed.
+const MAX_STARTS_PER_PASS: usize = 16;
 
-/// Carries out the planner's decisions against the API.
+/// The part of the controller that runs the planner and executes the planner's decisions against
+/// the Kubernetes API.
 pub(super) struct Executor {
     clients: ClusterClients,
     drain_observations: BTreeMap<String, DrainObservation>,
     job_observations: BTreeMap<String, JobObservation>,
-    /// The transaction and the phase to which the observations of each node belong.
+    /// The transaction ID and the phase to which the cached drain and Job observations belong, by
+    /// node name.
     observed_phases: BTreeMap<String, (TransactionId, Phase)>,
-    quiet: StallDetector,
+    stalls: StallDetector,
     drains: BTreeMap<String, (TransactionId, DrainSession)>,
-    /// The cached state of etcd, with its expiry.
+    /// The expiry time and the cached health of the etcd members. `None` if no result is cached.
     etcd: Option<(Instant, EtcdState)>,
     alerts: Option<(Instant, AlertState)>,
     operations: OperationWatch,
-    /// Notifications that are on their way.
+    /// The webhook notifications that are still being sent.
     pending_notifications: JoinSet<()>,
 }
 
-/// Decisions for all nodes.
+/// The planner's decisions for all nodes.
 #[derive(Debug)]
 pub(super) struct NodeDecisions {
-    /// Next step for each node.
+    /// The next step for each node, by node name.
     pub(super) nodes: BTreeMap<String, NextStep>,
-    /// Stages that keep those after them from starting.
+    /// The failed stages, which block updates in later stages.
     pub(super) failed: Vec<FailedStage>,
-    /// Standings of groups and clusters from now on.
-    pub(super) standings: GroupStandings,
+    /// The new rollout status of the node groups and clusters.
+    pub(super) standings: RolloutStatuses,
     unlock: Vec<u32>,
     attribution: Option<CrashAttribution>,
-    /// Nodes that get the taint of those that wait for their drain (true), or lose it.
+    /// The nodes on which the pending-drain taint must be added (true) or removed (false).
     taints: Vec<(String, bool)>,
-    /// Nodes whose conditions are others now.
+    /// The nodes whose maintenance conditions must change, with the new conditions.
     conditions: Vec<(String, MaintenanceConditions)>,
-    /// Bans after crashes that were made before this time have run out.
+    /// The cutoff time before which crash bans have expired. `None` if no ban has expired.
     expired_bans: Option<Timestamp>,
 }
 
@@ -128,9 +133,9 @@ impl NodeDecisions {
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
             let phase = cluster.phase_of(name);
             let pending = awaiting_drain.contains(name.as_str());
-            let wanted = MaintenanceConditions::of(phase, node.cordon, pending);
-            (wanted != node.maintenance && knows_conditions(&node.version))
-                .then(|| (name.clone(), wanted))
+            let desired = MaintenanceConditions::of(phase, node.cordon, pending);
+            (desired != node.maintenance && supports_conditions(&node.version))
+                .then(|| (name.clone(), desired))
         };
         let conditions = cluster.nodes.iter().filter_map(conditions).collect();
         let taint = |(name, node): (&String, &Arc<NodeView>)| {
@@ -156,7 +161,7 @@ impl NodeDecisions {
         }
     }
 
-    /// True if there is nothing to be done.
+    /// Returns true if the planner's decisions require no action on any node, update slot or ban.
     pub(super) fn is_idle(&self) -> bool {
         self.unlock.is_empty()
             && self.attribution.is_none()
@@ -181,28 +186,31 @@ impl NodeDecisions {
     }
 }
 
-/// Result of carrying out decisions.
+/// The result of executing the planner's decisions in one reconcile pass.
 #[derive(Debug, Default)]
 pub(super) struct ExecutionResult {
-    pub(super) happenings: Vec<UpdateEvent>,
-    /// True if the attribution of a crash was written: the `UpdateManager` is another one now than
-    /// the one that was decided on.
-    pub(super) learnt: bool,
-    /// Items that were banned, in words.
+    pub(super) update_events: Vec<UpdateEvent>,
+    /// True if a crash attribution was written, so the `UpdateManager` has changed since the
+    /// planner's decision.
+    pub(super) crash_recorded: bool,
+    /// The Event message that lists the packages and live patches that this pass banned after a
+    /// crash. `None` if nothing was banned.
     pub(super) banned: Option<String>,
-    /// Items whose bans have run out.
+    /// The packages and live patches whose expired crash bans this pass removed.
     pub(super) unbanned: Vec<UpdateItem>,
     /// True if a check of pods or a drain has a result that the planner has not seen yet.
     pub(super) has_pod_result: bool,
-    /// The first failure.
+    /// The first error from executing the planner's decisions in this pass. `None` if no error
+    /// occurred.
     pub(super) failed: Option<Error>,
 }
 
 impl ExecutionResult {
-    /// Keeps the first failure; one node's is no reason not to go on with the others.
+    /// Returns the value of a successful result, or `None` for an error. Stores the first error and
+    /// logs later errors, so that a failure on one node does not stop the other nodes.
     fn keep_failure<T>(&mut self, result: Result<T>) -> Option<T> {
         match result {
-            Ok(done) => Some(done),
+            Ok(value) => Some(value),
             Err(e) => {
                 if self.failed.is_some() {
                     tracing::warn!("{}", e.chain());
@@ -215,12 +223,13 @@ impl ExecutionResult {
     }
 }
 
-/// Of a lease what is kept in memory.
+/// Converts a Lease to the update slot that the controller caches. Returns `None` if the Lease is
+/// not an update slot.
 pub(super) fn slot_of(lease: &Lease) -> Option<UpdateSlot> {
     UpdateSlot::of(lease)
 }
 
-/// The slots that watches saw, by their numbers.
+/// Returns the update slots from the watch cache, sorted by slot number.
 pub(super) fn seen_slots(slots: &BTreeMap<String, Arc<Option<UpdateSlot>>>) -> Vec<UpdateSlot> {
     let mut slots: Vec<_> = slots
         .values()
@@ -230,7 +239,7 @@ pub(super) fn seen_slots(slots: &BTreeMap<String, Arc<Option<UpdateSlot>>>) -> V
     slots
 }
 
-/// Plan that is due on each node, where one is.
+/// Returns the due upgrade Plan by node name, for all nodes that have a due Plan.
 fn due_plans(cluster: &ObservedCluster, now: Timestamp) -> BTreeMap<&str, DuePlan> {
     if released_plans(cluster).next().is_none() {
         return BTreeMap::new();
@@ -241,7 +250,7 @@ fn due_plans(cluster: &ObservedCluster, now: Timestamp) -> BTreeMap<&str, DuePla
         .collect()
 }
 
-/// Plan that is due on this node, if one is.
+/// Returns the upgrade Plan that is due on a node, if any.
 fn due_plan_of(
     cluster: &ObservedCluster,
     name: &str,
@@ -253,7 +262,7 @@ fn due_plan_of(
     due_plan(released_plans(cluster), &node.labels, backoffs, now)
 }
 
-/// The Plans whose release is known, each with it.
+/// Returns each upgrade Plan whose release is resolved, together with the release.
 fn released_plans(
     cluster: &ObservedCluster,
 ) -> impl Iterator<Item = (&ObservedPlan, &PlanRelease)> {
@@ -279,11 +288,11 @@ fn input_nodes<'c>(
         server: node.server,
         cordon: node.cordon,
         run_requested: node.run_requested,
-        look: executor.drain_observations.get(name),
+        drain_observation: executor.drain_observations.get(name),
         job: executor.job_observations.get(name),
         request: node.request.as_ref(),
         plan: plans.get(name.as_str()),
-        quiet_since: executor.quiet.silent_since(name, instant, now),
+        quiet_since: executor.stalls.silent_since(name, instant, now),
     };
     cluster.nodes.iter().map(node).collect()
 }
@@ -292,8 +301,8 @@ fn spec_of(cluster: &ObservedCluster) -> Option<&UpdateManagerSpec> {
     cluster.manager.as_ref()?.spec.as_ref().ok()
 }
 
-/// The slot whose lease comes first of all.
-fn wanted_slot(action: &PlanAction) -> Option<u32> {
+/// Returns the number of the update slot that must be acquired before an action, if any.
+fn required_slot(action: &PlanAction) -> Option<u32> {
     match action {
         PlanAction::Start { slot, .. } | PlanAction::ReacquireSlot { slot } => Some(*slot),
         _ => None,
@@ -304,8 +313,8 @@ fn transaction_of<'c>(cluster: &'c ObservedCluster, name: &str) -> Option<&'c Up
     cluster.updates.get(name)?.spec.transaction.as_ref()
 }
 
-/// True if an update of the node is under way, and its pods are still to leave: until then its
-/// taint stays as it is.
+/// Returns true if a node's update is in `Draining` or an earlier phase. The node's pending-drain
+/// taint stays unchanged during these phases.
 fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
     transaction_of(cluster, name).is_some_and(|t| {
         matches!(
@@ -320,14 +329,14 @@ fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
 }
 
 impl Executor {
-    /// Nothing is known yet.
+    /// Creates an executor with empty caches.
     pub(super) fn new(clients: &ClusterClients) -> Self {
         Self {
             clients: clients.clone(),
             drain_observations: BTreeMap::new(),
             job_observations: BTreeMap::new(),
             observed_phases: BTreeMap::new(),
-            quiet: StallDetector::default(),
+            stalls: StallDetector::default(),
             drains: BTreeMap::new(),
             etcd: None,
             alerts: None,
@@ -336,8 +345,8 @@ impl Executor {
         }
     }
 
-    /// Decides. Prometheus and the API servers are asked only where something depends on it: an
-    /// idle cluster is left in peace.
+    /// Decides the next step of every node. Queries Prometheus and the API servers only if a
+    /// decision depends on the result, so an idle cluster causes no queries.
     pub(super) async fn decide_next(
         &mut self,
         cluster: &ObservedCluster,
@@ -348,34 +357,34 @@ impl Executor {
         self.drains.retain(|name, (id, _)| {
             transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.phase == Phase::Draining)
         });
-        self.quiet.observe_nodes(cluster, Instant::now());
+        self.stalls.observe_nodes(cluster, Instant::now());
         let spec = spec_of(cluster);
-        let without = self.plan_nodes(
+        let preliminary = self.plan_nodes(
             cluster,
             slots,
-            (&EtcdState::Elsewhere, None, &AlertState::Quiet),
+            (&EtcdState::External, None, &AlertState::Quiet),
             now,
         );
-        let heeded = without
+        let needs_alerts = preliminary
             .nodes
             .iter()
-            .any(|(name, next)| starts_update(next) || heeds_alerts(cluster, name));
+            .any(|(name, next)| starts_update(next) || depends_on_alerts(cluster, name));
         let rules = spec
             .and_then(|s| s.blocking_alerts.as_ref())
-            .filter(|_| heeded);
-        let servers = without
+            .filter(|_| needs_alerts);
+        let updates_server = preliminary
             .nodes
             .iter()
             .any(|(name, next)| is_updating_server(cluster, name, next));
-        if rules.is_none() && !servers {
-            return without;
+        if rules.is_none() && !updates_server {
+            return preliminary;
         }
-        // what was found out holds for a moment; then it is asked for anew
+        // Reuse the cached results until the results expire.
         self.etcd = self
             .etcd
             .take()
-            .filter(|(expiry, _)| servers && Instant::now() < *expiry);
-        if servers && self.etcd.is_none() {
+            .filter(|(expiry, _)| updates_server && Instant::now() < *expiry);
+        if updates_server && self.etcd.is_none() {
             let nodes = cluster
                 .nodes
                 .iter()
@@ -384,8 +393,8 @@ impl Executor {
             let state = etcd::etcd_state(&self.clients, nodes).await;
             self.etcd = Some((etcd_expiry(&state, started, Instant::now()), state));
         }
-        // asked each time: it has to be later than the server's own slot
-        let operation = if servers {
+        // Never cache this query. The result must be newer than the server's update slot.
+        let operation = if updates_server {
             self.current_operation().await
         } else {
             None
@@ -395,16 +404,16 @@ impl Executor {
             .take()
             .filter(|(at, _)| rules.is_some() && at.elapsed() < CACHE_TTL);
         if let (Some(rules), None) = (rules, &self.alerts) {
-            let authorities = spec.and_then(|s| s.ca_bundle.as_ref());
+            let ca_bundle = spec.and_then(|s| s.ca_bundle.as_ref());
             self.alerts = Some((
                 Instant::now(),
-                alerts::firing_alerts(authorities, rules).await,
+                alerts::firing_alerts(ca_bundle, rules).await,
             ));
         }
         let etcd = self
             .etcd
             .as_ref()
-            .map_or(&EtcdState::Elsewhere, |(_, etcd)| etcd);
+            .map_or(&EtcdState::External, |(_, etcd)| etcd);
         let alerts = self
             .alerts
             .as_ref()
@@ -428,11 +437,12 @@ impl Executor {
         self.job_observations.retain(|name, _| is_unchanged(name));
     }
 
-    /// The operation of smartup's that is under way on the cluster.
+    /// Returns the smartup operation that is in progress on the cluster. Returns `None` if no
+    /// operation is in progress, or if the query fails.
     async fn current_operation(&mut self) -> Option<String> {
         let found = self
             .operations
-            .current_operation(&self.clients.asking)
+            .current_operation(&self.clients.request_client)
             .await;
         found.unwrap_or_else(|e| {
             tracing::warn!(
@@ -450,7 +460,7 @@ impl Executor {
         (etcd, operation, alerts): (&EtcdState, Option<&str>, &AlertState),
         now: Timestamp,
     ) -> NodeDecisions {
-        let unknown = GroupStandings::default();
+        let unknown = RolloutStatuses::default();
         let status = cluster.manager.as_ref().map(|m| &m.status);
         let plans = due_plans(cluster, now);
         let nodes = input_nodes(cluster, self, &plans, now);
@@ -469,9 +479,10 @@ impl Executor {
         NodeDecisions::from_plan(plan_updates(&input, now), cluster, now)
     }
 
-    /// Does what was decided. What has changed since is left for the next time.
+    /// Executes the planner's decisions. Steps whose preconditions have changed are left for the
+    /// next pass.
     ///
-    /// `beat` is called after each step: thousands of them may take minutes.
+    /// Calls `beat` after each step, because thousands of steps can take minutes.
     pub(super) async fn execute_decisions(
         &mut self,
         cluster: &ObservedCluster,
@@ -480,43 +491,44 @@ impl Executor {
         now: Timestamp,
         beat: impl Fn(),
     ) -> ExecutionResult {
-        let client = &self.clients.asking.clone();
-        let mut acted = ExecutionResult::default();
-        if let Some(learnt) = &decided.attribution
-            && acted
-                .keep_failure(ban::write_bans(client, learnt, now).await)
+        let client = &self.clients.request_client.clone();
+        let mut executed = ExecutionResult::default();
+        if let Some(attribution) = &decided.attribution
+            && executed
+                .keep_failure(ban::write_bans(client, attribution, now).await)
                 .is_some()
         {
-            acted.learnt = true;
-            acted.banned = events::describe_bans(learnt);
-            return acted;
+            executed.crash_recorded = true;
+            executed.banned = events::describe_bans(attribution);
+            return executed;
         }
         if let Some(until) = decided.expired_bans {
-            let over = ban::remove_expired_bans(client, until).await;
-            acted.unbanned = acted.keep_failure(over).unwrap_or_default();
+            let expired = ban::remove_expired_bans(client, until).await;
+            executed.unbanned = executed.keep_failure(expired).unwrap_or_default();
         }
-        // where it could not be written, nothing starts, and what is under way on other nodes goes
-        // on
+        // Even if the crash attribution could not be written, updates in progress on other nodes
+        // continue. The planner starts no new update in that case.
         for number in &decided.unlock {
-            acted.keep_failure(api_writes::release_slot(client, *number).await);
+            executed.keep_failure(api_writes::release_slot(client, *number).await);
             beat();
         }
         let taints = decided.taints.iter().filter_map(|(name, pending)| {
             let node = cluster.nodes.get(name)?;
             Some(crate::set_pending_taint(client, name, &node.uid, *pending).left_future())
         });
-        let conditions = decided.conditions.iter().filter_map(|(name, wanted)| {
+        let conditions = decided.conditions.iter().filter_map(|(name, desired)| {
             let node = cluster.nodes.get(name)?;
             let (uid, before) = (node.uid.as_str(), node.maintenance);
-            Some(write_conditions(client, (name, uid), before, *wanted, now).right_future())
+            Some(write_conditions(client, (name, uid), before, *desired, now).right_future())
         });
-        let mut written = futures::stream::iter(taints.chain(conditions)).buffer_unordered(NODES);
+        let mut written =
+            futures::stream::iter(taints.chain(conditions)).buffer_unordered(MAX_CONCURRENT_NODES);
         while let Some(written) = written.next().await {
             beat();
-            acted.keep_failure(written);
+            executed.keep_failure(written);
         }
         let taken = self
-            .take_slots(cluster, slots, decided, now, &mut acted)
+            .take_slots(cluster, slots, decided, now, &mut executed)
             .await;
         let empty = UpdateManagerSpec::default();
         let spec = spec_of(cluster).unwrap_or(&empty);
@@ -528,11 +540,11 @@ impl Executor {
             let Some(update) = cluster.node_update_of(name, &node.uid) else {
                 continue;
             };
-            if wanted_slot(action).is_some() && !taken.contains(name.as_str()) {
+            if required_slot(action).is_some() && !taken.contains(name.as_str()) {
                 continue;
             }
             if matches!(action, PlanAction::Cordon) {
-                // pods may have come since
+                // New pods may have been scheduled since the last pod check.
                 self.drain_observations.remove(name);
             }
             let step = NodeTransition {
@@ -551,24 +563,24 @@ impl Executor {
         }
         let work = steps
             .into_iter()
-            .map(|(step, drain)| step.carry_out(client, drain));
-        let mut work = futures::stream::iter(work).buffer_unordered(NODES);
+            .map(|(step, drain)| step.execute(client, drain));
+        let mut work = futures::stream::iter(work).buffer_unordered(MAX_CONCURRENT_NODES);
         while let Some(TransitionResult {
             node,
             result,
-            look,
+            observation,
             job,
             drain,
         }) = work.next().await
         {
             beat();
-            let happening = acted.keep_failure(result).flatten();
-            acted.happenings.extend(happening);
-            if let Some(look) = look {
-                let is_drained = look.left == 0;
-                let before = self.drain_observations.insert(node.clone(), look);
+            let event = executed.keep_failure(result).flatten();
+            executed.update_events.extend(event);
+            if let Some(observation) = observation {
+                let is_drained = observation.left == 0;
+                let before = self.drain_observations.insert(node.clone(), observation);
                 // A repeated result does not count, so that an ignored result causes no busy loop.
-                acted.has_pod_result |= match decided.nodes.get(&node) {
+                executed.has_pod_result |= match decided.nodes.get(&node) {
                     Some(NextStep::Act(PlanAction::ObservePods)) => before.is_none(),
                     _ => is_drained && before.is_none_or(|before| before.left > 0),
                 };
@@ -577,35 +589,36 @@ impl Executor {
                 .extend(job.map(|job| (node.clone(), job)));
             self.drains.extend(drain.map(|drain| (node, drain)));
         }
-        acted
+        executed
     }
 
-    /// Takes the leases that are to be taken, the lowest first, as long as all are as they were
-    /// when that was decided: two controllers get in each other's way at the first of them. Answers
-    /// the nodes that have theirs.
+    /// Acquires the required update slots in ascending order, provided that no slot has changed
+    /// since the planner's decision. The order ensures that two controllers conflict on the first
+    /// slot. Returns the nodes that acquired a slot.
     async fn take_slots<'d>(
         &self,
         cluster: &ObservedCluster,
         seen: &[UpdateSlot],
         decided: &'d NodeDecisions,
         now: Timestamp,
-        acted: &mut ExecutionResult,
+        executed: &mut ExecutionResult,
     ) -> BTreeSet<&'d str> {
-        let mut wanted: Vec<_> = decided
+        let mut required: Vec<_> = decided
             .nodes
             .iter()
             .filter_map(|(name, next)| Some((slot_to_take(cluster, name, next)?, name.as_str())))
             .collect();
-        wanted.sort_unstable();
+        required.sort_unstable();
         let mut taken = BTreeSet::new();
-        let client = &self.clients.asking;
-        if wanted.is_empty()
-            || acted.keep_failure(api_writes::are_as_seen(client, seen).await) != Some(true)
+        let client = &self.clients.request_client;
+        if required.is_empty()
+            || executed.keep_failure(api_writes::are_slots_unchanged(client, seen).await)
+                != Some(true)
         {
             return taken;
         }
-        for (slot, name) in wanted.iter().take(STARTS) {
-            if acted.keep_failure(api_writes::take_slot(client, slot, now).await)
+        for (slot, name) in required.iter().take(MAX_STARTS_PER_PASS) {
+            if executed.keep_failure(api_writes::take_slot(client, slot, now).await)
                 != Some(WriteResult::Written)
             {
                 break;
@@ -615,39 +628,42 @@ impl Executor {
         taken
     }
 
-    /// Notifies somebody, in the background.
-    pub(super) fn notify_event(&mut self, cluster: &ObservedCluster, happening: &UpdateEvent) {
+    /// Sends the webhook notification for an event in the background, if notifications are enabled.
+    pub(super) fn notify_event(&mut self, cluster: &ObservedCluster, event: &UpdateEvent) {
         let spec = spec_of(cluster);
         let notify: Option<&NotifySettings> = spec.and_then(|s| s.notify.as_ref());
         let UpdateEvent {
             node,
             transaction,
             note,
-            tells,
+            notice,
             ..
-        } = happening.clone();
+        } = event.clone();
         while self.pending_notifications.try_join_next().is_some() {}
-        if let (Some(what), Some(notify)) = (tells, notify) {
-            let told = notify::NotifiedUpdate {
-                what,
+        if let (Some(notice), Some(notify)) = (notice, notify) {
+            let notification = notify::NotifiedUpdate {
+                notice,
                 node,
                 message: note,
                 transaction,
             };
             self.pending_notifications
                 .spawn(notify::notify_in_background(
-                    self.clients.asking.clone(),
+                    self.clients.request_client.clone(),
                     spec.and_then(|s| s.ca_bundle.clone()),
                     notify.clone(),
-                    told,
+                    notification,
                 ));
         }
     }
 
-    /// Lets notifications that are on their way arrive, for a while: this process ends.
+    /// Waits up to [`NOTIFY_FLUSH_TIMEOUT`] for pending notifications before the process exits.
     pub(super) async fn finish_notifications(mut self) {
         let all = async { while self.pending_notifications.join_next().await.is_some() {} };
-        if tokio::time::timeout(LAST, all).await.is_err() {
+        if tokio::time::timeout(NOTIFY_FLUSH_TIMEOUT, all)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "shutting down with undelivered notifications: {}",
                 self.pending_notifications.len()
@@ -661,7 +677,7 @@ impl Executor {
 fn etcd_expiry(state: &EtcdState, started: Instant, finished: Instant) -> Instant {
     let is_healthy = match state {
         EtcdState::Unknown => false,
-        EtcdState::Elsewhere => true,
+        EtcdState::External => true,
         EtcdState::Voters(voters) => voters.iter().all(|voter| voter.healthy),
     };
     if is_healthy {
@@ -671,21 +687,22 @@ fn etcd_expiry(state: &EtcdState, started: Instant, finished: Instant) -> Instan
     }
 }
 
-/// True if this step starts an update.
+/// Returns true if a node's next step starts an update.
 fn starts_update(next: &NextStep) -> bool {
     matches!(next, NextStep::Act(PlanAction::Start { .. }))
 }
 
-/// True if alerts count for a node's update. One under way is not stopped by them: they are asked
-/// for where it has done nothing yet, and at its end.
-fn heeds_alerts(cluster: &ObservedCluster, name: &str) -> bool {
+/// Returns true if a node's update depends on the alert state. Alerts are checked only before the
+/// update changes the node and at the end of the update.
+fn depends_on_alerts(cluster: &ObservedCluster, name: &str) -> bool {
     matches!(
         cluster.phase_of(name),
         Some(Phase::Checking | Phase::Downloading | Phase::Verifying | Phase::Broken)
     )
 }
 
-/// True if this node is a server whose update starts, or is under way and not being released.
+/// Returns true if a node is a server whose update is starting, or is in progress in any phase
+/// except `Finalizing`.
 fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) -> bool {
     cluster.nodes.get(name).is_some_and(|n| n.server)
         && (starts_update(next)
@@ -694,41 +711,42 @@ fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) ->
                 .is_some_and(|phase| phase != Phase::Finalizing))
 }
 
-/// Slot that a node's next step has to take, if any.
+/// Returns the update slot that a node's next step must acquire, if any.
 fn slot_to_take(cluster: &ObservedCluster, name: &str, next: &NextStep) -> Option<UpdateSlot> {
     let (NextStep::Act(action), Some(node)) = (next, cluster.nodes.get(name)) else {
         return None;
     };
     cluster.node_update_of(name, &node.uid)?;
     Some(UpdateSlot {
-        number: wanted_slot(action)?,
+        number: required_slot(action)?,
         node: name.to_owned(),
         uid: node.uid.clone(),
     })
 }
 
-/// A step of a node.
+/// A planned action for one node, with the state that is needed to execute the action.
 struct NodeTransition<'a> {
     node: api_writes::DecidedNode<'a>,
     action: &'a PlanAction,
     spec: &'a UpdateManagerSpec,
     plans: &'a BTreeMap<String, ReleasedPlan>,
-    /// Request that the node has now: another one may have come since.
+    /// The request that is currently in the node's request annotation, if any. This request may be
+    /// newer than the request in the transaction.
     request: Option<&'a NodeRequest>,
     now: Timestamp,
 }
 
-/// Result of a node's transition.
+/// The result of executing the planned action for one node.
 struct TransitionResult {
     node: String,
     result: Result<Option<UpdateEvent>>,
-    look: Option<DrainObservation>,
+    observation: Option<DrainObservation>,
     job: Option<JobObservation>,
     drain: Option<(TransactionId, DrainSession)>,
 }
 
 impl NodeTransition<'_> {
-    /// The node's spec with another transaction.
+    /// Returns a copy of the spec of the node's `NodeUpdate` with the given transaction.
     fn spec_with(&self, transaction: Option<UpdateTransaction>) -> NodeUpdateSpec {
         NodeUpdateSpec {
             transaction,
@@ -736,19 +754,20 @@ impl NodeTransition<'_> {
         }
     }
 
-    /// Plan that the node's update carries out.
+    /// Returns the upgrade Plan that the node's update executes, if any.
     fn plan_run(&self) -> Option<&PlanRun> {
         self.node.spec.transaction.as_ref()?.plan.as_ref()
     }
 
-    /// Rules for taking pods off the node: a Plan has its own.
+    /// Returns the drain settings for the node. The settings of an upgrade Plan take precedence.
     fn drain_settings(&self) -> &DrainSettings {
         self.plan_run()
             .and_then(|run| run.drain.as_ref())
             .unwrap_or(&self.spec.drain)
     }
 
-    /// Looks at the Job of the update's Plan, which is made where it is not there.
+    /// Creates the Job of the update's upgrade Plan if the Job does not exist, and returns the
+    /// state of the Job.
     async fn run_plan_job(
         &self,
         client: &kube::Client,
@@ -770,24 +789,27 @@ impl NodeTransition<'_> {
         })
     }
 
-    /// Starts an update. It has its lease, so that of two controllers one starts.
+    /// Starts a node's update by applying `nodeMetadataBefore` and writing the transaction to the
+    /// `NodeUpdate`. The node already holds an update slot, so only one of two competing
+    /// controllers gets this far.
     async fn start_update(
         &self,
         client: &kube::Client,
         transaction: &UpdateTransaction,
     ) -> Result<Option<UpdateEvent>> {
-        let marks = MarkChanges::default().with_marks(&self.spec.node_metadata_before);
-        let refused = api_writes::mark_node(client, self.node, &marks).await?;
+        let metadata = MetadataChanges::default().with_metadata(&self.spec.node_metadata_before);
+        let refused = api_writes::patch_node_metadata(client, self.node, &metadata).await?;
         let after = NodeUpdateSpec {
             download: None,
             ..self.spec_with(Some(transaction.clone()))
         };
-        let done = api_writes::write_spec(client, self.node, &after).await?;
-        Ok((done == WriteResult::Written)
+        let result = api_writes::write_spec(client, self.node, &after).await?;
+        Ok((result == WriteResult::Written)
             .then(|| events::update_started(self.node.node, transaction).with_refusal(refused)))
     }
 
-    /// Requests a download from the update agent. `None` withdraws the request.
+    /// Writes a package download request for the update agent to the node's `NodeUpdate`. `None`
+    /// withdraws the request.
     async fn set_download(
         &self,
         client: &kube::Client,
@@ -797,8 +819,8 @@ impl NodeTransition<'_> {
             download: request.cloned(),
             ..self.node.spec.clone()
         };
-        let done = api_writes::write_spec(client, self.node, &after).await?;
-        if let (Some(request), WriteResult::Written) = (request, done) {
+        let result = api_writes::write_spec(client, self.node, &after).await?;
+        if let (Some(request), WriteResult::Written) = (request, result) {
             tracing::info!(
                 node = self.node.node,
                 download = %request.id,
@@ -809,7 +831,8 @@ impl NodeTransition<'_> {
         Ok(None)
     }
 
-    /// Withdraws a failed download and sets the backoff, in one write.
+    /// Removes the request for a failed package download from the node's `NodeUpdate` and sets the
+    /// backoff, in one write.
     async fn fail_download(
         &self,
         client: &kube::Client,
@@ -822,28 +845,28 @@ impl NodeTransition<'_> {
             retry: Some(retry.clone()),
             ..before.clone()
         };
-        let done = api_writes::write_spec(client, self.node, &after).await?;
-        if done == WriteResult::Stale {
+        let result = api_writes::write_spec(client, self.node, &after).await?;
+        if result == WriteResult::Stale {
             return Ok(None);
         }
         Ok(events::download_failed(self.node.node, before, failure))
     }
 
-    async fn carry_out(
+    async fn execute(
         self,
         client: &kube::Client,
         drain: Option<(TransactionId, DrainSession)>,
     ) -> TransitionResult {
-        // a namesake is left alone
+        // Pass the UID, so that a recreated node with the same name is not changed.
         let (node, uid) = (self.node.node.to_owned(), Some(self.node.uid));
-        let (mut look, mut job, mut kept) = (None, None, None);
+        let (mut observation, mut job, mut drain_session) = (None, None, None);
         let result = match (self.action, &self.node.spec.transaction) {
             (PlanAction::ObservePods, _) => {
                 match drain_check::observe_pods(client, &node, self.spec, self.drain_settings())
                     .await
                 {
                     Ok(found) => {
-                        look = Some(found);
+                        observation = Some(found);
                         Ok(None)
                     }
                     Err(e) => Err(Error::failed(format!(
@@ -855,8 +878,8 @@ impl NodeTransition<'_> {
             (PlanAction::Evict, Some(transaction)) => {
                 match self.evict_pods(client, transaction, drain).await {
                     Ok((found, session)) => {
-                        look = Some(found);
-                        kept = Some((transaction.id.clone(), session));
+                        observation = Some(found);
+                        drain_session = Some((transaction.id.clone(), session));
                         Ok(None)
                     }
                     Err(e) => Err(e),
@@ -865,7 +888,8 @@ impl NodeTransition<'_> {
             (PlanAction::RunJob(template), Some(transaction)) => {
                 match hook_jobs::run_job(client, &node, transaction, template).await {
                     Ok(found) => {
-                        let event = events::release_job_failed(&node, transaction, &found.state);
+                        let event =
+                            events::post_update_job_failed(&node, transaction, &found.state);
                         job = Some(found);
                         Ok(event)
                     }
@@ -890,19 +914,21 @@ impl NodeTransition<'_> {
             (PlanAction::FailDownload { failure, retry }, _) => {
                 self.fail_download(client, failure, retry).await
             }
-            (PlanAction::Cordon, _) => k3s::cordon_node(client, &node, uid, CORDONED_FOR)
+            (PlanAction::Cordon, _) => k3s::cordon_node(client, &node, uid, UPDATE_CORDON_REASON)
                 .await
                 .map(|_| None),
-            (PlanAction::Uncordon, _) => k3s::uncordon_for(client, &node, uid, CORDONED_FOR)
-                .await
-                .map(|_| None),
+            (PlanAction::Uncordon, _) => {
+                k3s::uncordon_for(client, &node, uid, UPDATE_CORDON_REASON)
+                    .await
+                    .map(|_| None)
+            }
             (PlanAction::SetTransaction(after), Some(before)) => {
                 self.change_phase(client, before, after).await
             }
             (PlanAction::Finish { retry }, Some(transaction)) => {
                 self.finish_update(client, transaction, retry.clone()).await
             }
-            // the lease is all that a lock is
+            // Reacquiring a slot only creates the Lease, which `take_slots` has already done.
             (PlanAction::ReacquireSlot { .. }, _)
             | (
                 PlanAction::Evict
@@ -916,13 +942,14 @@ impl NodeTransition<'_> {
         TransitionResult {
             node,
             result,
-            look,
+            observation,
             job,
-            drain: kept,
+            drain: drain_session,
         }
     }
 
-    /// One round of the node's drain, which goes on with the session that there is.
+    /// Runs one round of the node's drain. Reuses the drain session of the same transaction, if
+    /// any.
     async fn evict_pods(
         &self,
         client: &kube::Client,
@@ -933,8 +960,9 @@ impl NodeTransition<'_> {
         let mut session = if let Some((_, session)) = known {
             session
         } else {
-            // the controller that noted the phase may have died before it put them on
-            self.put_marks_during(client, transaction).await?;
+            // The controller that recorded the phase may have exited before applying
+            // `nodeMetadataDuring`.
+            self.apply_metadata_during(client, transaction).await?;
             let needed = drain_check::needed_controllers(client, self.node.node)
                 .await
                 .map_err(|e| {
@@ -961,10 +989,10 @@ impl NodeTransition<'_> {
         after: &UpdateTransaction,
     ) -> Result<Option<UpdateEvent>> {
         let (node, mut after) = (self.node.node, after.clone());
-        let leaves = matches!(after.phase, Phase::PreparingDrain | Phase::Draining);
-        if leaves && after.overwritten_metadata.is_empty() {
-            let marks = &self.spec.node_metadata_during;
-            after.overwritten_metadata = mark_changes::find_overwritten(client, node, marks)
+        let is_draining = matches!(after.phase, Phase::PreparingDrain | Phase::Draining);
+        if is_draining && after.overwritten_metadata.is_empty() {
+            let metadata = &self.spec.node_metadata_during;
+            after.overwritten_metadata = metadata_changes::find_overwritten(client, node, metadata)
                 .await
                 .map_err(|e| {
                     Error::failed(format!(
@@ -975,41 +1003,42 @@ impl NodeTransition<'_> {
         }
         let mut refused = None;
         if after.phase == Phase::Finalizing {
-            let before = MarkChanges::restore(&std::mem::take(&mut after.overwritten_metadata));
-            refused = api_writes::mark_node(client, self.node, &before).await?;
+            let before = MetadataChanges::restore(&std::mem::take(&mut after.overwritten_metadata));
+            refused = api_writes::patch_node_metadata(client, self.node, &before).await?;
         }
-        let done =
+        let write =
             api_writes::write_spec(client, self.node, &self.spec_with(Some(after.clone()))).await?;
         tracing::info!(
             node,
             transaction = %after.id,
             from = %before.phase,
             to = %after.phase,
-            result = ?done,
+            result = ?write,
             "changing update phase"
         );
-        if done == WriteResult::Stale {
+        if write == WriteResult::Stale {
             return Ok(None);
         }
-        if leaves {
-            refused = self.put_marks_during(client, &after).await?;
+        if is_draining {
+            refused = self.apply_metadata_during(client, &after).await?;
         }
         Ok(events::update_failed(node, before, &after)
-            .or_else(|| events::left_undrained(node, before, &after))
-            .or_else(|| refused.map(|why| events::not_marked(node, &after, &why))))
+            .or_else(|| events::drain_incomplete(node, before, &after))
+            .or_else(|| refused.map(|error| events::metadata_rejected(node, &after, &error))))
     }
 
-    /// Puts `nodeMetadataDuring` on the node, if it was noted what they take the place of.
-    async fn put_marks_during(
+    /// Applies `nodeMetadataDuring` to the node, limited to the keys whose previous values were
+    /// recorded. Returns the API server's message if the change is rejected.
+    async fn apply_metadata_during(
         &self,
         client: &kube::Client,
         transaction: &UpdateTransaction,
     ) -> Result<Option<String>> {
-        let marks = MarkChanges::overwrite(
+        let metadata = MetadataChanges::overwrite(
             &transaction.overwritten_metadata,
             &self.spec.node_metadata_during,
         );
-        api_writes::mark_node(client, self.node, &marks).await
+        api_writes::patch_node_metadata(client, self.node, &metadata).await
     }
 
     async fn finish_update(
@@ -1018,59 +1047,67 @@ impl NodeTransition<'_> {
         transaction: &UpdateTransaction,
         retry: Option<UpdateBackoff>,
     ) -> Result<Option<UpdateEvent>> {
-        // somebody may have taken the cordon off, and left the annotation
-        k3s::uncordon_for(client, self.node.node, Some(self.node.uid), CORDONED_FOR).await?;
-        let order = self.order_marks(transaction);
-        let mut refused = api_writes::mark_node(client, self.node, &order).await?;
+        // A user may have uncordoned the node without removing the cordon annotation.
+        k3s::uncordon_for(
+            client,
+            self.node.node,
+            Some(self.node.uid),
+            UPDATE_CORDON_REASON,
+        )
+        .await?;
+        let completion = self.completion_metadata(transaction);
+        let mut refused = api_writes::patch_node_metadata(client, self.node, &completion).await?;
         let mut retry = retry;
-        if let (Some(_), Some(why)) = (&transaction.plan, &refused) {
-            // without its label it would be due again at once
-            retry = retry.or_else(|| Some(self.unmarked_backoff(why)));
+        if let (Some(_), Some(error)) = (&transaction.plan, &refused) {
+            // Without the label, the upgrade Plan would be due again immediately.
+            retry = retry.or_else(|| Some(self.label_failure_backoff(error)));
         }
         if transaction.failure.is_none() {
-            let mut marks = MarkChanges::default().with_marks(&self.spec.node_metadata_after);
+            let mut metadata =
+                MetadataChanges::default().with_metadata(&self.spec.node_metadata_after);
             let labels = transaction.plan.iter().flat_map(|run| &run.labels);
             let labels = labels.map(|(name, value)| (name.clone(), Some(value.clone())));
-            marks.labels.extend(labels);
-            let others = api_writes::mark_node(client, self.node, &marks).await?;
-            refused = refused.or(others);
+            metadata.labels.extend(labels);
+            let rejected = api_writes::patch_node_metadata(client, self.node, &metadata).await?;
+            refused = refused.or(rejected);
         }
         let after = self.node.spec.after_update(retry);
-        let done = api_writes::write_spec(client, self.node, &after).await?;
-        let over = if done == WriteResult::Written {
-            events::update_over(self.node.node, transaction, self.now)
+        let result = api_writes::write_spec(client, self.node, &after).await?;
+        let event = if result == WriteResult::Written {
+            events::update_succeeded(self.node.node, transaction, self.now)
         } else {
             None
         };
-        Ok(over.map(|over| over.with_refusal(refused)))
+        Ok(event.map(|event| event.with_refusal(refused)))
     }
 
-    /// Changes of the node's marks that say that its Plan or request is over.
-    fn order_marks(&self, transaction: &UpdateTransaction) -> MarkChanges {
-        let mut marks = MarkChanges::default();
+    /// Returns the label and annotation changes that mark the node's upgrade Plan or request as
+    /// finished.
+    fn completion_metadata(&self, transaction: &UpdateTransaction) -> MetadataChanges {
+        let mut metadata = MetadataChanges::default();
         if transaction.failure.is_none()
             && let Some(run) = &transaction.plan
         {
-            marks
+            metadata
                 .labels
                 .insert(node_label(&run.name), Some(run.hash.clone()));
         }
         if transaction.request.is_some() && self.request == transaction.request.as_ref() {
-            let done = (names::REQUEST_ANNOTATION.to_owned(), None);
-            marks.annotations.extend([done]);
+            let removal = (names::REQUEST_ANNOTATION.to_owned(), None);
+            metadata.annotations.extend([removal]);
         }
-        marks
+        metadata
     }
 
-    /// Backoff of a Plan whose label the API refused.
-    fn unmarked_backoff(&self, why: &str) -> UpdateBackoff {
+    /// Returns the backoff for an upgrade Plan whose node label the API server rejected.
+    fn label_failure_backoff(&self, error: &str) -> UpdateBackoff {
         UpdateBackoff {
             failure: UpdateFailure {
                 reason: Reason::PlanFailed,
-                message: format!("cannot set the label of the upgrade Plan on the node: {why}"),
+                message: format!("cannot set the label of the upgrade Plan on the node: {error}"),
                 at: Time(self.now),
             },
-            not_before: Time(self.now + UNMARKED),
+            not_before: Time(self.now + LABEL_RETRY_DELAY),
             failure_count: 1,
         }
     }

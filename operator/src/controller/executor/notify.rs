@@ -1,44 +1,48 @@
-//! Somebody is notified. Nothing waits for that, and a failure is only logged.
+//! Sends notifications about updates. Delivery runs in the background, and failures are only
+//! logged.
 
 use std::time::Duration;
 
+use cluster::json::lenient;
+use engine::RetryPolicy;
 use http::{HeaderName, HeaderValue};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::Api;
 use reqwest::Url;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 use updates::api::{Notice, NotifySettings};
 use updates::{CaBundle, NotifyValues, WebUrl, names};
 
 use super::http_client::http_client;
 use super::notify_url::{ServiceRequest, parse_service_url};
 
-/// The Secret that has the webhook's address.
-const SECRET: &str = "smartup-notify";
-/// The key that it is in.
-const URL: &str = "url";
-/// Name that errors have for the address, which is a secret.
-const ADDRESS: &str = "the URL in Secret smartup-notify";
-/// Number of bytes of an answer that are looked at.
-const MOST: usize = 64 * 1024;
-/// Pauses before the second and later tries.
-const PAUSES: [Duration; 3] = [
+/// The name of the Secret that contains the webhook URL.
+const SECRET_NAME: &str = "smartup-notify";
+/// The key of the webhook URL in the Secret.
+const URL_KEY: &str = "url";
+/// The text that replaces the webhook URL in error messages, because the URL is confidential.
+const URL_PLACEHOLDER: &str = "the URL in Secret smartup-notify";
+/// The number of bytes after which the controller stops reading the response to a notification.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+/// The delays before the retries of a notification whose delivery failed with a transient error.
+const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(2),
     Duration::from_secs(10),
     Duration::from_secs(60),
 ];
 
-/// Update that somebody is notified of.
+/// The update event that a notification reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NotifiedUpdate {
-    pub(super) what: Notice,
+    pub(super) notice: Notice,
     pub(super) node: String,
     pub(super) message: String,
     pub(super) transaction: String,
 }
 
-/// A request that notifies somebody.
+/// An HTTP request that delivers a notification.
 #[derive(Debug)]
 struct NotifyRequest {
     url: Url,
@@ -47,25 +51,27 @@ struct NotifyRequest {
     body: String,
 }
 
-/// The requests for what happened: `address` is a webhook's, or a service's in shoutrrr's form.
+/// Builds the HTTP requests for a notification. `address` is a webhook URL or a shoutrrr service
+/// URL.
 fn build_requests(
     address: &str,
     notify: &NotifySettings,
-    told: &NotifiedUpdate,
+    update: &NotifiedUpdate,
 ) -> Result<Vec<NotifyRequest>, String> {
     if address.parse::<WebUrl>().is_ok() {
-        let url = Url::parse(address).map_err(|e| format!("{ADDRESS} is invalid: {e}"))?;
+        let url = Url::parse(address).map_err(|e| format!("{URL_PLACEHOLDER} is invalid: {e}"))?;
         return Ok(vec![NotifyRequest {
             url,
             headers: Vec::new(),
             content_type: "application/json".into(),
-            body: webhook_body(notify, told),
+            body: webhook_body(notify, update),
         }]);
     }
-    let services = parse_service_url(address).map_err(|why| format!("{ADDRESS} {why}"))?;
+    let services =
+        parse_service_url(address).map_err(|reason| format!("{URL_PLACEHOLDER} {reason}"))?;
     let message = match &notify.template {
-        Some(template) => template.render_text(told.values(&told.what.to_string())),
-        None => told.message(),
+        Some(template) => template.render_text(update.values(&update.notice.to_string())),
+        None => update.message(),
     };
     Ok(services
         .into_iter()
@@ -73,7 +79,7 @@ fn build_requests(
         .collect())
 }
 
-/// Request that brings a message to a service.
+/// Builds the HTTP request that delivers `message` to a chat service.
 fn service_request(service: ServiceRequest, message: &str) -> NotifyRequest {
     NotifyRequest {
         content_type: service.content_type().to_owned(),
@@ -84,7 +90,7 @@ fn service_request(service: ServiceRequest, message: &str) -> NotifyRequest {
 }
 
 impl NotifiedUpdate {
-    /// The message without a template.
+    /// Returns the default notification text, which is used if no template is configured.
     fn message(&self) -> String {
         format!("smart updates: {}: {}", self.node, self.message)
     }
@@ -99,54 +105,60 @@ impl NotifiedUpdate {
     }
 }
 
-/// The body that a webhook gets.
-fn webhook_body(notify: &NotifySettings, told: &NotifiedUpdate) -> String {
+/// Returns the JSON body for a webhook, from the template if a template is configured.
+fn webhook_body(notify: &NotifySettings, update: &NotifiedUpdate) -> String {
     match &notify.template {
-        Some(template) => template.render_json(told.values(&told.what.to_string())),
-        None => json!({ "text": told.message() }).to_string(),
+        Some(template) => template.render_json(update.values(&update.notice.to_string())),
+        None => json!({ "text": update.message() }).to_string(),
     }
 }
 
-/// Reason why it was not delivered. The address holds a secret, so no error names it.
+/// The reason why a notification was not delivered. The message never contains the webhook URL,
+/// which is confidential.
 #[derive(Debug, PartialEq)]
 enum DeliveryFailure {
-    /// The delivery may work later.
+    /// The delivery of the notification failed, but a retry may succeed. The value is the error
+    /// message.
     Transient(String),
-    /// The delivery will never work.
+    /// The delivery of the notification failed, and a retry cannot succeed. The value is the error
+    /// message.
     Permanent(String),
 }
 
-/// The address, from its Secret.
+/// Reads the notification URL from the Secret `smartup-notify`.
 async fn notify_address(client: &Client) -> Result<String, DeliveryFailure> {
     let secret = Api::<Secret>::namespaced(client.clone(), names::NAMESPACE)
-        .get_opt(SECRET)
+        .get_opt(SECRET_NAME)
         .await;
     let secret = secret.map_err(|e| {
         DeliveryFailure::Transient(format!(
-            "cannot read Secret {SECRET}: {}",
+            "cannot read Secret {SECRET_NAME}: {}",
             k3s::describe_api_error(&e)
         ))
     })?;
-    let value = secret.and_then(|s| s.data?.remove(URL)).ok_or_else(|| {
-        DeliveryFailure::Permanent(format!(
-            "Secret {SECRET} does not exist or has no key {URL}"
-        ))
-    })?;
+    let value = secret
+        .and_then(|s| s.data?.remove(URL_KEY))
+        .ok_or_else(|| {
+            DeliveryFailure::Permanent(format!(
+                "Secret {SECRET_NAME} does not exist or has no key {URL_KEY}"
+            ))
+        })?;
     let text = String::from_utf8(value.0)
-        .map_err(|_| DeliveryFailure::Permanent(format!("{ADDRESS} is not valid UTF-8")))?;
+        .map_err(|_| DeliveryFailure::Permanent(format!("{URL_PLACEHOLDER} is not valid UTF-8")))?;
     Ok(text.trim().to_owned())
 }
 
-/// Sends what is to be said, and counts in `delivered` what has arrived: another try goes on there.
+/// Sends the requests of a notification, and counts the successful requests in `delivered`. A retry
+/// skips the requests that were already delivered.
 async fn send_notification(
     client: &Client,
     http: &reqwest::Client,
     notify: &NotifySettings,
-    told: &NotifiedUpdate,
+    update: &NotifiedUpdate,
     delivered: &mut usize,
 ) -> Result<(), DeliveryFailure> {
     let address = notify_address(client).await?;
-    let requests = build_requests(&address, notify, told).map_err(DeliveryFailure::Permanent)?;
+    let requests = build_requests(&address, notify, update).map_err(DeliveryFailure::Permanent)?;
     for request in requests.into_iter().skip(*delivered) {
         send_request(http, request).await?;
         *delivered += 1;
@@ -165,8 +177,8 @@ async fn send_request(
         .body(request.body)
         .send()
         .await;
-    let mut answer = sent.map_err(unreachable_failure)?;
-    match answer.status() {
+    let mut response = sent.map_err(unreachable_failure)?;
+    match response.status() {
         status if status.is_success() => {}
         status if status.is_server_error() || status.as_u16() == 429 => {
             return Err(DeliveryFailure::Transient(format!(
@@ -180,75 +192,81 @@ async fn send_request(
         }
     }
     let mut body = Vec::new();
-    while body.len() < MOST {
-        let Ok(Some(part)) = answer.chunk().await else {
+    while body.len() < MAX_RESPONSE_BYTES {
+        let Ok(Some(part)) = response.chunk().await else {
             break;
         };
         body.extend_from_slice(&part);
     }
-    refusal_of(&body).map_or(Ok(()), |why| {
+    rejection_reason(&body).map_or(Ok(()), |reason| {
         Err(DeliveryFailure::Permanent(format!(
-            "the service rejected the notification: {why}"
+            "the service rejected the notification: {reason}"
         )))
     })
 }
 
-/// Failure of a request that got no answer, without its URL, which is a secret.
+/// Converts a transport error to a transient failure. The message omits the confidential URL.
 fn unreachable_failure(e: reqwest::Error) -> DeliveryFailure {
     DeliveryFailure::Transient(format!(
         "cannot reach the webhook: {}",
-        deepest_cause(&e.without_url())
+        root_cause(&e.without_url())
     ))
 }
 
-/// Reason why a service refuses what it answers with 200, as Slack's API does: `"ok": false`.
-fn refusal_of(body: &[u8]) -> Option<String> {
-    let answer: Value = serde_json::from_slice(body).ok()?;
-    (answer["ok"] == false).then(|| {
-        answer["error"]
-            .as_str()
-            .unwrap_or("no reason reported")
-            .to_owned()
-    })
+/// The response body of a notification service.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ServiceResponse {
+    #[serde(deserialize_with = "lenient")]
+    ok: Option<bool>,
+    #[serde(deserialize_with = "lenient")]
+    error: Option<String>,
 }
 
-/// The deepest cause: those above may name the address.
-fn deepest_cause(error: &reqwest::Error) -> String {
-    let mut deepest: &(dyn std::error::Error + 'static) = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
+/// Returns the error from a response body that contains `"ok": false`. The Slack API rejects
+/// messages this way, with HTTP status 200.
+fn rejection_reason(body: &[u8]) -> Option<String> {
+    let ServiceResponse { ok, error } = serde_json::from_slice(body).ok()?;
+    (ok == Some(false)).then(|| error.unwrap_or_else(|| "no reason reported".to_owned()))
+}
+
+/// Returns the message of the root cause of `error`. The outer errors may contain the URL.
+fn root_cause(error: &reqwest::Error) -> String {
+    let mut cause: &(dyn std::error::Error + 'static) = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    deepest.to_string()
+    cause.to_string()
 }
 
-/// Sends a notification to the webhook, if one is configured. `authorities` are trusted beside
-/// Mozilla's.
+/// Sends a notification if the settings select the event, and retries transient failures. The CAs
+/// in `ca_bundle` are trusted in addition to the Mozilla root CAs.
 pub(super) async fn notify_in_background(
     client: Client,
-    authorities: Option<CaBundle>,
+    ca_bundle: Option<CaBundle>,
     notify: NotifySettings,
-    told: NotifiedUpdate,
+    update: NotifiedUpdate,
 ) {
-    if !notify.wants(told.what) {
+    if !notify.is_enabled_for(update.notice) {
         return;
     }
-    let unheard =
-        |why: String| tracing::warn!(node = told.node, "cannot send a notification: {why}");
-    let http = match http_client(authorities.as_ref()) {
+    let log_failure =
+        |reason: String| tracing::warn!(node = update.node, "cannot send a notification: {reason}");
+    let http = match http_client(ca_bundle.as_ref()) {
         Ok(http) => http,
-        Err(e) => return unheard(e.chain()),
+        Err(e) => return log_failure(e.chain()),
     };
-    let mut pauses = PAUSES.into_iter();
-    let mut delivered = 0;
-    loop {
-        let sent = send_notification(&client, &http, &notify, &told, &mut delivered).await;
-        match (sent, pauses.next()) {
-            (Ok(()), _) => return,
-            (Err(DeliveryFailure::Transient(_)), Some(pause)) => tokio::time::sleep(pause).await,
-            (Err(DeliveryFailure::Transient(why) | DeliveryFailure::Permanent(why)), _) => {
-                return unheard(why);
-            }
-        }
+    let (client, http, notify, update) = (&client, &http, &notify, &update);
+    let attempt = move |mut delivered: usize| async move {
+        let sent = send_notification(client, http, notify, update, &mut delivered).await;
+        (delivered, sent)
+    };
+    let is_transient = |failure: &DeliveryFailure| matches!(failure, DeliveryFailure::Transient(_));
+    let sent = RetryPolicy::after_delays(RETRY_DELAYS)
+        .run_with_state(0, attempt, is_transient, |_: &DeliveryFailure| {})
+        .await;
+    if let Err(DeliveryFailure::Transient(reason) | DeliveryFailure::Permanent(reason)) = sent {
+        log_failure(reason);
     }
 }
 
@@ -256,12 +274,12 @@ pub(super) async fn notify_in_background(
 mod tests {
     use fake_api::FakeApi;
 
-    use super::super::http_client::tests::{install_provider, served};
+    use super::super::http_client::tests::{install_provider, serve_responses};
     use super::*;
 
-    fn told() -> NotifiedUpdate {
+    fn update() -> NotifiedUpdate {
         NotifiedUpdate {
-            what: Notice::Failed,
+            notice: Notice::Failed,
             node: "h1".into(),
             message: "\"web\" is kept".into(),
             transaction: "00".into(),
@@ -276,32 +294,36 @@ mod tests {
     }
 
     #[test]
-    fn slacks_form_or_ones_own() {
+    fn the_webhook_body_uses_the_slack_format_or_the_template() {
         assert_eq!(
-            webhook_body(&notify(None), &told()),
+            webhook_body(&notify(None), &update()),
             r#"{"text":"smart updates: h1: \"web\" is kept"}"#
         );
-        let own =
+        let template =
             r#"{"event": "{{ event }}", "text": "{{ node }}: {{ message }} ({{ transaction }})"}"#;
         assert_eq!(
-            webhook_body(&notify(Some(own)), &told()),
+            webhook_body(&notify(Some(template)), &update()),
             r#"{"event": "failed", "text": "h1: \"web\" is kept (00)"}"#
         );
     }
 
     #[tokio::test]
-    async fn the_address_comes_from_the_secret_and_is_in_no_error() {
-        let (url, asked) = served(vec![
+    async fn reads_the_url_from_the_secret_and_omits_it_from_errors() {
+        let (url, received) = serve_responses(vec![
             (200, "ok".into()),
             (500, String::new()),
             (404, String::new()),
         ])
         .await;
         install_provider();
-        let (api, web) = (FakeApi::default(), http_client(None).unwrap());
-        let secret = format!("/api/v1/namespaces/{}/secrets/{SECRET}", names::NAMESPACE);
-        let send =
-            async || send_notification(&api.client(), &web, &notify(None), &told(), &mut 0).await;
+        let (api, http) = (FakeApi::default(), http_client(None).unwrap());
+        let secret = format!(
+            "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
+            names::NAMESPACE
+        );
+        let send = async || {
+            send_notification(&api.client(), &http, &notify(None), &update(), &mut 0).await
+        };
         assert_eq!(
             send().await,
             Err(DeliveryFailure::Permanent(
@@ -314,14 +336,14 @@ mod tests {
             api.put(&secret, json!({ "data": { "url": value } }));
         };
         put("nonsense s3cret");
-        let why = format!("{:?}", send().await);
+        let reason = format!("{:?}", send().await);
         assert!(
-            why.starts_with("Err(Permanent") && !why.contains("s3cret"),
-            "{why}"
+            reason.starts_with("Err(Permanent") && !reason.contains("s3cret"),
+            "{reason}"
         );
         put(&format!("{url}/hooks/s3cret\n"));
         assert_eq!(send().await, Ok(()));
-        let request = asked.lock().unwrap()[0].clone();
+        let request = received.lock().unwrap()[0].clone();
         assert!(
             request.starts_with("POST /hooks/s3cret ")
                 && request.contains("content-type: application/json"),
@@ -339,31 +361,34 @@ mod tests {
                 "the webhook returned HTTP 404 Not Found".into()
             ))
         );
-        let why = format!("{:?}", send().await);
+        let reason = format!("{:?}", send().await);
         assert!(
-            why.starts_with("Err(Transient") && !why.contains("s3cret"),
-            "{why}"
+            reason.starts_with("Err(Transient") && !reason.contains("s3cret"),
+            "{reason}"
         );
     }
 
     #[tokio::test]
-    async fn a_service_gets_the_message_in_its_own_form_and_may_refuse_it() {
-        let (url, asked) = served(vec![
+    async fn uses_the_service_format_and_detects_a_rejection() {
+        let (url, received) = serve_responses(vec![
             (200, r#"{"ok": true}"#.into()),
             (200, r#"{"ok": false, "error": "channel_not_found"}"#.into()),
         ])
         .await;
         install_provider();
-        let (api, web) = (FakeApi::default(), http_client(None).unwrap());
-        let secret = format!("/api/v1/namespaces/{}/secrets/{SECRET}", names::NAMESPACE);
+        let (api, http) = (FakeApi::default(), http_client(None).unwrap());
+        let secret = format!(
+            "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
+            names::NAMESPACE
+        );
         let address = format!("generic+{url}/hook?template=json&messagekey=text");
         let value = serde_json::to_value(k8s_openapi::ByteString(address.into())).unwrap();
         api.put(&secret, json!({ "data": { "url": value } }));
         let template = notify(Some("{{ node }}: {{ message }}"));
         let send =
-            async || send_notification(&api.client(), &web, &template, &told(), &mut 0).await;
+            async || send_notification(&api.client(), &http, &template, &update(), &mut 0).await;
         assert_eq!(send().await, Ok(()));
-        let request = asked.lock().unwrap()[0].clone();
+        let request = received.lock().unwrap()[0].clone();
         assert!(
             request.starts_with("POST /hook ")
                 && request.ends_with(r#"{"text":"h1: \"web\" is kept"}"#),

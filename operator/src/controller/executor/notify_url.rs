@@ -1,8 +1,8 @@
-//! Addresses of chat services in the URL form of shoutrrr, which kured's `--notify-url` takes:
-//! `slack://…`, `telegram://…`. Pure: an address becomes the requests that carry a message.
+//! Converts shoutrrr service URLs, such as `slack://…` and `telegram://…`, to HTTP requests. kured
+//! accepts the same URLs in `--notify-url`. This module does no I/O.
 //!
-//! The forms are those of shoutrrr 0.8 (its documentation, "Services"), which kured 1.23 uses. What
-//! they say of a message's looks (colours, icons, titles) is left out.
+//! The formats follow the "Services" documentation of shoutrrr 0.8, which kured 1.23 uses. Most
+//! parameters for the appearance of a message (colors, icons, titles) are not supported.
 
 use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue};
@@ -10,11 +10,11 @@ use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use serde_json::{Map, Value, json};
 
-/// Services that are understood.
+/// The supported shoutrrr notification services, as listed in error messages.
 const SERVICES: &str =
     "discord, generic, googlechat, gotify, mattermost, ntfy, rocketchat, slack, teams or telegram";
 
-/// A request that carries a message to a service.
+/// An HTTP request that delivers a message to a chat service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServiceRequest {
     pub(super) url: Url,
@@ -22,25 +22,26 @@ pub(super) struct ServiceRequest {
     body: ServiceBody,
 }
 
-/// Form in which a service takes a message.
+/// The body format that a chat service expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ServiceBody {
-    /// JSON that has the message in this field, beside others.
+    /// A notification body that is a JSON object. The values are the name of the message field and
+    /// the additional fields.
     Json(String, Map<String, Value>),
-    /// The message itself, of this type.
-    Whole(String),
+    /// A notification body that consists of the unmodified message. The value is the content type.
+    Raw(String),
 }
 
 impl ServiceRequest {
-    /// Type of the body.
+    /// Returns the content type of the request to the chat service.
     pub(super) fn content_type(&self) -> &str {
         match &self.body {
             ServiceBody::Json(..) => "application/json",
-            ServiceBody::Whole(content_type) => content_type,
+            ServiceBody::Raw(content_type) => content_type,
         }
     }
 
-    /// The body, with this message.
+    /// Returns the body of the request that delivers `message` to the chat service.
     pub(super) fn body(&self, message: &str) -> String {
         match &self.body {
             ServiceBody::Json(field, fields) => {
@@ -48,15 +49,15 @@ impl ServiceRequest {
                 fields.insert(field.clone(), message.into());
                 Value::Object(fields).to_string()
             }
-            ServiceBody::Whole(_) => message.to_owned(),
+            ServiceBody::Raw(_) => message.to_owned(),
         }
     }
 }
 
-/// Reads the address of a service.
+/// Parses a shoutrrr service URL into the requests that deliver a message.
 ///
 /// # Errors
-/// What is wrong with it, without the address, which holds a secret.
+/// Fails if the URL is invalid or unsupported. The error omits the URL, which contains a secret.
 pub(super) fn parse_service_url(address: &str) -> Result<Vec<ServiceRequest>, String> {
     let url = Url::parse(address).map_err(|e| format!("is invalid: {e}"))?;
     let scheme = url.scheme();
@@ -70,7 +71,7 @@ pub(super) fn parse_service_url(address: &str) -> Result<Vec<ServiceRequest>, St
         "rocketchat" => parts.rocketchat(),
         "slack" => parts.slack(),
         "teams" => parts.teams(),
-        "telegram" => return parts.telegram().ok_or_else(|| misformed(scheme)),
+        "telegram" => return parts.telegram().ok_or_else(|| malformed_error(scheme)),
         "generic" | "generic+https" | "generic+http" => return Ok(vec![parts.generic()?]),
         _ => {
             return Err(format!(
@@ -79,19 +80,21 @@ pub(super) fn parse_service_url(address: &str) -> Result<Vec<ServiceRequest>, St
             ));
         }
     };
-    found.map(|one| vec![one]).ok_or_else(|| misformed(scheme))
+    found
+        .map(|request| vec![request])
+        .ok_or_else(|| malformed_error(scheme))
 }
 
-fn misformed(service: &str) -> String {
+fn malformed_error(service: &str) -> String {
     format!("does not match the shoutrrr URL format for {service}")
 }
 
-/// An address, taken apart.
+/// The components of a shoutrrr service URL.
 struct ServiceUrl<'u> {
     url: &'u Url,
     user: String,
     password: Option<String>,
-    /// With its port.
+    /// The host of the shoutrrr service URL, including the port if the URL has a port.
     host: String,
     path: Vec<&'u str>,
 }
@@ -114,28 +117,28 @@ impl<'u> ServiceUrl<'u> {
         }
     }
 
-    /// Value of a parameter; names are compared without regard to case.
+    /// Returns the value of a query parameter. The name is case-insensitive.
     fn parameter(&self, name: &str) -> Option<String> {
         let mut all = self.url.query_pairs();
         all.find(|(key, _)| key.eq_ignore_ascii_case(name))
             .map(|(_, value)| value.into_owned())
     }
 
-    fn is_on(&self, name: &str) -> bool {
+    fn is_enabled(&self, name: &str) -> bool {
         let value = self.parameter(name).unwrap_or_default().to_lowercase();
         matches!(value.as_str(), "yes" | "true" | "1" | "on")
     }
 
-    /// `http` where TLS is switched off.
+    /// Returns `http` if the parameter `disabletls` is enabled, and `https` otherwise.
     fn scheme(&self) -> &'static str {
-        if self.is_on("disabletls") {
+        if self.is_enabled("disabletls") {
             "http"
         } else {
             "https"
         }
     }
 
-    /// A request with JSON that has the message as `text`.
+    /// Builds a JSON request that has the message in the field `text`.
     fn text_request(url: &str, fields: Value) -> Option<ServiceRequest> {
         Self::json_request(url, "text", fields)
     }
@@ -152,16 +155,16 @@ impl<'u> ServiceUrl<'u> {
         })
     }
 
-    /// `discord://token@id`
+    /// Parses `discord://token@id`.
     fn discord(&self) -> Option<ServiceRequest> {
         let (id, token) = (&self.host, &self.user);
-        let whole = !id.is_empty() && !token.is_empty() && self.path.is_empty();
+        let is_valid = !id.is_empty() && !token.is_empty() && self.path.is_empty();
         let url = format!("https://discord.com/api/webhooks/{id}/{token}");
         let fields = json!({ "username": self.parameter("username") });
-        Self::json_request(&url, "content", fields).filter(|_| whole)
+        Self::json_request(&url, "content", fields).filter(|_| is_valid)
     }
 
-    /// `googlechat://chat.googleapis.com/v1/spaces/x/messages?key=y&token=z`
+    /// Parses `googlechat://chat.googleapis.com/v1/spaces/x/messages?key=y&token=z`.
     fn googlechat(&self) -> Option<ServiceRequest> {
         self.parameter("key")?;
         let mut url = Url::parse(&format!("https://{}", self.host)).ok()?;
@@ -170,7 +173,7 @@ impl<'u> ServiceUrl<'u> {
         Self::text_request(url.as_str(), json!({}))
     }
 
-    /// `gotify://host[:port][/path]/token`
+    /// Parses `gotify://host[:port][/path]/token`.
     fn gotify(&self) -> Option<ServiceRequest> {
         let (token, path) = self.path.split_last()?;
         let path = [path, &["message"]].concat().join("/");
@@ -182,18 +185,19 @@ impl<'u> ServiceUrl<'u> {
         Self::json_request(&url, "message", fields)
     }
 
-    /// `mattermost://[user@]host[:port]/token[/channel]`
+    /// Parses `mattermost://[user@]host[:port]/token[/channel]`.
     fn mattermost(&self) -> Option<ServiceRequest> {
         let (token, channel) = (self.path.first()?, self.path.get(1));
         let url = format!("{}://{}/hooks/{token}", self.scheme(), self.host);
         Self::text_request(&url, json!({ "username": self.user, "channel": channel }))
     }
 
-    /// `ntfy://[user:password@]host/topic`; its parameters are ntfy's own.
+    /// Parses `ntfy://[user:password@]host/topic`. Query parameters other than `scheme` and
+    /// `disabletls` are passed to ntfy.
     fn ntfy(&self) -> Option<ServiceRequest> {
         let topic = self.path.first()?;
-        let plain = self.parameter("scheme").is_some_and(|s| s == "http");
-        let scheme = if plain { "http" } else { self.scheme() };
+        let is_http = self.parameter("scheme").is_some_and(|s| s == "http");
+        let scheme = if is_http { "http" } else { self.scheme() };
         let mut url = Url::parse(&format!("{scheme}://{}/{topic}", self.host)).ok()?;
         url.set_username(self.url.username()).ok()?;
         url.set_password(self.url.password()).ok()?;
@@ -207,11 +211,11 @@ impl<'u> ServiceUrl<'u> {
         Some(ServiceRequest {
             url,
             headers: Vec::new(),
-            body: ServiceBody::Whole("text/plain; charset=utf-8".into()),
+            body: ServiceBody::Raw("text/plain; charset=utf-8".into()),
         })
     }
 
-    /// `rocketchat://[user@]host[:port]/token/token[/channel]`
+    /// Parses `rocketchat://[user@]host[:port]/token/token[/channel]`.
     fn rocketchat(&self) -> Option<ServiceRequest> {
         let (first, second) = (self.path.first()?, self.path.get(1)?);
         let channel = self.path.get(2).map(|channel| {
@@ -225,8 +229,8 @@ impl<'u> ServiceUrl<'u> {
         Self::text_request(&url, json!({ "username": self.user, "channel": channel }))
     }
 
-    /// `slack://[bot@]a/b/c` and `slack://hook:a-b-c@webhook` for a webhook,
-    /// `slack://xoxb:…@channel` for a bot's token.
+    /// Parses a webhook URL (`slack://[bot@]a/b/c` or `slack://hook:a-b-c@webhook`), or a URL with
+    /// a bot token (`slack://xoxb:…@channel`).
     fn slack(&self) -> Option<ServiceRequest> {
         if let [b, c] = self.path[..] {
             return Self::slack_webhook(&[&self.host, b, c], Some(&self.user));
@@ -245,14 +249,14 @@ impl<'u> ServiceUrl<'u> {
         Some(request)
     }
 
-    /// Request to a webhook of Slack's, by the three parts of its token.
+    /// Builds the request for a Slack webhook from the three parts of the webhook token.
     fn slack_webhook(parts: &[&str], user: Option<&str>) -> Option<ServiceRequest> {
         let [a, b, c] = parts else { return None };
         let url = format!("https://hooks.slack.com/services/{a}/{b}/{c}");
         Self::text_request(&url, json!({ "username": user }))
     }
 
-    /// `teams://group@tenant/id/owner?host=organization.webhook.office.com`
+    /// Parses `teams://group@tenant/id/owner?host=organization.webhook.office.com`.
     fn teams(&self) -> Option<ServiceRequest> {
         let (id, owner) = (self.path.first()?, self.path.get(1)?);
         let host = self.parameter("host")?;
@@ -261,13 +265,13 @@ impl<'u> ServiceUrl<'u> {
         Self::text_request(&url, json!({}))
     }
 
-    /// `telegram://token@telegram?chats=@channel,-100123`: a request for each chat.
+    /// Parses `telegram://token@telegram?chats=@channel,-100123` into one request per chat.
     fn telegram(&self) -> Option<Vec<ServiceRequest>> {
         let (bot, secret) = (&self.user, self.password.as_ref()?);
         let chats = self
             .parameter("chats")
             .or_else(|| self.parameter("channels"))?;
-        let silent = self.parameter("notification").is_some() && !self.is_on("notification");
+        let silent = self.parameter("notification").is_some() && !self.is_enabled("notification");
         let url = format!("https://api.telegram.org/bot{bot}:{secret}/sendMessage");
         let chats = chats.split(',').filter(|chat| !chat.is_empty());
         chats
@@ -276,9 +280,9 @@ impl<'u> ServiceUrl<'u> {
             .filter(|all| !all.is_empty())
     }
 
-    /// Request for one chat of Telegram's.
+    /// Builds the request for a single Telegram chat.
     fn telegram_chat(url: &str, chat: &str, silent: bool) -> Option<ServiceRequest> {
-        // a topic of a group stands behind its number
+        // The form `CHAT:TOPIC` selects a topic in a group.
         let (chat, topic) = match chat.split_once(':') {
             Some((chat, topic)) => (chat, topic.parse::<i64>().ok()),
             None => (chat, None),
@@ -289,13 +293,13 @@ impl<'u> ServiceUrl<'u> {
         Self::text_request(url, fields)
     }
 
-    /// `generic://host/path`, `generic+https://host/path`: any webhook. Without `template=json` it
-    /// gets the message as it is.
+    /// Parses the URL of a generic webhook (`generic://host/path` or `generic+https://host/path`).
+    /// Without `template=json`, the body is the unmodified message.
     fn generic(&self) -> Result<ServiceRequest, String> {
-        let bad = || misformed("generic");
-        let plain = self.url.scheme() == "generic+http" || self.is_on("disabletls");
-        let scheme = if plain { "http" } else { "https" };
-        let mut url = Url::parse(&format!("{scheme}://{}", self.host)).map_err(|_| bad())?;
+        let malformed = || malformed_error("generic");
+        let is_http = self.url.scheme() == "generic+http" || self.is_enabled("disabletls");
+        let scheme = if is_http { "http" } else { "https" };
+        let mut url = Url::parse(&format!("{scheme}://{}", self.host)).map_err(|_| malformed())?;
         url.set_path(self.url.path());
         let (mut headers, mut fields, mut query) = (Vec::new(), Map::new(), Vec::new());
         let (mut template, mut field) = (None, "message".to_owned());
@@ -303,8 +307,8 @@ impl<'u> ServiceUrl<'u> {
         for (key, value) in self.url.query_pairs() {
             let value = value.into_owned();
             if let Some(name) = key.strip_prefix('@') {
-                let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad())?;
-                headers.push((name, secret_header(&value).ok_or_else(bad)?));
+                let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| malformed())?;
+                headers.push((name, secret_header(&value).ok_or_else(malformed)?));
                 continue;
             }
             if let Some(name) = key.strip_prefix('$') {
@@ -329,7 +333,7 @@ impl<'u> ServiceUrl<'u> {
             url.query_pairs_mut().extend_pairs(query);
         }
         let body = match template.as_deref() {
-            None => ServiceBody::Whole(content_type),
+            None => ServiceBody::Raw(content_type),
             Some("json") => ServiceBody::Json(field, fields),
             Some(_) => return Err("sets a template other than json, which is not supported (use spec.notify.template \
                  instead)".into()),
@@ -338,12 +342,12 @@ impl<'u> ServiceUrl<'u> {
     }
 }
 
-/// A part of a URL without its percent-encoding.
+/// Decodes the percent-encoding of a URL component.
 fn percent_decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-/// A header that no log shows.
+/// Returns a header value that is marked as sensitive, so that logs omit the value.
 fn secret_header(value: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(value).ok()?;
     value.set_sensitive(true);
@@ -355,19 +359,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forms_of_shoutrrr() {
-        let said = |address: &str| match parse_service_url(address) {
+    fn parses_the_shoutrrr_url_formats() {
+        let describe = |address: &str| match parse_service_url(address) {
             Ok(requests) => {
-                let one = |r: &ServiceRequest| {
+                let describe_request = |r: &ServiceRequest| {
                     let header = |(name, value): &(HeaderName, HeaderValue)| {
                         format!(" {name}: {}", value.to_str().unwrap())
                     };
                     let headers: String = r.headers.iter().map(header).collect();
                     format!("{}{headers}\n    {}", r.url, r.body("\"hi\""))
                 };
-                requests.iter().map(one).collect::<Vec<_>>().join("\n  ")
+                requests
+                    .iter()
+                    .map(describe_request)
+                    .collect::<Vec<_>>()
+                    .join("\n  ")
             }
-            Err(why) => format!("the URL {why}"),
+            Err(reason) => format!("the URL {reason}"),
         };
         let all = [
             "slack://T0AAAAAAA/B0BBBBBBB/ccc",
@@ -391,7 +399,7 @@ mod tests {
             "smtp://user:s3cret@mail.example.com:587/?from=a&to=b",
             "nonsense",
         ];
-        let all = all.map(|address| format!("{address}\n  {}", said(address)));
+        let all = all.map(|address| format!("{address}\n  {}", describe(address)));
         insta::assert_snapshot!(all.join("\n"), @r##"
         slack://T0AAAAAAA/B0BBBBBBB/ccc
           https://hooks.slack.com/services/T0AAAAAAA/B0BBBBBBB/ccc
@@ -454,15 +462,15 @@ mod tests {
     }
 
     #[test]
-    fn no_error_names_the_secret() {
+    fn errors_omit_the_secret_in_the_url() {
         for address in [
             "slack://s3cret",
             "smtp://u:s3cret@h",
             "s3cret",
             "teams://s3cret@t/a",
         ] {
-            let why = parse_service_url(address).unwrap_err();
-            assert!(!why.contains("s3cret"), "{why}");
+            let reason = parse_service_url(address).unwrap_err();
+            assert!(!reason.contains("s3cret"), "{reason}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The Jobs of Plans, in the Plans' own namespace.
+//! Runs the Jobs of upgrade Plans. Each Job runs in the namespace of the Plan.
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
@@ -10,14 +10,15 @@ use updates::upgrade_plan::{ObservedPlan, PlanRun, PlanStage, plan_job};
 
 use super::hook_jobs::{ensure_job, job_state};
 
-/// Longest part of a Job's name before the transaction's ID, in characters: its pods have the name
-/// as a label.
-const LONGEST: usize = 46;
+/// The maximum number of characters before the transaction ID in a Job name. The length is limited
+/// because the Job name becomes a label value on the pods.
+const MAX_PREFIX_LEN: usize = 46;
 
-/// Creates the Job for the current phase of a Plan if the Job does not exist, and returns its state.
+/// Creates the Job of an upgrade Plan for the current phase of a node's update if the Job does not
+/// exist, and returns the state of the Job.
 ///
 /// # Errors
-/// When the API does not answer. What it refuses is a failure of the Job.
+/// Fails on a transient API error. Other API errors are returned as a failed Job state.
 pub(super) async fn run_plan_job(
     client: &Client,
     node: &str,
@@ -33,7 +34,7 @@ pub(super) async fn run_plan_job(
     let name = job_name(transaction, run, stage, node);
     let jobs = Api::<Job>::namespaced(client.clone(), &run.namespace);
     let build = async || Ok(plan.and_then(|plan| plan_job(plan, run, stage, node, &name)));
-    let came_to = match ensure_job(&jobs, &name, build).await {
+    let outcome = match ensure_job(&jobs, &name, build).await {
         Ok(Some(job)) => job_state(&name, &job),
         Ok(None) => JobState::Failed(format!(
             "upgrade Plan {} was deleted or no longer has the container {}",
@@ -46,23 +47,24 @@ pub(super) async fn run_plan_job(
             k3s::describe_api_error(&e)
         )),
     };
-    Ok(JobObservation { at, state: came_to })
+    Ok(JobObservation { at, state: outcome })
 }
 
-/// A name of its own for each attempt: whoever looks again finds the Job that is there.
+/// Returns a Job name that is deterministic and unique per transaction and stage, so that a later
+/// reconciliation finds the existing Job.
 fn job_name(
     transaction: &UpdateTransaction,
     run: &PlanRun,
     stage: PlanStage,
     node: &str,
 ) -> String {
-    let does = match stage {
+    let action = match stage {
         PlanStage::Prepare => "prepare",
         PlanStage::Upgrade => "apply",
     };
-    let about = format!("{does}-{}-on-{node}", run.name).replace('.', "-");
-    let about: String = about.chars().take(LONGEST).collect();
-    format!("{}-{}", about.trim_end_matches('-'), transaction.id)
+    let prefix = format!("{action}-{}-on-{node}", run.name).replace('.', "-");
+    let prefix: String = prefix.chars().take(MAX_PREFIX_LEN).collect();
+    format!("{}-{}", prefix.trim_end_matches('-'), transaction.id)
 }
 
 #[cfg(test)]
@@ -73,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_job_is_made_once_and_outlives_its_plan() {
+    async fn a_job_is_created_once_and_outlives_its_plan() {
         let api = FakeApi::default();
         let transaction = |phase: &str| -> UpdateTransaction {
             let at = "2026-12-23T12:00:00Z";
@@ -89,19 +91,19 @@ mod tests {
         }));
         let installing = transaction("Installing");
         let run = installing.plan.as_ref().unwrap();
-        let look = async |transaction: &UpdateTransaction, plan: Option<&ObservedPlan>| {
+        let state_of = async |transaction: &UpdateTransaction, plan: Option<&ObservedPlan>| {
             let node = "h1.example.com";
-            let seen = run_plan_job(&api.client(), node, (transaction, run), plan).await;
-            seen.unwrap().state
+            let observation = run_plan_job(&api.client(), node, (transaction, run), plan).await;
+            observation.unwrap().state
         };
-        assert_eq!(look(&installing, Some(&plan)).await, JobState::Running);
+        assert_eq!(state_of(&installing, Some(&plan)).await, JobState::Running);
         let path = "/apis/batch/v1/namespaces/upgrades/jobs/apply-k3s-server-on-h1-example-com-0123456789abcdef";
         assert!(api.get(path).is_some(), "{:?}", api.changes());
-        assert_eq!(look(&installing, None).await, JobState::Running);
-        let prepare = look(&transaction("Downloading"), Some(&plan)).await;
-        let JobState::Failed(why) = prepare else {
-            panic!("it has no such container: {prepare:?}")
+        assert_eq!(state_of(&installing, None).await, JobState::Running);
+        let prepare = state_of(&transaction("Downloading"), Some(&plan)).await;
+        let JobState::Failed(message) = prepare else {
+            panic!("expected a failure for the missing container: {prepare:?}")
         };
-        assert!(why.contains("the container prepare"), "{why}");
+        assert!(message.contains("the container prepare"), "{message}");
     }
 }

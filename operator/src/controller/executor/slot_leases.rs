@@ -1,5 +1,5 @@
-//! The places for nodes that are being updated: Leases with numbers. Two that take the same one at
-//! once get in each other's way.
+//! Update slots, which are stored as numbered Leases. A node holds a slot during an update. If two
+//! controllers try to acquire the same slot, the API server rejects the second request.
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -8,8 +8,8 @@ use kube::api::{Api, DeleteParams, ListParams, ObjectMeta, PostParams, Precondit
 use kube::{Client, ResourceExt as _};
 use updates::{UpdateSlot, names};
 
-/// The label of such leases: the one for which the controllers compete is renewed all the time, and
-/// nobody wants to hear of it.
+/// The label of the Leases that represent update slots. Selecting by this label excludes the leader
+/// election Lease, whose constant renewals are irrelevant.
 pub(in super::super) const LABEL: &str = "maintenance.virtuozzo.io/update-lock";
 
 fn slot_leases(client: &Client) -> Api<Lease> {
@@ -20,7 +20,7 @@ fn lease_name(number: u32) -> String {
     format!("{}{number}", names::LOCK_PREFIX)
 }
 
-/// All that are taken, by their numbers.
+/// Lists the occupied update slots, sorted by slot number.
 pub(super) async fn taken_slots(client: &Client) -> kube::Result<Vec<UpdateSlot>> {
     let all = slot_leases(client)
         .list(&ListParams::default().labels(LABEL))
@@ -30,20 +30,21 @@ pub(super) async fn taken_slots(client: &Client) -> kube::Result<Vec<UpdateSlot>
     Ok(slots)
 }
 
-/// Names of the nodes that smart updates are updating, or are about to; none where there are no
-/// smart updates.
+/// Returns the names of the nodes that the operator is updating or is about to update. The list is
+/// empty if smart updates are not installed.
 ///
 /// # Errors
-/// When the API does not answer or refuses.
+/// Fails if the API is unreachable or rejects the request.
 pub async fn updating_nodes(client: &Client) -> kube::Result<Vec<String>> {
     let slots = taken_slots(client).await?;
     Ok(slots.into_iter().map(|slot| slot.node).collect())
 }
 
-/// Creates a slot's lease for a node, which owns it, so that the lease is deleted with the node.
+/// Creates the Lease for an update slot. The Node owns the Lease, so that deleting the Node also
+/// deletes the Lease.
 ///
 /// # Errors
-/// 409 when it is taken.
+/// Fails with HTTP 409 if the slot is occupied.
 pub(super) async fn take_slot(
     client: &Client,
     slot: &UpdateSlot,
@@ -80,10 +81,11 @@ pub(super) async fn take_slot(
         .map(drop)
 }
 
-/// Frees one, if `is_free` still holds for what is there now. One that changes meanwhile stays.
+/// Deletes the Lease of an update slot if `is_free` returns true for the current holder. A Lease
+/// that changes concurrently is kept. Returns true if the Lease was deleted.
 ///
 /// # Errors
-/// When the API does not answer or refuses.
+/// Fails if the API is unreachable or rejects the request.
 pub(super) async fn free_slot(
     client: &Client,
     number: u32,
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_two_that_take_the_same_slot_one_gets_it() {
+    async fn a_slot_cannot_be_acquired_twice() {
         let api = FakeApi::default();
         let client = api.client();
         take_slot(&client, &slot(0, "h1"), Timestamp::UNIX_EPOCH)
@@ -144,7 +146,7 @@ mod tests {
         let Err(kube::Error::Api(status)) =
             take_slot(&client, &slot(0, "h2"), Timestamp::UNIX_EPOCH).await
         else {
-            panic!("taken twice")
+            panic!("the slot was acquired twice")
         };
         assert_eq!(status.code, 409);
         take_slot(&client, &slot(1, "h2"), Timestamp::UNIX_EPOCH)
@@ -157,14 +159,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_still_free_is_freed() {
+    async fn a_slot_is_released_only_if_unused_and_unchanged() {
         let api = FakeApi::default();
         let client = api.client();
         take_slot(&client, &slot(0, "h1"), Timestamp::UNIX_EPOCH)
             .await
             .unwrap();
         assert!(!free_slot(&client, 0, async |_| Ok(false)).await.unwrap());
-        // another one takes it over between the look and the deletion
+        // Another node acquires the slot between the read and the deletion.
         let path = "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases/smartup-update-0";
         let raced = free_slot(&client, 0, async |_| {
             api.change(path, |lease| lease["spec"]["holderIdentity"] = json!("h3"));

@@ -1,4 +1,4 @@
-//! The time since which nodes that are being updated have said nothing new.
+//! Tracks how long each node that is being updated has reported no progress.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -8,9 +8,9 @@ use updates::api::AgentProgress;
 
 use super::super::observed::ObservedCluster;
 
-/// Detector of stalls: what was seen last of each node that is being updated, and since when that
-/// is so: by a clock that nobody sets. A controller that was restarted, as one is that was cut off
-/// from the API, begins anew.
+/// The last observed readiness and progress of each node that is being updated, with the time of
+/// the last change on the monotonic clock. The times are reset when the controller restarts, for
+/// example after losing the connection to the API.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector(BTreeMap<String, SeenProgress>);
 
@@ -22,17 +22,18 @@ struct SeenProgress {
 }
 
 impl StallDetector {
-    /// Compares what is there with what was seen before.
+    /// Records the readiness and progress of each node that is being updated, and resets the stall
+    /// timer of each node whose readiness or progress has changed.
     pub(super) fn observe_nodes(&mut self, cluster: &ObservedCluster, now: Instant) {
-        let updated = cluster
+        let updating = cluster
             .updates
             .iter()
             .filter(|(_, update)| update.spec.transaction.is_some());
-        let there = updated
+        let existing = updating
             .filter_map(|(name, update)| Some((name, update, cluster.nodes.get(name)?.ready)));
-        let seen = there.map(|(name, update, ready)| {
+        let seen = existing.map(|(name, update, ready)| {
             let progress = update.status.as_ref().and_then(|s| s.progress.clone());
-            let before = self
+            let previous = self
                 .0
                 .get(name)
                 .filter(|b| b.ready == ready && b.progress == progress);
@@ -41,15 +42,16 @@ impl StallDetector {
                 SeenProgress {
                     ready,
                     progress,
-                    since: before.map_or(now, |b| b.since),
+                    since: previous.map_or(now, |b| b.since),
                 },
             )
         });
         self.0 = seen.collect();
     }
 
-    /// Time since which a node has said nothing new, on a clock that shows `wall` now. None: it was
-    /// not seen yet.
+    /// Returns the time at which the readiness or update progress of `node` last changed. `wall` is
+    /// the wall-clock time that corresponds to `now`. Returns `None` if no update of the node is
+    /// being tracked.
     pub(super) fn silent_since(
         &self,
         node: &str,
@@ -70,12 +72,12 @@ mod tests {
     use serde_json::{Value, json};
     use updates::api::NodeUpdate;
 
-    use super::super::super::observed::{NodeView, SentNode};
+    use super::super::super::observed::{NodeView, PartialNode};
     use super::*;
 
     fn cluster(ready: &str, at: Option<&str>) -> ObservedCluster {
         let node = json!({ "metadata": { "name": "h1" }, "spec": {}, "status": { "conditions": [{ "type": "Ready", "status": ready }] } });
-        let node = NodeView::of(&serde_json::from_value::<SentNode>(node).unwrap());
+        let node = NodeView::of(&serde_json::from_value::<PartialNode>(node).unwrap());
         let progress = at
             .map_or(Value::Null, |at| json!({ "transaction": "0123456789abcdef", "phase": "Installing", "outcome": "Running", "at": at }));
         let time = "2026-11-21T12:00:00Z";
@@ -98,50 +100,50 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_counted_from_what_was_seen() {
-        let (begin, wall) = (
+    fn a_stall_is_measured_from_the_last_observed_change() {
+        let (start, wall) = (
             Instant::now(),
             Timestamp::UNIX_EPOCH + SignedDuration::from_hours(1000),
         );
-        let mut quiet = StallDetector::default();
-        assert_eq!(quiet.silent_since("h1", begin, wall), None);
-        let mut silent = |minutes: u64, cluster: &ObservedCluster| {
-            let now = begin + Duration::from_secs(60 * minutes);
-            quiet.observe_nodes(cluster, now);
-            wall.duration_since(quiet.silent_since("h1", now, wall).unwrap())
+        let mut detector = StallDetector::default();
+        assert_eq!(detector.silent_since("h1", start, wall), None);
+        let mut silent_minutes = |minutes: u64, cluster: &ObservedCluster| {
+            let now = start + Duration::from_secs(60 * minutes);
+            detector.observe_nodes(cluster, now);
+            wall.duration_since(detector.silent_since("h1", now, wall).unwrap())
                 .as_mins()
         };
         assert_eq!(
-            silent(0, &cluster("True", None)),
+            silent_minutes(0, &cluster("True", None)),
             0,
-            "it sees it for the first time"
+            "the first observation starts the timer"
         );
-        assert_eq!(silent(20, &cluster("True", None)), 20);
-        // whatever the host's clock says
+        assert_eq!(silent_minutes(20, &cluster("True", None)), 20);
+        // Any change counts as progress, regardless of the host's clock.
         assert_eq!(
-            silent(21, &cluster("True", Some("2001-01-01T00:00:00Z"))),
+            silent_minutes(21, &cluster("True", Some("2001-01-01T00:00:00Z"))),
             0
         );
         assert_eq!(
-            silent(50, &cluster("True", Some("2001-01-01T00:00:00Z"))),
+            silent_minutes(50, &cluster("True", Some("2001-01-01T00:00:00Z"))),
             29
         );
         assert_eq!(
-            silent(51, &cluster("Unknown", Some("2001-01-01T00:00:00Z"))),
+            silent_minutes(51, &cluster("Unknown", Some("2001-01-01T00:00:00Z"))),
             0,
-            "the node was lost"
+            "the node became unreachable"
         );
         assert_eq!(
-            silent(90, &cluster("Unknown", Some("2001-01-01T00:00:00Z"))),
+            silent_minutes(90, &cluster("Unknown", Some("2001-01-01T00:00:00Z"))),
             39
         );
         assert_eq!(
-            silent(91, &cluster("True", Some("2001-01-01T00:00:00Z"))),
+            silent_minutes(91, &cluster("True", Some("2001-01-01T00:00:00Z"))),
             0,
-            "and is back"
+            "the node became Ready again"
         );
         assert_eq!(
-            silent(92, &cluster("True", Some("2000-01-01T00:00:00Z"))),
+            silent_minutes(92, &cluster("True", Some("2000-01-01T00:00:00Z"))),
             0
         );
     }

@@ -9,7 +9,7 @@ use updates::planner::{EtcdVoter, JobState, NodeCordon};
 use super::super::observed::NodeView;
 use super::*;
 
-const OURS: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
+const OPERATOR_API: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases";
 
 fn now() -> Timestamp {
@@ -18,25 +18,26 @@ fn now() -> Timestamp {
 
 fn transaction(phase: &str) -> UpdateTransaction {
     let at = now();
-    let more = json!({ "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never", "startedAt": at, "since": at, "phase": phase });
-    serde_json::from_value(more).unwrap()
+    let object = json!({ "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never", "startedAt": at, "since": at, "phase": phase });
+    serde_json::from_value(object).unwrap()
 }
 
 fn update_path(node: &str) -> String {
-    format!("{OURS}/nodeupdates/{node}")
+    format!("{OPERATOR_API}/nodeupdates/{node}")
 }
 
 fn node_path(node: &str) -> String {
     format!("/api/v1/nodes/{node}")
 }
 
-/// An API and what watches saw of it: nodes, each with the transaction that it is in.
+/// Returns a fake API and the matching observed cluster. `nodes` lists each node with an optional
+/// transaction.
 fn cluster(
     nodes: &[(&str, Option<UpdateTransaction>)],
     spec: &Value,
 ) -> (FakeApi, ObservedCluster) {
     let api = FakeApi::default();
-    let mut all = ObservedCluster {
+    let mut observed = ObservedCluster {
         plans: BTreeMap::new(),
         cluster_reports: Vec::new(),
         manager: None,
@@ -44,17 +45,19 @@ fn cluster(
         updates: BTreeMap::new(),
     };
     api.put(
-        &format!("{OURS}/updatemanagers/default"),
+        &format!("{OPERATOR_API}/updatemanagers/default"),
         json!({ "spec": spec }),
     );
-    let manager = api.get(&format!("{OURS}/updatemanagers/default")).unwrap();
+    let manager = api
+        .get(&format!("{OPERATOR_API}/updatemanagers/default"))
+        .unwrap();
     let mut object: Value =
         json!({ "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "UpdateManager" });
     object
         .as_object_mut()
         .unwrap()
         .extend(manager.as_object().unwrap().clone());
-    all.manager = Some(Arc::new(super::super::observed::ManagerView::of(
+    observed.manager = Some(Arc::new(super::super::observed::ManagerView::of(
         &serde_json::from_value(object).unwrap(),
     )));
     for (name, transaction) in nodes {
@@ -70,7 +73,7 @@ fn cluster(
         }
         let update = json!({ "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate", "metadata": { "ownerReferences": owner }, "spec": spec });
         api.put(&update_path(name), update);
-        all.updates.insert(
+        observed.updates.insert(
             (*name).to_owned(),
             Arc::new(serde_json::from_value(api.get(&update_path(name)).unwrap()).unwrap()),
         );
@@ -89,12 +92,12 @@ fn cluster(
             request: None,
             version: String::new(),
         };
-        all.nodes.insert((*name).to_owned(), Arc::new(node));
+        observed.nodes.insert((*name).to_owned(), Arc::new(node));
     }
-    (api, all)
+    (api, observed)
 }
 
-fn decided(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecisions {
+fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecisions {
     let nodes = nodes
         .into_iter()
         .map(|(name, action)| (name, NextStep::Act(action)))
@@ -103,7 +106,7 @@ fn decided(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecisio
         expired_bans: None,
         nodes,
         failed: vec![],
-        standings: GroupStandings::default(),
+        standings: RolloutStatuses::default(),
         unlock: vec![],
         attribution: None,
         taints: vec![],
@@ -111,9 +114,9 @@ fn decided(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecisio
     }
 }
 
-fn carry(api: &FakeApi) -> Executor {
+fn new_executor(api: &FakeApi) -> Executor {
     http_client::tests::install_provider();
-    Executor::new(&ClusterClients::of_test(api.client()))
+    Executor::new(&ClusterClients::for_test(api.client()))
 }
 
 fn start(slot: u32) -> PlanAction {
@@ -128,7 +131,7 @@ fn phase(api: &FakeApi, node: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_ban_that_is_refused_keeps_no_other_node_from_its_end() {
+async fn a_rejected_ban_does_not_block_other_nodes() {
     let (api, cluster) = cluster(
         &[
             ("h1", Some(transaction("Installing"))),
@@ -138,30 +141,30 @@ async fn a_ban_that_is_refused_keeps_no_other_node_from_its_end() {
     );
     api.change(&node_path("h2"), |node| {
         node["spec"]["unschedulable"] = json!(true);
-        node["metadata"]["annotations"] = json!({ k3s::CORDON: CORDONED_FOR });
+        node["metadata"]["annotations"] = json!({ k3s::CORDON: UPDATE_CORDON_REASON });
     });
-    let refuses = |asked: &fake_api::Asked| {
-        asked.method == "PATCH" && asked.path.ends_with("/updatemanagers/default")
+    let is_rejected = |request: &fake_api::ApiRequest| {
+        request.method == "PATCH" && request.path.ends_with("/updatemanagers/default")
     };
-    api.on(move |_, asked| {
-        refuses(asked).then(|| status(422, "Too long: must have at most 262144 bytes"))
+    api.on(move |_, request| {
+        is_rejected(request).then(|| status(422, "Too long: must have at most 262144 bytes"))
     });
-    let mut decided = decided([("h2".to_owned(), PlanAction::Uncordon)]);
+    let mut decisions = decisions([("h2".to_owned(), PlanAction::Uncordon)]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
-    decided.attribution = Some(CrashAttribution {
+    decisions.attribution = Some(CrashAttribution {
         bans,
         holds: vec![],
         node: "h1".into(),
-        because: "it crashed".into(),
+        message: "it crashed".into(),
     });
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &decided, now(), || ())
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
     assert!(
-        acted.failed.unwrap().what.contains("262144"),
+        result.failed.unwrap().message.contains("262144"),
         "the error names the limit"
     );
-    assert!(!acted.learnt && acted.banned.is_none());
+    assert!(!result.crash_recorded && result.banned.is_none());
     assert_eq!(
         api.get(&node_path("h2")).unwrap()["spec"]["unschedulable"],
         Value::Null
@@ -169,52 +172,63 @@ async fn a_ban_that_is_refused_keeps_no_other_node_from_its_end() {
 }
 
 #[tokio::test]
-async fn what_was_learnt_is_written_before_anything_else_is_done() {
+async fn a_crash_attribution_is_written_before_any_other_action() {
     let (api, cluster) = cluster(
         &[("h1", Some(transaction("Installing"))), ("h2", None)],
         &json!({}),
     );
-    let mut decided = decided([("h2".to_owned(), start(0))]);
+    let mut decisions = decisions([("h2".to_owned(), start(0))]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
-    decided.attribution = Some(CrashAttribution {
+    decisions.attribution = Some(CrashAttribution {
         bans,
         holds: vec![],
         node: "h1".into(),
-        because: "it crashed".into(),
+        message: "it crashed".into(),
     });
-    api.put(&format!("{OURS}/updatemanagers/default/status"), json!({}));
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &decided, now(), || ())
+    api.put(
+        &format!("{OPERATOR_API}/updatemanagers/default/status"),
+        json!({}),
+    );
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
-    assert!(acted.learnt && acted.failed.is_none(), "{:?}", acted.failed);
-    insta::assert_snapshot!(acted.banned.unwrap(), @"banned after a crash of node h1: bash-5-1.noarch (it crashed)");
+    assert!(
+        result.crash_recorded && result.failed.is_none(),
+        "{:?}",
+        result.failed
+    );
+    insta::assert_snapshot!(result.banned.unwrap(), @"banned after a crash of node h1: bash-5-1.noarch (it crashed)");
     assert_eq!(phase(&api, "h2"), Value::Null);
 }
 
 #[tokio::test]
-async fn marks_that_are_refused_keep_no_update_from_its_start_nor_from_its_end() {
+async fn rejected_node_metadata_does_not_block_an_update() {
     let spec = json!({ "nodeMetadataBefore": { "labels": { "a": "b" } }, "nodeMetadataAfter": { "annotations": { "c": "d" } } });
     let (api, cluster) = cluster(
         &[("h1", None), ("h2", Some(transaction("Finalizing")))],
         &spec,
     );
-    api.on(|_, asked| {
-        (asked.method == "PATCH" && asked.path.starts_with("/api/v1/nodes/"))
+    api.on(|_, request| {
+        (request.method == "PATCH" && request.path.starts_with("/api/v1/nodes/"))
             .then(|| status(422, "not these"))
     });
-    let decided = decided([
+    let decisions = decisions([
         ("h1".to_owned(), start(0)),
         ("h2".to_owned(), PlanAction::Finish { retry: None }),
     ]);
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &decided, now(), || ())
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
-    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     assert_eq!(
         (phase(&api, "h1"), phase(&api, "h2")),
         (json!("Checking"), Value::Null)
     );
-    let mut notes: Vec<_> = acted.happenings.iter().map(|h| h.note.as_str()).collect();
+    let mut notes: Vec<_> = result
+        .update_events
+        .iter()
+        .map(|h| h.note.as_str())
+        .collect();
     notes.sort_unstable();
     insta::assert_snapshot!(notes.join("\n"), @"
     update started (1 package); cannot set node labels and annotations: not these
@@ -223,28 +237,31 @@ async fn marks_that_are_refused_keep_no_update_from_its_start_nor_from_its_end()
 }
 
 #[tokio::test]
-async fn many_start_with_one_look_at_the_leases_and_some_at_a_time() {
+async fn updates_start_in_batches_with_one_lease_list_request() {
     let names: Vec<String> = (0..40).map(|n| format!("n{n:02}")).collect();
     let nodes: Vec<_> = names.iter().map(|n| (n.as_str(), None)).collect();
     let (api, cluster) = cluster(&nodes, &json!({}));
-    let decided = decided(
+    let decisions = decisions(
         names
             .iter()
             .zip(0..)
             .map(|(name, slot)| (name.clone(), start(slot))),
     );
-    let beats = Cell::new(0);
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &decided, now(), || {
-            beats.set(beats.get() + 1);
+    let heartbeats = Cell::new(0);
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &decisions, now(), || {
+            heartbeats.set(heartbeats.get() + 1);
         })
         .await;
-    assert!(acted.failed.is_none(), "{:?}", acted.failed);
-    assert_eq!((acted.happenings.len(), beats.get()), (STARTS, STARTS));
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     assert_eq!(
-        api.asked()
+        (result.update_events.len(), heartbeats.get()),
+        (MAX_STARTS_PER_PASS, MAX_STARTS_PER_PASS)
+    );
+    assert_eq!(
+        api.requests()
             .iter()
-            .filter(|asked| **asked == format!("GET {LEASES}"))
+            .filter(|request| **request == format!("GET {LEASES}"))
             .count(),
         1
     );
@@ -260,42 +277,42 @@ async fn many_start_with_one_look_at_the_leases_and_some_at_a_time() {
                 .filter(|path| path.starts_with(LEASES))
                 .count()
         ),
-        (STARTS, STARTS)
+        (MAX_STARTS_PER_PASS, MAX_STARTS_PER_PASS)
     );
 }
 
 #[tokio::test]
-async fn of_two_controllers_one_starts() {
+async fn no_update_starts_if_another_controller_acquires_a_slot() {
     let (api, cluster) = cluster(&[("h1", None), ("h2", None)], &json!({}));
-    let decided = decided([("h1".to_owned(), start(0)), ("h2".to_owned(), start(1))]);
+    let decisions = decisions([("h1".to_owned(), start(0)), ("h2".to_owned(), start(1))]);
     let lease = |name: &str| format!("{LEASES}/smartup-update-{name}");
-    // its lease is seen
+    // The Lease of the other controller already exists when the Leases are listed.
     let other =
         json!({ "metadata": { "labels": { LABEL: "true" } }, "spec": { "holderIdentity": "h9" } });
     api.put(&lease("5"), other.clone());
     assert!(
-        carry(&api)
-            .execute_decisions(&cluster, &[], &decided, now(), || ())
+        new_executor(&api)
+            .execute_decisions(&cluster, &[], &decisions, now(), || ())
             .await
-            .happenings
+            .update_events
             .is_empty()
     );
     api.remove(&lease("5"));
-    // it comes between the look and the first lease
+    // The other controller creates a Lease between the list request and the first create request.
     let mut first = true;
-    api.on(move |objects, asked| {
-        if asked.method == "POST" && asked.path == LEASES && std::mem::take(&mut first) {
+    api.on(move |objects, request| {
+        if request.method == "POST" && request.path == LEASES && std::mem::take(&mut first) {
             objects.put(&lease("0"), other.clone());
         }
         None
     });
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &decided, now(), || ())
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
     assert!(
-        acted.happenings.is_empty() && acted.failed.is_none(),
+        result.update_events.is_empty() && result.failed.is_none(),
         "{:?}",
-        acted.failed
+        result.failed
     );
     assert_eq!(
         (phase(&api, "h1"), phase(&api, "h2")),
@@ -307,7 +324,7 @@ async fn of_two_controllers_one_starts() {
             .filter(|path| path.starts_with(LEASES))
             .count(),
         1,
-        "nor is the second taken"
+        "the second slot must not be acquired"
     );
 }
 
@@ -319,37 +336,37 @@ async fn a_node_update_without_an_owner_gets_its_slot_and_starts() {
     });
     let seen = Arc::make_mut(cluster.updates.get_mut("h1").unwrap());
     seen.metadata.owner_references = None;
-    let decided = decided([("h1".to_owned(), start(0))]);
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &decided, now(), || ())
+    let decisions = decisions([("h1".to_owned(), start(0))]);
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
-    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     assert_eq!(phase(&api, "h1"), json!("Checking"));
 }
 
 #[tokio::test]
-async fn a_namesake_is_not_touched() {
+async fn a_recreated_node_with_the_same_name_is_not_modified() {
     let (api, cluster) = cluster(&[("h1", Some(transaction("Draining")))], &json!({}));
     api.change(&node_path("h1"), |node| {
         node["metadata"]["uid"] = json!("another");
     });
-    let acted = carry(&api)
+    let result = new_executor(&api)
         .execute_decisions(
             &cluster,
             &[],
-            &decided([("h1".to_owned(), PlanAction::Cordon)]),
+            &decisions([("h1".to_owned(), PlanAction::Cordon)]),
             now(),
             || (),
         )
         .await;
     assert!(
-        acted.failed.is_some() && !api.changes().iter().any(|c| c.starts_with("PATCH")),
+        result.failed.is_some() && !api.changes().iter().any(|c| c.starts_with("PATCH")),
         "{:?}",
         api.changes()
     );
 }
 
-fn notified(api: &FakeApi, url: &str) {
+fn set_notify_url(api: &FakeApi, url: &str) {
     let value = serde_json::to_value(k8s_openapi::ByteString(url.as_bytes().to_vec())).unwrap();
     api.put(
         "/api/v1/namespaces/vz-maintenance-operator/secrets/smartup-notify",
@@ -358,24 +375,25 @@ fn notified(api: &FakeApi, url: &str) {
 }
 
 #[tokio::test]
-async fn who_ends_lets_its_notifications_arrive() {
-    let (url, asked) = http_client::tests::served(vec![(200, String::new())]).await;
+async fn shutdown_waits_for_pending_notifications() {
+    let (url, requests) = http_client::tests::serve_responses(vec![(200, String::new())]).await;
     let (api, cluster) = cluster(&[("h1", None)], &json!({ "notify": {} }));
-    notified(&api, &url);
-    let mut carry = carry(&api);
-    carry.notify_event(
+    set_notify_url(&api, &url);
+    let mut executor = new_executor(&api);
+    executor.notify_event(
         &cluster,
         &events::update_started("h1", &transaction("Checking")),
     );
-    carry.finish_notifications().await;
-    assert!(asked.lock().unwrap()[0].contains("smart updates: h1: update started (1 package)"));
+    executor.finish_notifications().await;
+    assert!(requests.lock().unwrap()[0].contains("smart updates: h1: update started (1 package)"));
 }
 
 #[tokio::test]
-async fn prometheus_is_asked_until_the_node_is_touched_and_at_the_end() {
-    let quiet = json!({ "status": "success", "data": { "resultType": "vector", "result": [] } })
-        .to_string();
-    for (phase, asks) in [
+async fn prometheus_is_queried_only_before_and_after_the_node_is_changed() {
+    let no_alerts =
+        json!({ "status": "success", "data": { "resultType": "vector", "result": [] } })
+            .to_string();
+    for (phase, expected_queries) in [
         ("Checking", 1),
         ("Downloading", 1),
         ("ReleasingVip", 0),
@@ -387,8 +405,11 @@ async fn prometheus_is_asked_until_the_node_is_touched_and_at_the_end() {
         ("Broken", 1),
         ("Finalizing", 0),
     ] {
-        let (url, asked) =
-            http_client::tests::served(vec![(200, quiet.clone()), (200, quiet.clone())]).await;
+        let (url, requests) = http_client::tests::serve_responses(vec![
+            (200, no_alerts.clone()),
+            (200, no_alerts.clone()),
+        ])
+        .await;
         let (api, cluster) = cluster(
             &[("h1", Some(transaction(phase)))],
             &json!({ "blockingAlerts": { "prometheusUrl": url } }),
@@ -398,16 +419,16 @@ async fn prometheus_is_asked_until_the_node_is_touched_and_at_the_end() {
             node: "h1".into(),
             uid: "uid-h1".into(),
         }];
-        let mut carry = carry(&api);
+        let mut executor = new_executor(&api);
         for _ in 0..3 {
-            carry.decide_next(&cluster, &slots, now()).await;
+            executor.decide_next(&cluster, &slots, now()).await;
         }
-        assert_eq!(asked.lock().unwrap().len(), asks, "{phase}");
+        assert_eq!(requests.lock().unwrap().len(), expected_queries, "{phase}");
     }
 }
 
 #[tokio::test]
-async fn marks_during_an_update_are_gone_after_it_and_what_was_there_is_back() {
+async fn node_labels_are_restored_after_an_update() {
     let spec = json!({ "nodeMetadataDuring": { "labels": { "state": "away", "new": "yes" } } });
     let (api, cluster) = cluster(&[("h1", Some(transaction("Checking")))], &spec);
     let node = node_path("h1");
@@ -415,29 +436,29 @@ async fn marks_during_an_update_are_gone_after_it_and_what_was_there_is_back() {
         node["metadata"]["labels"] = json!({ "state": "ready", "other": "stays" });
     });
     let labels = || api.get(&node).unwrap()["metadata"]["labels"].clone();
-    let drains = PlanAction::SetTransaction(Box::new(transaction("Draining")));
-    let draining = decided([("h1".to_owned(), drains)]);
-    let acted = carry(&api)
+    let drain = PlanAction::SetTransaction(Box::new(transaction("Draining")));
+    let draining = decisions([("h1".to_owned(), drain)]);
+    let result = new_executor(&api)
         .execute_decisions(&cluster, &[], &draining, now(), || ())
         .await;
-    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     assert_eq!(
         labels(),
         json!({ "state": "away", "new": "yes", "other": "stays" })
     );
-    // the spec may be another by then
+    // The `UpdateManager` spec may have changed before the update finishes.
     let mut cluster = cluster;
     let update = serde_json::from_value(api.get(&update_path("h1")).unwrap()).unwrap();
     cluster.updates.insert("h1".into(), Arc::new(update));
     cluster.manager = None;
-    let mut releasing = cluster.updates["h1"].spec.transaction.clone().unwrap();
-    releasing.phase = Phase::Finalizing;
-    let releases = PlanAction::SetTransaction(Box::new(releasing));
-    let done = decided([("h1".to_owned(), releases)]);
-    let acted = carry(&api)
-        .execute_decisions(&cluster, &[], &done, now(), || ())
+    let mut finalizing = cluster.updates["h1"].spec.transaction.clone().unwrap();
+    finalizing.phase = Phase::Finalizing;
+    let finalize = PlanAction::SetTransaction(Box::new(finalizing));
+    let finished = decisions([("h1".to_owned(), finalize)]);
+    let result = new_executor(&api)
+        .execute_decisions(&cluster, &[], &finished, now(), || ())
         .await;
-    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     assert_eq!(labels()["state"], "ready");
     assert_eq!(
         (&labels()["new"], &labels()["other"]),
@@ -450,12 +471,12 @@ async fn the_taint_follows_the_decision() {
     let (api, cluster) = cluster(&[("h1", None), ("h2", None)], &json!({}));
     let taints = |node: &str| api.get(&node_path(node)).unwrap()["spec"]["taints"].clone();
     for (pending, keys) in [(true, json!([names::PENDING_TAINT])), (false, json!([]))] {
-        let mut decided = decided([]);
-        decided.taints = vec![("h1".into(), pending)];
-        let acted = carry(&api)
-            .execute_decisions(&cluster, &[], &decided, now(), || ())
+        let mut decisions = decisions([]);
+        decisions.taints = vec![("h1".into(), pending)];
+        let result = new_executor(&api)
+            .execute_decisions(&cluster, &[], &decisions, now(), || ())
             .await;
-        assert!(acted.failed.is_none(), "{:?}", acted.failed);
+        assert!(result.failed.is_none(), "{:?}", result.failed);
         let found: Vec<_> = taints("h1")
             .as_array()
             .unwrap()
@@ -495,23 +516,23 @@ async fn act(
     cluster: &mut ObservedCluster,
     action: PlanAction,
 ) -> ExecutionResult {
-    let decided = decided([("h1".to_owned(), action)]);
-    let acted = executor
-        .execute_decisions(cluster, &[], &decided, now(), || ())
+    let decisions = decisions([("h1".to_owned(), action)]);
+    let result = executor
+        .execute_decisions(cluster, &[], &decisions, now(), || ())
         .await;
-    assert!(acted.failed.is_none(), "{:?}", acted.failed);
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     let update = serde_json::from_value(api.get(&update_path("h1")).unwrap()).unwrap();
     cluster.updates.insert("h1".into(), Arc::new(update));
-    acted
+    result
 }
 
 #[tokio::test]
 async fn a_download_takes_no_slot_and_is_cleared_by_a_withdrawal_or_a_start() {
     for last in [PlanAction::SetDownload(None), start(0)] {
         let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));
-        let mut executor = carry(&api);
-        let acted = act(&mut executor, &api, &mut cluster, request_download()).await;
-        assert!(acted.happenings.is_empty());
+        let mut executor = new_executor(&api);
+        let result = act(&mut executor, &api, &mut cluster, request_download()).await;
+        assert!(result.update_events.is_empty());
         assert!(cluster.updates["h1"].spec.download.is_some());
         assert!(!api.paths().iter().any(|path| path.starts_with(LEASES)));
         act(&mut executor, &api, &mut cluster, last).await;
@@ -522,7 +543,7 @@ async fn a_download_takes_no_slot_and_is_cleared_by_a_withdrawal_or_a_start() {
 #[tokio::test]
 async fn a_failed_download_sets_the_backoff_and_repeated_skips_are_reported_once() {
     let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));
-    let mut executor = carry(&api);
+    let mut executor = new_executor(&api);
     for (reason, is_reported) in [
         (Reason::DownloadFailed, true),
         (Reason::DownloadFailed, true),
@@ -532,13 +553,13 @@ async fn a_failed_download_sets_the_backoff_and_repeated_skips_are_reported_once
     ] {
         act(&mut executor, &api, &mut cluster, request_download()).await;
         let action = fail_download(reason.clone());
-        let acted = act(&mut executor, &api, &mut cluster, action).await;
+        let result = act(&mut executor, &api, &mut cluster, action).await;
         let spec = &cluster.updates["h1"].spec;
         assert_eq!(spec.download, None);
         assert_eq!(spec.retry.as_ref().unwrap().failure.reason, reason);
-        let event = acted.happenings.first();
+        let event = result.update_events.first();
         assert_eq!(
-            event.map(|e| (e.reason, e.transaction.as_str(), e.tells)),
+            event.map(|e| (e.reason, e.transaction.as_str(), e.notice)),
             is_reported.then_some(("UpdateDeferred", DOWNLOAD_ID, Some(Notice::Failed))),
             "{reason}"
         );
@@ -552,10 +573,10 @@ async fn only_the_first_result_of_a_pod_check_or_a_drain_counts_as_new() {
         ("Draining", PlanAction::Evict),
     ] {
         let (api, mut cluster) = cluster(&[("h1", Some(transaction(phase)))], &json!({}));
-        let mut executor = carry(&api);
+        let mut executor = new_executor(&api);
         for is_new in [true, false] {
-            let acted = act(&mut executor, &api, &mut cluster, action.clone()).await;
-            assert_eq!(acted.has_pod_result, is_new, "{phase}");
+            let result = act(&mut executor, &api, &mut cluster, action.clone()).await;
+            assert_eq!(result.has_pod_result, is_new, "{phase}");
         }
     }
 }
@@ -563,7 +584,7 @@ async fn only_the_first_result_of_a_pod_check_or_a_drain_counts_as_new() {
 #[tokio::test]
 async fn a_finished_job_does_not_count_for_a_phase_that_starts_in_the_same_second() {
     let (api, mut cluster) = cluster(&[("h1", Some(transaction("Downloading")))], &json!({}));
-    let mut executor = carry(&api);
+    let mut executor = new_executor(&api);
     executor.decide_next(&cluster, &[], now()).await;
     let job = JobObservation {
         at: now(),
@@ -573,8 +594,8 @@ async fn a_finished_job_does_not_count_for_a_phase_that_starts_in_the_same_secon
     executor.decide_next(&cluster, &[], now()).await;
     assert_eq!(executor.job_observations.len(), 1);
 
-    let installs = PlanAction::SetTransaction(Box::new(transaction("Installing")));
-    act(&mut executor, &api, &mut cluster, installs).await;
+    let install = PlanAction::SetTransaction(Box::new(transaction("Installing")));
+    act(&mut executor, &api, &mut cluster, install).await;
     executor.decide_next(&cluster, &[], now()).await;
     assert!(executor.job_observations.is_empty());
 }
@@ -591,7 +612,7 @@ fn an_unhealthy_etcd_is_queried_again_sooner() {
     };
     for (state, expiry) in [
         (voters(true), started + CACHE_TTL),
-        (EtcdState::Elsewhere, started + CACHE_TTL),
+        (EtcdState::External, started + CACHE_TTL),
         (voters(false), finished + UNHEALTHY_ETCD_TTL),
         (EtcdState::Unknown, finished + UNHEALTHY_ETCD_TTL),
     ] {

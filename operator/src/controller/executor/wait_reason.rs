@@ -1,10 +1,10 @@
-//! The reason why a node is not updated, as its standing says.
+//! Adds the reason why an update is still pending to the status of a node.
 
 use updates::api::{ItemsStatus, NodeStatus, Phase, Reason, State, UpdateTransaction};
 use updates::planner::{NextStep, PlanAction};
 
-/// Puts the reason beside what is due. A node that needs nothing but a reboot counts as pending
-/// with its packages.
+/// Records in a node's `status` why the pending packages and live patches are not installed yet. If
+/// the node needs only a reboot, the package status becomes `Pending`.
 pub(in super::super) fn explain_wait(
     status: &mut NodeStatus,
     next: &NextStep,
@@ -22,7 +22,7 @@ pub(in super::super) fn explain_wait(
         (None, NextStep::Wait(wait)) => wait.reason.clone(),
     };
     let only_reboot = !is_pending(&status.rpm_packages) && !is_pending(&status.ready_kernel);
-    if only_reboot && status.rpm_packages.status == State::UpToDate && says_due(&reason) {
+    if only_reboot && status.rpm_packages.status == State::UpToDate && implies_due(&reason) {
         status.rpm_packages.status = State::Pending;
     }
     for items in [&mut status.rpm_packages, &mut status.ready_kernel] {
@@ -32,13 +32,13 @@ pub(in super::super) fn explain_wait(
     }
 }
 
-/// True if packages, or patches, wait to be installed.
+/// Returns true if packages or live patches are waiting to be installed.
 fn is_pending(items: &ItemsStatus) -> bool {
     items.status == State::Pending
 }
 
-/// True if a node that waits for this has something that is due.
-fn says_due(reason: &Reason) -> bool {
+/// Returns true if the wait reason implies that an update or a reboot is due.
+fn implies_due(reason: &Reason) -> bool {
     !matches!(
         reason,
         Reason::WaitingForStageDelay
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due_says_what_it_waits_for() {
+    fn pending_updates_report_the_wait_reason() {
         let status = |packages: &str, patches: &str| -> NodeStatus {
             serde_json::from_value(json!({ "id": "h1", "rpmPackages": { "status": packages }, "readyKernel": { "status": patches } }))
                 .unwrap()
@@ -75,12 +75,12 @@ mod tests {
             NextStep::Wait(WaitReason {
                 reason,
                 until: None,
-                place: None,
+                queue_position: None,
             })
         };
-        let said = |mut status: NodeStatus,
-                    next: &NextStep,
-                    transaction: Option<&UpdateTransaction>|
+        let explain = |mut status: NodeStatus,
+                       next: &NextStep,
+                       transaction: Option<&UpdateTransaction>|
          -> Vec<Value> {
             explain_wait(&mut status, next, transaction);
             [status.rpm_packages, status.ready_kernel]
@@ -88,18 +88,18 @@ mod tests {
                 .map(|i| json!([i.status, i.reason]))
                 .collect()
         };
-        let turn = wait(Reason::Queued);
+        let queued = wait(Reason::Queued);
         assert_eq!(
-            said(status("Pending", "UpToDate"), &turn, None),
+            explain(status("Pending", "UpToDate"), &queued, None),
             [json!(["Pending", "Queued"]), json!(["UpToDate", null])]
         );
         assert_eq!(
-            said(status("UpToDate", "UpToDate"), &turn, None)[0],
+            explain(status("UpToDate", "UpToDate"), &queued, None)[0],
             json!(["Pending", "Queued"]),
             "a reboot is due"
         );
         assert_eq!(
-            said(
+            explain(
                 status("UpToDate", "UpToDate"),
                 &wait(Reason::WaitingForStageDelay),
                 None
@@ -107,37 +107,37 @@ mod tests {
             json!(["UpToDate", null])
         );
         assert_eq!(
-            said(status("UpToDate", "UpToDate"), &NextStep::UpToDate, None)[0],
+            explain(status("UpToDate", "UpToDate"), &NextStep::UpToDate, None)[0],
             json!(["UpToDate", null])
         );
         assert_eq!(
-            said(status("Suspended", "Suspended"), &turn, None)[0],
+            explain(status("Suspended", "Suspended"), &queued, None)[0],
             json!(["Suspended", null]),
-            "the reason for that stays"
+            "a suspended node keeps its reason"
         );
         let request = json!({ "id": "0123456789abcdef", "packages": ["curl=1"], "since": "2026-11-21T12:00:00Z" });
         let request = serde_json::from_value(request).unwrap();
         for (request, reason) in [(Some(request), json!("Downloading")), (None, Value::Null)] {
             let next = NextStep::Act(PlanAction::SetDownload(request));
             assert_eq!(
-                said(status("Pending", "UpToDate"), &next, None)[0],
+                explain(status("Pending", "UpToDate"), &next, None)[0],
                 json!(["Pending", reason])
             );
         }
-        let under_way = |phase| {
-            said(
+        let in_progress = |phase| {
+            explain(
                 status("Pending", "Pending"),
-                &turn,
+                &queued,
                 Some(&transaction(phase)),
             )
         };
         assert_eq!(
-            under_way("Draining"),
+            in_progress("Draining"),
             [
                 json!(["Pending", "Updating"]),
                 json!(["Pending", "Updating"])
             ]
         );
-        assert_eq!(under_way("Broken")[0], json!(["Pending", "Broken"]));
+        assert_eq!(in_progress("Broken")[0], json!(["Pending", "Broken"]));
     }
 }

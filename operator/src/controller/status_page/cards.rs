@@ -1,4 +1,5 @@
-//! The overview of the status page: a card for each part of the cluster. Pure.
+//! Builds the overview of the status page, with one health card per cluster component. This module
+//! does no I/O.
 
 use cluster::shorten_list;
 use jiff::{SignedDuration, Timestamp};
@@ -10,19 +11,22 @@ use updates::time_format::{in_utc, time_ago};
 
 use super::super::observed::ObservedCluster;
 
-/// Days left of a certificate below which it is a warning: the operator renews from 80 on.
-const CERTIFICATE_WARNING: i64 = 60;
-/// Days left below which it is a problem, as for the alert `SmartupCertificatesExpiring`.
-const CERTIFICATE_PROBLEM: i64 = 30;
-/// Age from which on a missing fix is a warning, as for the alert `SmartupSecurityFixesMissing`.
-const FIX_WARNING: SignedDuration = SignedDuration::from_hours(8 * 24);
-/// Number of nodes that a card names.
-const NAMED: usize = 5;
+/// The number of days before a k3s certificate expires below which the status page shows a warning.
+/// The operator starts the renewal 80 days before the expiry.
+const CERTIFICATE_WARNING_DAYS: i64 = 60;
+/// The number of days before a k3s certificate expires below which the status page shows a critical
+/// state. The alert `SmartupCertificatesExpiring` uses the same threshold.
+const CERTIFICATE_CRITICAL_DAYS: i64 = 30;
+/// The age of a missing security fix above which the status page shows a warning. The alert
+/// `SmartupSecurityFixesMissing` uses the same threshold.
+const FIX_WARNING_AGE: SignedDuration = SignedDuration::from_hours(8 * 24);
+/// The maximum number of node names on a health card of the status page.
+const MAX_NAMES: usize = 5;
 
-/// Severity, headline and detail of a card.
+/// The severity, the headline and the detail text of a health card on the status page.
 type CardState = (Severity, String, String);
 
-/// All cards in their order.
+/// Returns all health cards of the status page in display order.
 pub(super) fn health_cards(
     cluster: &ObservedCluster,
     etcd: &EtcdState,
@@ -45,8 +49,8 @@ pub(super) fn health_cards(
     .into()
 }
 
-fn unknown(why: &str) -> CardState {
-    (Severity::Unknown, "Unknown".into(), why.into())
+fn unknown(reason: &str) -> CardState {
+    (Severity::Unknown, "Unknown".into(), reason.into())
 }
 
 fn nodes_card(cluster: &ObservedCluster) -> CardState {
@@ -68,7 +72,7 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
     let is_planned = down
         .iter()
         .all(|node| cluster.phase_of(node) == Some(Phase::Rebooting));
-    let names = shorten_list(&down, NAMED, ", ");
+    let names = shorten_list(&down, MAX_NAMES, ", ");
     if is_planned {
         (Severity::Ok, headline, format!("Rebooting: {names}."))
     } else {
@@ -80,11 +84,11 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     let Some(manager) = &cluster.manager else {
         return unknown("No UpdateManager exists. Run smartup enable-updates to create one.");
     };
-    if let Err(why) = &manager.spec {
+    if let Err(reason) = &manager.spec {
         return (
             Severity::Critical,
             "Invalid UpdateManager".into(),
-            why.clone(),
+            reason.clone(),
         );
     }
     let summary = manager.status.summary;
@@ -94,7 +98,7 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
         .filter(|node| cluster.phase_of(node) == Some(Phase::Broken))
         .collect();
     if !broken.is_empty() {
-        let names = shorten_list(&broken, NAMED, ", ");
+        let names = shorten_list(&broken, MAX_NAMES, ", ");
         return (
             Severity::Critical,
             headline,
@@ -111,7 +115,7 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
         return (Severity::Warning, headline, unmet.join("; "));
     }
     if let Some(since) = cluster.oldest_missing_fix()
-        && now.duration_since(since) > FIX_WARNING
+        && now.duration_since(since) > FIX_WARNING_AGE
     {
         let age = time_ago(now.duration_since(since));
         return (
@@ -136,7 +140,7 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
 fn etcd_card(etcd: &EtcdState) -> CardState {
     let voters = match etcd {
         EtcdState::Voters(voters) => voters,
-        EtcdState::Elsewhere => return unknown("The cluster does not use embedded etcd."),
+        EtcdState::External => return unknown("The cluster does not use embedded etcd."),
         EtcdState::Unknown => {
             return unknown(
                 "Cannot check the etcd members. Run smartup status --local on a server.",
@@ -157,7 +161,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
         quorum.healthy,
         cluster::pluralize(quorum.voters, "member")
     );
-    let (severity, reserve) = match quorum.healthy.checked_sub(quorum.needed()) {
+    let (severity, tolerance) = match quorum.healthy.checked_sub(quorum.needed()) {
         None => (Severity::Critical, "etcd has lost quorum.".into()),
         Some(0) => (
             Severity::Warning,
@@ -172,13 +176,17 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
         ),
     };
     if down.is_empty() {
-        return (severity, headline, reserve);
+        return (severity, headline, tolerance);
     }
-    let detail = format!("Unhealthy: {}. {reserve}", shorten_list(&down, NAMED, ", "));
+    let detail = format!(
+        "Unhealthy: {}. {tolerance}",
+        shorten_list(&down, MAX_NAMES, ", ")
+    );
     (severity.max(Severity::Warning), headline, detail)
 }
 
-/// Returns the title and the state of the card for the endpoint or the VIP.
+/// Returns the title and the state of the status page's card for the API address. The card shows
+/// the API endpoint if a server reports an endpoint, and the VIP otherwise.
 fn api_address_card(cluster: &ObservedCluster) -> (&'static str, CardState) {
     let endpoint = cluster
         .server_reports()
@@ -220,31 +228,34 @@ fn vip_card(cluster: &ObservedCluster) -> CardState {
 }
 
 fn certificates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
-    let ends = cluster
+    let expiries = cluster
         .reports()
         .filter_map(|(node, report)| Some((report.certificates_expire_at.as_ref()?.0, node)));
-    let Some((end, node)) = ends.min() else {
+    let Some((expiry, node)) = expiries.min() else {
         return unknown(
             "No node has reported the expiry date of its k3s certificates to the \
             operator yet.",
         );
     };
-    let days = end.duration_since(now).as_hours() / 24;
-    let headline = if end > now {
+    let days = expiry.duration_since(now).as_hours() / 24;
+    let headline = if expiry > now {
         format!("Valid for {}", cluster::pluralize(days, "day"))
     } else {
         "Expired".into()
     };
-    let first = format!("Earliest expiry: {} on {node}.", end.strftime("%Y-%m-%d"));
+    let detail = format!(
+        "Earliest expiry: {} on {node}.",
+        expiry.strftime("%Y-%m-%d")
+    );
     let severity = match days {
-        ..CERTIFICATE_PROBLEM => Severity::Critical,
-        CERTIFICATE_PROBLEM..CERTIFICATE_WARNING => Severity::Warning,
-        _ => return (Severity::Ok, headline, first),
+        ..CERTIFICATE_CRITICAL_DAYS => Severity::Critical,
+        CERTIFICATE_CRITICAL_DAYS..CERTIFICATE_WARNING_DAYS => Severity::Warning,
+        _ => return (Severity::Ok, headline, detail),
     };
     (
         severity,
         headline,
-        format!("{first} For renewal instructions, run smartup doctor --local on that node."),
+        format!("{detail} For renewal instructions, run smartup doctor --local on that node."),
     )
 }
 
@@ -280,10 +291,10 @@ fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
             format!("The next backup is overdue. {ADVICE}"),
         );
     }
-    let every = SignedDuration::from_secs(snapshots.interval_seconds.into());
+    let interval = SignedDuration::from_secs(snapshots.interval_seconds.into());
     (
         Severity::Ok,
         headline,
-        format!("Scheduled every {every:#}."),
+        format!("Scheduled every {interval:#}."),
     )
 }

@@ -1,7 +1,7 @@
-//! The status page: what the leading controller knows, for a browser.
+//! Serves the status page, which shows the cluster state that the leader has observed.
 //!
-//! It says which node lacks which security fix, so it is served on the pod's loopback address only.
-//! The one way there is a port-forward, for which the API server asks who one is.
+//! The page reveals which nodes lack which security fixes, so the server listens only on the
+//! loopback address of the pod. Access requires a port-forward, which the API server authenticates.
 
 mod cards;
 mod tables;
@@ -29,15 +29,18 @@ use super::observed::ObservedCluster;
 use crate::STATUS_PAGE_PORT;
 use crate::client::ClusterClients;
 
-/// Number of connections that are served at once.
-const CONNECTIONS: usize = 16;
-/// Time limit of a connection: servers that do not answer are waited for.
-const TIMEOUT: Duration = Duration::from_secs(25);
-/// Content security policy: nothing from elsewhere, and no script but the page's own file.
-const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
+/// The maximum number of connections that the status page server handles concurrently.
+const MAX_CONNECTIONS: usize = 16;
+/// The maximum lifetime of a connection to the status page. The value includes the time spent
+/// probing the etcd health of unresponsive servers.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(25);
+/// The Content Security Policy of the status page. The policy forbids resources from other origins,
+/// inline scripts and framing.
+const SECURITY_POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Serves the page of what `observe` returns. Updates go on where it cannot be served.
+/// Serves the status page for the cluster state that `observe` returns. If the port cannot be
+/// bound, this function logs an error and updates continue.
 pub(super) async fn serve_page(
     clients: &ClusterClients,
     observe: impl Fn() -> Option<ObservedCluster>,
@@ -45,7 +48,7 @@ pub(super) async fn serve_page(
     match TcpListener::bind((Ipv4Addr::LOCALHOST, STATUS_PAGE_PORT)).await {
         Ok(listener) => {
             futures::stream::poll_fn(|context| listener.poll_accept(context).map(Some))
-                .for_each_concurrent(CONNECTIONS, async |accepted| match accepted {
+                .for_each_concurrent(MAX_CONNECTIONS, async |accepted| match accepted {
                     Ok((stream, _)) => serve_connection(stream, clients, &observe).await,
                     Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
                 })
@@ -65,18 +68,19 @@ async fn serve_connection(
 ) {
     let service = service_fn(|request| async move {
         let page = async { render_page(clients, observe()).await };
-        Ok::<_, Infallible>(answer_request(&request, page).await)
+        Ok::<_, Infallible>(handle_request(&request, page).await)
     });
     let connection = http1::Builder::new()
         .keep_alive(false)
         .header_read_timeout(None)
         .serve_connection(TokioIo::new(stream), service);
-    // a browser that hangs up asks again
-    let _ = tokio::time::timeout(TIMEOUT, connection).await;
+    // Errors are ignored, because a browser that disconnects repeats the request.
+    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
 }
 
-/// The answer to a request; `page` is awaited only where it is asked for.
-async fn answer_request<B>(
+/// Returns the response to an HTTP request to the status page server. `page` is awaited only if the
+/// request is for the page itself.
+async fn handle_request<B>(
     request: &Request<B>,
     page: impl Future<Output = Result<String>>,
 ) -> Response<String> {
@@ -109,20 +113,24 @@ async fn answer_request<B>(
     }
 }
 
-/// True if the browser calls the page by a name of its own machine. By any other, a web site could
-/// read it through somebody's `kubectl port-forward`.
+/// Returns true if the `Host` header is a loopback name or address. With any other name, a website
+/// could use DNS rebinding to read the page through a user's `kubectl port-forward`.
 fn is_for_localhost<B>(request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST);
     let host = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
     host.is_some_and(|host| matches!(host.host(), "localhost" | "127.0.0.1" | "[::1]"))
 }
 
-fn response(status: StatusCode, kind: &'static str, body: impl Into<String>) -> Response<String> {
+fn response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<String>,
+) -> Response<String> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     for (name, value) in [
-        (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_TYPE, content_type),
+        (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
         (header::CACHE_CONTROL, "no-store"),
     ] {
         response
@@ -140,13 +148,13 @@ async fn render_page(clients: &ClusterClients, cluster: Option<ObservedCluster>)
     })?;
     let nodes = cluster.nodes.iter();
     let etcd = etcd_state(clients, nodes.map(|(name, node)| (name.as_str(), &**node))).await;
-    // the reconcile loop shares this task, and does not wait for thousands of rows
+    // Rendering thousands of rows must not block the reconcile loop, which shares this task.
     let rendered =
         tokio::task::spawn_blocking(move || build_page(&cluster, &etcd, Timestamp::now()).render());
     Ok(rendered.await.context("cannot render the status page")??)
 }
 
-/// Content of the page. Pure.
+/// Builds the content of the status page without I/O.
 fn build_page(cluster: &ObservedCluster, etcd: &EtcdState, now: Timestamp) -> StatusPage {
     let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
     StatusPage {

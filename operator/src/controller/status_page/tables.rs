@@ -1,4 +1,5 @@
-//! The tables of the status page. Nodes that are alike share a row, so thousands fit. Pure.
+//! Builds the tables of the status page. Nodes with equal values share a row, so that the page
+//! scales to thousands of nodes. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,21 +12,24 @@ use updates::time_format::{duration_text, in_utc};
 
 use super::super::observed::ObservedCluster;
 
-/// Number of rows of a table.
-const ROWS: usize = 50;
-/// Number of names in a cell.
-const NAMES: usize = 12;
-/// Number of characters in a cell: a node may report a text of any length.
-const CELL: usize = 1200;
+/// The maximum number of rows in a table of the status page.
+const MAX_ROWS: usize = 50;
+/// The maximum number of names in a table cell of the status page.
+const MAX_NAMES: usize = 12;
+/// The maximum number of characters in a table cell of the status page. A node can report text of
+/// any length.
+const MAX_CELL_CHARS: usize = 1200;
 
-/// The fixed parts of a table.
+/// The parts of a table on the status page that do not depend on the rows, such as the title and
+/// the column names.
 struct TableLayout {
     id: &'static str,
     title: &'static str,
     columns: &'static [&'static str],
-    /// Sentence in the place of no rows.
+    /// The sentence that is shown if the table has no rows.
     if_empty: &'static str,
-    /// Command that shows all rows.
+    /// The smartup command that the status page suggests for printing the full list if the table is
+    /// truncated.
     command: &'static str,
 }
 
@@ -33,16 +37,16 @@ impl TableLayout {
     fn with_rows(self, rows: impl ExactSizeIterator<Item = Vec<String>>) -> PageTable {
         let note = match rows.len() {
             0 => self.if_empty.into(),
-            1..=ROWS => String::new(),
-            all => format!(
+            1..=MAX_ROWS => String::new(),
+            total => format!(
                 "{} more not shown. Run {} for the full list.",
-                all - ROWS,
+                total - MAX_ROWS,
                 self.command
             ),
         };
-        let rows = rows.take(ROWS).map(|row| {
+        let rows = rows.take(MAX_ROWS).map(|row| {
             row.iter()
-                .map(|cell| cell.chars().take(CELL).collect())
+                .map(|cell| cell.chars().take(MAX_CELL_CHARS).collect())
                 .collect()
         });
         PageTable {
@@ -55,12 +59,12 @@ impl TableLayout {
     }
 }
 
-/// Tables of what goes on.
+/// Returns the tables of updates in progress and pending updates.
 pub(super) fn activity_tables(cluster: &ObservedCluster, now: Timestamp) -> Vec<PageTable> {
     vec![updating_table(cluster, now), waiting_table(cluster)]
 }
 
-/// Tables of what there is, and what was.
+/// Returns the tables of missing security fixes, node versions and update history.
 pub(super) fn inventory_tables(cluster: &ObservedCluster) -> Vec<PageTable> {
     vec![
         security_table(cluster),
@@ -107,18 +111,21 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
     ])
 }
 
-/// The work of an update, as in `3 packages, reboot`.
+/// Summarizes the changes of an update, for example `3 packages, reboot`.
 fn describe_work(run: &UpdateRun) -> String {
-    if let Some(order) = &run.operation {
-        return order.clone();
+    if let Some(operation) = &run.operation {
+        return operation.clone();
     }
     let mut parts = Vec::new();
-    for (count, one, many) in [
+    for (count, singular, plural) in [
         (run.packages, "package", "packages"),
         (run.patches, "live patch", "live patches"),
     ] {
         if count > 0 {
-            parts.push(format!("{count} {}", if count == 1 { one } else { many }));
+            parts.push(format!(
+                "{count} {}",
+                if count == 1 { singular } else { plural }
+            ));
         }
     }
     if run.rebooted || parts.is_empty() {
@@ -154,7 +161,7 @@ fn waiting_table(cluster: &ObservedCluster) -> PageTable {
     }
     .with_rows(waiting.into_iter().map(|((reason, detail), nodes)| {
         vec![
-            shorten_list(&nodes, NAMES, ", "),
+            shorten_list(&nodes, MAX_NAMES, ", "),
             reason.meaning().into(),
             detail.unwrap_or_default(),
         ]
@@ -168,7 +175,7 @@ fn wait_reason(status: &NodeStatus) -> Option<&Reason> {
         .find_map(|items| items.reason.as_ref())
 }
 
-/// Details of a reason, from the agent or the controller.
+/// Returns the details that the update agent or the controller recorded for a wait reason.
 fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
     if matches!(reason, Reason::CheckFailed | Reason::RepositoryUnreachable) {
         let status = update.status.as_ref()?;
@@ -178,15 +185,15 @@ fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
             .flat_map(|l| l.error.iter().chain(&l.unreachable));
         let patches = status.patches.iter().flat_map(|l| &l.error);
         let errors: Vec<_> = packages.chain(patches).collect();
-        return Some(shorten_list(&errors, NAMES, "; "));
+        return Some(shorten_list(&errors, MAX_NAMES, "; "));
     }
     if *reason == Reason::RebootBlocked {
         return update.status.as_ref()?.reboot.blocked_by.clone();
     }
     let backoff = update.spec.retry.as_ref()?;
-    let again = in_utc(backoff.not_before.0);
+    let next_attempt = in_utc(backoff.not_before.0);
     Some(format!(
-        "Last attempt: {}. Next attempt at {again} or later.",
+        "Last attempt: {}. Next attempt at {next_attempt} or later.",
         backoff.failure.message
     ))
 }
@@ -214,20 +221,20 @@ fn security_table(cluster: &ObservedCluster) -> PageTable {
     .with_rows(missing.into_iter().map(|(package, (since, names, nodes))| {
         vec![
             package.to_string(),
-            shorten_list(&Vec::from_iter(names), NAMES, ", "),
+            shorten_list(&Vec::from_iter(names), MAX_NAMES, ", "),
             since.strftime("%Y-%m-%d").to_string(),
-            shorten_list(&nodes, NAMES, ", "),
+            shorten_list(&nodes, MAX_NAMES, ", "),
         ]
     }))
 }
 
 fn fleet_table(cluster: &ObservedCluster) -> PageTable {
-    let mut alike = BTreeMap::<_, Vec<&str>>::new();
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
     for (name, node) in &cluster.nodes {
         let update = cluster.updates.get(name);
         let stage = update.map(|update| update.spec.stage);
         let kernel = update.and_then(|update| Some(update.status.as_ref()?.kernel.as_str()));
-        alike
+        groups
             .entry((stage, &node.version, kernel))
             .or_default()
             .push(name);
@@ -239,7 +246,7 @@ fn fleet_table(cluster: &ObservedCluster) -> PageTable {
         if_empty: "The cluster has no nodes.",
         command: "smartup updates status",
     }
-    .with_rows(alike.into_iter().map(|((stage, version, kernel), nodes)| {
+    .with_rows(groups.into_iter().map(|((stage, version, kernel), nodes)| {
         vec![
             stage
                 .map_or("not assigned", updates::UpdateStage::as_str)
@@ -247,7 +254,7 @@ fn fleet_table(cluster: &ObservedCluster) -> PageTable {
             version.clone(),
             kernel.unwrap_or("unknown").into(),
             nodes.len().to_string(),
-            shorten_list(&nodes, NAMES, ", "),
+            shorten_list(&nodes, MAX_NAMES, ", "),
         ]
     }))
 }

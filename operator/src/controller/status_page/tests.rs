@@ -1,4 +1,4 @@
-//! The page of a cluster on a bad day, and who gets it.
+//! Tests for the content and the access control of the status page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ fn cluster_with(spec: &Value, status: &Value) -> ObservedCluster {
     }
 }
 
-/// Adds a node: a server if its name has `server`, not ready if it has `lost`.
+/// Adds a node to `cluster`. The node is a server if `name` contains `server`, and is not ready if
+/// `name` contains `lost`.
 fn add_node(cluster: &mut ObservedCluster, name: &str, mut spec: Value, mut status: Value) {
     let role = if name.contains("server") {
         "control-plane"
@@ -69,12 +70,12 @@ fn page_of(cluster: &ObservedCluster) -> StatusPage {
     build_page(cluster, &EtcdState::Unknown, NOW.parse().unwrap())
 }
 
-fn lacks_fix(package: &str) -> Value {
+fn report_with_missing_fix(package: &str) -> Value {
     let fix = json!({ "name": package, "since": EARLIER, "security": { "names": ["CVE-2026-1"] } });
     json!({ "packages": { "available": [fix, { "name": "harmless=2", "since": EARLIER }] } })
 }
 
-fn bad_day() -> ObservedCluster {
+fn degraded_cluster() -> ObservedCluster {
     let waiting = json!({
         "id": "agent1",
         "rpmPackages": { "status": "Pending", "reason": "RetryLater" },
@@ -93,27 +94,27 @@ fn bad_day() -> ObservedCluster {
         broken,
         json!({ "hasVip": true }),
     );
-    let holder = json!({
+    let vip_server = json!({
         "hasVip": true, "certificatesExpireAt": "2026-11-03T00:00:00Z",
         "snapshots": { "intervalSeconds": 3600, "newest": "2026-10-23T07:00:00Z" },
     });
-    add_node(&mut cluster, "server1", json!({}), holder);
+    add_node(&mut cluster, "server1", json!({}), vip_server);
     let retry = json!({ "retry": { "failure": failure, "notBefore": NOW, "failureCount": 1 } });
-    let mut failed = lacks_fix("ssl=2");
+    let mut failed = report_with_missing_fix("ssl=2");
     failed["history"] = json!([{
         "transaction": "0123456789abcdef", "startedAt": EARLIER, "finishedAt": NOW,
         "packages": 1, "patches": 0, "rebooted": false, "failure": failure,
     }]);
     add_node(&mut cluster, "agent1", retry, failed);
-    // an agent's word on what only servers have does not count
+    // An agent node's report of server-only fields must be ignored.
     let claims = json!({ "hasVip": true, "snapshots": { "intervalSeconds": 3600, "newest": NOW } });
     add_node(&mut cluster, "agent2", json!({}), claims);
     cluster
 }
 
 #[test]
-fn a_bad_day_is_told_with_its_reasons() {
-    let page = page_of(&bad_day());
+fn a_degraded_cluster_is_shown_with_reasons() {
+    let page = page_of(&degraded_cluster());
     let cards = page.cards.iter().map(|c| {
         format!(
             "{} ({:?}): {}. {}",
@@ -139,8 +140,8 @@ fn the_endpoint_of_a_server_replaces_the_vip() {
 }
 
 #[test]
-fn what_a_node_says_is_no_markup() {
-    let html = page_of(&bad_day()).render().unwrap();
+fn text_from_a_node_is_html_escaped() {
+    let html = page_of(&degraded_cluster()).render().unwrap();
     assert!(html.contains("&lt;b&gt;no"));
     assert!(!html.contains("<b>"));
 }
@@ -148,7 +149,7 @@ fn what_a_node_says_is_no_markup() {
 #[test]
 fn an_old_fix_and_a_wrong_clock_are_not_ok() {
     let mut cluster = cluster_with(&json!({}), &json!({}));
-    let mut report = lacks_fix("ssl=2");
+    let mut report = report_with_missing_fix("ssl=2");
     report["snapshots"] = json!({ "intervalSeconds": 3600, "newest": "2030-01-01T00:00:00Z" });
     add_node(&mut cluster, "server1", json!({}), report);
     assert_eq!(page_of(&cluster).cards[1].severity, Severity::Ok);
@@ -173,7 +174,7 @@ fn unknown_is_not_ok() {
 }
 
 #[test]
-fn etcd_is_ok_only_when_it_is_whole_and_bears_a_loss() {
+fn etcd_is_ok_only_if_healthy_and_fault_tolerant() {
     for (voters, healthy, severity) in [
         (3, 3, Severity::Ok),
         (1, 1, Severity::Warning),
@@ -186,7 +187,7 @@ fn etcd_is_ok_only_when_it_is_whole_and_bears_a_loss() {
             healthy: n < healthy,
         });
         let page = build_page(
-            &bad_day(),
+            &degraded_cluster(),
             &EtcdState::Voters(all.collect()),
             Timestamp::UNIX_EPOCH,
         );
@@ -195,14 +196,14 @@ fn etcd_is_ok_only_when_it_is_whole_and_bears_a_loss() {
 }
 
 #[test]
-fn thousands_of_nodes_are_a_small_page() {
+fn the_page_stays_small_with_thousands_of_nodes() {
     let mut cluster = cluster_with(&json!({}), &json!({}));
     for n in 0..5000 {
         add_node(
             &mut cluster,
             &format!("agent{n}"),
             json!({}),
-            lacks_fix(&format!("ssl={}", n % 80)),
+            report_with_missing_fix(&format!("ssl={}", n % 80)),
         );
     }
     let html = page_of(&cluster).render().unwrap();
@@ -211,7 +212,7 @@ fn thousands_of_nodes_are_a_small_page() {
 }
 
 #[test]
-fn a_window_stands_at_its_hour_when_clocks_are_changed() {
+fn a_window_keeps_its_local_time_across_a_dst_change() {
     let noon =
         json!({ "schedule": "0 12 * * 1,5", "duration": "12h", "timeZone": "Europe/Berlin" });
     let spec = json!({ "groups": [{ "name": "dev", "maintenanceWindows": [noon] }] });
@@ -235,7 +236,7 @@ fn a_window_stands_at_its_hour_when_clocks_are_changed() {
 }
 
 #[tokio::test]
-async fn it_is_only_read_and_only_as_localhost() {
+async fn only_get_requests_for_localhost_are_served() {
     for (method, host, path, status) in [
         ("GET", "localhost:8081", "/", 200),
         ("GET", "[::1]:9000", "/page.css", 200),
@@ -247,7 +248,7 @@ async fn it_is_only_read_and_only_as_localhost() {
             .method(method)
             .uri(path)
             .header("host", host);
-        let answer = answer_request(&request.body(()).unwrap(), async { Ok(String::new()) }).await;
-        assert_eq!(answer.status(), status, "{method} {host}{path}");
+        let reply = handle_request(&request.body(()).unwrap(), async { Ok(String::new()) }).await;
+        assert_eq!(reply.status(), status, "{method} {host}{path}");
     }
 }

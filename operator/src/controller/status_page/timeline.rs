@@ -1,4 +1,4 @@
-//! The maintenance windows of a week, laid out on a time line. Pure.
+//! Lays out the maintenance windows of one week on a timeline. This module does no I/O.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -8,24 +8,26 @@ use updates::api::UpdateManagerSpec;
 use updates::{MaintenanceWindow, WindowGate, WindowOpening, window_gate};
 
 const DAYS: u8 = 7;
-/// Number of openings of one window that are drawn: a week of one in each quarter of an hour.
-const DRAWN: usize = 7 * 24 * 4;
-/// Number of openings that are put into words.
-const NAMED: usize = 3;
+/// The maximum number of openings that are drawn per maintenance window. The value covers one
+/// opening every 15 minutes for a week.
+const MAX_DRAWN: usize = 7 * 24 * 4;
+/// The number of upcoming maintenance window openings that the summary of a timeline lane lists.
+const MAX_LISTED: usize = 3;
 
-/// The week that begins today, by the clock on the wall: a day on which it is changed is as wide as
-/// any other.
+/// The time axis for the week that starts today. The axis uses local time, so a day with a daylight
+/// saving time change is as wide as any other day.
 struct WeekAxis {
     zone: TimeZone,
     start: DateTime,
 }
 
 impl WeekAxis {
-    /// Place of a time, from 0 to 100.
+    /// Returns the position of a timestamp on the one-week time axis, as a percentage from 0
+    /// to 100.
     fn percent(&self, at: Timestamp) -> f64 {
         let week = SignedDuration::from_hours(24 * i64::from(DAYS));
-        let passed = self.zone.to_datetime(at).duration_since(self.start);
-        (100.0 * passed.div_duration_f64(week)).clamp(0.0, 100.0)
+        let elapsed = self.zone.to_datetime(at).duration_since(self.start);
+        (100.0 * elapsed.div_duration_f64(week)).clamp(0.0, 100.0)
     }
 
     fn label(&self, at: Timestamp) -> String {
@@ -36,8 +38,8 @@ impl WeekAxis {
     }
 }
 
-/// A lane for each group with windows of its own, and one for the other nodes; in the time zone of
-/// the first window.
+/// Builds the timeline, with one lane per group that defines maintenance windows and one lane for
+/// all other nodes. The timeline uses the time zone of the first window.
 pub(super) fn window_timeline(spec: Option<&UpdateManagerSpec>, now: Timestamp) -> WindowTimeline {
     let sets = spec.map(window_sets).unwrap_or_default();
     let first = sets.iter().find_map(|(_, windows)| windows.first());
@@ -92,42 +94,43 @@ fn window_lane(
         WindowGate::Open(until) => (format!("Open until {}.", axis.label(until)), Some(until)),
         WindowGate::Closed(_) => ("Closed.".into(), None),
     };
-    let mut coming: Vec<_> = windows
+    let mut upcoming: Vec<_> = windows
         .iter()
-        .flat_map(|w| coming_openings(w, axis, now))
+        .flat_map(|w| upcoming_openings(w, axis, now))
         .collect();
-    coming.sort_by_key(|opening| opening.from);
-    let named = coming.iter().take(NAMED);
-    let named: Vec<_> = named
+    upcoming.sort_by_key(|opening| opening.from);
+    let listed = upcoming.iter().take(MAX_LISTED);
+    let listed: Vec<_> = listed
         .map(|o| format!("{} to {}", axis.label(o.from), axis.label(o.until)))
         .collect();
     let current = open_until.map(|until| WindowOpening { from: now, until });
-    let bars = current.iter().chain(&coming).map(|opening| WindowBar {
+    let bars = current.iter().chain(&upcoming).map(|opening| WindowBar {
         start: axis.percent(opening.from),
         width: axis.percent(opening.until) - axis.percent(opening.from),
     });
     WindowLane {
         name,
-        summary: if named.is_empty() {
+        summary: if listed.is_empty() {
             state
         } else {
-            format!("{state} Next: {}.", named.join("; "))
+            format!("{state} Next: {}.", listed.join("; "))
         },
         bars: bars.filter(|bar| bar.width > 0.0).collect(),
     }
 }
 
-/// Openings of the week, and beyond it as many as may be named.
-fn coming_openings(
+/// Returns the upcoming openings of a maintenance window in this week. Later openings are added if
+/// the summary text needs more entries.
+fn upcoming_openings(
     window: &MaintenanceWindow,
     axis: &WeekAxis,
     now: Timestamp,
 ) -> Vec<WindowOpening> {
     let first = window.openings(now, 1).pop();
     std::iter::successors(first, |last| window.openings(last.from, 1).pop())
-        .take(DRAWN)
+        .take(MAX_DRAWN)
         .enumerate()
-        .take_while(|(index, opening)| *index < NAMED || axis.percent(opening.from) < 100.0)
+        .take_while(|(index, opening)| *index < MAX_LISTED || axis.percent(opening.from) < 100.0)
         .map(|(_, opening)| opening)
         .collect()
 }

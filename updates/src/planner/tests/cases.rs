@@ -1,4 +1,4 @@
-//! Cases one by one, as small as they can be.
+//! Minimal test cases for individual decisions of the planner.
 
 mod disruption;
 mod downloads;
@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::fleet::short;
-use crate::api::{CrashBans, GroupStandings, NodeUpdate, UpdateManagerSpec};
+use super::fleet::describe_action;
+use crate::api::{CrashBans, NodeUpdate, RolloutStatuses, UpdateManagerSpec};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
     AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
@@ -32,15 +32,16 @@ struct Host {
     server: bool,
     cordon: NodeCordon,
     locked: bool,
-    look: Option<DrainObservation>,
+    drain_observation: Option<DrainObservation>,
     job: Option<JobObservation>,
     plan: Option<DuePlan>,
     request: Option<NodeRequest>,
-    /// Minutes.
+    /// Number of minutes since the controller last observed a change on the test node, or `None` if
+    /// the controller observes the node for the first time.
     quiet: Option<i64>,
 }
 
-/// A node whose agent says this.
+/// Returns a test node whose update agent reports the given status fields.
 fn host(name: &'static str, status: &Value) -> Host {
     let mut all = json!({
         "agentVersion": "1", "reportedAt": "2026-11-21T11:59:00Z", "kernel": "6.1", "check": "a",
@@ -63,7 +64,7 @@ fn host(name: &'static str, status: &Value) -> Host {
         server: false,
         cordon: NodeCordon::No,
         locked: false,
-        look: None,
+        drain_observation: None,
         job: None,
         plan: None,
         request: None,
@@ -71,7 +72,7 @@ fn host(name: &'static str, status: &Value) -> Host {
     }
 }
 
-/// Packages of which these are available.
+/// Returns status fields that list `packages` as available updates.
 fn lacks(packages: &[&str]) -> Value {
     let available = packages
         .iter()
@@ -84,8 +85,8 @@ fn package(name: &str) -> String {
 }
 
 impl Host {
-    /// It is in this phase, with these packages.
-    fn under_way(mut self, phase: &str, packages: &[&str], more: &Value) -> Self {
+    /// Gives the test node an update slot and a transaction in `phase` that installs `packages`.
+    fn in_phase(mut self, phase: &str, packages: &[&str], more: &Value) -> Self {
         let mut transaction = json!({
             "id": "0123456789abcdef", "reboot": "when-needed", "startedAt": "2026-11-21T11:00:00Z", "phase": phase, "since": "2026-11-21T11:00:00Z",
             "bootId": "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab", "packages": packages.iter().map(|p| package(p)).collect::<Vec<_>>(),
@@ -101,8 +102,8 @@ impl Host {
         }
     }
 
-    /// Its agent says so of the phase.
-    fn says(mut self, outcome: &str, more: &Value) -> Self {
+    /// Sets the outcome that the update agent of the test node reports for the current phase.
+    fn reports(mut self, outcome: &str, more: &Value) -> Self {
         let phase = self.update.spec.transaction.as_ref().unwrap().phase;
         let mut progress = json!({ "transaction": "0123456789abcdef", "phase": phase, "outcome": outcome, "at": "2001-01-01T00:00:00Z" });
         progress
@@ -119,7 +120,8 @@ fn decided(spec: &Value, hosts: &[Host]) -> String {
     decided_during(&AlertState::Quiet, None, spec, hosts)
 }
 
-/// `holds`: None = the spec bans as the reference has it.
+/// Returns the planner's decision as text, with the given alerts and crash holds. If `holds` is
+/// `None`, a single crash bans an update permanently, as in Virtuozzo's manual.
 fn decided_during(
     alerts: &AlertState,
     holds: Option<&mut Vec<CrashHold>>,
@@ -127,7 +129,7 @@ fn decided_during(
     hosts: &[Host],
 ) -> String {
     let mut spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
-    // as the reference has it, but where holds are what is tried
+    // Only tests of crash holds keep the `crashBans` setting of the spec.
     if holds.is_none() {
         spec.crash_bans = CrashBans::REFERENCE;
     }
@@ -185,7 +187,7 @@ fn with_plan<T>(
         server: h.server,
         cordon: h.cordon,
         run_requested: h.run_requested,
-        look: h.look.as_ref(),
+        drain_observation: h.drain_observation.as_ref(),
         job: h.job.as_ref(),
         request: h.request.as_ref(),
         plan: h.plan.as_ref(),
@@ -204,8 +206,8 @@ fn with_plan<T>(
             uid: "u",
         })
         .collect();
-    let etcd = EtcdState::Elsewhere;
-    let standings = GroupStandings::default();
+    let etcd = EtcdState::External;
+    let standings = RolloutStatuses::default();
     let decision = plan_updates(
         &PlanInput {
             spec: Some(spec),
@@ -223,10 +225,11 @@ fn with_plan<T>(
     read(decision)
 }
 
-/// Returns a decision as text, and stores its new crash holds in `holds`.
+/// Returns the planner's decision as text for snapshot tests, and stores the new crash holds of the
+/// decision in `holds`.
 fn describe_plan(decision: UpdatePlan<'_>, holds: Option<&mut Vec<CrashHold>>) -> String {
     let next = |next: &NextStep| match next {
-        NextStep::Act(action) => short(action),
+        NextStep::Act(action) => describe_action(action),
         NextStep::Wait(wait) => wait.reason.to_string(),
         NextStep::UpToDate => "rests".into(),
     };
@@ -237,37 +240,37 @@ fn describe_plan(decision: UpdatePlan<'_>, holds: Option<&mut Vec<CrashHold>>) -
             ""
         }
     };
-    let mut said: Vec<_> = decision
+    let mut lines: Vec<_> = decision
         .nodes
         .iter()
         .map(|(name, n)| format!("{name} {}{}", next(n), avoided(name)))
         .collect();
-    if let Some(learnt) = decision.attribution {
-        let bans: Vec<_> = learnt.bans.iter().map(ToString::to_string).collect();
-        said.push(format!("learns: bans {bans:?}"));
+    if let Some(attribution) = decision.attribution {
+        let bans: Vec<_> = attribution.bans.iter().map(ToString::to_string).collect();
+        lines.push(format!("learns: bans {bans:?}"));
         if let Some(holds) = holds {
-            let held = learnt
+            let held = attribution
                 .holds
                 .iter()
                 .map(|h| format!("{} {}", h.node, h.packages.len()));
-            said.push(format!("holds {:?}", held.collect::<Vec<_>>()));
-            *holds = learnt.holds;
+            lines.push(format!("holds {:?}", held.collect::<Vec<_>>()));
+            *holds = attribution.holds;
         }
     }
-    said.join("; ")
+    lines.join("; ")
 }
 
 #[test]
 fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
     let spec = json!({ "blockingAlerts": { "prometheusUrl": "http://prometheus:9090" } });
     let firing = AlertState::Firing(vec!["Smoke".into()]);
-    let said = |phase: &str, touched: bool| {
+    let decide = |phase: &str, touched: bool| {
         let h1 = host("h1", &lacks(&["a"]))
-            .under_way(phase, &["a"], &json!({ "hostModified": touched }))
-            .says("Done", &json!({}));
+            .in_phase(phase, &["a"], &json!({ "hostModified": touched }))
+            .reports("Done", &json!({}));
         decided_during(&firing, None, &spec, &[h1])
     };
-    let all = [said("Downloading", false), said("Installing", true)];
+    let all = [decide("Downloading", false), decide("Installing", true)];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 goes to Finalizing Some(AlertsFiring)
     h1 goes to Verifying None
@@ -278,12 +281,12 @@ fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
 fn suspend_aborts_only_with_abort_on_suspend_and_only_before_the_host_is_modified() {
     let decide = |suspend: bool, abort: bool, phase: &str| {
         let h1 = host("h1", &lacks(&["a"]))
-            .under_way(
+            .in_phase(
                 phase,
                 &["a"],
                 &json!({ "hostModified": phase == "Installing" }),
             )
-            .says("Done", &json!({}));
+            .reports("Done", &json!({}));
         let spec = json!({ "suspend": suspend, "abortOnSuspend": abort });
         decided(&spec, &[h1])
     };
@@ -301,23 +304,23 @@ fn suspend_aborts_only_with_abort_on_suspend_and_only_before_the_host_is_modifie
 }
 
 #[test]
-fn one_node_vetoes_nothing() {
+fn a_crash_on_one_node_does_not_ban_an_update() {
     let spec = json!({ "maxUnavailable": 3 });
     let mut holds = Vec::new();
-    let mut said =
+    let mut decide =
         |hosts: &[Host]| decided_during(&AlertState::Quiet, Some(&mut holds), &spec, hosts);
     let crashed = |name| {
         host(name, &lacks(&["a", "b"]))
-            .under_way("Installing", &["a", "b"], &json!({ "hostModified": true }))
-            .says("Crashed", &json!({ "part": "packages" }))
+            .in_phase("Installing", &["a", "b"], &json!({ "hostModified": true }))
+            .reports("Crashed", &json!({ "part": "packages" }))
     };
     let idle = |name| host(name, &lacks(&["a", "b"]));
     let all = [
-        said(&[crashed("h1"), idle("h2")]),
-        said(&[crashed("h1"), idle("h2")]),
-        said(&[idle("h1"), idle("h2")]),
-        // at the same moment: a power cut
-        said(&[idle("h1"), crashed("h2"), idle("h3")]),
+        decide(&[crashed("h1"), idle("h2")]),
+        decide(&[crashed("h1"), idle("h2")]),
+        decide(&[idle("h1"), idle("h2")]),
+        // A simultaneous crash on a second node suggests a power outage, so nothing is banned.
+        decide(&[idle("h1"), crashed("h2"), idle("h3")]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 Updating; h2 Queued; learns: bans []; holds ["h1 2"]
@@ -328,32 +331,32 @@ fn one_node_vetoes_nothing() {
     for hold in &mut holds {
         hold.at.0 -= SignedDuration::from_hours(1);
     }
-    let mut said =
+    let mut decide =
         |hosts: &[Host]| decided_during(&AlertState::Quiet, Some(&mut holds), &spec, hosts);
-    insta::assert_snapshot!(said(&[idle("h1"), idle("h2"), crashed("h3")]), @r#"h1 HeldAfterCrash; h2 HeldAfterCrash; h3 Updating; learns: bans ["a-1-1.noarch", "b-1-1.noarch"]; holds []"#);
+    insta::assert_snapshot!(decide(&[idle("h1"), idle("h2"), crashed("h3")]), @r#"h1 HeldAfterCrash; h2 HeldAfterCrash; h3 Updating; learns: bans ["a-1-1.noarch", "b-1-1.noarch"]; holds []"#);
 }
 
 #[test]
-fn silence_bans_only_what_was_begun_on_a_node_that_is_there() {
-    let said = |begun: bool, ready: bool, quiet: Option<i64>| {
-        let more = if begun {
+fn a_timeout_bans_only_a_started_installation_on_a_ready_node() {
+    let decide = |started: bool, ready: bool, quiet: Option<i64>| {
+        let more = if started {
             json!({ "part": "packages" })
         } else {
             json!({})
         };
         let h1 = host("h1", &lacks(&["a"]))
-            .under_way("Installing", &["a"], &json!({ "hostModified": true }))
-            .says("Running", &more);
+            .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+            .reports("Running", &more);
         decided(&json!({}), &[Host { ready, quiet, ..h1 }])
     };
     let all = [
-        said(true, true, Some(30)),
-        // whatever the host's clock says; and however long the API was away
-        said(true, true, Some(29)),
-        said(true, true, None),
-        said(false, true, Some(30)),
-        said(true, false, Some(30)),
-        said(false, false, Some(30)),
+        decide(true, true, Some(30)),
+        // The timeout ignores the host's clock and the time during which the API was unavailable.
+        decide(true, true, Some(29)),
+        decide(true, true, None),
+        decide(false, true, Some(30)),
+        decide(true, false, Some(30)),
+        decide(false, false, Some(30)),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 Updating; learns: bans ["a-1-1.noarch"]
@@ -363,24 +366,24 @@ fn silence_bans_only_what_was_begun_on_a_node_that_is_there() {
     h1 goes to Broken Some(NodeNotReady)
     h1 goes to Broken Some(NodeNotReady)
     "#);
-    // it is back, and says itself what came of it
+    // When the node is ready again, its update agent reports the outcome.
     let failure = json!({ "hostModified": true, "failure": { "reason": "NodeNotReady", "message": "lost", "at": "2026-11-21T11:30:00Z" } });
-    let back = |ready| Host {
+    let recovered = |ready| Host {
         ready,
         ..host("h1", &lacks(&["a"]))
-            .under_way("Broken", &["a"], &failure)
-            .says("Done", &json!({}))
+            .in_phase("Broken", &["a"], &failure)
+            .reports("Done", &json!({}))
     };
-    insta::assert_snapshot!([true, false].map(|ready| decided(&json!({}), &[back(ready)])).join("\n"), @r"
+    insta::assert_snapshot!([true, false].map(|ready| decided(&json!({}), &[recovered(ready)])).join("\n"), @r"
     h1 goes to Installing None
     h1 Broken
     ");
 }
 
 #[test]
-fn a_reboot_that_was_no_cure_is_not_tried_at_once() {
+fn an_ineffective_reboot_is_not_retried_immediately() {
     let run = |packages: u32, rebooted: bool| json!({ "transaction": "0123456789abcdef", "startedAt": "2026-11-21T11:00:00Z", "finishedAt": "2026-11-21T11:20:00Z", "packages": packages, "patches": 0, "rebooted": rebooted });
-    let said = |history: &[Value], more: &[&str]| {
+    let decide = |history: &[Value], more: &[&str]| {
         let mut status = lacks(more);
         status.as_object_mut().unwrap().extend(
             json!({ "reboot": { "needed": "yes" }, "history": history })
@@ -391,10 +394,10 @@ fn a_reboot_that_was_no_cure_is_not_tried_at_once() {
         decided(&json!({}), &[host("h1", &status)])
     };
     let all = [
-        said(&[], &[]),
-        said(&[run(3, true)], &[]),
-        said(&[run(3, true)], &["a"]),
-        said(&[run(3, false), run(0, true)], &[]),
+        decide(&[], &[]),
+        decide(&[run(3, true)], &[]),
+        decide(&[run(3, true)], &["a"]),
+        decide(&[run(3, false), run(0, true)], &[]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 starts in 0: []
@@ -405,38 +408,38 @@ fn a_reboot_that_was_no_cure_is_not_tried_at_once() {
 }
 
 #[test]
-fn a_lost_lease_is_taken_again_only_where_there_is_room() {
+fn a_lost_slot_is_reacquired_only_if_a_slot_is_free() {
     let untouched = |name| {
         host(name, &lacks(&["a"]))
-            .under_way("Downloading", &["a"], &json!({}))
-            .says("Done", &json!({ "drainFirst": true }))
+            .in_phase("Downloading", &["a"], &json!({}))
+            .reports("Done", &json!({ "drainFirst": true }))
     };
     let touched = |name| {
         let installed = json!({ "hostModified": true, "drainFirst": true });
         host(name, &json!({ "reboot": { "needed": "yes" } }))
-            .under_way("Installing", &["a"], &installed)
-            .says("Done", &json!({}))
+            .in_phase("Installing", &["a"], &installed)
+            .reports("Done", &json!({}))
     };
     let lost = |h: Host| Host { locked: false, ..h };
     let server = |h: Host| Host { server: true, ..h };
-    let said = |spec: Value, hosts: [Host; 2]| decided(&spec, &hosts);
+    let decide = |spec: Value, hosts: [Host; 2]| decided(&spec, &hosts);
     let all = [
-        said(json!({}), [lost(untouched("h1")), host("h2", &lacks(&[]))]),
-        said(json!({}), [lost(untouched("h1")), untouched("h2")]),
-        said(json!({}), [lost(touched("h1")), untouched("h2")]),
-        said(
+        decide(json!({}), [lost(untouched("h1")), host("h2", &lacks(&[]))]),
+        decide(json!({}), [lost(untouched("h1")), untouched("h2")]),
+        decide(json!({}), [lost(touched("h1")), untouched("h2")]),
+        decide(
             json!({ "maxUnavailable": 2 }),
             [lost(untouched("h1")), untouched("h2")],
         ),
-        said(
+        decide(
             json!({ "maxUnavailable": 2 }),
             [server(lost(untouched("h1"))), server(untouched("h2"))],
         ),
-        said(
+        decide(
             json!({ "maxUnavailable": 2 }),
             [lost(untouched("h1")), lost(untouched("h2"))],
         ),
-        said(json!({}), [lost(untouched("h1")), lost(untouched("h2"))]),
+        decide(json!({}), [lost(untouched("h1")), lost(untouched("h2"))]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 ReacquireSlot { slot: 0 }; h2 rests
@@ -450,34 +453,34 @@ fn a_lost_lease_is_taken_again_only_where_there_is_room() {
 }
 
 #[test]
-fn of_servers_one_at_a_time_is_down() {
+fn at_most_one_server_is_down() {
     let server = |h: Host| Host { server: true, ..h };
     let spec = json!({ "maxUnavailable": 3 });
-    let loads = |name| {
+    let downloading = |name| {
         server(
             host(name, &lacks(&["a"]))
-                .under_way("Downloading", &["a"], &json!({}))
-                .says("Done", &json!({})),
+                .in_phase("Downloading", &["a"], &json!({}))
+                .reports("Done", &json!({})),
         )
     };
-    let installs = |name| {
+    let installing = |name| {
         server(
             host(name, &lacks(&["a"]))
-                .under_way("Installing", &["a"], &json!({ "hostModified": true }))
-                .says("Done", &json!({})),
+                .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+                .reports("Done", &json!({})),
         )
     };
-    let away = Host {
+    let unready = Host {
         ready: false,
         ..server(host("s3", &lacks(&[])))
     };
     let idle = || server(host("s1", &lacks(&["a"])));
     let all = [
-        decided(&spec, &[loads("s1"), loads("s2")]),
-        decided(&spec, &[loads("s1"), installs("s2")]),
+        decided(&spec, &[downloading("s1"), downloading("s2")]),
+        decided(&spec, &[downloading("s1"), installing("s2")]),
         decided(&spec, &[idle(), server(host("s2", &lacks(&[])))]),
-        // also where the cluster keeps its data elsewhere
-        decided(&spec, &[idle(), away]),
+        // The rule also applies to clusters without embedded etcd.
+        decided(&spec, &[idle(), unready]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     s1 goes to Installing None; s2 TooManyUnavailable
@@ -488,21 +491,21 @@ fn of_servers_one_at_a_time_is_down() {
 }
 
 #[test]
-fn a_cordon_of_an_update_that_is_gone_is_taken_back() {
+fn uncordons_a_node_whose_transaction_was_deleted() {
     let cordoned = |cordon| Host {
         cordon,
         ..host("h1", &lacks(&["a"]))
     };
-    let said = [NodeCordon::Ours, NodeCordon::Theirs]
+    let decisions = [NodeCordon::Ours, NodeCordon::Theirs]
         .map(|cordon| decided(&json!({}), &[cordoned(cordon)]));
-    insta::assert_snapshot!(said.join("\n"), @r#"
+    insta::assert_snapshot!(decisions.join("\n"), @r#"
     h1 Uncordon
     h1 starts in 0: ["a-1-1.noarch"]
     "#);
 }
 
 #[test]
-fn of_live_patches_the_highest_that_is_due_is_installed() {
+fn installs_the_newest_due_live_patch() {
     let patches = [
         ("1-9-r1", "2026-11-01"),
         ("1-10-r1", "2026-11-01"),
@@ -519,13 +522,13 @@ fn of_live_patches_the_highest_that_is_due_is_installed() {
             &json!({ "patches": { "checkedAt": "2026-11-21T11:00:00Z", "available": available } }),
         )
     };
-    let said = |spec| decided(&spec, &[h1()]);
+    let decide = |spec| decided(&spec, &[h1()]);
     let all = [
         json!({}),
         json!({ "stageDelays": { "fast": 5 } }),
         json!({ "bannedPatches": ["1-11-r1", "1-10-r1"] }),
     ]
-    .map(said);
+    .map(decide);
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 starts in 0: ["1-11-r1"]
     h1 starts in 0: ["1-10-r1"]
@@ -534,7 +537,7 @@ fn of_live_patches_the_highest_that_is_due_is_installed() {
 }
 
 #[test]
-fn security_fixes_wait_a_day_and_all_else_for_weeks() {
+fn security_updates_have_a_shorter_delay() {
     let update = |name: &str, since: &str, fix: bool| {
         let mut update = json!({ "name": package(name), "since": since });
         if fix {
@@ -570,18 +573,18 @@ fn security_fixes_wait_a_day_and_all_else_for_weeks() {
 }
 
 #[test]
-fn hosts_that_install_by_themselves_are_only_rebooted() {
+fn hosts_with_their_own_updater_are_only_rebooted() {
     let spec = json!({ "host": { "installer": "host" } });
     let needs = |needed: &str| {
         let mut status = lacks(&["a"]);
         status["reboot"] = json!({ "needed": needed });
         host("h1", &status)
     };
-    let begun = needs("no").under_way("Downloading", &["a"], &json!({}));
+    let started = needs("no").in_phase("Downloading", &["a"], &json!({}));
     let all = [
         decided(&spec, &[needs("no")]),
         decided(&spec, &[needs("yes")]),
-        decided(&spec, &[begun]),
+        decided(&spec, &[started]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 rests
@@ -591,23 +594,23 @@ fn hosts_that_install_by_themselves_are_only_rebooted() {
 }
 
 #[test]
-fn refused_live_patches_are_left_out() {
-    let said = |left_out: &[&str], refused: bool| {
-        let left_out: Vec<_> = left_out.iter().map(|name| package(name)).collect();
-        let h1 = host("h1", &json!({})).under_way(
+fn refused_live_patches_count_as_skipped() {
+    let decide = |skipped: &[&str], refused: bool| {
+        let skipped: Vec<_> = skipped.iter().map(|name| package(name)).collect();
+        let h1 = host("h1", &json!({})).in_phase(
             "Installing",
             &["a"],
             &json!({ "patches": ["1-2-r3"], "hostModified": true }),
         );
         decided(
             &json!({}),
-            &[h1.says(
+            &[h1.reports(
                 "Done",
-                &json!({ "skippedPackages": left_out, "patchesSkipped": refused }),
+                &json!({ "skippedPackages": skipped, "patchesSkipped": refused }),
             )],
         )
     };
-    insta::assert_snapshot!([said(&["a"], true), said(&["a"], false), said(&[], true)].join("\n"), @r"
+    insta::assert_snapshot!([decide(&["a"], true), decide(&["a"], false), decide(&[], true)].join("\n"), @r"
     h1 goes to Verifying Some(UpdatesSkipped)
     h1 goes to Verifying None
     h1 goes to Verifying None
@@ -615,8 +618,8 @@ fn refused_live_patches_are_left_out() {
 }
 
 #[test]
-fn what_is_left_out_each_time_does_not_delay_a_reboot() {
-    let left_out = |status: &Value| {
+fn skipped_packages_do_not_delay_a_reboot() {
+    let skipped = |status: &Value| {
         let mut h1 = host("h1", status);
         let failure = json!({ "reason": "UpdatesSkipped", "message": "it needs z", "at": "2026-11-21T04:00:00Z" });
         h1.update.spec.retry = serde_json::from_value(
@@ -627,11 +630,11 @@ fn what_is_left_out_each_time_does_not_delay_a_reboot() {
     };
     let mut reboots = lacks(&["a"]);
     reboots["reboot"] = json!({ "needed": "yes" });
-    let said = [
-        decided(&json!({}), &[left_out(&lacks(&["a"]))]),
-        decided(&json!({}), &[left_out(&reboots)]),
+    let decisions = [
+        decided(&json!({}), &[skipped(&lacks(&["a"]))]),
+        decided(&json!({}), &[skipped(&reboots)]),
     ];
-    insta::assert_snapshot!(said.join("\n"), @r#"
+    insta::assert_snapshot!(decisions.join("\n"), @r#"
     h1 starts in 0: ["a-1-1.noarch"]
     h1 starts in 0: []
     "#);
@@ -658,36 +661,38 @@ fn a_failed_node_blocks_later_stages_only_while_an_update_is_due_on_it() {
     );
 }
 
-/// A node that has been drained for so many minutes, and was looked at so many minutes ago.
-fn drained(minutes: i64, late: bool, pods: &[&str], looked: i64) -> Host {
+/// Returns a test node that has been draining for `minutes`, and whose pods were observed
+/// `observed_ago` minutes ago. If `late` is true, the deadline of the drain has passed.
+fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
     let ago = |minutes| now() - SignedDuration::from_mins(minutes);
     let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 10 });
     let more = json!({ "since": ago(minutes), "deadline": deadline, "drainFirst": true });
     let blockers = pods.iter().map(|pod| PodBlocker::Budget((*pod).to_owned()));
     Host {
         cordon: NodeCordon::Ours,
-        look: Some(DrainObservation {
-            at: ago(looked),
+        drain_observation: Some(DrainObservation {
+            at: ago(observed_ago),
             blockers: blockers.collect(),
             left: pods.len(),
         }),
-        ..host("h1", &lacks(&["linux-image"])).under_way("Draining", &["linux-image"], &more)
+        ..host("h1", &lacks(&["linux-image"])).in_phase("Draining", &["linux-image"], &more)
     }
 }
 
 #[test]
-fn delays_before_and_after_the_pods_leave() {
+fn waits_for_the_delays_before_and_after_the_drain() {
     let delays = json!({ "drain": { "drainDelay": "2m", "rebootDelay": "3m" } });
-    let said =
-        |minutes, late, pods, looked| decided(&delays, &[drained(minutes, late, pods, looked)]);
+    let decide = |minutes, late, pods, observed_ago| {
+        decided(&delays, &[drained(minutes, late, pods, observed_ago)])
+    };
     let all = [
-        said(1, false, &["n/web"], 1),
-        said(2, false, &["n/web"], 1),
-        said(5, false, &[], 2),
-        said(5, false, &[], 3),
-        // the deadline is the pods', not the delay's
-        said(33, true, &[], 2),
-        said(33, true, &[], 3),
+        decide(1, false, &["n/web"], 1),
+        decide(2, false, &["n/web"], 1),
+        decide(5, false, &[], 2),
+        decide(5, false, &[], 3),
+        // The deadline applies to the eviction of the pods, and does not shorten the delay.
+        decide(33, true, &[], 2),
+        decide(33, true, &[], 3),
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 Updating
@@ -700,35 +705,35 @@ fn delays_before_and_after_the_pods_leave() {
 }
 
 #[test]
-fn jobs_before_the_drain_and_at_the_end() {
+fn runs_the_pre_drain_and_post_update_jobs() {
     let spec = json!({ "preDrainJob": "pause", "postUpdateJob": "go-on" });
-    let said = |phase, late, job: Option<(i64, JobState)>| {
+    let decide = |phase, late, job: Option<(i64, JobState)>| {
         let ago = |minutes| now() - SignedDuration::from_mins(minutes);
         let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 1 });
         let more = json!({ "since": ago(2), "deadline": deadline, "drainFirst": true });
         let host = host("h1", &lacks(&["linux-image"]));
-        let host = host.under_way(phase, &["linux-image"], &more);
+        let host = host.in_phase(phase, &["linux-image"], &more);
         let job = job.map(|(minutes, state)| JobObservation {
             at: ago(minutes),
             state,
         });
-        let host = Host { job, ..host }.says("Done", &json!({}));
+        let host = Host { job, ..host }.reports("Done", &json!({}));
         decided(&spec, &[host])
     };
     let failed = || JobState::Failed("the Job x failed".into());
     let all = [
-        said("PreparingDrain", false, None),
-        // of the phase before
-        said("PreparingDrain", false, Some((3, JobState::Done))),
-        said("PreparingDrain", false, Some((1, JobState::Running))),
-        said("PreparingDrain", false, Some((1, JobState::Done))),
-        said("PreparingDrain", false, Some((1, failed()))),
-        said("PreparingDrain", true, Some((1, JobState::Running))),
-        said("Finalizing", false, Some((3, JobState::Done))),
-        said("Finalizing", false, Some((1, JobState::Done))),
-        // the node is not kept for its sake
-        said("Finalizing", false, Some((1, failed()))),
-        said("Finalizing", true, Some((1, JobState::Running))),
+        decide("PreparingDrain", false, None),
+        // An observation from the previous phase is ignored.
+        decide("PreparingDrain", false, Some((3, JobState::Done))),
+        decide("PreparingDrain", false, Some((1, JobState::Running))),
+        decide("PreparingDrain", false, Some((1, JobState::Done))),
+        decide("PreparingDrain", false, Some((1, failed()))),
+        decide("PreparingDrain", true, Some((1, JobState::Running))),
+        decide("Finalizing", false, Some((3, JobState::Done))),
+        decide("Finalizing", false, Some((1, JobState::Done))),
+        // A post-update Job that fails or times out does not block the node.
+        decide("Finalizing", false, Some((1, failed()))),
+        decide("Finalizing", true, Some((1, JobState::Running))),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 RunJob(CronJobName("pause"))
@@ -744,7 +749,7 @@ fn jobs_before_the_drain_and_at_the_end() {
     "#);
 }
 
-/// A Plan that is due, on one node at once.
+/// Returns a due upgrade Plan with a concurrency of 1.
 fn due_plan(name: &str) -> DuePlan {
     let run = json!({ "namespace": "n", "name": name, "version": "v1", "hash": "h" });
     DuePlan {
@@ -754,17 +759,17 @@ fn due_plan(name: &str) -> DuePlan {
 }
 
 #[test]
-fn a_plan_comes_after_updates_and_agents_after_servers() {
+fn a_plan_runs_after_updates_and_on_servers_first() {
     let node = |name, packages: &[&str], server| Host {
         server,
         plan: Some(due_plan("k3s")),
         ..host(name, &lacks(packages))
     };
-    let said = |spec: Value, hosts: &[Host]| decided(&spec, hosts);
+    let decide = |spec: Value, hosts: &[Host]| decided(&spec, hosts);
     let many = || json!({ "maxUnavailable": 4 });
     let busy = |phase| {
         let run = json!({ "plan": due_plan("k3s").run });
-        let host = host("h2", &lacks(&[])).under_way(phase, &[], &run);
+        let host = host("h2", &lacks(&[])).in_phase(phase, &[], &run);
         let job = JobObservation {
             at: now(),
             state: JobState::Running,
@@ -780,14 +785,14 @@ fn a_plan_comes_after_updates_and_agents_after_servers() {
     }))
     .unwrap();
     let all = [
-        said(many(), &[node("h1", &[], false), node("h2", &[], true)]),
-        said(many(), &[node("h1", &["a"], false), node("h2", &[], true)]),
-        // one at once is what the Plan says
-        said(many(), &[node("h1", &[], false), node("h2", &[], false)]),
-        said(many(), &[node("h1", &[], false), busy("Installing")]),
-        // updates that failed are not in its way; nor does it begin where nothing does
-        said(many(), &[failed]),
-        said(json!({ "suspend": true }), &[node("h1", &[], false)]),
+        decide(many(), &[node("h1", &[], false), node("h2", &[], true)]),
+        decide(many(), &[node("h1", &["a"], false), node("h2", &[], true)]),
+        // The Plan has a concurrency of 1.
+        decide(many(), &[node("h1", &[], false), node("h2", &[], false)]),
+        decide(many(), &[node("h1", &[], false), busy("Installing")]),
+        // Failed updates do not block a Plan, but a suspension does.
+        decide(many(), &[failed]),
+        decide(json!({ "suspend": true }), &[node("h1", &[], false)]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 Queued; h2 starts in 0: upgrade Plan k3s at v1
@@ -800,23 +805,23 @@ fn a_plan_comes_after_updates_and_agents_after_servers() {
 }
 
 #[test]
-fn a_plan_goes_its_way_by_its_jobs() {
-    let said = |phase: &str, run: Value, state: Option<JobState>, cordon| {
+fn a_plan_advances_with_the_state_of_its_jobs() {
+    let decide = |phase: &str, run: Value, state: Option<JobState>, cordon| {
         let mut plan = json!({ "namespace": "n", "name": "p", "version": "v1", "hash": "h" });
         plan.as_object_mut()
             .unwrap()
             .extend(run.as_object().unwrap().clone());
         let touched = phase == "Installing";
         let more = json!({ "plan": plan, "hostModified": touched });
-        let host = host("h1", &lacks(&[])).under_way(phase, &[], &more);
-        let look = DrainObservation {
+        let host = host("h1", &lacks(&[])).in_phase(phase, &[], &more);
+        let observation = DrainObservation {
             at: now(),
             blockers: vec![],
             left: 0,
         };
         let host = Host {
             job: state.map(|state| JobObservation { at: now(), state }),
-            look: Some(look),
+            drain_observation: Some(observation),
             cordon,
             ..host
         };
@@ -827,20 +832,20 @@ fn a_plan_goes_its_way_by_its_jobs() {
     let (prepares, cordons) = (json!({ "hasPrepare": true }), json!({ "cordon": true }));
     let drains = json!({ "cordon": true, "drain": {} });
     let all = [
-        said("Checking", json!({}), None, no),
-        said("Checking", prepares.clone(), None, no),
-        said("Downloading", prepares.clone(), None, no),
-        said("Downloading", prepares.clone(), failed(), no),
-        said("Downloading", prepares, Some(JobState::Done), no),
-        // neither cordoned nor drained, unless it asks for it
-        said("Draining", json!({}), None, no),
-        said("Draining", cordons.clone(), None, no),
-        said("Draining", cordons, None, ours),
-        said("Draining", drains.clone(), None, no),
-        said("Draining", drains, None, ours),
-        said("Installing", json!({}), Some(JobState::Running), ours),
-        said("Installing", json!({}), failed(), ours),
-        said("Installing", json!({}), Some(JobState::Done), ours),
+        decide("Checking", json!({}), None, no),
+        decide("Checking", prepares.clone(), None, no),
+        decide("Downloading", prepares.clone(), None, no),
+        decide("Downloading", prepares.clone(), failed(), no),
+        decide("Downloading", prepares, Some(JobState::Done), no),
+        // The node is cordoned or drained only if the Plan requests that.
+        decide("Draining", json!({}), None, no),
+        decide("Draining", cordons.clone(), None, no),
+        decide("Draining", cordons, None, ours),
+        decide("Draining", drains.clone(), None, no),
+        decide("Draining", drains, None, ours),
+        decide("Installing", json!({}), Some(JobState::Running), ours),
+        decide("Installing", json!({}), failed(), ours),
+        decide("Installing", json!({}), Some(JobState::Done), ours),
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 goes to Draining None
@@ -860,7 +865,7 @@ fn a_plan_goes_its_way_by_its_jobs() {
 }
 
 #[test]
-fn a_request_goes_before_updates_and_its_pods_leave_only_for_a_reboot() {
+fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
     let request = |more: &Value| -> Option<NodeRequest> {
         let mut request = json!({ "at": now() - SignedDuration::from_mins(30) });
         request
@@ -871,24 +876,24 @@ fn a_request_goes_before_updates_and_its_pods_leave_only_for_a_reboot() {
     };
     let closed = json!({ "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "1h" }] });
     let waits = |more: &Value| {
-        let asked = Host {
+        let requested = Host {
             request: request(more),
             ..host("h2", &lacks(&[]))
         };
-        decided(&closed, &[host("h1", &lacks(&["a"])), asked])
+        decided(&closed, &[host("h1", &lacks(&["a"])), requested])
     };
     let (command, reboot) = (json!({ "command": "clean" }), json!({ "reboot": true }));
     let both = json!({ "command": "clean", "reboot": true });
-    let on_way = |phase: &str, more: &Value, outcome: &str| {
+    let decide_in_phase = |phase: &str, more: &Value, outcome: &str| {
         let request = json!({ "request": request(more), "drainFirst": more["reboot"] == true });
-        let host = host("h1", &lacks(&[])).under_way(phase, &[], &request);
-        let look = DrainObservation {
+        let host = host("h1", &lacks(&[])).in_phase(phase, &[], &request);
+        let observation = DrainObservation {
             at: now(),
             blockers: vec![],
             left: 0,
         };
         let host = Host {
-            look: Some(look),
+            drain_observation: Some(observation),
             cordon: if phase == "Checking" {
                 NodeCordon::No
             } else {
@@ -896,7 +901,7 @@ fn a_request_goes_before_updates_and_its_pods_leave_only_for_a_reboot() {
             },
             ..host
         };
-        decided(&json!({}), &[host.says(outcome, &json!({}))])
+        decided(&json!({}), &[host.reports(outcome, &json!({}))])
     };
     let old = json!({ "command": "clean", "at": now() - SignedDuration::from_hours(25) });
     let after = |node: &str, failure: Value| {
@@ -922,16 +927,16 @@ fn a_request_goes_before_updates_and_its_pods_leave_only_for_a_reboot() {
         waits(&command),
         waits(&reboot),
         waits(&old),
-        // once on each, and on no other after a failure
+        // A request runs once on each node, and on no further node after a failure.
         after("h1", Value::Null),
         after("h1", failure),
-        on_way("Checking", &command, "Running"),
-        on_way("Draining", &command, "Running"),
-        on_way("Draining", &reboot, "Running"),
-        on_way("Installing", &command, "Running"),
-        on_way("Installing", &command, "Failed"),
-        on_way("Installing", &command, "Done"),
-        on_way("Installing", &both, "Done"),
+        decide_in_phase("Checking", &command, "Running"),
+        decide_in_phase("Draining", &command, "Running"),
+        decide_in_phase("Draining", &reboot, "Running"),
+        decide_in_phase("Installing", &command, "Running"),
+        decide_in_phase("Installing", &command, "Failed"),
+        decide_in_phase("Installing", &command, "Done"),
+        decide_in_phase("Installing", &both, "Done"),
     ];
     insta::assert_snapshot!(all.join("\n"), @"
     h1 WindowClosed; h2 starts in 0: command clean
@@ -950,15 +955,15 @@ fn a_request_goes_before_updates_and_its_pods_leave_only_for_a_reboot() {
 }
 
 #[test]
-fn pods_that_do_not_leave_are_left_behind_only_where_that_is_wanted() {
-    let said = |drain: Value, late| {
+fn continues_after_a_drain_timeout_only_with_force_reboot() {
+    let decide = |drain: Value, late| {
         let spec = json!({ "drain": drain });
         decided(&spec, &[drained(30, late, &["n/web is kept"], 0)])
     };
     let all = [
-        said(json!({}), true),
-        said(json!({ "forceReboot": true }), false),
-        said(json!({ "forceReboot": true }), true),
+        decide(json!({}), true),
+        decide(json!({ "forceReboot": true }), false),
+        decide(json!({ "forceReboot": true }), true),
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 goes to Finalizing Some(PodDisruptionBudget)
@@ -1004,8 +1009,13 @@ fn an_image_based_host_is_updated_only_with_the_opt_in() {
     "#);
 }
 
-/// A host that was not well in time after it was rebooted into another image.
-fn unwell(name: &'static str, can: bool, rolled_back: bool, outcome: &str) -> Host {
+/// Returns a test host that did not become healthy in time after a reboot into a new image.
+fn unhealthy_host(
+    name: &'static str,
+    can_roll_back: bool,
+    rolled_back: bool,
+    outcome: &str,
+) -> Host {
     let ago = |minutes| now() - SignedDuration::from_mins(minutes);
     let more = json!({
         "since": ago(21), "deadline": ago(1), "hostModified": true, "rebooted": true, "rolledBack": rolled_back,
@@ -1013,22 +1023,22 @@ fn unwell(name: &'static str, can: bool, rolled_back: bool, outcome: &str) -> Ho
         "failure": rolled_back.then(|| json!({ "reason": "HealthCheckFailed", "message": "", "at": ago(30) })),
     });
     let mut status = lacks(&[]);
-    status["canRollBack"] = json!(can);
+    status["canRollBack"] = json!(can_roll_back);
     host(name, &status)
-        .under_way("Verifying", &["image"], &more)
-        .says(
+        .in_phase("Verifying", &["image"], &more)
+        .reports(
             outcome,
             &json!({ "message": "not running as before: ssh.service" }),
         )
 }
 
 #[test]
-fn an_image_with_which_one_node_is_unwell_is_banned_by_a_second_one_only() {
+fn an_image_is_banned_only_after_a_second_node_becomes_unhealthy() {
     let mut holds = Vec::new();
-    let mut said =
+    let mut decide =
         |hosts: &[Host]| decided_during(&AlertState::Quiet, Some(&mut holds), &json!({}), hosts);
-    let h1 = [unwell("h1", true, false, "Running")];
-    insta::assert_snapshot!([said(&h1), said(&h1)].join("\n"), @r#"
+    let h1 = [unhealthy_host("h1", true, false, "Running")];
+    insta::assert_snapshot!([decide(&h1), decide(&h1)].join("\n"), @r#"
     h1 Updating; learns: bans []; holds ["h1 1"]
     h1 goes to Rebooting Some(HealthCheckFailed)
     "#);
@@ -1037,16 +1047,16 @@ fn an_image_with_which_one_node_is_unwell_is_banned_by_a_second_one_only() {
     }
     let both = [
         host("h1", &lacks(&["image"])),
-        unwell("h2", true, false, "Running"),
+        unhealthy_host("h2", true, false, "Running"),
     ];
-    let said = decided_during(&AlertState::Quiet, Some(&mut holds), &json!({}), &both);
-    insta::assert_snapshot!(said, @r#"h1 HeldAfterCrash; h2 Updating; learns: bans ["image-1-1.noarch"]; holds []"#);
+    let decision = decided_during(&AlertState::Quiet, Some(&mut holds), &json!({}), &both);
+    insta::assert_snapshot!(decision, @r#"h1 HeldAfterCrash; h2 Updating; learns: bans ["image-1-1.noarch"]; holds []"#);
 }
 
 #[test]
-fn a_host_that_can_goes_back_once_and_what_it_had_is_banned() {
-    let said = |can: bool, banned: bool, rolled_back: bool, outcome: &str| {
-        let h1 = unwell("h1", can, rolled_back, outcome);
+fn an_unhealthy_host_rolls_back_once_and_its_image_is_banned() {
+    let decide = |can_roll_back: bool, banned: bool, rolled_back: bool, outcome: &str| {
+        let h1 = unhealthy_host("h1", can_roll_back, rolled_back, outcome);
         let bans = if banned {
             vec![package("image")]
         } else {
@@ -1055,11 +1065,11 @@ fn a_host_that_can_goes_back_once_and_what_it_had_is_banned() {
         decided(&json!({ "bannedPackages": bans }), &[h1])
     };
     let all = [
-        said(false, false, false, "Running"),
-        said(true, false, false, "Running"),
-        said(true, true, false, "Running"),
-        said(true, true, true, "Running"),
-        said(true, true, true, "Done"),
+        decide(false, false, false, "Running"),
+        decide(true, false, false, "Running"),
+        decide(true, true, false, "Running"),
+        decide(true, true, true, "Running"),
+        decide(true, true, true, "Done"),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 goes to Broken Some(HealthCheckFailed)
@@ -1071,21 +1081,21 @@ fn a_host_that_can_goes_back_once_and_what_it_had_is_banned() {
 }
 
 #[test]
-fn a_host_that_lacks_all_of_it_after_its_reboot_was_not_updated() {
-    let said = |lacks_them: &[&str], rebooted: bool| {
-        let h1 = host("h1", &lacks(lacks_them))
-            .under_way(
+fn an_update_fails_if_all_packages_are_missing_after_the_reboot() {
+    let decide = |missing: &[&str], rebooted: bool| {
+        let h1 = host("h1", &lacks(missing))
+            .in_phase(
                 "Finalizing",
                 &["a", "b"],
                 &json!({ "hostModified": true, "rebooted": rebooted }),
             )
-            .says("Done", &json!({}));
+            .reports("Done", &json!({}));
         decided(&json!({}), &[h1])
     };
     let all = [
-        said(&["a", "b"], true),
-        said(&["b"], true),
-        said(&["a", "b"], false),
+        decide(&["a", "b"], true),
+        decide(&["b"], true),
+        decide(&["a", "b"], false),
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 goes to Finalizing Some(HealthCheckFailed)

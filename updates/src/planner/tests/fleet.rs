@@ -5,9 +5,10 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::api::{
-    AgentProgress, Answer, Approval, AvailableUpdate, CrashBans, DownloadProgress, DownloadRequest,
-    DrainSettings, GroupStandings, HISTORY, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase,
-    Reason, Reboots, UpdateListing, UpdateManagerSpec, UpdateRun, UpdateTransaction,
+    AgentProgress, Approval, AvailableUpdate, CrashBans, DownloadProgress, DownloadRequest,
+    DrainSettings, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, Reason,
+    Reboots, RolloutStatuses, Tristate, UpdateListing, UpdateManagerSpec, UpdateRun,
+    UpdateTransaction,
 };
 use crate::node_status::{self, desired_specs};
 use crate::planner::simulation::finish_download;
@@ -22,17 +23,17 @@ use crate::{
     WindowGate, window_gate,
 };
 
-/// What kind of life.
+/// Features that a run of the randomized fleet test enables.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Kind {
+pub struct Scenario {
     pub manual: bool,
-    /// Each node has a Plan to carry out.
+    /// True if every simulated node has an upgrade Plan to run.
     pub plans: bool,
-    /// Nodes belong to groups, and stand in racks.
+    /// True if the simulated nodes belong to node groups and racks.
     pub groups: bool,
 }
 
-/// Numbers by chance, the same for the same seed (xorshift64*).
+/// Deterministic pseudorandom number generator (xorshift64*).
 struct Dice(u64);
 
 impl Dice {
@@ -60,35 +61,38 @@ struct Host {
     update: Option<NodeUpdate>,
     installed: BTreeMap<String, u32>,
     ready: bool,
-    /// Hung, or without power, until then.
+    /// Time until which the simulated host is hung or powered off.
     dead_until: Option<Timestamp>,
-    /// Without network until then.
-    cut_until: Option<Timestamp>,
-    /// Its agent can neither do nor say anything until then.
-    mute_until: Option<Timestamp>,
+    /// Time until which the simulated host has no network connection.
+    partitioned_until: Option<Timestamp>,
+    /// Time until which the update agent of the simulated host neither works nor reports.
+    agent_down_until: Option<Timestamp>,
     server: bool,
     cordon: NodeCordon,
-    look: Option<DrainObservation>,
+    drain_observation: Option<DrainObservation>,
     job: Option<JobObservation>,
-    /// Until it is carried out.
+    /// Upgrade Plan that is due on the simulated node, or `None` if there is no Plan or the Plan
+    /// has succeeded.
     plan: Option<DuePlan>,
     request: Option<NodeRequest>,
     boot: u64,
     needs_reboot: bool,
-    /// No reboot is a cure.
-    stubborn: bool,
-    /// True if the host reports that a reboot is unsafe.
+    /// True if the simulated host still requires a reboot after every reboot.
+    always_needs_reboot: bool,
+    /// True if the simulated host reports that a reboot is unsafe.
     reboot_blocked: bool,
-    /// This one's installation was begun.
-    begun: Option<TransactionId>,
-    /// In the middle of this one's installation it crashed.
-    died: Option<TransactionId>,
-    born: Timestamp,
-    /// By so much its clock is ahead.
-    clock: SignedDuration,
+    /// ID of the last transaction whose installation started on the simulated host.
+    install_started: Option<TransactionId>,
+    /// ID of the last transaction during whose installation the simulated host crashed.
+    install_crashed: Option<TransactionId>,
+    joined_at: Timestamp,
+    /// Offset of the simulated host's clock from the fleet's time. A positive offset means that the
+    /// clock is ahead.
+    clock_offset: SignedDuration,
 }
 
-/// A Plan for servers, which only cordons them, or one for agents, which waits for that.
+/// Returns the upgrade Plan for servers, which only cordons, or the Plan for agent nodes, which
+/// waits for the servers and drains.
 fn due_plan(server: bool) -> DuePlan {
     DuePlan {
         run: PlanRun {
@@ -105,7 +109,7 @@ fn due_plan(server: bool) -> DuePlan {
     }
 }
 
-fn is_put_off(host: &Host, plan: &DuePlan, now: Timestamp) -> bool {
+fn is_deferred(host: &Host, plan: &DuePlan, now: Timestamp) -> bool {
     let spec = host.update.as_ref().map(|update| &update.spec);
     spec.into_iter()
         .flat_map(|spec| &spec.plan_backoffs)
@@ -125,15 +129,15 @@ fn is_downloading(host: &Host) -> bool {
         .is_some_and(|(_, progress)| progress.is_none_or(|p| p.outcome == Outcome::Running))
 }
 
-/// A version of a package.
+/// The newest build of a package in the simulated repository.
 struct Build {
     version: u32,
     since: Timestamp,
     crashes: bool,
 }
 
-/// What the controller saw of a node last, and since when.
-struct Seen {
+/// The simulated controller's last observation of a node, with the time of the last change.
+struct NodeObservation {
     ready: bool,
     progress: Option<AgentProgress>,
     since: Timestamp,
@@ -142,31 +146,31 @@ struct Seen {
 pub struct Fleet {
     dice: Dice,
     now: Timestamp,
-    /// The API cannot be reached until then.
-    away_until: Option<Timestamp>,
-    seen: BTreeMap<String, Seen>,
+    /// Time until which the simulated Kubernetes API is unreachable.
+    api_down_until: Option<Timestamp>,
+    seen: BTreeMap<String, NodeObservation>,
     builds: PublicationDates,
-    /// The cluster keeps its data elsewhere.
+    /// True if the simulated cluster uses an external datastore instead of embedded etcd.
     external: bool,
-    /// In so many passes on end something was learnt.
-    lessons: usize,
+    /// Number of consecutive planner passes in the simulation that produced a crash attribution.
+    attribution_streak: usize,
     spec: UpdateManagerSpec,
-    standings: GroupStandings,
+    standings: RolloutStatuses,
     hosts: BTreeMap<String, Host>,
     locks: BTreeMap<u32, (String, String)>,
     repository: BTreeMap<String, Build>,
-    culprits: BTreeSet<PackageName>,
+    crashing_packages: BTreeSet<PackageName>,
     vip: Option<String>,
     alerts: AlertState,
     requested: Option<(String, Timestamp)>,
-    understood: bool,
-    born: u64,
-    peace: bool,
-    kind: Kind,
+    spec_valid: bool,
+    join_count: u64,
+    faults_disabled: bool,
+    scenario: Scenario,
     log: Vec<String>,
 }
 
-fn named(package: &str, version: u32) -> PackageName {
+fn package_name(package: &str, version: u32) -> PackageName {
     format!("{package}-{version}-1.noarch").parse().unwrap()
 }
 
@@ -177,8 +181,8 @@ fn boot_id(host: &Host) -> crate::BootId {
         .unwrap()
 }
 
-/// Whose newest build each needs, of the packages that need any.
-fn needs(package: &str) -> Option<&'static str> {
+/// Returns the package whose newest build `package` depends on in the simulated repository, if any.
+fn dependency_of(package: &str) -> Option<&'static str> {
     match package {
         "vim" => Some("zsh"),
         "zsh" => Some("vim"),
@@ -187,7 +191,7 @@ fn needs(package: &str) -> Option<&'static str> {
     }
 }
 
-/// Whose repository says when they were published.
+/// Returns true if the simulated repository provides publication dates for `package`.
 fn is_dated(package: &str) -> bool {
     !matches!(package, "bash" | "sed" | "k3s")
 }
@@ -197,37 +201,37 @@ fn minutes(n: u64) -> SignedDuration {
 }
 
 impl Fleet {
-    pub fn new(seed: u64, kind: Kind) -> Self {
+    pub fn new(seed: u64, scenario: Scenario) -> Self {
         let mut fleet = Self {
             dice: Dice(seed | 1),
             now: "2026-01-01T00:00:00Z".parse().unwrap(),
-            away_until: None,
+            api_down_until: None,
             seen: BTreeMap::new(),
             builds: PublicationDates::default(),
             external: false,
-            lessons: 0,
+            attribution_streak: 0,
             spec: UpdateManagerSpec {
                 crash_bans: CrashBans::REFERENCE,
                 ..UpdateManagerSpec::default()
             },
-            standings: GroupStandings::default(),
+            standings: RolloutStatuses::default(),
             hosts: BTreeMap::new(),
             locks: BTreeMap::new(),
             repository: BTreeMap::new(),
-            culprits: BTreeSet::new(),
+            crashing_packages: BTreeSet::new(),
             vip: None,
             alerts: AlertState::Quiet,
             requested: None,
-            understood: true,
-            born: 0,
-            peace: false,
-            kind,
+            spec_valid: true,
+            join_count: 0,
+            faults_disabled: false,
+            scenario,
             log: vec![],
         };
-        if kind.manual {
+        if scenario.manual {
             fleet.spec.approval = Approval::Manual;
         }
-        if kind.groups {
+        if scenario.groups {
             let groups = r#"[
                 {"name":"dev","nodeSelector":{"tier":"dev"},"soakTime":"12h","stage":"fast"},
                 {"name":"test","nodeSelector":{"tier":"test"},"maxUnavailable":1},
@@ -247,15 +251,16 @@ impl Fleet {
         fleet
     }
 
-    /// So many nodes with so many packages each.
-    pub fn large(nodes: usize, packages: usize, young: bool) -> Self {
-        let mut fleet = Self::new(7, Kind::default());
+    /// Creates a simulated fleet of `nodes` nodes that each lack `packages` packages. If `recent`
+    /// is true, the packages have just been published.
+    pub fn large(nodes: usize, packages: usize, recent: bool) -> Self {
+        let mut fleet = Self::new(7, Scenario::default());
         fleet.hosts.clear();
         fleet.repository.clear();
         (0..nodes)
             .for_each(|n| fleet.join_as(format!("{}{n}", if n < 5 { "s" } else { "a" }), n < 5));
         for n in 0..packages {
-            let since = if young {
+            let since = if recent {
                 fleet.now
             } else {
                 fleet.now - SignedDuration::from_hours(24 * 100)
@@ -272,7 +277,9 @@ impl Fleet {
         fleet.spec.stage_delays.fast = 1;
         fleet.spec.maintenance_windows =
             vec![serde_json::from_str(r#"{"schedule":"0 0 * * *","duration":"5h"}"#).unwrap()];
-        fleet.spec.banned_packages = (0..100).map(|n| named(&format!("banned-{n}"), 1)).collect();
+        fleet.spec.banned_packages = (0..100)
+            .map(|n| package_name(&format!("banned-{n}"), 1))
+            .collect();
         fleet.prepare();
         let names: Vec<_> = fleet.hosts.keys().cloned().collect();
         for name in &names {
@@ -281,7 +288,8 @@ impl Fleet {
         fleet
     }
 
-    /// Finishes the download of every node that may download, regardless of `maxConcurrent`.
+    /// Finishes the download of every simulated node that may download, regardless of
+    /// `maxConcurrent`.
     pub fn finish_downloads(&mut self) {
         let settings = self.spec.download;
         self.spec.download.max_concurrent = u32::MAX;
@@ -299,17 +307,21 @@ impl Fleet {
         }
     }
 
-    /// Summarizes the decision after all downloads: the starts, and the number of nodes per reason.
+    /// Finishes all simulated downloads, and returns a summary of the planner's decision: the nodes
+    /// that start, and the number of nodes for each wait reason.
     pub fn decided(&mut self) -> String {
         self.finish_downloads();
         self.with_input(|input| {
             let mut waits = BTreeMap::<String, usize>::new();
-            let mut said = Vec::new();
+            let mut starts = Vec::new();
             for (name, next) in plan_updates(input, self.now).nodes {
                 match next {
-                    NextStep::Act(action) => said.push(format!(
+                    NextStep::Act(action) => starts.push(format!(
                         "{name} {}",
-                        short(&action).split(':').next().unwrap_or_default()
+                        describe_action(&action)
+                            .split(':')
+                            .next()
+                            .unwrap_or_default()
                     )),
                     NextStep::Wait(wait) => {
                         *waits.entry(wait.reason.as_str().to_owned()).or_default() += 1;
@@ -317,8 +329,9 @@ impl Fleet {
                     NextStep::UpToDate => *waits.entry("Rest".into()).or_default() += 1,
                 }
             }
-            said.into_iter()
-                .chain(waits.into_iter().map(|(why, n)| format!("{n} {why}")))
+            starts
+                .into_iter()
+                .chain(waits.into_iter().map(|(reason, n)| format!("{n} {reason}")))
                 .collect::<Vec<_>>()
                 .join(", ")
         })
@@ -328,15 +341,15 @@ impl Fleet {
         edit(&mut self.spec);
     }
 
-    pub fn misunderstand(&mut self) {
-        self.understood = false;
+    pub fn invalidate_spec(&mut self) {
+        self.spec_valid = false;
     }
 
     pub fn request(&mut self, name: &str) {
         self.requested = Some((name.to_owned(), self.now));
     }
 
-    pub fn give_the_vip_to(&mut self, name: &str) {
+    pub fn move_vip_to(&mut self, name: &str) {
         self.vip = Some(name.to_owned());
         let names: Vec<_> = self.hosts.keys().cloned().collect();
         for name in &names {
@@ -344,21 +357,21 @@ impl Fleet {
         }
     }
 
-    pub fn time_of_a_decision(&self) -> Duration {
+    pub fn measure_planner_pass(&self) -> Duration {
         self.with_input(|input| {
-            let began = Instant::now();
+            let start = Instant::now();
             let decision = plan_updates(input, self.now);
-            let took = began.elapsed();
+            let elapsed = start.elapsed();
             assert_eq!(decision.nodes.len(), self.hosts.len());
-            took
+            elapsed
         })
     }
 
     fn join(&mut self, server: bool) {
-        // now and then one has the name of one that is gone
-        let name = format!("{}{}", if server { "s" } else { "a" }, self.born % 16);
+        // A new node sometimes reuses the name of a deleted node.
+        let name = format!("{}{}", if server { "s" } else { "a" }, self.join_count % 16);
         let name = if self.hosts.contains_key(&name) {
-            format!("{name}-{}", self.born)
+            format!("{name}-{}", self.join_count)
         } else {
             name
         };
@@ -366,32 +379,32 @@ impl Fleet {
     }
 
     fn join_as(&mut self, name: String, server: bool) {
-        self.born += 1;
+        self.join_count += 1;
         let mut host = Host {
-            uid: format!("{:x}", self.born),
+            uid: format!("{:x}", self.join_count),
             labels: BTreeMap::new(),
             update: None,
             installed: BTreeMap::new(),
             ready: true,
             dead_until: None,
-            cut_until: None,
-            mute_until: None,
+            partitioned_until: None,
+            agent_down_until: None,
             server,
             cordon: NodeCordon::No,
-            look: None,
+            drain_observation: None,
             job: None,
-            plan: self.kind.plans.then(|| due_plan(server)),
+            plan: self.scenario.plans.then(|| due_plan(server)),
             request: None,
             boot: 1,
             needs_reboot: false,
-            stubborn: false,
+            always_needs_reboot: false,
             reboot_blocked: false,
-            begun: None,
-            died: None,
-            born: self.now,
-            clock: SignedDuration::ZERO,
+            install_started: None,
+            install_crashed: None,
+            joined_at: self.now,
+            clock_offset: SignedDuration::ZERO,
         };
-        if self.kind.groups {
+        if self.scenario.groups {
             let tier = self.dice.pick(&["dev", "test", "lab", "prod"]).unwrap();
             let rack = self.dice.pick(&["r1", "r2", "r3"]).unwrap();
             let labels = [("tier", tier), ("rack", rack)];
@@ -402,10 +415,11 @@ impl Fleet {
     }
 
     fn publish(&mut self, package: &str) {
-        let crashes = !self.peace && package != "k3s" && self.dice.one_in(12);
+        let crashes = !self.faults_disabled && package != "k3s" && self.dice.one_in(12);
         let version = self.repository.get(package).map_or(1, |b| b.version + 1);
         if crashes {
-            self.culprits.insert(named(package, version));
+            self.crashing_packages
+                .insert(package_name(package, version));
         }
         self.repository.insert(
             package.to_owned(),
@@ -417,8 +431,9 @@ impl Fleet {
         );
     }
 
-    /// Something that nobody asked for.
-    pub fn disturb(&mut self) {
+    /// Injects a random event into the simulated fleet, such as a fault, a new package or a spec
+    /// change.
+    pub fn inject_event(&mut self) {
         let names: Vec<_> = self.hosts.keys().cloned().collect();
         let Some(name) = self.dice.pick(&names) else {
             return;
@@ -476,17 +491,17 @@ impl Fleet {
                     .insert(crate::names::POLICY_LABEL.into(), policy.into());
             }
             14 => {
-                // by hand, and taken back by hand
+                // A user adds or removes a ban manually.
                 let packages: Vec<_> = self
                     .repository
                     .iter()
-                    .map(|(p, b)| named(p, b.version))
+                    .map(|(p, b)| package_name(p, b.version))
                     .collect();
                 let package = self.dice.pick(&packages).unwrap();
                 let before = self.spec.banned_packages.len();
                 self.spec
                     .banned_packages
-                    .retain(|p| *p != package || self.culprits.contains(p));
+                    .retain(|p| *p != package || self.crashing_packages.contains(p));
                 if self.spec.banned_packages.len() == before && self.dice.one_in(4) {
                     self.spec.banned_packages.push(package);
                 }
@@ -517,41 +532,41 @@ impl Fleet {
             }
             20 => self.spec.fit_window = self.dice.one_in(2),
             21 => self.spec.settle_time = self.dice.one_in(2).then(|| "10m".parse().unwrap()),
-            22 | 23 => self.away_until = Some(self.now + minutes(5 + self.dice.roll(200))),
+            22 | 23 => self.api_down_until = Some(self.now + minutes(5 + self.dice.roll(200))),
             24 | 25 => {
-                self.hosts.get_mut(&name).unwrap().cut_until =
+                self.hosts.get_mut(&name).unwrap().partitioned_until =
                     Some(self.now + minutes(5 + self.dice.roll(200)));
             }
             26 => {
                 let (ahead, by) = (self.dice.one_in(2), minutes(self.dice.roll(600)));
-                self.hosts.get_mut(&name).unwrap().clock = if ahead { by } else { -by };
+                self.hosts.get_mut(&name).unwrap().clock_offset = if ahead { by } else { -by };
             }
             27 => {
-                let stubborn = self.dice.one_in(2);
+                let always_needs_reboot = self.dice.one_in(2);
                 let host = self.hosts.get_mut(&name).unwrap();
-                host.stubborn = stubborn;
-                host.needs_reboot |= stubborn;
+                host.always_needs_reboot = always_needs_reboot;
+                host.needs_reboot |= always_needs_reboot;
             }
             28 => {
-                // somebody installs what can be installed
+                // A user installs a package manually.
                 let host = self.hosts.get_mut(&name).unwrap();
                 let all: Vec<_> = self
                     .repository
                     .iter()
                     .filter(|(_, b)| !b.crashes)
-                    .map(|(p, b)| named(p, b.version))
+                    .map(|(p, b)| package_name(p, b.version))
                     .collect();
                 let package = self.dice.pick(&all).into_iter().collect::<Vec<_>>();
                 host.needs_reboot |= install(&mut host.installed, &self.repository, &package);
             }
-            // kubectl delete nodeupdate
+            // A user runs `kubectl delete nodeupdate`.
             29 => self.hosts.get_mut(&name).unwrap().update = None,
             30 if self.dice.one_in(4) => self.hosts.get_mut(&name).unwrap().server = true,
             31 => {
                 let mut job = || self.dice.one_in(2).then(|| "hook".parse().unwrap());
                 (self.spec.pre_drain_job, self.spec.post_update_job) = (job(), job());
             }
-            32 | 33 if self.kind.plans => {
+            32 | 33 if self.scenario.plans => {
                 let reboot = self.dice.one_in(2);
                 let request = NodeRequest {
                     at: Time(self.now),
@@ -560,11 +575,11 @@ impl Fleet {
                     reboot,
                 };
                 let all = self.dice.one_in(2);
-                let asked = self
+                let targets = self
                     .hosts
                     .iter_mut()
                     .filter(|(host, _)| all || **host == name);
-                asked.for_each(|(_, host)| host.request = Some(request.clone()));
+                targets.for_each(|(_, host)| host.request = Some(request.clone()));
             }
             34 => {
                 self.spec.download.max_concurrent = self.dice.pick(&[1, 2, 3]).unwrap();
@@ -573,7 +588,7 @@ impl Fleet {
             35 => self.hosts.get_mut(&name).unwrap().reboot_blocked = self.dice.one_in(3),
             _ => {}
         }
-        if self.kind.manual && self.dice.one_in(20) {
+        if self.scenario.manual && self.dice.one_in(20) {
             self.approve();
         }
     }
@@ -582,21 +597,22 @@ impl Fleet {
         self.spec.approved_packages = self
             .repository
             .iter()
-            .map(|(p, b)| named(p, b.version))
+            .map(|(p, b)| package_name(p, b.version))
             .collect();
         self.spec.approved_reboots = self.hosts.values().map(boot_id).collect();
     }
 
-    /// Nothing is published, edited or broken any more.
-    pub fn leave_in_peace(&mut self) {
-        self.peace = true;
+    /// Disables the random faults, repairs the simulated hosts, and removes the settings that block
+    /// updates.
+    pub fn stop_faults(&mut self) {
+        self.faults_disabled = true;
         self.alerts = AlertState::Quiet;
         self.spec = UpdateManagerSpec {
             banned_packages: self
                 .spec
                 .banned_packages
                 .iter()
-                .filter(|p| self.culprits.contains(p))
+                .filter(|p| self.crashing_packages.contains(p))
                 .cloned()
                 .collect(),
             max_unavailable: self.spec.max_unavailable,
@@ -609,13 +625,14 @@ impl Fleet {
         for host in self.hosts.values_mut() {
             host.labels.remove(crate::names::SUSPEND_LABEL);
             host.ready = true;
-            host.stubborn = false;
+            host.always_needs_reboot = false;
             host.reboot_blocked = false;
         }
     }
 
-    /// `NodeUpdates`, as the controller's other half makes them; those of nodes that are gone go
-    /// with them, and so do leases.
+    /// Creates and updates the `NodeUpdate` objects of the simulated fleet in the same way as the
+    /// controller's reconciler. Also removes the Leases of deleted nodes, as the garbage collector
+    /// does.
     fn prepare(&mut self) {
         let nodes: Vec<_> = self
             .hosts
@@ -637,7 +654,7 @@ impl Fleet {
                 None => host.update = Some(NodeUpdate::new(&name, spec)),
             }
         }
-        if self.peace || !self.dice.one_in(3) {
+        if self.faults_disabled || !self.dice.one_in(3) {
             self.locks
                 .retain(|_, (node, uid)| self.hosts.get(node).is_some_and(|h| h.uid == *uid));
         }
@@ -671,13 +688,13 @@ impl Fleet {
                     .as_ref()
                     .filter(|(n, _)| n == name)
                     .map(|(_, at)| *at),
-                look: h.look.as_ref(),
+                drain_observation: h.drain_observation.as_ref(),
                 job: h.job.as_ref(),
                 request: h.request.as_ref(),
                 plan: h
                     .plan
                     .as_ref()
-                    .filter(|plan| !is_put_off(h, plan, self.now)),
+                    .filter(|plan| !is_deferred(h, plan, self.now)),
                 quiet_since: self.seen.get(name).map(|seen| seen.since),
             })
             .collect();
@@ -699,11 +716,11 @@ impl Fleet {
                 healthy: h.ready,
             });
         let etcd = if self.external {
-            EtcdState::Elsewhere
+            EtcdState::External
         } else {
             EtcdState::Voters(voters.collect())
         };
-        let spec = Some(&self.spec).filter(|_| self.understood);
+        let spec = Some(&self.spec).filter(|_| self.spec_valid);
         f(&PlanInput {
             spec,
             holds: &[],
@@ -729,19 +746,19 @@ impl Fleet {
             10 + self.dice.roll(60 * 20)
         };
         self.now += minutes(pause);
-        if self.away_until.is_some_and(|until| self.now < until) {
+        if self.api_down_until.is_some_and(|until| self.now < until) {
             return;
         }
-        // the controller that leads then is another one
-        if self.away_until.take().is_some() || self.dice.one_in(60) {
+        // A new leader starts without the observations of the previous controller.
+        if self.api_down_until.take().is_some() || self.dice.one_in(60) {
             self.seen.clear();
         }
         self.prepare();
         let names: Vec<_> = self.hosts.keys().cloned().collect();
         for name in &names {
-            self.host(name);
+            self.step_host(name);
         }
-        if self.kind.manual && self.peace {
+        if self.scenario.manual && self.faults_disabled {
             self.approve();
         }
         self.watch();
@@ -761,7 +778,7 @@ impl Fleet {
                 decision.standings,
             )
         });
-        // now and then the controller dies before it has written them
+        // The controller sometimes crashes before writing the rollout status.
         if standings != self.standings && !self.dice.one_in(10) {
             self.standings = standings;
         }
@@ -772,24 +789,24 @@ impl Fleet {
         for slot in unlock {
             self.locks.remove(&slot);
         }
-        self.lessons = if attribution.is_some() {
-            self.lessons + 1
+        self.attribution_streak = if attribution.is_some() {
+            self.attribution_streak + 1
         } else {
             0
         };
         assert!(
-            self.lessons < 40,
-            "it never stops learning: {attribution:?}\n{}",
-            self.shown()
+            self.attribution_streak < 40,
+            "crash attributions never stop: {attribution:?}\n{}",
+            self.debug_dump()
         );
         if let Some(attribution) = attribution {
-            return self.learn(&attribution);
+            return self.apply_attribution(&attribution);
         }
         for (name, next) in nodes {
             if let NextStep::Act(action) = next {
                 self.log
-                    .push(format!("{} {name} {}", self.now, short(&action)));
-                // now and then the controller dies before it has done so
+                    .push(format!("{} {name} {}", self.now, describe_action(&action)));
+                // The controller sometimes crashes before running the action.
                 if !self.dice.one_in(25) {
                     self.act(&name, action);
                 }
@@ -813,7 +830,7 @@ impl Fleet {
                 .filter(|b| b.ready == ready && b.progress == progress);
             Some((
                 name.clone(),
-                Seen {
+                NodeObservation {
                     ready,
                     progress,
                     since: before.map_or(self.now, |b| b.since),
@@ -823,9 +840,9 @@ impl Fleet {
         self.seen = seen.collect();
     }
 
-    fn learn(&mut self, attribution: &CrashAttribution) {
+    fn apply_attribution(&mut self, attribution: &CrashAttribution) {
         self.log
-            .push(format!("{} learnt {attribution:?}", self.now));
+            .push(format!("{} attribution {attribution:?}", self.now));
         let bans: Vec<_> = attribution
             .bans
             .iter()
@@ -835,7 +852,7 @@ impl Fleet {
             !bans.iter().any(|b| self.spec.banned_packages.contains(b)),
             "banned twice: {attribution:?}"
         );
-        let guilty = |b: &PackageName| self.culprits.contains(b);
+        let is_crashing = |b: &PackageName| self.crashing_packages.contains(b);
         let transaction = |name: &String| {
             self.hosts
                 .get(name)?
@@ -848,11 +865,11 @@ impl Fleet {
         let crashed = transaction(&attribution.node)
             .map(|t| t.packages.as_slice())
             .unwrap_or_default();
-        let fair = bans.is_empty() || crashed.iter().any(guilty);
+        let is_justified = bans.is_empty() || crashed.iter().any(is_crashing);
         assert!(
-            fair,
-            "innocents are banned: {attribution:?}\n{}",
-            self.shown()
+            is_justified,
+            "harmless packages are banned: {attribution:?}\n{}",
+            self.debug_dump()
         );
         self.spec.banned_packages.extend(bans);
     }
@@ -873,9 +890,10 @@ impl Fleet {
                         .is_none(),
                     "slot {slot} was taken"
                 );
-                // died in between
+                // The controller sometimes crashes between creating the Lease and writing the
+                // transaction.
                 if !self.dice.one_in(10) {
-                    host.look = None;
+                    host.drain_observation = None;
                     spec.download = None;
                     spec.transaction = Some(*transaction);
                 }
@@ -890,14 +908,14 @@ impl Fleet {
             }
             PlanAction::SetTransaction(transaction) => spec.transaction = Some(*transaction),
             PlanAction::ObservePods | PlanAction::Evict => {
-                let budget = !self.peace && self.dice.one_in(6);
+                let budget = !self.faults_disabled && self.dice.one_in(6);
                 let blockers = if budget {
                     vec![PodBlocker::Budget("PodDisruptionBudget web".into())]
                 } else {
                     vec![]
                 };
                 let left = if budget || self.dice.one_in(3) { 2 } else { 0 };
-                host.look = Some(DrainObservation {
+                host.drain_observation = Some(DrainObservation {
                     at: self.now,
                     blockers,
                     left,
@@ -905,7 +923,9 @@ impl Fleet {
             }
             PlanAction::RunJob(_) | PlanAction::RunPlanJob => {
                 let state = match self.dice.roll(6) {
-                    0 if !self.peace => JobState::Failed("Job x: BackoffLimitExceeded".into()),
+                    0 if !self.faults_disabled => {
+                        JobState::Failed("Job x: BackoffLimitExceeded".into())
+                    }
                     1 | 2 => JobState::Running,
                     _ => JobState::Done,
                 };
@@ -917,11 +937,11 @@ impl Fleet {
             PlanAction::Cordon => host.cordon = NodeCordon::Ours,
             PlanAction::Uncordon => host.cordon = NodeCordon::No,
             PlanAction::Finish { retry } => {
-                let over = spec.transaction.as_ref().unwrap();
-                if over.plan.is_some() && over.failure.is_none() {
+                let finished = spec.transaction.as_ref().unwrap();
+                if finished.plan.is_some() && finished.failure.is_none() {
                     host.plan = None;
                 }
-                if over.request.is_some() {
+                if finished.request.is_some() {
                     host.request = None;
                 }
                 *spec = spec.after_update(retry);
@@ -932,9 +952,9 @@ impl Fleet {
         }
     }
 
-    /// What host and agent do meanwhile.
-    fn host(&mut self, name: &str) {
-        let peace = self.peace;
+    /// Simulates one step of a host and its update agent.
+    fn step_host(&mut self, name: &str) {
+        let faults_disabled = self.faults_disabled;
         let host = self.hosts.get_mut(name).unwrap();
         if host.dead_until.is_some_and(|until| until > self.now) {
             host.ready = false;
@@ -943,28 +963,29 @@ impl Fleet {
         if host.dead_until.take().is_some() {
             host.boot += 1;
         }
-        if host.cut_until.is_some_and(|until| until > self.now) {
+        if host.partitioned_until.is_some_and(|until| until > self.now) {
             host.ready = false;
             return;
         }
-        host.cut_until = None;
-        if !host.ready && (peace || self.dice.one_in(3)) {
+        host.partitioned_until = None;
+        if !host.ready && (faults_disabled || self.dice.one_in(3)) {
             host.ready = true;
         }
         if host.cordon == NodeCordon::Theirs && self.dice.one_in(30) {
             host.cordon = NodeCordon::No;
         }
-        // silent for a while
-        if host.mute_until.is_some_and(|until| until > self.now) || self.dice.one_in(8) {
+        // The update agent sometimes skips a step or is down for a while.
+        if host.agent_down_until.is_some_and(|until| until > self.now) || self.dice.one_in(8) {
             return;
         }
-        host.mute_until = None;
+        host.agent_down_until = None;
         self.report(name);
         self.download(name);
         self.work(name);
     }
 
-    /// Advances the host's download, which can be slow, fail, or skip packages.
+    /// Advances the package download of a simulated host. The download can be slow, fail, or skip
+    /// packages.
     fn download(&mut self, name: &str) {
         let host = self.hosts.get_mut(name).unwrap();
         if !is_downloading(host) {
@@ -972,11 +993,11 @@ impl Fleet {
         }
         let update = host.update.as_mut().unwrap();
         let request = update.spec.download.as_ref().unwrap();
-        let skipped = left_out(&host.installed, &self.repository, &request.packages);
+        let skipped = uninstallable(&host.installed, &self.repository, &request.packages);
         let (outcome, skipped_packages) = match self.dice.roll(20) {
-            0 if !self.peace => (Outcome::Failed, Vec::new()),
-            1 if !self.peace => (Outcome::Done, request.packages.clone()),
-            2..=9 if !self.peace => (Outcome::Running, Vec::new()),
+            0 if !self.faults_disabled => (Outcome::Failed, Vec::new()),
+            1 if !self.faults_disabled => (Outcome::Done, request.packages.clone()),
+            2..=9 if !self.faults_disabled => (Outcome::Running, Vec::new()),
             _ => (Outcome::Done, skipped),
         };
         update.status.as_mut().unwrap().download = Some(DownloadProgress {
@@ -995,7 +1016,7 @@ impl Fleet {
             if is_dated(package) {
                 build.since
             } else {
-                build.since.max(host.born)
+                build.since.max(host.joined_at)
             }
         };
         let available = self
@@ -1004,12 +1025,12 @@ impl Fleet {
             .filter(|(p, b)| host.installed.get(*p).is_none_or(|v| *v < b.version));
         let available = available
             .map(|(p, b)| AvailableUpdate {
-                name: named(p, b.version),
+                name: package_name(p, b.version),
                 since: Time(since(p, b)),
                 security: None,
             })
             .collect();
-        let now = Time(self.now + host.clock);
+        let now = Time(self.now + host.clock_offset);
         let status = update
             .status
             .get_or_insert_with(|| NodeUpdateStatus::new(now.clone()));
@@ -1021,14 +1042,14 @@ impl Fleet {
             available,
         });
         self.builds
-            .settle_dates(name, status, Some(host.born), self.now);
+            .settle_dates(name, status, Some(host.joined_at), self.now);
         status.boot_id = Some(boot);
         status.has_vip = self.vip.as_deref() == Some(name);
         status.reboot.blocked_by = host.reboot_blocked.then(|| "no initrd".to_owned());
         status.reboot.needed = if host.needs_reboot {
-            Answer::Yes
+            Tristate::Yes
         } else {
-            Answer::No
+            Tristate::No
         };
     }
 
@@ -1039,13 +1060,13 @@ impl Fleet {
             .filter(|(n, h)| h.server && h.ready && *n != name)
             .map(|(n, _)| n.clone())
             .collect();
-        let (dice, peace) = (&mut self.dice, self.peace);
+        let (dice, faults_disabled) = (&mut self.dice, self.faults_disabled);
         let host = self.hosts.get_mut(name).unwrap();
         let update = host.update.as_mut().unwrap();
         let Some(transaction) = update.spec.transaction.clone() else {
             return;
         };
-        // those are its Jobs' business
+        // The Jobs of an upgrade Plan run these phases instead of the update agent.
         let by_jobs = matches!(transaction.phase, Phase::Downloading | Phase::Installing);
         if transaction.plan.is_some() && by_jobs {
             return;
@@ -1058,33 +1079,33 @@ impl Fleet {
         if before.is_some_and(|p| p.outcome != Outcome::Running) {
             return;
         }
-        let begun = host.begun.as_ref() == Some(&transaction.id);
+        let install_started = host.install_started.as_ref() == Some(&transaction.id);
         let mut progress = AgentProgress {
             transaction: transaction.id.clone(),
             phase: transaction.phase,
             outcome: Outcome::Running,
-            at: Time(self.now + host.clock),
+            at: Time(self.now + host.clock_offset),
             message: None,
             part: None,
             skipped_packages: vec![],
             patches_skipped: false,
             drain_first: false,
         };
-        let slow = !peace && dice.one_in(2);
-        let fails = !peace && dice.one_in(15);
+        let slow = !faults_disabled && dice.one_in(2);
+        let fails = !faults_disabled && dice.one_in(15);
         match transaction.phase {
-            Phase::Installing if host.died.as_ref() == Some(&transaction.id) => {
+            Phase::Installing if host.install_crashed.as_ref() == Some(&transaction.id) => {
                 progress.part = Some(Part::Packages);
                 progress.outcome = Outcome::Crashed;
             }
-            Phase::Installing if !begun && !peace && dice.one_in(12) => {
-                host.mute_until = Some(self.now + minutes(5 + dice.roll(100)));
+            Phase::Installing if !install_started && !faults_disabled && dice.one_in(12) => {
+                host.agent_down_until = Some(self.now + minutes(5 + dice.roll(100)));
                 return;
             }
-            // it could not be started
-            Phase::Installing if !begun && fails => progress.outcome = Outcome::Failed,
-            Phase::Installing if !begun => {
-                host.begun = Some(transaction.id.clone());
+            // The installation fails to start.
+            Phase::Installing if !install_started && fails => progress.outcome = Outcome::Failed,
+            Phase::Installing if !install_started => {
+                host.install_started = Some(transaction.id.clone());
                 progress.part = Some(Part::Packages);
             }
             Phase::Installing if slow => progress.part = Some(Part::Packages),
@@ -1093,7 +1114,7 @@ impl Fleet {
             Phase::Downloading if fails => progress.outcome = Outcome::Failed,
             Phase::Downloading => {
                 progress.skipped_packages =
-                    left_out(&host.installed, &self.repository, &transaction.packages);
+                    uninstallable(&host.installed, &self.repository, &transaction.packages);
                 progress.outcome = Outcome::Done;
             }
             Phase::PreparingDrain | Phase::Verifying | Phase::Broken => {
@@ -1106,28 +1127,31 @@ impl Fleet {
             Phase::Installing => {
                 progress.part = Some(Part::Packages);
                 progress.skipped_packages =
-                    left_out(&host.installed, &self.repository, &transaction.packages);
+                    uninstallable(&host.installed, &self.repository, &transaction.packages);
                 let installs = || {
                     transaction
                         .packages
                         .iter()
                         .filter(|p| !progress.skipped_packages.contains(p))
                 };
-                let crash = installs().any(|p| self.culprits.contains(p));
+                let crash = installs().any(|p| self.crashing_packages.contains(p));
                 if crash {
-                    host.died = Some(transaction.id.clone());
+                    host.install_crashed = Some(transaction.id.clone());
                     host.boot += 1;
                 }
                 if crash {
                     match dice.roll(5) {
-                        // hangs, and is switched off and on by somebody
+                        // The host hangs until a user power-cycles the host.
                         0 | 1 => {
                             host.dead_until = Some(
-                                self.now + minutes(10 + dice.roll(if peace { 90 } else { 600 })),
+                                self.now
+                                    + minutes(
+                                        10 + dice.roll(if faults_disabled { 90 } else { 600 }),
+                                    ),
                             );
                         }
-                        // only what installs hangs
-                        2 => host.mute_until = Some(self.now + minutes(10 + dice.roll(100))),
+                        // Only the installer hangs, and the node stays ready.
+                        2 => host.agent_down_until = Some(self.now + minutes(10 + dice.roll(100))),
                         _ => progress.outcome = Outcome::Crashed,
                     }
                     if progress.outcome == Outcome::Running {
@@ -1140,37 +1164,38 @@ impl Fleet {
                     host.needs_reboot |=
                         install(&mut host.installed, &self.repository, &transaction.packages);
                     status.reboot.needed = if host.needs_reboot {
-                        Answer::Yes
+                        Tristate::Yes
                     } else {
-                        Answer::No
+                        Tristate::No
                     };
                 }
             }
             Phase::Rebooting => {
                 if transaction.boot_id == status.boot_id {
                     host.boot += 1;
-                    host.needs_reboot = host.stubborn;
+                    host.needs_reboot = host.always_needs_reboot;
                     host.ready = false;
-                    host.dead_until = (!peace && dice.one_in(10)).then(|| self.now + minutes(60));
+                    host.dead_until =
+                        (!faults_disabled && dice.one_in(10)).then(|| self.now + minutes(60));
                 }
                 return;
             }
             Phase::Finalizing => {
                 if transaction.failure.is_none() {
-                    status.last_update = Some(Time(self.now + host.clock));
+                    status.last_update = Some(Time(self.now + host.clock_offset));
                 }
                 status.history.insert(
                     0,
-                    UpdateRun::of_transaction(&transaction, self.now + host.clock),
+                    UpdateRun::of_transaction(&transaction, self.now + host.clock_offset),
                 );
-                status.history.truncate(HISTORY);
+                status.history.truncate(MAX_HISTORY_LEN);
                 progress.outcome = Outcome::Done;
             }
         }
         status.progress = Some(progress);
     }
 
-    /// What must never be.
+    /// Asserts the safety invariants for a decision of the planner.
     fn check(&self, decision: &UpdatePlan<'_>) {
         assert!(
             decision
@@ -1209,7 +1234,7 @@ impl Fleet {
         assert!(
             locked == 0 || held(false) + locked <= self.allowed(),
             "too many leases\n{}",
-            self.shown()
+            self.debug_dump()
         );
         let locked = decision
             .nodes
@@ -1220,7 +1245,7 @@ impl Fleet {
         assert!(
             locked == 0 || held(true) + locked <= 1,
             "two servers hold a lease\n{}",
-            self.shown()
+            self.debug_dump()
         );
         let down = |phase: Phase| {
             matches!(
@@ -1254,7 +1279,7 @@ impl Fleet {
         assert!(
             enters.is_none() || servers_down.is_empty(),
             "{enters:?} though another server is down\n{}",
-            self.shown()
+            self.debug_dump()
         );
         for (name, next) in &decision.nodes {
             let host = &self.hosts[*name];
@@ -1269,37 +1294,39 @@ impl Fleet {
                     assert_eq!(
                         (&from.id, &from.packages),
                         (&to.id, &to.packages),
-                        "what was decided stays"
+                        "the ID and packages of a transaction never change"
                     );
-                    // what was lost in the middle is brought to its end
+                    // An interrupted installation resumes without these checks.
                     if to.phase == Phase::Installing && from.phase != Phase::Broken {
                         let banned = to
                             .packages
                             .iter()
                             .find(|p| self.spec.banned_packages.contains(p));
-                        assert_eq!(banned, None, "banned in the meantime\n{}", self.shown());
+                        assert_eq!(
+                            banned,
+                            None,
+                            "banned in the meantime\n{}",
+                            self.debug_dump()
+                        );
                         assert!(!(self.spec.suspend && self.spec.abort_on_suspend));
                         assert!(
                             !status.is_some_and(|s| s.has_vip) || !self.has_other_server(name),
                             "{name} installs while it holds the VIP\n{}",
-                            self.shown()
+                            self.debug_dump()
                         );
                     }
                     if matches!(
                         to.phase,
                         Phase::Installing | Phase::Rebooting | Phase::Draining
                     ) {
-                        assert!(holds(name), "disturbed without its lock");
+                        assert!(holds(name), "disrupted without an update slot");
                         assert!(
-                            !host.server || self.bears_loss_of(name),
-                            "{name} would cost the quorum"
+                            !host.server || self.tolerates_loss_of(name),
+                            "etcd would lose quorum without {name}"
                         );
                     }
                     if to.phase == Phase::Rebooting {
-                        assert!(
-                            host.cordon != NodeCordon::No,
-                            "rebooted with its pods on it"
-                        );
+                        assert!(host.cordon != NodeCordon::No, "rebooted without a drain");
                         assert_eq!(status.and_then(|s| s.reboot.blocked_by.as_ref()), None);
                     }
                 }
@@ -1319,7 +1346,7 @@ impl Fleet {
                     let lists = status
                         .and_then(|s| s.packages.as_ref())
                         .is_none_or(|l| !l.available.is_empty());
-                    assert!(!lists, "{name} rests, though something is available");
+                    assert!(!lists, "{name} is up to date, but updates are available");
                 }
             }
         }
@@ -1329,15 +1356,15 @@ impl Fleet {
             .filter(|(n, h)| transaction(h).is_some() || holds(n))
             .map(|(n, _)| n.as_str())
             .collect();
-        let away = self
+        let unready = self
             .hosts
             .iter()
             .filter(|(n, h)| !h.ready && !busy.contains(n.as_str()))
             .count();
         assert!(
-            starts.is_empty() || busy.len() + away + starts.len() <= self.allowed(),
+            starts.is_empty() || busy.len() + unready + starts.len() <= self.allowed(),
             "too many at once\n{}",
-            self.shown()
+            self.debug_dump()
         );
         let servers = busy.iter().filter(|n| self.hosts[**n].server).count()
             + starts.iter().filter(|(_, h, _)| h.server).count();
@@ -1348,14 +1375,15 @@ impl Fleet {
         for (name, host, transaction) in &starts {
             self.check_start(name, host, transaction);
         }
-        if self.kind.groups {
+        if self.scenario.groups {
             self.check_groups(&starts, &busy);
         } else {
             self.check_order(&starts, &waits);
         }
     }
 
-    /// Checks that downloads respect the limit and the windows, and precede every installation.
+    /// Asserts that the downloads in the planner's decision respect `maxConcurrent` and the
+    /// maintenance windows, and precede every installation.
     fn check_downloads(&self, decision: &UpdatePlan<'_>) {
         let gate = window_gate(&self.spec.maintenance_windows, self.now);
         let (mut running, mut requests) = (0, 0);
@@ -1381,34 +1409,40 @@ impl Fleet {
             assert!(
                 running <= settings.max_concurrent,
                 "too many downloads\n{}",
-                self.shown()
+                self.debug_dump()
             );
             assert!(settings.outside_window || !matches!(gate, WindowGate::Closed(_)));
         }
     }
 
-    /// Returns true if a ready server other than `name` exists.
+    /// Returns true if the simulated fleet has a ready server other than `name`.
     fn has_other_server(&self, name: &str) -> bool {
         let mut hosts = self.hosts.iter();
         hosts.any(|(other, host)| host.server && host.ready && other != name)
     }
 
-    /// Whoever starts shares its rack with nobody who is away, and its wave with all who are
-    /// updated; and it gets nothing that an earlier group has not had for long enough.
+    /// Asserts the group rules for each node that starts an update. No other node in the same rack
+    /// may be unavailable, all updates in progress must belong to the same wave, and every package
+    /// must have soaked in all earlier groups.
     fn check_groups(&self, starts: &[(&str, &Host, &UpdateTransaction)], busy: &BTreeSet<&str>) {
         let label = |host: &Host, key: &str| host.labels[key].clone();
-        // requests and Plans have an order of their own
+        // Requests and upgrade Plans do not follow the order of the waves.
         let is_update = |t: &UpdateTransaction| t.plan.is_none() && t.request.is_none();
         let started: BTreeSet<_> = starts.iter().map(|(name, _, _)| *name).collect();
-        let away = |(name, host): &(&String, &Host)| !host.ready || busy.contains(name.as_str());
+        let is_unavailable =
+            |(name, host): &(&String, &Host)| !host.ready || busy.contains(name.as_str());
         let hosts = || self.hosts.iter();
         let mut racks: Vec<_> = hosts()
-            .filter(|host| away(host) && !started.contains(host.0.as_str()))
+            .filter(|host| is_unavailable(host) && !started.contains(host.0.as_str()))
             .map(|(_, host)| label(host, "rack"))
             .collect();
         for (name, host, transaction) in starts {
             let rack = label(host, "rack");
-            assert!(!racks.contains(&rack), "two of {rack}\n{}", self.shown());
+            assert!(
+                !racks.contains(&rack),
+                "two unavailable nodes in {rack}\n{}",
+                self.debug_dump()
+            );
             racks.push(rack);
             let wave = |tier: &str| match tier {
                 "dev" => 0,
@@ -1427,7 +1461,7 @@ impl Fleet {
             assert!(
                 !is_update(transaction) || others.chain(together).all(|other| other == own),
                 "{name} starts while another wave is updated\n{}",
-                self.shown()
+                self.debug_dump()
             );
             for group in &self.standings.groups {
                 let (tier, soak) = match group.name.as_ref().map(crate::GroupName::as_str) {
@@ -1440,12 +1474,16 @@ impl Fleet {
                     continue;
                 }
                 for package in transaction.packages.iter().filter(|p| p.name() != "k3s") {
-                    let standing = group.updates.iter().find(|u| u.packages.contains(package));
-                    let since = standing.and_then(|standing| standing.since.as_ref());
-                    let had = since.is_some_and(|since| {
+                    let entry = group.updates.iter().find(|u| u.packages.contains(package));
+                    let since = entry.and_then(|entry| entry.since.as_ref());
+                    let has_soaked = since.is_some_and(|since| {
                         self.now.duration_since(since.0) >= SignedDuration::from_hours(soak)
                     });
-                    assert!(had, "{name} gets {package} before {tier}\n{}", self.shown());
+                    assert!(
+                        has_soaked,
+                        "{name} gets {package} before {tier}\n{}",
+                        self.debug_dump()
+                    );
                 }
             }
         }
@@ -1459,10 +1497,10 @@ impl Fleet {
     }
 
     fn check_start(&self, name: &str, host: &Host, transaction: &UpdateTransaction) {
-        let asked = transaction.request.is_some();
+        let is_request = transaction.request.is_some();
         let gate = window_gate(&self.spec.maintenance_windows, self.now);
         assert!(
-            asked || !matches!(gate, WindowGate::Closed(_)),
+            is_request || !matches!(gate, WindowGate::Closed(_)),
             "outside of any window"
         );
         assert!(
@@ -1472,13 +1510,15 @@ impl Fleet {
         );
         assert!(self.spec.blocking_alerts.is_none() || self.alerts == AlertState::Quiet);
         assert!(
-            !host.server || self.bears_loss_of(name),
-            "{name} would cost the quorum"
+            !host.server || self.tolerates_loss_of(name),
+            "etcd would lose quorum without {name}"
         );
         let update = host.update.as_ref().unwrap();
         let retry = update.spec.retry.as_ref();
         assert!(
-            asked || transaction.plan.is_some() || retry.is_none_or(|r| r.not_before.0 <= self.now),
+            is_request
+                || transaction.plan.is_some()
+                || retry.is_none_or(|r| r.not_before.0 <= self.now),
             "too early after a failure"
         );
         let delay = 24
@@ -1499,27 +1539,27 @@ impl Fleet {
             let item = listed
                 .iter()
                 .find(|i| i.name == *package)
-                .expect("only what is there");
+                .expect("the node lists the package");
             let published = self
                 .repository
                 .get(package.name())
-                .filter(|b| named(package.name(), b.version) == *package)
+                .filter(|b| package_name(package.name(), b.version) == *package)
                 .map(|b| b.since);
             for since in [Some(item.since.0), published].into_iter().flatten() {
                 let old = self.now.duration_since(since) >= SignedDuration::from_hours(delay);
-                assert!(old, "too young: {package}");
+                assert!(old, "still within its delay: {package}");
             }
             assert!(
                 !self.spec.banned_packages.contains(package),
                 "banned: {package}"
             );
             assert!(
-                !self.kind.manual || self.spec.approved_packages.contains(package),
+                !self.scenario.manual || self.spec.approved_packages.contains(package),
                 "not approved: {package}"
             );
         }
-        if transaction.is_reboot_only() && !asked {
-            assert!(host.needs_reboot, "for nothing");
+        if transaction.is_reboot_only() && !is_request {
+            assert!(host.needs_reboot, "rebooted although no reboot is required");
             let last = update
                 .status
                 .as_ref()
@@ -1537,15 +1577,15 @@ impl Fleet {
         }
     }
 
-    fn bears_loss_of(&self, name: &str) -> bool {
+    fn tolerates_loss_of(&self, name: &str) -> bool {
         self.hosts
             .iter()
             .filter(|(n, h)| h.server && *n != name)
             .all(|(_, h)| h.ready)
     }
 
-    /// Requests first, then whose turn is the longest ago; but another server in the turn of the one with the floating
-    /// address.
+    /// Asserts that nodes start their updates in queue order: requests first, then the node with
+    /// the oldest last attempt. Another server may start instead of the server that holds the VIP.
     fn check_order(
         &self,
         starts: &[(&str, &Host, &UpdateTransaction)],
@@ -1555,32 +1595,32 @@ impl Fleet {
             h.update
                 .as_ref()
                 .and_then(|u| u.status.as_ref())
-                .and_then(NodeUpdateStatus::last_turn)
+                .and_then(NodeUpdateStatus::last_attempt_at)
         };
         let starts = starts.iter().filter(|(_, _, t)| t.request.is_none());
         for (name, host, _) in starts {
             for (other, waiting, _) in waits
                 .iter()
-                // agents with a Plan wait for servers
+                // Agent nodes with an upgrade Plan wait for the servers.
                 .filter(|(_, h, w)| w.reason == Reason::Queued && h.plan.is_none())
             {
                 let older = (last(waiting), *other) < (last(host), *name);
-                // another server is in its way; or this one goes in the turn of the one that has
-                // the address
+                // A node may be overtaken if the node is a server that waits for another server, or
+                // if a server starts instead of the server that holds the VIP.
                 let has_vip = |h: &Host| {
                     h.update
                         .as_ref()
                         .and_then(|u| u.status.as_ref())
                         .is_some_and(|s| s.has_vip)
                 };
-                let turn = waits
+                let is_substitute = waits
                     .iter()
                     .filter(|(_, h, _)| h.server && has_vip(h))
                     .any(|(n, h, _)| (last(h), *n) < (last(waiting), *other));
                 assert!(
-                    !older || waiting.server || (host.server && turn),
+                    !older || waiting.server || (host.server && is_substitute),
                     "{other} should be before {name}\n{}",
-                    self.shown()
+                    self.debug_dump()
                 );
             }
             let has_vip = |h: &Host| {
@@ -1590,7 +1630,7 @@ impl Fleet {
                     .is_some_and(|s| s.has_vip)
             };
             if has_vip(host) {
-                // one that reported before it lost the address has it, too
+                // A server with an outdated report may also still claim the VIP.
                 let others = waits
                     .iter()
                     .filter(|(_, h, w)| h.server && !has_vip(h) && w.reason == Reason::Queued);
@@ -1601,9 +1641,15 @@ impl Fleet {
                 );
             }
         }
-        let mut places: Vec<_> = waits.iter().filter_map(|(_, _, w)| w.place).collect();
-        places.sort_unstable();
-        assert!(places.iter().copied().eq(1..=places.len()), "{places:?}");
+        let mut positions: Vec<_> = waits
+            .iter()
+            .filter_map(|(_, _, w)| w.queue_position)
+            .collect();
+        positions.sort_unstable();
+        assert!(
+            positions.iter().copied().eq(1..=positions.len()),
+            "{positions:?}"
+        );
     }
 
     pub fn is_done(&self) -> bool {
@@ -1616,7 +1662,8 @@ impl Fleet {
             h.update
                 .as_ref()
                 .is_some_and(|u| u.spec.transaction.is_none())
-                && listed.is_some_and(|l| l.available.iter().all(|i| self.is_barred(&i.name)))
+                && listed
+                    .is_some_and(|l| l.available.iter().all(|i| self.is_blocked_by_ban(&i.name)))
         };
         self.hosts
             .values()
@@ -1624,25 +1671,28 @@ impl Fleet {
             && self.locks.is_empty()
     }
 
-    /// Whether it, or what it needs, is banned.
-    fn is_barred(&self, package: &PackageName) -> bool {
+    /// Returns true if a package or its dependency is banned.
+    fn is_blocked_by_ban(&self, package: &PackageName) -> bool {
         let banned = |name: &str| {
-            self.repository
-                .get(name)
-                .is_some_and(|b| self.spec.banned_packages.contains(&named(name, b.version)))
+            self.repository.get(name).is_some_and(|b| {
+                self.spec
+                    .banned_packages
+                    .contains(&package_name(name, b.version))
+            })
         };
-        self.spec.banned_packages.contains(package) || needs(package.name()).is_some_and(banned)
+        self.spec.banned_packages.contains(package)
+            || dependency_of(package.name()).is_some_and(banned)
     }
 
-    pub fn check_the_end(&self) {
+    pub fn check_final_state(&self) {
         assert!(
             self.hosts.values().all(|h| h.cordon != NodeCordon::Ours),
             "{}",
-            self.shown()
+            self.debug_dump()
         );
     }
 
-    pub fn shown(&self) -> String {
+    pub fn debug_dump(&self) -> String {
         let (nodes, failed) = self.with_input(|input| {
             let decision = plan_updates(input, self.now);
             (
@@ -1677,14 +1727,14 @@ impl Fleet {
     }
 }
 
-/// What of these cannot be installed: it is not in the repository any more, or needs what is
-/// neither there nor among them.
-fn left_out(
+/// Returns the packages that a simulated host cannot install. Such a package is no longer in the
+/// repository, or has a dependency that is neither installed nor installable from `packages`.
+fn uninstallable(
     installed: &BTreeMap<String, u32>,
     repository: &BTreeMap<String, Build>,
     packages: &[PackageName],
 ) -> Vec<PackageName> {
-    let newest = |name: &str| repository.get(name).map(|b| named(name, b.version));
+    let newest = |name: &str| repository.get(name).map(|b| package_name(name, b.version));
     let has = |name: &str| {
         repository
             .get(name)
@@ -1695,29 +1745,33 @@ fn left_out(
         .filter(|p| newest(p.name()).as_ref() == Some(p))
         .collect();
     loop {
-        let there = |name: &str| has(name) || installs.iter().any(|p| p.name() == name);
-        let (can, cannot): (Vec<_>, Vec<_>) = installs
+        let is_available = |name: &str| has(name) || installs.iter().any(|p| p.name() == name);
+        let (installable, blocked): (Vec<_>, Vec<_>) = installs
             .iter()
-            .partition(|p| needs(p.name()).is_none_or(there));
-        if cannot.is_empty() {
+            .partition(|p| dependency_of(p.name()).is_none_or(is_available));
+        if blocked.is_empty() {
             return packages
                 .iter()
-                .filter(|p| !can.contains(p))
+                .filter(|p| !installable.contains(p))
                 .cloned()
                 .collect();
         }
-        installs = can;
+        installs = installable;
     }
 }
 
-/// Installs what can be; answers whether the host needs a reboot then.
+/// Installs the installable packages on a simulated host. Returns true if the host then requires a
+/// reboot.
 fn install(
     installed: &mut BTreeMap<String, u32>,
     repository: &BTreeMap<String, Build>,
     packages: &[PackageName],
 ) -> bool {
-    let left_out = left_out(installed, repository, packages);
-    let installs: Vec<_> = packages.iter().filter(|p| !left_out.contains(p)).collect();
+    let uninstallable = uninstallable(installed, repository, packages);
+    let installs: Vec<_> = packages
+        .iter()
+        .filter(|p| !uninstallable.contains(p))
+        .collect();
     for package in &installs {
         let build = &repository[package.name()];
         assert!(!build.crashes);
@@ -1726,12 +1780,12 @@ fn install(
     installs.iter().any(|p| p.name() == "kernel")
 }
 
-pub fn short(action: &PlanAction) -> String {
+pub fn describe_action(action: &PlanAction) -> String {
     match action {
-        PlanAction::Start { slot, transaction } if transaction.describe_order().is_some() => {
+        PlanAction::Start { slot, transaction } if transaction.describe_operation().is_some() => {
             format!(
                 "starts in {slot}: {}",
-                transaction.describe_order().unwrap()
+                transaction.describe_operation().unwrap()
             )
         }
         PlanAction::Start { slot, transaction } => {

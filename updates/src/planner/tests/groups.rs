@@ -1,4 +1,4 @@
-//! Groups of nodes, one after the other.
+//! Tests for rolling updates across node groups.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use crate::api::{GroupStandings, UpdateManagerSpec, UpdateManagerStatus};
+use crate::api::{RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
 use crate::planner::simulation::{SimulatedNode, simulate_updates};
 use crate::planner::{AlertState, EtcdState, NodeCordon, PlanInput, plan_updates};
 
@@ -14,7 +14,8 @@ fn now() -> Timestamp {
     "2026-11-21T12:00:00Z".parse().unwrap()
 }
 
-/// A node that lacks one package, has these labels, and says this beside it.
+/// Returns a simulated node with the given labels and one available package. The fields of `status`
+/// override the default status.
 fn node(name: &str, labels: &[(&str, &str)], status: Value) -> SimulatedNode {
     let available = json!([{ "name": "bash-5-1.noarch", "since": "2026-11-01T00:00:00Z" }]);
     let mut all = json!({
@@ -23,7 +24,7 @@ fn node(name: &str, labels: &[(&str, &str)], status: Value) -> SimulatedNode {
         "packages": { "checkedAt": now(), "available": available },
     });
     let Value::Object(status) = status else {
-        panic!("it is none")
+        panic!("the status must be a JSON object")
     };
     all.as_object_mut().unwrap().extend(status);
     let spec = json!({ "stage": "fast", "requestedStage": "fast", "check": "a" });
@@ -46,7 +47,8 @@ fn node(name: &str, labels: &[(&str, &str)], status: Value) -> SimulatedNode {
     }
 }
 
-/// When each node would be updated, in hours and minutes from now, and why others would not.
+/// Simulates the updates. Returns the start time of each node in hours and minutes from now,
+/// followed by the wait reason of each node that is not updated.
 fn forecast(spec: Value, nodes: Vec<SimulatedNode>) -> String {
     let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
     let status = UpdateManagerStatus::default();
@@ -73,7 +75,7 @@ fn forecast(spec: Value, nodes: Vec<SimulatedNode>) -> String {
 }
 
 #[test]
-fn sequences_of_which_two_go_together() {
+fn parallel_groups_are_updated_together() {
     let sequences = [1, 2, 3, 4, 5, 6].map(|n: u8| {
         let parallel_with = (n > 3).then(|| (n - 3).to_string());
         let selector = json!({ "orch_seq": n.to_string() });
@@ -99,7 +101,7 @@ fn sequences_of_which_two_go_together() {
 }
 
 #[test]
-fn production_gets_what_development_was_well_with_for_a_day() {
+fn production_waits_for_the_soak_time_of_development() {
     let groups = json!([
         { "name": "dev", "nodeSelector": { "env": "dev" }, "soakTime": "24h" },
         { "name": "prod", "maintenanceWindows": [{ "schedule": "0 22 * * *", "duration": "2h" }] },
@@ -111,23 +113,23 @@ fn production_gets_what_development_was_well_with_for_a_day() {
             node("p1", &[], json!({})),
         ]
     };
-    let said = forecast(json!({ "groups": groups }), nodes(json!({})));
-    insta::assert_snapshot!(said, @r"
+    let output = forecast(json!({ "groups": groups }), nodes(json!({})));
+    insta::assert_snapshot!(output, @r"
     0:00 d1
     1:00 d2
     34:00 p1
     ");
-    // its agents may not have looked yet
-    let knows_nothing = json!({ "packages": { "checkedAt": now(), "available": [] } });
+    // The update agents of `dev` may not have checked for updates yet.
+    let nothing_available = json!({ "packages": { "checkedAt": now(), "available": [] } });
     let nodes = vec![
-        node("d1", &[("env", "dev")], knows_nothing),
+        node("d1", &[("env", "dev")], nothing_available),
         node("p1", &[], json!({})),
     ];
     insta::assert_snapshot!(forecast(json!({ "groups": groups }), nodes), @"34:00 p1");
 }
 
 #[test]
-fn a_group_without_nodes_keeps_nobody_waiting() {
+fn an_empty_group_does_not_delay_later_groups() {
     let groups = json!([{ "name": "dev", "nodeSelector": { "env": "dev" }, "soakTime": "24h" }]);
     let nodes = vec![node("p1", &[], json!({}))];
     insta::assert_snapshot!(forecast(json!({ "groups": groups }), nodes), @"0:00 p1");
@@ -157,7 +159,7 @@ fn later_groups_wait_for_a_node_that_failed() {
 }
 
 #[test]
-fn of_a_rack_one_node_at_a_time() {
+fn updates_one_node_per_rack_at_a_time() {
     let nodes = ["r1", "r1", "r1", "r2", "r2"].iter().zip(1..);
     let nodes = nodes.map(|(rack, n)| node(&format!("n{n}"), &[("rack", rack)], json!({})));
     let spec = json!({ "topologyKeys": ["rack", "zone"], "maxUnavailable": 5 });
@@ -166,9 +168,9 @@ fn of_a_rack_one_node_at_a_time() {
     1:00 n2 n5
     2:00 n3
     ");
-    let mut with_dead: Vec<_> = nodes.collect();
-    with_dead[0].ready = false;
-    insta::assert_snapshot!(forecast(spec, with_dead), @r"
+    let mut with_not_ready: Vec<_> = nodes.collect();
+    with_not_ready[0].ready = false;
+    insta::assert_snapshot!(forecast(spec, with_not_ready), @r"
     0:00 n4
     1:00 n5
     n1: NodeNotReady
@@ -178,7 +180,7 @@ fn of_a_rack_one_node_at_a_time() {
 }
 
 #[test]
-fn reboots_alone_come_to_one_group_after_the_other() {
+fn reboots_without_packages_follow_the_group_order() {
     let groups = json!([
         { "name": "dev", "nodeSelector": { "env": "dev" }, "soakTime": "6h" },
         { "name": "prod" },
@@ -196,9 +198,10 @@ fn reboots_alone_come_to_one_group_after_the_other() {
     ");
 }
 
-/// What a pass makes of the standing of the group `dev` with bash: since how many hours it has it,
-/// and whether anybody was seen to install it.
-fn next_standing(before: &Value, dev: Vec<SimulatedNode>) -> String {
+/// Runs the planner once and describes the resulting status of the bash package in the group `dev`:
+/// the hours since the group has had the package, whether no installation was observed
+/// (`untested`), and whether the group is unhealthy (`held`).
+fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
     let since = |hours: i64| json!(now() - SignedDuration::from_hours(hours));
     let groups = json!([{ "name": "dev", "nodeSelector": { "env": "dev" }, "soakTime": "24h" }]);
     let spec: UpdateManagerSpec = serde_json::from_value(json!({ "groups": groups })).unwrap();
@@ -207,12 +210,12 @@ fn next_standing(before: &Value, dev: Vec<SimulatedNode>) -> String {
     if let Some(hours) = before["since"].as_i64() {
         updates["since"] = since(hours);
     }
-    let well = before["recovers"].is_null().then(|| since(100));
+    let healthy_since = before["recovers"].is_null().then(|| since(100));
     let standings = json!({ "groups": [{
-        "name": "dev", "nodes": 1, "healthySince": well, "updates": [updates],
+        "name": "dev", "nodes": 1, "healthySince": healthy_since, "updates": [updates],
         "reboots": { "needed": false, "since": since(100) },
     }] });
-    let standings: GroupStandings = serde_json::from_value(standings).unwrap();
+    let standings: RolloutStatuses = serde_json::from_value(standings).unwrap();
     let nodes: Vec<_> = dev
         .into_iter()
         .chain([node("p1", &[], json!({}))])
@@ -225,7 +228,7 @@ fn next_standing(before: &Value, dev: Vec<SimulatedNode>) -> String {
         cluster_reports: &[],
         nodes: &inputs,
         locks: &[],
-        etcd: &EtcdState::Elsewhere,
+        etcd: &EtcdState::External,
         operation: None,
         alerts: &AlertState::Quiet,
     };
@@ -239,21 +242,21 @@ fn next_standing(before: &Value, dev: Vec<SimulatedNode>) -> String {
     match dev.updates.as_slice() {
         [updates] => {
             let hours = |since: &Time| format!("{} h", now().duration_since(since.0).as_hours());
-            let has = updates.since.as_ref().map_or("lacks it".into(), hours);
+            let age = updates.since.as_ref().map_or("lacks it".into(), hours);
             let untested = if updates.untested { ", untested" } else { "" };
-            format!("{has}{untested}{held}")
+            format!("{age}{untested}{held}")
         }
         other => format!("{other:?}"),
     }
 }
 
 #[test]
-fn only_what_was_installed_and_stayed_well_is_proven() {
+fn an_update_is_proven_only_if_installed_and_the_group_stays_healthy() {
     let dev = |status: Value| node("d1", &[("env", "dev")], status);
     let current = || dev(json!({ "packages": { "checkedAt": now(), "available": [] } }));
     let lacking = || dev(json!({}));
-    let mut failed_look = lacking();
-    let status = failed_look
+    let mut failed_check = lacking();
+    let status = failed_check
         .update
         .as_mut()
         .unwrap()
@@ -261,8 +264,8 @@ fn only_what_was_installed_and_stayed_well_is_proven() {
         .as_mut()
         .unwrap();
     status.packages.as_mut().unwrap().error = Some("locked".into());
-    let mut away = current();
-    away.ready = false;
+    let mut unreachable = current();
+    unreachable.ready = false;
     let mut installed = current();
     let transaction = json!({
         "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never",
@@ -272,28 +275,32 @@ fn only_what_was_installed_and_stayed_well_is_proven() {
         serde_json::from_value(transaction).unwrap();
     let (lacked, tried) = (json!({ "untested": true }), json!({}));
     let (soaking, soaked) = (json!({ "since": 5 }), json!({ "since": 30 }));
-    let (soaking_anew, soaked_anew) = (
+    let (soaking_recovered, soaked_recovered) = (
         json!({ "since": 5, "recovers": true }),
         json!({ "since": 30, "recovers": true }),
     );
-    let said = [
+    let output = [
         ("it vanished from the lists", &lacked, vec![current()]),
         ("it is installed, and looked at", &lacked, vec![installed]),
         ("that went well", &tried, vec![current()]),
-        ("a look failed", &tried, vec![failed_look]),
+        ("a look failed", &tried, vec![failed_check]),
         ("a node more lacks it", &soaking, vec![current(), lacking()]),
         (
             "later groups have it already",
             &soaked,
             vec![current(), lacking()],
         ),
-        ("a node is unreachable", &soaking, vec![away]),
-        ("it is back", &soaking_anew, vec![current()]),
-        ("later groups had it before", &soaked_anew, vec![current()]),
+        ("a node is unreachable", &soaking, vec![unreachable]),
+        ("it is back", &soaking_recovered, vec![current()]),
+        (
+            "later groups had it before",
+            &soaked_recovered,
+            vec![current()],
+        ),
         ("the last node is gone", &lacked, vec![]),
     ]
-    .map(|(what, before, dev)| format!("{what}: {}", next_standing(before, dev)));
-    insta::assert_snapshot!(said.join("\n"), @"
+    .map(|(case, before, dev)| format!("{case}: {}", next_group_status(before, dev)));
+    insta::assert_snapshot!(output.join("\n"), @"
     it vanished from the lists: 0 h, untested
     it is installed, and looked at: lacks it
     that went well: 0 h

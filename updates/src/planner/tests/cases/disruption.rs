@@ -2,15 +2,15 @@
 
 use super::*;
 
-/// Returns a server that is updating the package `a`.
+/// Returns the test server `s1`, which is updating the package `a` and is in `phase`.
 fn updating_server(phase: &str, has_vip: bool, transaction: &Value) -> Host {
     Host {
         server: true,
-        ..host("s1", &json!({ "hasVip": has_vip })).under_way(phase, &["a"], transaction)
+        ..host("s1", &json!({ "hasVip": has_vip })).in_phase(phase, &["a"], transaction)
     }
 }
 
-/// Returns an idle server with these node roles.
+/// Returns the idle test server `s2`, with a `node-role.kubernetes.io` label for each of `roles`.
 fn other_server(roles: &[&str]) -> Host {
     let label = |role: &&str| (format!("node-role.kubernetes.io/{role}"), "true".to_owned());
     Host {
@@ -20,7 +20,8 @@ fn other_server(roles: &[&str]) -> Host {
     }
 }
 
-/// Returns the next step of `s1` in a cluster with another API server.
+/// Returns the planner's next step for the test server `s1` as text, in a cluster with another API
+/// server.
 fn step_with_peer(spec: &Value, s1: Host) -> String {
     let steps = decided(spec, &[s1, other_server(&["etcd", "control-plane"])]);
     steps.strip_suffix("; s2 rests").unwrap().to_owned()
@@ -30,16 +31,16 @@ fn with_hook() -> Value {
     json!({ "host": { "preDrainCommand": "pause" } })
 }
 
-/// Returns `host` cordoned and without pods.
-fn emptied(host: Host) -> Host {
-    let look = DrainObservation {
+/// Returns the test node `host` as it is after a drain: cordoned and without pods.
+fn drained(host: Host) -> Host {
+    let observation = DrainObservation {
         at: now(),
         blockers: Vec::new(),
         left: 0,
     };
     Host {
         cordon: NodeCordon::Ours,
-        look: Some(look),
+        drain_observation: Some(observation),
         ..host
     }
 }
@@ -52,8 +53,8 @@ fn blocked_host() -> Host {
 #[test]
 fn server_releases_the_vip_before_any_installation() {
     let step = |phase: &str, has_vip, transaction: Value| {
-        let s1 = updating_server(phase, has_vip, &transaction).says("Done", &json!({}));
-        step_with_peer(&json!({}), emptied(s1))
+        let s1 = updating_server(phase, has_vip, &transaction).reports("Done", &json!({}));
+        step_with_peer(&json!({}), drained(s1))
     };
     let drain_first = || json!({ "drainFirst": true });
     let releases = "s1 goes to ReleasingVip None";
@@ -75,8 +76,8 @@ fn drained_server_releases_the_vip_before_a_reboot() {
     let step = |has_vip: bool| {
         let mut s1 = host("s1", &json!({ "hasVip": has_vip }));
         s1.server = true;
-        let s1 = s1.under_way("Draining", &[], &json!({}));
-        step_with_peer(&json!({}), emptied(s1))
+        let s1 = s1.in_phase("Draining", &[], &json!({}));
+        step_with_peer(&json!({}), drained(s1))
     };
     assert_eq!(step(true), "s1 goes to ReleasingVip None");
     assert_eq!(step(false), "s1 goes to Rebooting None");
@@ -85,7 +86,7 @@ fn drained_server_releases_the_vip_before_a_reboot() {
 #[test]
 fn update_is_aborted_if_the_vip_does_not_move() {
     let late = updating_server("ReleasingVip", true, &json!({ "deadline": now() }));
-    let failed = updating_server("ReleasingVip", true, &json!({})).says("Failed", &json!({}));
+    let failed = updating_server("ReleasingVip", true, &json!({})).reports("Failed", &json!({}));
     for s1 in [late, failed] {
         assert_eq!(
             step_with_peer(&json!({}), s1),
@@ -111,7 +112,7 @@ fn hooks_run_after_the_vip_has_moved_and_only_before_a_drain() {
 fn sole_server_keeps_the_vip_and_runs_the_hooks() {
     let step = |phase: &str, outcome: &str| {
         let s1 = updating_server(phase, true, &json!({ "drainFirst": true }));
-        decided(&with_hook(), &[emptied(s1.says(outcome, &json!({})))])
+        decided(&with_hook(), &[drained(s1.reports(outcome, &json!({})))])
     };
     assert_eq!(
         step("Downloading", "Done"),
@@ -128,7 +129,7 @@ fn sole_server_keeps_the_vip_and_runs_the_hooks() {
 
 #[test]
 fn witness_cannot_take_over_the_vip() {
-    let s1 = updating_server("Downloading", true, &json!({})).says("Done", &json!({}));
+    let s1 = updating_server("Downloading", true, &json!({})).reports("Done", &json!({}));
     assert_eq!(
         decided(&json!({}), &[s1, other_server(&["etcd"])]),
         "s1 goes to Installing None; s2 rests"
@@ -151,8 +152,8 @@ fn blocker_prevents_a_reboot_but_not_an_installation() {
 #[test]
 fn every_path_to_a_reboot_checks_the_blocker() {
     let step = |phase: &str, packages: &[&str], transaction: Value| {
-        let h1 = blocked_host().under_way(phase, packages, &transaction);
-        decided(&json!({}), &[emptied(h1.says("Done", &json!({})))])
+        let h1 = blocked_host().in_phase(phase, packages, &transaction);
+        decided(&json!({}), &[drained(h1.reports("Done", &json!({})))])
     };
     let aborted = "h1 goes to Finalizing Some(RebootBlocked)";
     assert_eq!(step("Checking", &[], json!({})), aborted);

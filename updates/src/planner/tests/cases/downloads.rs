@@ -5,7 +5,8 @@ use super::*;
 const DOWNLOAD_ID: &str = "00000000000000d1";
 const STARTS: &str = r#"h1 starts in 0: ["a-1-1.noarch"]"#;
 
-/// Returns the decision as text, with the downloads as the hosts report them.
+/// Returns the planner's decision as text, based on the downloads that the test hosts report.
+/// Unfinished downloads stay unfinished.
 fn next_steps(spec: &Value, hosts: &[Host]) -> String {
     next_steps_during(&AlertState::Quiet, spec, hosts)
 }
@@ -15,12 +16,13 @@ fn next_steps_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> Strin
     with_plan(alerts, &[], &spec, hosts, |plan| describe_plan(plan, None))
 }
 
-/// Returns a host on which the package `a` is due.
+/// Returns a test host on which the package `a` is due.
 fn due(name: &'static str) -> Host {
     host(name, &lacks(&["a"]))
 }
 
-/// Returns a spec whose maintenance window opens in two hours.
+/// Returns an `UpdateManager` spec for tests whose maintenance window is closed and opens in two
+/// hours.
 fn closed_window(outside_window: bool) -> Value {
     json!({
         "maintenanceWindows": [{ "schedule": "0 14 * * *", "duration": "1h" }],
@@ -33,7 +35,7 @@ fn names(packages: &[&str]) -> Vec<String> {
 }
 
 impl Host {
-    /// Adds a download request that is `minutes` old.
+    /// Gives the test host a request to download `packages` that is `minutes` old.
     fn downloading(mut self, packages: &[&str], minutes: i64) -> Self {
         let since = now() - SignedDuration::from_mins(minutes);
         let request = json!({ "id": DOWNLOAD_ID, "packages": names(packages), "since": since });
@@ -48,13 +50,13 @@ impl Host {
         self
     }
 
-    /// Adds a successful download of the package `a`.
+    /// Gives the test host a successfully finished download of the package `a`.
     fn downloaded(self) -> Self {
         self.downloading(&["a"], 5)
             .with_download_result("Done", &[])
     }
 
-    /// Adds an expired backoff after two failures.
+    /// Gives the test host an expired backoff that records two failures with the given reason.
     fn after_failures(mut self, reason: &str) -> Self {
         let at = now() - SignedDuration::from_hours(9);
         let failure = json!({ "reason": reason, "message": "m", "at": at });
@@ -139,7 +141,7 @@ fn server_downloads_k3s_after_the_update_of_another_server() {
             s1 = s1.downloading(&[], 5).with_download_result(outcome, &[]);
             s1.update.spec.download.as_mut().unwrap().packages = vec![RELEASE.parse().unwrap()];
         }
-        let mut other = due("s2").under_way("Installing", &["a"], &json!({}));
+        let mut other = due("s2").in_phase("Installing", &["a"], &json!({}));
         other.server = other_is_server;
         let steps = next_steps(&json!({}), &[s1, other]);
         steps.split_once("; ").unwrap().0.to_owned()
@@ -220,7 +222,7 @@ fn max_concurrent_limits_downloads_in_the_order_of_priority() {
 
 #[test]
 fn downloads_and_updates_do_not_wait_for_each_other() {
-    let installing = due("h1").under_way("Installing", &["a"], &json!({ "hostModified": true }));
+    let installing = due("h1").in_phase("Installing", &["a"], &json!({ "hostModified": true }));
     assert_eq!(
         next_steps(&json!({}), &[installing, due("h2")]),
         "h1 Updating; h2 downloads a"
@@ -241,8 +243,8 @@ fn downloads_and_updates_do_not_wait_for_each_other() {
 #[test]
 fn no_download_starts_while_a_crash_is_attributed() {
     let crashed = due("h1")
-        .under_way("Installing", &["a"], &json!({ "hostModified": true }))
-        .says("Crashed", &json!({ "part": "packages" }));
+        .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+        .reports("Crashed", &json!({ "part": "packages" }));
     assert_eq!(
         next_steps(&json!({}), &[crashed, due("h2")]),
         "h1 Updating; h2 Downloading; learns: bans []"
@@ -265,7 +267,7 @@ fn obsolete_request_is_withdrawn_but_does_not_delay_a_start() {
 }
 
 #[test]
-fn vip_holder_waits_for_a_server_that_still_downloads() {
+fn server_with_the_vip_waits_for_a_server_that_still_downloads() {
     let server = |host: Host| Host {
         server: true,
         ..host
@@ -327,7 +329,7 @@ fn excluded_packages_are_neither_downloaded_nor_installed() {
 fn exclusion_aborts_an_update_only_before_the_host_is_modified() {
     let step = |phase: &str| {
         let more = json!({ "hostModified": phase == "Installing" });
-        let h1 = due("h1").under_way(phase, &["a"], &more);
+        let h1 = due("h1").in_phase(phase, &["a"], &more);
         next_steps(&json!({ "excludedPackages": ["a*"] }), &[h1])
     };
     for phase in ["Downloading", "ReleasingVip", "Draining"] {

@@ -1,0 +1,135 @@
+//! The flags that select a cluster for a command that only needs the Kubernetes API.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use control::hosts::prompt_target;
+use control::hosts::remote::RemoteHosts;
+use control::target::{Scope, Target};
+use control::updates::client::{ApiRoute, UpdateObjects, describe_context, local_kubeconfig};
+use engine::{Error, Result};
+use kube::Client;
+
+use super::target::{TARGET_OPTIONS, TargetArgs};
+
+/// The target flags of a command that only needs the Kubernetes API.
+#[derive(Debug, Args)]
+pub struct ApiTargetArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    #[arg(
+        long,
+        value_name = "PATH",
+        conflicts_with_all = ["file", "local"],
+        help = "Path to a kubeconfig file. By default, smartup uses the first that exists of \
+            $SMARTUP_CONFIG, $KUBECONFIG, ./cluster.yaml, ~/.kube/config and this server's kubeconfig. \
+            `kubectl smartup` skips $SMARTUP_CONFIG and ./cluster.yaml",
+        help_heading = TARGET_OPTIONS
+    )]
+    kubeconfig: Option<PathBuf>,
+    /// Name of the kubeconfig context to use [default: the current context]
+    #[arg(
+        long,
+        value_name = "NAME",
+        conflicts_with_all = ["file", "local"],
+        help_heading = TARGET_OPTIONS
+    )]
+    context: Option<String>,
+    /// If true, patches of the [`UpdateObjects`] are server-side dry runs.
+    #[arg(skip)]
+    dry_run: bool,
+}
+
+impl ApiTargetArgs {
+    /// Makes all patches of the [`UpdateObjects`] server-side dry runs if `dry_run` is true.
+    pub fn with_dry_run(self, dry_run: bool) -> Self {
+        Self { dry_run, ..self }
+    }
+
+    /// Connects to the cluster and discovers the API resources of smart updates. `timeout` is the
+    /// read timeout of each request.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable, or if smart updates are not enabled.
+    pub async fn open_objects(&self, timeout: Duration) -> Result<UpdateObjects> {
+        let route = Box::pin(self.find_route(timeout)).await?;
+        Box::pin(UpdateObjects::find(route, self.dry_run)).await
+    }
+
+    /// Returns a Kubernetes API client, which also works without smart updates. `timeout` is the
+    /// read timeout of each request. The client does not retry requests.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub async fn open_client(&self, timeout: Duration) -> Result<Client> {
+        let route = Box::pin(self.find_route(timeout)).await?;
+        route.into_client()
+    }
+
+    /// Returns the API resources of smart updates, and the URL at which other hosts reach the API.
+    /// On a server, the URL contains the VIP or the endpoint.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable, or if smart updates are not enabled.
+    pub async fn open_shared(&self, timeout: Duration) -> Result<(UpdateObjects, String)> {
+        let route = Box::pin(self.find_route(timeout)).await?;
+        let url = route.external_url(self.resolve()? == Target::Local)?;
+        Ok((
+            Box::pin(UpdateObjects::find(route, self.dry_run)).await?,
+            url,
+        ))
+    }
+
+    /// Loads the hosts of the cluster config, for a command that needs SSH.
+    ///
+    /// # Errors
+    /// Fails if the target is not a cluster config, or if the config is unreadable or invalid.
+    pub fn load_hosts(&self) -> Result<RemoteHosts> {
+        let has_kubeconfig_flag = self.kubeconfig.is_some() || self.context.is_some();
+        let remote = if has_kubeconfig_flag {
+            None
+        } else {
+            self.target.load_remote_in(Scope::Config, false)?
+        };
+        remote.ok_or_else(|| {
+            Error::invalid("running a command over SSH requires a cluster config")
+                .hint("pass `-f FILE` instead of `--local`, `--kubeconfig` or `--context`")
+        })
+    }
+
+    /// Describes the targeted cluster for a confirmation prompt: the cluster config, the local
+    /// cluster or the kubeconfig context.
+    ///
+    /// # Errors
+    /// Fails if there is no target, or if the kubeconfig is unreadable.
+    pub fn describe_target(&self) -> Result<String> {
+        Ok(match self.resolve()? {
+            Target::Config(file) => prompt_target::config(&file),
+            Target::Local => prompt_target::cluster(None),
+            Target::Kubeconfig(paths) => describe_context(&paths, self.context.as_deref())?,
+        })
+    }
+
+    fn resolve(&self) -> Result<Target> {
+        let scope = match self.context {
+            Some(_) => Scope::Kubeconfig,
+            None => Scope::Api,
+        };
+        self.target.resolve(scope, self.kubeconfig.as_deref())
+    }
+
+    async fn find_route(&self, timeout: Duration) -> Result<ApiRoute> {
+        let route = match self.resolve()? {
+            Target::Config(file) => {
+                let remote = self.target.connect().load_hosts(&file, false)?;
+                ApiRoute::from_hosts(&remote).await?
+            }
+            Target::Kubeconfig(paths) => {
+                ApiRoute::from_kubeconfigs(&paths, self.context.as_deref()).await?
+            }
+            Target::Local => ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?,
+        };
+        Ok(route.with_timeout(timeout))
+    }
+}

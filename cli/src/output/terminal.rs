@@ -1,0 +1,46 @@
+//! Connects the operations of the `control` crate to the terminal.
+
+use control::console::{Console, HostProgress, ProgressOptions};
+use engine::{Error, Result};
+use tokio_util::sync::CancellationToken;
+
+use super::{EventFormat, MultiHostProgress};
+use crate::{exit, signals};
+
+/// The console that writes to stderr, reads confirmations from stdin, and handles signals.
+pub struct Terminal;
+
+impl Console for Terminal {
+    fn notice(&self, line: &str) {
+        anstream::eprintln!("{line}");
+    }
+
+    fn warn(&self, message: &str) {
+        anstream::eprintln!("warning: {message}");
+    }
+
+    fn error(&self, error: &Error) {
+        exit::report_error(error);
+    }
+
+    fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress> {
+        let events = options.events.then_some(EventFormat::Json);
+        Box::new(MultiHostProgress::new(names, events, options.verbose))
+    }
+
+    fn require_interactive(&self) -> Result<()> {
+        super::require_terminal()
+    }
+
+    fn confirm(&self, target: &str, question: &str) -> Result<bool> {
+        super::suspend_live_lines(|| super::prompt_yes_no(target, question))
+    }
+
+    fn require_confirmation(&self, target: &str, question: &str) -> Result<()> {
+        super::require_confirmation(target, question)
+    }
+
+    fn stop_token(&self) -> Result<CancellationToken> {
+        signals::stop_twice()
+    }
+}

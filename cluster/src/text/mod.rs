@@ -1,0 +1,5 @@
+//! Helpers for the text of messages.
+
+pub(crate) mod nearest;
+pub(crate) mod plural;
+pub(crate) mod shorten_list;

@@ -1,0 +1,415 @@
+//! Follows the upstream branch of the Git work tree that contains a file. This module runs the
+//! `git` binary, so the user's credentials, SSH settings and signature settings apply.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use engine::{CommandOutput, Context as _, Error, Result, run_command};
+
+use super::FileRevision;
+
+/// The timeout for `git fetch`, in case the remote repository stops responding.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for all git commands except `git fetch`. The value is large, so that only a hanging
+/// command is interrupted.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A Git work tree whose current branch has an upstream branch.
+pub struct GitBranch {
+    /// The directory of the watched file. Commits that do not change this directory do not count as
+    /// changes.
+    directory: PathBuf,
+    /// The name of the upstream branch, for example `origin/main`.
+    upstream: String,
+}
+
+impl GitBranch {
+    /// Returns the branch that tracks `file`. Returns `None` if no repository tracks the file, or
+    /// if the current branch has no upstream.
+    pub(super) async fn of_file(file: &Path) -> Result<Option<Self>> {
+        let directory = match file.parent() {
+            Some(parent) if parent != Path::new("") => parent,
+            _ => Path::new("."),
+        };
+        let directory = directory
+            .canonicalize()
+            .context(format!("cannot resolve {}", directory.display()))?;
+        if !directory.ancestors().any(|f| f.join(".git").exists()) {
+            return Ok(None);
+        }
+        let mut branch = Self {
+            directory,
+            upstream: String::new(),
+        };
+        let name = file.file_name().unwrap_or_default();
+        let tracked = ["ls-files".as_ref(), "--".as_ref(), name];
+        if branch.git(&tracked).await?.is_empty() {
+            return Ok(None);
+        }
+        // Git marks the current branch with an asterisk.
+        let format = "--format=%(HEAD)%(upstream:short)";
+        let branches = branch.git(&["for-each-ref", format, "refs/heads"]).await?;
+        let mut names = branches.lines().filter_map(|line| line.strip_prefix('*'));
+        branch.upstream.push_str(names.next().unwrap_or_default());
+        Ok((!branch.upstream.is_empty()).then_some(branch))
+    }
+
+    pub(super) async fn fetch(&self) -> Result<()> {
+        let fetched = self.run(&["fetch", "--quiet"], FETCH_TIMEOUT).await?;
+        self.checked(&["fetch"], &fetched).map(drop)
+    }
+
+    /// Returns the current revision of the work tree if that revision differs from `last`.
+    /// Otherwise, fast-forwards to the next upstream commit that changes the directory. Returns
+    /// `None` if there is no such commit.
+    pub(super) async fn next_change(
+        &self,
+        last: Option<&FileRevision>,
+    ) -> Result<Option<FileRevision>> {
+        self.refuse_local_changes().await?;
+        self.refuse_diverged_history().await?;
+        let head = self.last_revision("HEAD").await?;
+        if last != Some(&head) {
+            return Ok(Some(head));
+        }
+        let Some(next) = self.next_commit().await? else {
+            return Ok(None);
+        };
+        // Ignored files belong to the user and must not be overwritten.
+        let merge = ["merge", "--ff-only", "--no-overwrite-ignore", "--quiet"];
+        self.git(&[&merge[..], &[next.as_str()]].concat()).await?;
+        self.last_revision("HEAD").await.map(Some)
+    }
+
+    /// Returns true if `revision` is the newest fetched upstream commit that changed the directory
+    /// of the watched file.
+    pub(super) async fn is_newest(&self, revision: &FileRevision) -> bool {
+        let newest = self.last_revision("@{upstream}").await;
+        newest.is_ok_and(|newest| newest.id == revision.id)
+    }
+
+    async fn refuse_local_changes(&self) -> Result<()> {
+        let status = ["status", "--porcelain", "--untracked-files=no", "--", "."];
+        let changed = self.git(&status).await?;
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let files: Vec<&str> = changed.lines().filter_map(|l| l.get(3..)).collect();
+        Err(Error::refused(format!(
+            "{} has uncommitted changes: {}",
+            self.directory.display(),
+            cluster::shorten_list(&files, 6, ", ")
+        ))
+        .hint(format!(
+            "commit the changes and push to {}, or discard the changes with `git restore`",
+            self.upstream
+        )))
+    }
+
+    async fn refuse_diverged_history(&self) -> Result<()> {
+        let args = ["merge-base", "--is-ancestor", "HEAD", "@{upstream}"];
+        let output = self.run(&args, COMMAND_TIMEOUT).await?;
+        if output.code != Some(1) {
+            return self.checked(&args, &output).map(drop);
+        }
+        Err(Error::refused(format!(
+            "{} has commits that are not in {}, or the upstream branch was rewritten",
+            self.directory.display(),
+            self.upstream
+        ))
+        .hint(format!(
+            "push the commits, or discard the commits with `git reset --keep {}`",
+            self.upstream
+        )))
+    }
+
+    /// Returns the oldest upstream commit that changes the directory of the watched file and to
+    /// which the work tree can be fast-forwarded. Follows only first parents, so a merge counts as
+    /// a single change.
+    async fn next_commit(&self) -> Result<Option<String>> {
+        let list = [
+            "rev-list",
+            "--reverse",
+            "--first-parent",
+            "--ancestry-path",
+            "HEAD..@{upstream}",
+            "--",
+            ".",
+        ];
+        Ok(self.git(&list).await?.lines().next().map(str::to_owned))
+    }
+
+    /// Returns the last commit up to `tip` that changed the directory of the watched file.
+    async fn last_revision(&self, tip: &str) -> Result<FileRevision> {
+        let last = [
+            "log",
+            "-1",
+            "--first-parent",
+            "--format=%H %s",
+            tip,
+            "--",
+            ".",
+        ];
+        let line = self.git(&last).await?;
+        let (id, subject) = line.split_once(' ').unwrap_or((&line, ""));
+        Ok(FileRevision {
+            id: id.to_owned(),
+            subject: subject.replace(char::is_control, " "),
+        })
+    }
+
+    /// Runs git and returns stdout. Fails on a non-zero exit code.
+    async fn git<A: AsRef<OsStr>>(&self, args: &[A]) -> Result<String> {
+        let output = self.run(args, COMMAND_TIMEOUT).await?;
+        self.checked(args, &output)
+    }
+
+    fn checked<A: AsRef<OsStr>>(&self, args: &[A], output: &CommandOutput) -> Result<String> {
+        if output.success() {
+            return Ok(output.stdout.trim_end().to_owned());
+        }
+        let verb = args.first().map_or(OsStr::new(""), AsRef::as_ref);
+        Err(Error::failed(format!(
+            "git {} failed in {}: {}",
+            verb.display(),
+            self.directory.display(),
+            output.last_lines(5)
+        )))
+    }
+
+    /// Runs git in the watched directory, with prompts, pathspec patterns and optional locks
+    /// disabled.
+    async fn run<A: AsRef<OsStr>>(&self, args: &[A], timeout: Duration) -> Result<CommandOutput> {
+        let fixed = [
+            "GIT_TERMINAL_PROMPT=0",
+            "GIT_LITERAL_PATHSPECS=1",
+            "GIT_OPTIONAL_LOCKS=0",
+            "git",
+            "-C",
+        ];
+        let mut all: Vec<&OsStr> = fixed.iter().map(AsRef::as_ref).collect();
+        all.push(self.directory.as_os_str());
+        all.extend(args.iter().map(AsRef::as_ref));
+        run_command("env", &all, timeout).await
+    }
+}
+
+impl fmt::Display for GitBranch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} in {}", self.upstream, self.directory.display())
+    }
+}
+
+#[cfg(test)]
+mod external {
+    use std::process::Command;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// A bare repository with two clones. The clone `author` pushes commits. The clone `follower`
+    /// contains the watched `cluster/cluster.yaml`.
+    struct Repositories(TempDir);
+
+    impl Repositories {
+        fn new() -> Self {
+            let all = Self(tempfile::tempdir().unwrap());
+            all.git(".", "init -q --bare -b main upstream");
+            all.git(".", "clone -q upstream author");
+            all.git("author", "checkout -q -b main");
+            all.commit("cluster/cluster.yaml", "first");
+            all.git("author", "push -q -u origin main");
+            all.git(".", "clone -q upstream follower");
+            all
+        }
+
+        fn git(&self, directory: &str, args: &str) {
+            let identity = ["-c", "user.name=a", "-c", "user.email=a@example.org"];
+            let output = Command::new("git")
+                .current_dir(self.0.path().join(directory))
+                .args(identity)
+                .args(args.split(' '))
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "git {args}: {output:?}");
+        }
+
+        /// Writes `text` to `file` in the clone `author`, and commits with `text` as the message.
+        fn commit(&self, file: &str, text: &str) {
+            let path = self.0.path().join("author").join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            self.git("author", "add -A");
+            self.git("author", &format!("commit -q -m {text}"));
+        }
+
+        fn file(&self) -> PathBuf {
+            self.0.path().join("follower/cluster/cluster.yaml")
+        }
+
+        fn text(&self) -> String {
+            std::fs::read_to_string(self.file()).unwrap()
+        }
+
+        async fn branch(&self) -> Option<GitBranch> {
+            GitBranch::of_file(&self.file()).await.unwrap()
+        }
+    }
+
+    /// Fetches and returns the subject of the next change, or the error message if the change is
+    /// refused.
+    async fn next(branch: &GitBranch, last: &mut Option<FileRevision>) -> Option<String> {
+        branch.fetch().await.unwrap();
+        match branch.next_change(last.as_ref()).await {
+            Ok(None) => None,
+            Ok(Some(revision)) => {
+                *last = Some(revision.clone());
+                Some(revision.subject)
+            }
+            Err(e) => Some(e.chain()),
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn returns_commits_in_order_and_a_merge_as_one_change() {
+        let all = Repositories::new();
+        let branch = all.branch().await.unwrap();
+        assert!(branch.to_string().starts_with("origin/main in "));
+        let mut last = None;
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "first");
+        assert_eq!(next(&branch, &mut last).await, None);
+
+        all.commit("cluster/cluster.yaml", "second");
+        all.commit("other/file", "elsewhere");
+        all.git("author", "checkout -q -b side");
+        all.commit("cluster/cluster.yaml", "third");
+        all.commit("cluster/token", "fourth");
+        all.git("author", "checkout -q main");
+        all.commit("cluster/images", "fifth");
+        all.git("author", "merge -q --no-ff -m merged side");
+        all.git("author", "push -q");
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "second");
+        assert_eq!(all.text(), "second");
+        // After a restart, the first change is the current revision of the work tree.
+        last = None;
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "second");
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "fifth");
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "merged");
+        assert_eq!(all.text(), "third");
+        assert_eq!(next(&branch, &mut last).await, None);
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn only_the_last_upstream_change_of_the_directory_is_the_newest() {
+        let all = Repositories::new();
+        all.commit("cluster/cluster.yaml", "mistake");
+        all.commit("cluster/cluster.yaml", "revert");
+        all.commit("other/file", "elsewhere");
+        all.git("author", "push -q");
+        let branch = all.branch().await.unwrap();
+        let mut last = None;
+        for (subject, newest) in [("first", false), ("mistake", false), ("revert", true)] {
+            assert_eq!(next(&branch, &mut last).await.unwrap(), subject);
+            assert_eq!(branch.is_newest(last.as_ref().unwrap()).await, newest);
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn refuses_local_changes_and_diverged_history() {
+        let all = Repositories::new();
+        let branch = all.branch().await.unwrap();
+        let mut last = None;
+        next(&branch, &mut last).await.unwrap();
+        all.commit("cluster/cluster.yaml", "second");
+        all.git("author", "push -q");
+
+        std::fs::write(all.file(), "mine").unwrap();
+        let message = next(&branch, &mut last).await.unwrap();
+        assert!(
+            message.ends_with("has uncommitted changes: cluster/cluster.yaml"),
+            "{message}"
+        );
+        assert_eq!(all.text(), "mine");
+        assert!(
+            branch.next_change(None).await.is_err(),
+            "local changes are also refused at startup"
+        );
+        all.git("follower", "commit -q -a -m mine");
+        let message = next(&branch, &mut last).await.unwrap();
+        assert!(
+            message.contains("has commits that are not in origin/main"),
+            "{message}"
+        );
+        assert_eq!(all.text(), "mine");
+
+        all.git("follower", "reset -q --hard origin/main");
+        all.git("author", "commit -q --amend -m rewritten");
+        all.git("author", "push -q --force");
+        let message = next(&branch, &mut last).await.unwrap();
+        assert!(message.contains("was rewritten"), "{message}");
+        all.git("follower", "reset -q --keep origin/main");
+        all.commit("cluster/cluster.yaml", "third");
+        all.git("author", "push -q");
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "rewritten");
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "third");
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn does_not_overwrite_an_ignored_file() {
+        let all = Repositories::new();
+        all.commit(".gitignore", "token");
+        all.git("author", "push -q");
+        all.git("follower", "pull -q");
+        let branch = all.branch().await.unwrap();
+        let mut last = None;
+        next(&branch, &mut last).await.unwrap();
+        let secret = all.file().with_file_name("token");
+        std::fs::write(&secret, "mine").unwrap();
+        let author_secret = all.0.path().join("author/cluster/token");
+        std::fs::write(author_secret, "another").unwrap();
+        all.git("author", "add -f cluster/token");
+        all.git("author", "commit -q -m token");
+        all.git("author", "push -q");
+        let message = next(&branch, &mut last).await.unwrap();
+        assert!(message.contains("cluster/token"), "{message}");
+        assert_eq!(std::fs::read_to_string(&secret).unwrap(), "mine");
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn rejects_unsigned_commits_if_git_verifies_signatures() {
+        let all = Repositories::new();
+        let branch = all.branch().await.unwrap();
+        let mut last = None;
+        next(&branch, &mut last).await.unwrap();
+        all.git("follower", "config merge.verifySignatures true");
+        all.commit("cluster/cluster.yaml", "second");
+        all.git("author", "push -q");
+        let message = next(&branch, &mut last).await.unwrap();
+        assert!(
+            message.contains("does not have a GPG signature"),
+            "{message}"
+        );
+        assert_eq!(all.text(), "first");
+    }
+
+    #[tokio::test]
+    #[ignore = "requires git; `make e2e` runs this test"]
+    async fn does_not_follow_an_untracked_file_or_a_branch_without_upstream() {
+        let all = Repositories::new();
+        let own = all.file().with_file_name("own.yaml");
+        std::fs::write(&own, "").unwrap();
+        assert!(GitBranch::of_file(&own).await.unwrap().is_none());
+        all.git("follower", "checkout -q -b own");
+        assert!(all.branch().await.is_none(), "the branch has no upstream");
+        let elsewhere = all.0.path().join("cluster.yaml");
+        assert!(GitBranch::of_file(&elsewhere).await.unwrap().is_none());
+    }
+}

@@ -1,0 +1,254 @@
+//! Installs the operator over SSH, for `smartup enable-updates` and for the `updates` key of
+//! cluster.yaml.
+
+use std::time::{Duration, Instant};
+
+use cluster::HostSpec;
+use engine::{Error, EventReporter, Result, RunEvent, StepOutcome};
+use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
+use lifecycle::job::operator::{EnableUpdates, InstallImage, PreviewUpdates};
+use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
+
+use crate::config::updates_config::{describe_schedule, manager_manifest};
+use crate::console::{HostProgress, relay_events};
+use crate::hosts::prompt_target;
+use crate::hosts::remote::RemoteHosts;
+use crate::hosts::rollout::SurveyedHost;
+
+/// The name of the step that installs the operator, as shown in the report of `smartup apply` and
+/// `smartup plan`.
+const STEP: &str = "smart updates";
+
+/// Returns the confirmation prompt for installing or updating the operator, with the planned
+/// changes and the maintenance windows.
+pub fn install_question(preview: &EnablePreview) -> String {
+    let mut lines = Vec::new();
+    if !preview.changes.is_empty() {
+        lines.push("Planned changes:\n".to_owned());
+    }
+    for change in &preview.changes {
+        lines.push(format!("  {}\n", change.description));
+        let diff = change.diff.iter().flat_map(|diff| diff.lines());
+        lines.extend(diff.map(|line| format!("    {line}\n")));
+    }
+    format!(
+        "{}This installs or updates the operator, which drains, patches and reboots the nodes.\n\
+         The operator disables the hosts' own automatic updates unless configured otherwise.\n\
+         {}\n",
+        lines.concat(),
+        describe_schedule(&preview.spec)
+    )
+}
+
+/// Refuses to replace an operator that was installed from a custom manifest, because cluster.yaml
+/// cannot specify that manifest.
+fn refuse_custom_operator(preview: EnablePreview) -> Result<EnablePreview> {
+    if !preview.has_custom_operator {
+        return Ok(preview);
+    }
+    Err(
+        Error::refused("the operator was installed from a custom manifest").hint(
+            "to keep this operator, remove the `updates` key from the cluster config. To replace \
+             the operator, run `smartup enable-updates` without --manifest",
+        ),
+    )
+}
+
+/// Installs or updates the operator according to the key `updates` in cluster.yaml after all hosts
+/// have succeeded, and adds the result to the report of a server. `agreed` is true if no prompt is
+/// needed, and `None` for a plan. If `awaits_cni` is true, the operator is installed without
+/// waiting for its pods.
+///
+/// # Errors
+/// Fails if the user cannot be prompted.
+pub async fn enable_from_config(
+    remote: &RemoteHosts,
+    orchestrator: &mut Orchestrator,
+    hosts: &mut dyn HostProgress,
+    timeout: Option<Duration>,
+    agreed: Option<bool>,
+    awaits_cni: bool,
+) -> Result<()> {
+    let start = Instant::now();
+    let (Some(spec), Some((id, server))) =
+        (&remote.cluster.updates, choose_server(remote, orchestrator))
+    else {
+        return Ok(());
+    };
+    let request = EnableRequest {
+        plans: PlansRequest::Unchanged,
+        manifest: None,
+        update_manager: Some(manager_manifest(spec)),
+        windows: None,
+    };
+    let preview = if agreed.is_none() && !orchestrator.is_member(id) {
+        Ok(EnablePreview::for_new_cluster(spec.clone()))
+    } else {
+        remote.call(server, &PreviewUpdates(request.clone())).await
+    };
+    let result = match (preview.and_then(refuse_custom_operator), agreed) {
+        (Ok(preview), _) if preview.changes.is_empty() => return Ok(()),
+        (Ok(preview), None) => Ok((StepOutcome::WouldChange, preview.changes)),
+        (Ok(preview), Some(agreed)) => {
+            let target = prompt_target::config(&remote.file);
+            let question = install_question(&preview);
+            if !agreed && !remote.console.confirm(&target, &question)? {
+                let reason = "the changes to smart updates were not confirmed";
+                orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
+                return Ok(());
+            }
+            let job = EnableUpdates {
+                request,
+                timeout: timeout.unwrap_or_else(|| server.timeout.get()),
+                // Hosts that this run has restarted get time to become healthy.
+                resumed: orchestrator.has_started(),
+                awaits_cni,
+            };
+            let mut remote = remote.clone();
+            remote.stop = remote.console.stop_token()?;
+            remote.console.notice("installing the operator");
+            let install = async |reporter: &EventReporter| {
+                let surveyed = remote.survey(&remote.cluster.hosts).await?;
+                install_operator(&remote, &surveyed, &job, reporter).await
+            };
+            let installed =
+                relay_events(install, |activity| hosts.handle_activity(id, activity)).await;
+            installed.map(|_| (StepOutcome::Changed, preview.changes))
+        }
+        (Err(error), _) => Err(error),
+    };
+    match result {
+        Ok((outcome, changes)) => {
+            hosts.add_step(orchestrator, id, STEP, outcome, changes, start.elapsed());
+        }
+        Err(cause) => {
+            let kind = cause.kind;
+            let mut error = cause.within("cannot enable smart updates");
+            error.kind = kind;
+            orchestrator.set_outcome(id, HostOutcome::from_error(&error));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the server whose report shows the installation of the operator, preferring an existing
+/// member. Returns `None` unless all hosts have succeeded, because the operator requires a healthy
+/// cluster.
+fn choose_server<'a>(
+    remote: &'a RemoteHosts,
+    orchestrator: &Orchestrator,
+) -> Option<(HostId, &'a HostSpec)> {
+    if !orchestrator.results().all_succeeded() {
+        return None;
+    }
+    let servers = remote.cluster.api_servers().filter_map(|server| {
+        let mut hosts = orchestrator.host_outcomes();
+        let (id, ..) = hosts.find(|(_, listed, _)| listed.name == server.host.as_str())?;
+        Some((id, server))
+    });
+    servers.min_by_key(|(id, _)| !orchestrator.is_member(*id))
+}
+
+/// Installs the operator's image on `hosts`, and then installs the operator from a server.
+///
+/// # Errors
+/// Fails if any host cannot get the image, or if the job fails.
+pub async fn install_operator(
+    remote: &RemoteHosts,
+    hosts: &[SurveyedHost<'_>],
+    job: &EnableUpdates,
+    reporter: &EventReporter,
+) -> Result<EnableResult> {
+    // A custom manifest has its own image.
+    if job.request.manifest.is_none() {
+        install_images(remote, hosts, reporter).await?;
+    }
+    let job = |resumed: bool| EnableUpdates {
+        resumed: resumed || job.resumed,
+        ..job.clone()
+    };
+    remote.run_on_a_server(job, reporter).await
+}
+
+/// Installs the operator's image on every host.
+async fn install_images(
+    remote: &RemoteHosts,
+    hosts: &[SurveyedHost<'_>],
+    reporter: &EventReporter,
+) -> Result<()> {
+    let results = futures::future::join_all(
+        hosts
+            .iter()
+            .map(|host| install_image(remote, host, reporter)),
+    )
+    .await;
+    let failed: Vec<_> = hosts
+        .iter()
+        .zip(results)
+        .filter_map(|(host, result)| {
+            let error = result.err()?.chain_with_hint();
+            Some(format!("{}: {error}", host.spec.host))
+        })
+        .collect();
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(Error::failed(format!(
+        "cannot install the operator image on all hosts:\n  {}",
+        failed.join("\n  ")
+    ))
+    .hint("fix these errors, then run the same command again"))
+}
+
+/// Installs the operator's image on one host, and reports the result as a step.
+async fn install_image(
+    remote: &RemoteHosts,
+    host: &SurveyedHost<'_>,
+    reporter: &EventReporter,
+) -> Result<()> {
+    host.reached()?;
+    let host = host.spec;
+    let (step, started) = (format!("operator image on {}", host.host), Instant::now());
+    let changed = remote.call(host, &InstallImage::new(host.runtime)).await?;
+    let outcome = if changed {
+        StepOutcome::Changed
+    } else {
+        StepOutcome::Unchanged
+    };
+    let ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    reporter.report(RunEvent::StepDone {
+        step,
+        outcome,
+        changes: Vec::new(),
+        duration_ms: ms,
+    });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::ErrorKind;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_prompt_shows_each_change_with_its_diff() {
+        let mut preview = EnablePreview::for_new_cluster(json!({}));
+        preview.changes[0].diff = Some("-suspend: true\n".into());
+        let question = install_question(&preview);
+        for change in &preview.changes {
+            assert!(question.contains(&change.description), "{question}");
+        }
+        assert!(question.contains("\n    -suspend: true\n"), "{question}");
+    }
+
+    #[test]
+    fn a_custom_operator_is_not_replaced() {
+        let preview = EnablePreview::for_new_cluster(json!({}));
+        let mut preview = refuse_custom_operator(preview).unwrap();
+        preview.has_custom_operator = true;
+        let error = refuse_custom_operator(preview).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
+    }
+}

@@ -1,0 +1,249 @@
+//! Summarizes the results of a run on multiple hosts. This module performs no I/O.
+
+use std::path::Path;
+
+use engine::{Error, ErrorKind, ErrorReason};
+use fleet::orchestrator::{HostOutcome, RunResults};
+
+use crate::console::{outcome_name, shorten_names};
+
+/// The failure of one run of `smartup apply --watch`, which determines the apply status and whether
+/// the run is retried.
+#[derive(Debug)]
+pub struct ApplyFailure {
+    /// The message of the first error of the failed `smartup apply` run.
+    pub message: String,
+    /// True if any host started a rollback of its k3s upgrade.
+    pub upgrade_rolled_back: bool,
+}
+
+/// Returns the exit code of a run on multiple hosts: the code of the first refusal, or otherwise of
+/// the first failure. If no host has an error, returns 0 if all hosts succeeded, and 1 if a host
+/// was not started.
+pub fn exit_code(results: &RunResults<'_>) -> u8 {
+    let failures = failed_hosts(results);
+    let cause = failures
+        .iter()
+        .find(|(_, e)| e.kind == ErrorKind::Refused)
+        .or(failures.first());
+    let succeeded = results.all_succeeded();
+    cause.map_or(u8::from(!succeeded), |(_, e)| e.kind.exit_code())
+}
+
+/// Returns the first failure of a run, or `None` if all hosts succeeded.
+pub fn first_failure(results: &RunResults<'_>) -> Option<ApplyFailure> {
+    let causes = describe_causes(results).into_iter();
+    let cause = causes.chain([summarize_outcomes(results)]).next();
+    let message = cause.filter(|_| !results.all_succeeded())?;
+    let upgrade_rolled_back = failed_hosts(results)
+        .iter()
+        .any(|(_, error)| error.is(ErrorReason::UpgradeRolledBack));
+    Some(ApplyFailure {
+        message,
+        upgrade_rolled_back,
+    })
+}
+
+/// Returns the failed hosts with their errors. Refusals come last, because a refusal is often the
+/// consequence of another failure.
+pub(super) fn failed_hosts<'a>(results: &RunResults<'a>) -> Vec<(&'a str, &'a Error)> {
+    let failure = results
+        .hosts
+        .iter()
+        .copied()
+        .filter_map(|(_, listed, outcome)| match outcome {
+            Some(HostOutcome::Failed { error, .. }) => Some((listed.name.as_str(), error)),
+            _ => None,
+        });
+    let mut failures: Vec<_> = failure.collect();
+    failures.sort_by_key(|(_, error)| error.kind == ErrorKind::Refused);
+    failures
+}
+
+/// Returns report lines for the failures with their hints, and for the hosts that were not started.
+pub fn describe_causes(results: &RunResults<'_>) -> Vec<String> {
+    let mut text = describe_failures(&failed_hosts(results));
+    let reasons = results
+        .hosts
+        .iter()
+        .copied()
+        .filter_map(|(_, listed, outcome)| match outcome {
+            Some(HostOutcome::NotStarted(reason)) => Some((reason, listed.name.as_str())),
+            _ => None,
+        });
+    for (reason, names) in group_by_key(reasons) {
+        text.push(format!("not started: {}: {reason}", shorten_names(&names)));
+    }
+    text
+}
+
+/// Returns report lines for the failures, with identical errors grouped into one entry. A hint that
+/// applies to only some hosts of a group lists those hosts.
+pub(super) fn describe_failures(failures: &[(&str, &Error)]) -> Vec<String> {
+    let mut text = Vec::new();
+    let causes = failures
+        .iter()
+        .map(|&(host, error)| (error.chain(), (host, error)));
+    for (cause, group) in group_by_key(causes) {
+        let names: Vec<&str> = group.iter().map(|&(host, _)| host).collect();
+        text.push(format!("{}: {cause}", shorten_names(&names)));
+        let hints = group
+            .iter()
+            .filter_map(|&(host, error)| Some((error.hint.as_deref()?, host)));
+        for (hint, affected) in group_by_key(hints) {
+            text.push(if affected == names {
+                format!("  hint: {hint}")
+            } else {
+                format!("  hint: {}: {hint}", shorten_names(&affected))
+            });
+        }
+    }
+    text
+}
+
+/// Groups values by key, in the order in which each key first appears.
+fn group_by_key<K: PartialEq, V>(pairs: impl Iterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
+    let mut groups: Vec<(K, Vec<V>)> = Vec::new();
+    for (key, value) in pairs {
+        match groups.iter_mut().find(|(known, _)| *known == key) {
+            Some((_, values)) => values.push(value),
+            None => groups.push((key, vec![value])),
+        }
+    }
+    groups
+}
+
+/// Returns report lines for the nodes that cluster.yaml does not list, with the command that
+/// removes each node.
+pub fn describe_unlisted_nodes(results: &RunResults<'_>, file: &Path) -> Vec<String> {
+    let mut text = Vec::new();
+    let unlisted = results.unlisted_nodes.clone();
+    if unlisted.is_none() {
+        text.push(
+            "cannot compare the nodes with the cluster config: no server returned the node list \
+             in time"
+                .into(),
+        );
+    }
+    for node in unlisted.unwrap_or_default() {
+        text.push(format!(
+            "node {} ({}, {}) is not listed in the cluster config and was not changed\n  hint: to \
+             remove the node, run `smartup remove -f {} {}`",
+            node.name,
+            node.role,
+            node.address,
+            file.display(),
+            node.name
+        ));
+    }
+    text
+}
+
+/// The machine-readable name and the human-readable label of each host outcome.
+const OUTCOMES: [(&str, &str); 7] = [
+    ("failed", "failed"),
+    ("unknown", "unknown"),
+    ("not_started", "not started"),
+    ("would_change", "would change"),
+    ("changed", "changed"),
+    ("removed", "removed"),
+    ("unchanged", "unchanged"),
+];
+
+/// Returns the human-readable label of a host outcome.
+pub fn outcome_label(outcome: Option<&HostOutcome>) -> &'static str {
+    let word = outcome.map_or("unknown", outcome_name);
+    let found = OUTCOMES.iter().find(|(known, _)| *known == word);
+    found.map_or(word, |(_, text)| text)
+}
+
+/// Returns a summary line with the total number of hosts and the count for each outcome.
+pub fn summarize_outcomes(results: &RunResults<'_>) -> String {
+    let parts: Vec<String> = OUTCOMES
+        .iter()
+        .filter(|(_, text)| count_outcome(results, text) > 0)
+        .map(|(_, text)| format!("{} {text}", count_outcome(results, text)))
+        .collect();
+    format!(
+        "{}: {}",
+        cluster::pluralize(results.hosts.len(), "host"),
+        parts.join(", ")
+    )
+}
+
+/// Returns the number of hosts whose outcome has the label `text`.
+fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
+    results
+        .hosts
+        .iter()
+        .copied()
+        .filter(|(_, _, outcome)| outcome_label(*outcome) == text)
+        .count()
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::Role;
+    use fleet::orchestrator::{ListedHost, Orchestrator};
+
+    use super::*;
+
+    #[test]
+    fn a_failure_of_many_hosts_is_explained_once() {
+        let [first, second] = ["10.0.0.1/24", "10.0.0.2/24"].map(|own| {
+            Error::invalid("the VIP is outside the subnet").hint(format!("it has {own}"))
+        });
+        let full = Error::failed("the disk is full").hint("make room");
+        let failures = [
+            ("h1", &first),
+            ("h2", &full),
+            ("h3", &second),
+            ("h4", &full),
+        ];
+        assert_eq!(
+            describe_failures(&failures),
+            [
+                "h1, h3: the VIP is outside the subnet",
+                "  hint: h1: it has 10.0.0.1/24",
+                "  hint: h3: it has 10.0.0.2/24",
+                "h2, h4: the disk is full",
+                "  hint: make room"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_rollback_on_any_host_is_reported() {
+        let listed = ListedHost {
+            name: "h1".into(),
+            role: Role::Server,
+            witness: false,
+            selected: true,
+        };
+        let mut orchestrator = Orchestrator::new(vec![listed.clone(), listed], 8, false);
+        let error = Error::failed("cannot download k3s");
+        orchestrator.set_outcome(0, HostOutcome::from_error(&error));
+        let failure = first_failure(&orchestrator.results()).unwrap();
+        assert!(!failure.upgrade_rolled_back);
+        let error = Error::failed("k3s exited").with_reason(ErrorReason::UpgradeRolledBack);
+        orchestrator.set_outcome(1, HostOutcome::from_error(&error));
+        let failure = first_failure(&orchestrator.results()).unwrap();
+        assert!(failure.upgrade_rolled_back);
+    }
+
+    #[test]
+    fn one_host_is_counted_in_the_singular() {
+        let listed = ListedHost {
+            name: "h1".into(),
+            role: Role::Server,
+            witness: false,
+            selected: true,
+        };
+        let mut orchestrator = Orchestrator::new(vec![listed], 8, false);
+        orchestrator.handle_loss(0, Error::failed("cannot connect to h1"));
+        assert_eq!(
+            summarize_outcomes(&orchestrator.results()),
+            "1 host: 1 failed"
+        );
+    }
+}

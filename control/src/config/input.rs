@@ -1,0 +1,92 @@
+//! Reads the input files that the user specifies: text files, secrets and cluster.yaml. The path
+//! `-` means stdin.
+
+use std::path::{Path, PathBuf};
+
+use cluster::{ClusterSpec, file};
+use engine::{Context as _, Error, Result};
+
+use crate::config::updates_config::updates_rules;
+use crate::console::Console;
+
+/// Reads a file, or stdin for `-`.
+pub fn read_text(path: &Path) -> std::io::Result<String> {
+    if path == Path::new("-") {
+        std::io::read_to_string(std::io::stdin())
+    } else {
+        std::fs::read_to_string(path)
+    }
+}
+
+/// Reads a user-specified file, or stdin for `-`. A read error has the kind `Invalid`.
+pub fn read_file(path: &Path) -> Result<String> {
+    read_text(path)
+        .context(format!("cannot read {}", path.display()))
+        .map_err(into_invalid)
+}
+
+/// Reads a secret from a file, or from stdin for `-`. `description` names the secret in errors.
+pub fn read_secret(path: &Path, description: &str) -> Result<String> {
+    read_text(path)
+        .context(format!(
+            "cannot read the {description} from {}",
+            path.display()
+        ))
+        .map_err(into_invalid)
+}
+
+/// Sets the kind of the error to `Invalid`, which marks the error as caused by user input.
+pub fn into_invalid(mut e: Error) -> Error {
+    e.kind = engine::ErrorKind::Invalid;
+    e
+}
+
+/// Loads the cluster config from a file, or from stdin for `-`, and expands environment variables.
+/// Warns on `console` about valid but probably unintended settings.
+pub fn load_cluster(path: &Path, console: &dyn Console) -> Result<ClusterSpec> {
+    let name = display_name(path);
+    let text = read_text(path).map_err(|e| {
+        let error = Error::invalid(format!("cannot read {name}"));
+        match e.kind() {
+            std::io::ErrorKind::NotFound => {
+                error.hint("pass `-f FILE`, set $SMARTUP_CONFIG, or run `smartup config example` to generate a config")
+            }
+            _ => error,
+        }
+        .because(e)
+    })?;
+    let env = |name: &str| std::env::var(name).ok();
+    let cluster = ClusterSpec::parse_with_updates(&text, env, &updates_rules())
+        .map_err(|problems| invalid_file(&name, &problems))?;
+    for warning in cluster.warnings() {
+        console.warn(&format!("{name}: {warning}"));
+    }
+    Ok(cluster)
+}
+
+/// Returns the name of an input file for messages: the path, or `stdin` for `-`.
+pub fn display_name(path: &Path) -> String {
+    if path == Path::new("-") {
+        "stdin".to_owned()
+    } else {
+        path.display().to_string()
+    }
+}
+
+/// Returns an error that lists all problems of an invalid file.
+pub fn invalid_file(name: &str, problems: &file::FileProblems) -> Error {
+    let count = cluster::pluralize(problems.0.len(), "error");
+    Error::invalid(format!(
+        "found {count} in {name}:\n{}",
+        problems.to_text(name)
+    ))
+}
+
+/// Resolves a path from cluster.yaml. `~` expands to the user's home directory, and a relative path
+/// starts at `directory`, which contains the config.
+pub fn resolve_path(directory: &Path, path: &Path) -> PathBuf {
+    match (path.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(rest), Some(home)) => home.join(rest),
+        _ => directory.join(path),
+    }
+}

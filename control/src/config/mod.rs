@@ -1,0 +1,6 @@
+//! Reads the cluster config and the local files that the config references.
+
+pub mod input;
+pub mod named_files;
+pub mod payload;
+pub mod updates_config;

@@ -1,0 +1,149 @@
+//! The interface through which operations report progress and prompt the user.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
+use fleet::apply::HostActivity;
+use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
+use tokio_util::sync::CancellationToken;
+
+/// The interface through which an operation shows messages and progress to the user, and prompts
+/// for confirmation. The CLI implements this trait with the terminal.
+pub trait Console: Send + Sync {
+    /// Shows a line of text that is not part of the result of the operation.
+    fn notice(&self, line: &str);
+
+    /// Shows a warning about a problem that does not stop the operation.
+    fn warn(&self, message: &str);
+
+    /// Shows an error, with its causes and its hint, after which the operation continues.
+    fn error(&self, error: &Error);
+
+    /// Starts a progress display for the named hosts. A [`HostId`] is an index into `names`.
+    fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress>;
+
+    /// Checks that [`Self::confirm`] can prompt the user, so that an operation can fail early.
+    ///
+    /// # Errors
+    /// Fails if the session is not interactive.
+    fn require_interactive(&self) -> Result<()>;
+
+    /// Shows `question` about the cluster or host `target`. Returns true if the user confirms.
+    ///
+    /// # Errors
+    /// Fails if the prompt cannot be shown, or if the response cannot be read.
+    fn confirm(&self, target: &str, question: &str) -> Result<bool>;
+
+    /// Like [`Self::confirm`], but succeeds only if the user confirms.
+    ///
+    /// # Errors
+    /// Fails if the user declines, or if the session is not interactive.
+    fn require_confirmation(&self, target: &str, question: &str) -> Result<()>;
+
+    /// Returns the token that is canceled when the user interrupts the operation. After the first
+    /// call, an interrupt no longer terminates the process immediately.
+    ///
+    /// # Errors
+    /// Fails if interrupts cannot be intercepted.
+    fn stop_token(&self) -> Result<CancellationToken>;
+}
+
+/// The pending changes of a host, as pairs of a step name and the changes of the step.
+pub type Changes = Vec<(String, Vec<StateChange>)>;
+
+/// The options for displaying the progress of multiple hosts.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ProgressOptions {
+    /// If true, the progress is a stream of machine-readable events instead of text.
+    pub events: bool,
+    /// If true, the progress includes every step of every host.
+    pub verbose: bool,
+}
+
+/// A progress display for multiple hosts, which also collects the warnings and pending changes of
+/// the hosts.
+pub trait HostProgress {
+    /// Records and displays an activity of a host.
+    fn handle_activity(&mut self, host: HostId, activity: &HostActivity<'_>);
+
+    /// Records and displays an activity of the host `name`. Ignores an unknown host.
+    fn handle_activity_by_name(&mut self, name: &str, activity: &HostActivity<'_>);
+
+    /// Returns the pending changes of each host.
+    fn changes(&self) -> &BTreeMap<HostId, Changes>;
+
+    /// Adds a host to the progress display. Call this method only after [`Self::finish`], because
+    /// the host gets no progress bar.
+    fn add_host(&mut self, name: &str);
+
+    /// Shows the collected warnings without duplicates, and clears the list.
+    fn print_warnings(&mut self);
+
+    /// Removes the progress bars and shows the collected warnings.
+    fn finish(&mut self);
+
+    /// Reports a step that was applied or planned after the host sessions ended, and updates the
+    /// outcome of the host.
+    fn add_step(
+        &mut self,
+        orchestrator: &mut Orchestrator,
+        host: HostId,
+        step: &str,
+        outcome: StepOutcome,
+        changes: Vec<StateChange>,
+        duration: Duration,
+    ) {
+        let event = RunEvent::StepDone {
+            step: step.into(),
+            outcome,
+            changes,
+            duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+        };
+        self.handle_activity(host, &HostActivity::Event(&event));
+        let host_outcome = if outcome == StepOutcome::Changed {
+            HostOutcome::Changed
+        } else {
+            HostOutcome::WouldChange
+        };
+        orchestrator.set_outcome(host, host_outcome);
+    }
+}
+
+/// Runs `work`, and passes each event that `work` reports to `show` as a host activity.
+pub async fn relay_events<T>(
+    work: impl AsyncFnOnce(&EventReporter) -> T,
+    mut show: impl FnMut(&HostActivity<'_>),
+) -> T {
+    let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+    let reporter = EventReporter::new(move |event| drop(sender.send(event)));
+    let mut work = std::pin::pin!(work(&reporter));
+    let result = loop {
+        tokio::select! {
+            result = &mut work => break result,
+            Some(event) = events.recv() => show(&HostActivity::Event(&event)),
+        }
+    };
+    while let Ok(event) = events.try_recv() {
+        show(&HostActivity::Event(&event));
+    }
+    result
+}
+
+/// Returns the name of a host outcome in the output of `-o` and `--events`.
+pub fn outcome_name(outcome: &HostOutcome) -> &'static str {
+    match outcome {
+        HostOutcome::Unchanged => "unchanged",
+        HostOutcome::WouldChange => "would_change",
+        HostOutcome::Changed => "changed",
+        HostOutcome::Removed(_) => "removed",
+        HostOutcome::Failed { unknown: false, .. } => "failed",
+        HostOutcome::Failed { unknown: true, .. } => "unknown",
+        HostOutcome::NotStarted(_) => "not_started",
+    }
+}
+
+/// Joins host names with commas, and truncates a long list.
+pub fn shorten_names(names: &[&str]) -> String {
+    cluster::shorten_list(names, 6, ", ")
+}

@@ -1,0 +1,83 @@
+//! Clients for a Kubernetes API server that is reachable only through SSH or through a proxy.
+
+use engine::{Error, Result};
+use fleet::ssh::SshTunnel;
+use http::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioIo;
+use k3s::{ApiService, client_with_connector};
+use kube::Config;
+use kube::client::{ClientBuilder, ConfigExt as _};
+use tower::BoxError;
+
+/// Creates a client like `ClientBuilder::try_from`, but connects through the SSH tunnel. TLS
+/// terminates at the API server.
+///
+/// # Errors
+/// Fails if the certificates in `config` are invalid.
+pub fn tunnelled_client(
+    config: &Config,
+    tunnel: SshTunnel,
+) -> kube::Result<ClientBuilder<ApiService>> {
+    let connector = tower::service_fn(move |uri: Uri| {
+        let tunnel = tunnel.clone();
+        async move {
+            // The brackets around an IPv6 address are URL syntax and not part of the address.
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+            let stream = tunnel
+                .open_stream(host, uri.port_u16().unwrap_or(443))
+                .await;
+            stream
+                .map(TokioIo::new)
+                .map_err(|e| BoxError::from(e.chain()))
+        }
+    });
+    client_with_connector(config, connector)
+}
+
+/// The proxy in the `proxy-url` field of a kubeconfig.
+///
+/// kube's own proxy features are disabled on purpose. With these features, kube rejects every
+/// kubeconfig, also on the nodes, if `$HTTPS_PROXY` is set and `$NO_PROXY` has an empty entry.
+pub struct ApiProxy(Intercept);
+
+impl ApiProxy {
+    /// Parses the URL of the proxy for the API server at `api`.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid or has a scheme that kubectl does not support.
+    pub fn parse(url: &str, api: &Uri) -> Result<Self> {
+        let proxy = Matcher::builder().all(url).build().intercept(api);
+        proxy
+            .filter(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5")))
+            .map(Self)
+            // The message omits the URL, which can contain a password.
+            .ok_or_else(|| {
+                Error::invalid("proxy-url in the kubeconfig must be an http, https or socks5 URL")
+            })
+    }
+
+    /// Creates a builder for a Kubernetes client that connects through this proxy.
+    ///
+    /// # Errors
+    /// Fails if the credentials in `config` are invalid.
+    pub fn client(&self, config: &Config) -> kube::Result<ClientBuilder<ApiService>> {
+        let url = self.0.uri().clone();
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        if url.scheme_str() == Some("socks5") {
+            let mut socks = SocksV5::new(url, tcp);
+            if let Some((user, password)) = self.0.raw_auth() {
+                socks = socks.with_auth(user.to_owned(), password.to_owned());
+            }
+            return client_with_connector(config, socks);
+        }
+        let mut tunnel = Tunnel::new(url, config.rustls_https_connector_with_connector(tcp)?);
+        if let Some(header) = self.0.basic_auth() {
+            tunnel = tunnel.with_auth(header.clone());
+        }
+        client_with_connector(config, tunnel)
+    }
+}

@@ -1,0 +1,111 @@
+//! Queries the current nodes of the cluster through a server.
+
+use std::time::{Duration, Instant};
+
+use cluster::{HostSpec, NodeName};
+use engine::{Error, ErrorReason, Result};
+use k3s::NodeInfo;
+use lifecycle::job::cluster::ListNodes;
+use lifecycle::job::host::{GetHostInfo, HostInfo};
+
+use crate::hosts::remote::RemoteHosts;
+
+/// The time to wait for nodes to become Ready. A kubelet on a busy host can miss a status update.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which the API may be unavailable after a server fails. With the default timing of
+/// k3s, etcd elects a new leader after 5 to 10 s, and an in-flight request fails after 15 s.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval between two attempts to list the nodes.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Lists the nodes of the cluster.
+///
+/// # Errors
+/// Fails if no server in cluster.yaml can list the nodes.
+pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<NodeInfo>> {
+    Ok(find_working_server(remote).await?.1)
+}
+
+/// Returns the first server in cluster.yaml whose API lists the nodes, together with the nodes.
+/// Earlier servers in the list may be down, broken or not yet joined.
+///
+/// # Errors
+/// Fails if no server is reachable, or if no server lists the nodes within `ELECTION_TIMEOUT`.
+pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec<NodeInfo>)> {
+    let started = Instant::now();
+    loop {
+        let (mut failures, mut any_reached) = (Vec::new(), false);
+        for server in remote.cluster.api_servers() {
+            let nodes = remote.call(server, &ListNodes).await;
+            any_reached |= !nodes
+                .as_ref()
+                .is_err_and(|e| e.is(ErrorReason::HostUnreachable));
+            match nodes {
+                Ok(nodes) => return Ok((server, nodes)),
+                Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
+                Err(e) => failures.push(format!("{}: {}", server.host, e.chain_with_hint())),
+            }
+        }
+        if !any_reached || started.elapsed() > ELECTION_TIMEOUT {
+            let failures = failures.join("\n  ");
+            return Err(
+                Error::failed(format!("cannot list the nodes:\n  {failures}"))
+                    .hint("run `smartup doctor -f FILE` to find the cause"),
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Queries a host over SSH for its identity, including its cluster membership.
+///
+/// # Errors
+/// Fails if the host is unreachable. Refuses if the host belongs to another cluster.
+pub async fn identify_host(remote: &RemoteHosts, host: &HostSpec) -> Result<HostInfo> {
+    remote.call(host, &GetHostInfo).await.map_err(|e| {
+        if e.is(ErrorReason::OtherCluster) {
+            e.on_host(&host.host)
+        } else {
+            e
+        }
+    })
+}
+
+/// Queries a host of this cluster for its node name.
+///
+/// # Errors
+/// Fails if the host is unreachable, belongs to another cluster, or belongs to no cluster.
+pub async fn query_node_name(remote: &RemoteHosts, host: &HostSpec) -> Result<NodeName> {
+    let member = identify_host(remote, host).await?.member;
+    let name = member.and_then(|member| member.node);
+    name.ok_or_else(|| Error::failed(format!("{} is not a member of any cluster", host.host)))
+}
+
+/// Waits until the named nodes are Ready.
+///
+/// # Errors
+/// Fails if a node is not Ready within `READY_TIMEOUT`, or if no server can list the nodes.
+pub async fn wait_until_ready(remote: &RemoteHosts, names: &[NodeName]) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let nodes = list_nodes(remote).await;
+        let seen = nodes.as_deref().unwrap_or_default();
+        let Some(unready) = names
+            .iter()
+            .find(|name| !is_node_ready(seen, name.as_str()))
+        else {
+            return Ok(());
+        };
+        if started.elapsed() > READY_TIMEOUT {
+            nodes?;
+            return Err(Error::failed(format!("node {unready} is not Ready"))
+                .hint("run `smartup doctor -f FILE` to find the cause"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns true if `nodes` contains a Ready node with the given name.
+fn is_node_ready(nodes: &[NodeInfo], name: &str) -> bool {
+    nodes.iter().any(|n| n.name == name && n.is_ready())
+}

@@ -1,0 +1,10 @@
+//! Connects to the hosts of a cluster config, and runs jobs on those hosts.
+
+pub mod api_tunnel;
+pub mod clock;
+pub mod cluster_nodes;
+pub mod local;
+pub mod prompt_target;
+pub mod remote;
+pub mod rollout;
+pub mod shell_command;

@@ -1,0 +1,231 @@
+//! Checks the identity of hosts before a command changes them, and reports rolling operations.
+
+use cluster::{HostSpec, NodeName, Role};
+use engine::{Error, ErrorReason, Result};
+use fleet::job::other_ca_error;
+use fleet::rolling::{Outcome, RollingHost, Rollout, Strategy};
+use lifecycle::job::host::{GetHostInfo, HostInfo};
+use serde::Serialize;
+
+use crate::hosts::cluster_nodes::list_nodes;
+use crate::hosts::remote::RemoteHosts;
+
+/// The hint for a failure in the middle of a rolling operation.
+pub const RESUME_HINT: &str = "run the same command again to resume";
+
+/// A host of cluster.yaml that is not known to belong to another cluster.
+pub struct SurveyedHost<'a> {
+    /// The entry of the surveyed host in cluster.yaml.
+    pub spec: &'a HostSpec,
+    /// The identity of the host, or the reason why the identity is unknown.
+    pub info: Result<HostInfo>,
+}
+
+impl SurveyedHost<'_> {
+    /// Returns the identity of the host, or a copy of the survey's error.
+    pub fn reached(&self) -> Result<&HostInfo> {
+        self.info.as_ref().map_err(Error::clone)
+    }
+
+    /// Returns the node name of the surveyed host, or `None` if the survey failed or the host
+    /// reported no node name.
+    pub fn node(&self) -> Option<&NodeName> {
+        self.info.as_ref().ok()?.node.as_ref()
+    }
+}
+
+impl RollingHost for SurveyedHost<'_> {
+    fn name(&self) -> &str {
+        self.spec.host.as_str()
+    }
+
+    fn role(&self) -> Role {
+        // A host that is really a server must never be part of a batch.
+        let member = self.info.iter().find_map(|info| info.member.as_ref());
+        let actual = member.map(|member| member.role);
+        actual
+            .filter(|role| *role == Role::Server)
+            .unwrap_or(self.spec.role)
+    }
+
+    fn holds_vip(&self) -> bool {
+        let mut member = self.info.iter().flat_map(|info| &info.member);
+        member.any(|member| member.holds_vip)
+    }
+}
+
+impl RemoteHosts {
+    /// Checks that `hosts` belong to this cluster or to no cluster. Unreachable hosts are returned
+    /// with their errors. All later jobs carry the hash of the cluster's CA.
+    ///
+    /// # Errors
+    /// Refuses if a host has another API address, or if the hosts have different CAs.
+    pub async fn survey<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a HostSpec>,
+    ) -> Result<Vec<SurveyedHost<'a>>> {
+        let hosts = self.survey_without_ca(hosts).await?;
+        self.pin_ca(common_ca(&hosts)?);
+        Ok(hosts)
+    }
+
+    /// Checks the hosts like [`Self::survey`], but does not compare CAs. A restore can change the
+    /// CA.
+    pub async fn survey_without_ca<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a HostSpec>,
+    ) -> Result<Vec<SurveyedHost<'a>>> {
+        let results = self.call_all(hosts, &GetHostInfo).await.into_iter();
+        let check = |(spec, info): (&'a HostSpec, Result<HostInfo>)| match info {
+            Err(e) if e.is(ErrorReason::OtherCluster) => Err(e.on_host(&spec.host)),
+            info => Ok(SurveyedHost { spec, info }),
+        };
+        results.map(check).collect()
+    }
+
+    /// Makes all later jobs carry `ca`, the hash of the cluster's CA. Does nothing if `ca` is
+    /// `None` or a hash is already set.
+    pub fn pin_ca(&self, ca: Option<&str>) {
+        if let Some(ca) = ca {
+            self.ca.get_or_init(|| ca.to_owned());
+        }
+    }
+
+    /// Returns the settings of a rolling operation with `strategy` and the concurrency limit from
+    /// `--parallel`.
+    pub fn rollout(&self, strategy: Strategy) -> Rollout {
+        Rollout {
+            strategy,
+            parallel: self.parallel,
+            stop: self.stop.clone(),
+        }
+    }
+}
+
+/// Returns the CA hash of the hosts, or `None` if no host has a CA. The first server with a CA is
+/// the reference.
+///
+/// # Errors
+/// Refuses if a host has a different CA.
+pub fn common_ca<'a, 'b: 'a>(
+    hosts: impl IntoIterator<Item = &'a SurveyedHost<'b>>,
+) -> Result<Option<&'a str>> {
+    let mut known: Vec<_> = (hosts.into_iter())
+        .filter_map(|host| Some((host, host.info.as_ref().ok()?.ca.as_deref()?)))
+        .collect();
+    known.sort_by_key(|(host, _)| host.role() == Role::Agent);
+    let Some(&(first, expected)) = known.first() else {
+        return Ok(None);
+    };
+    match known.iter().find(|(_, ca)| *ca != expected) {
+        Some((host, _)) => {
+            let name = format!("{} (compared with {})", host.name(), first.name());
+            Err(other_ca_error().on_host(name))
+        }
+        None => Ok(Some(expected)),
+    }
+}
+
+/// Returns the servers among `hosts`, after checking that the list includes every server of the
+/// cluster. `consequence` describes what would happen to a missing server.
+///
+/// # Errors
+/// Fails if a server is unreachable. Refuses if cluster.yaml does not list a server.
+pub async fn require_all_servers<'a, 'b>(
+    remote: &RemoteHosts,
+    hosts: &'a [SurveyedHost<'b>],
+    consequence: &str,
+) -> Result<Vec<&'a SurveyedHost<'b>>> {
+    let servers: Vec<_> = hosts.iter().filter(|h| h.role() == Role::Server).collect();
+    for server in &servers {
+        server.reached().map_err(|e| {
+            e.on_host(server.name()).hint(format!(
+                "make the server reachable, because {consequence}. If the server is \
+                 permanently lost, run `smartup remove -f FILE HOST`"
+            ))
+        })?;
+    }
+    // The API can be unavailable because of the interrupted run that this run resumes.
+    let nodes = list_nodes(remote).await.unwrap_or_default();
+    let is_listed = |name: &String| servers.iter().any(|s| s.node().is_some_and(|n| n == name));
+    match nodes
+        .iter()
+        .find(|n| n.role == Role::Server && !is_listed(&n.name))
+    {
+        Some(node) => Err(Error::refused(format!(
+            "server {} is a member of the cluster, but is missing from cluster.yaml",
+            node.name
+        ))
+        .hint(format!(
+            "add the server to cluster.yaml or remove the server from the cluster, because \
+             {consequence}"
+        ))),
+        None => Ok(servers),
+    }
+}
+
+/// The result of a rolling operation for one host, as `-o json` prints it.
+#[derive(Debug, Serialize)]
+pub struct HostResult<T> {
+    /// The name in cluster.yaml of the host that the result belongs to.
+    pub host: String,
+    /// The fields of the job's result. `None` if the host failed or was not started.
+    #[serde(flatten)]
+    pub value: Option<T>,
+    /// The reason why the host failed or was not started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The hint on how to resolve the failure of the host. `None` if there is no error or no hint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+}
+
+impl<T> HostResult<T> {
+    /// Creates the printable result for `host` from its outcome in a rolling operation.
+    pub fn new(host: &str, outcome: Outcome<T>) -> Self {
+        let (value, error, hint) = match outcome {
+            Outcome::Done(value) => (Some(value), None, None),
+            Outcome::Failed(error) => (None, Some(error.chain()), error.hint),
+            Outcome::Skipped(reason) => (None, Some(format!("not started: {reason}")), None),
+        };
+        Self {
+            host: host.to_owned(),
+            value,
+            error,
+            hint,
+        }
+    }
+
+    /// Converts the outcomes of a rolling operation into one printable result per host.
+    pub fn from_outcomes(outcomes: Vec<(&SurveyedHost<'_>, Outcome<T>)>) -> Vec<Self> {
+        let outcomes = outcomes.into_iter();
+        outcomes
+            .map(|(host, outcome)| Self::new(host.name(), outcome))
+            .collect()
+    }
+
+    /// Returns true if every host succeeded.
+    pub fn all_succeeded(results: &[Self]) -> bool {
+        results.iter().all(|result| result.value.is_some())
+    }
+
+    /// Formats the results as text with one entry per host. `describe` formats a successful result,
+    /// and any other result shows its error and hint.
+    pub fn describe_all(results: &[Self], describe: impl Fn(&T) -> String) -> String {
+        let entry = |result: &Self| {
+            let text = result
+                .value
+                .as_ref()
+                .map(&describe)
+                .or(result.error.clone());
+            let hint = result.hint.as_ref().map(|hint| format!("\n  hint: {hint}"));
+            format!(
+                "{}: {}{}",
+                result.host,
+                text.unwrap_or_default(),
+                hint.unwrap_or_default()
+            )
+        };
+        results.iter().map(entry).collect::<Vec<_>>().join("\n")
+    }
+}

@@ -1,0 +1,10 @@
+//! Removes nodes and etcd members from a cluster.
+
+pub mod cluster_reset;
+pub mod dead_members;
+pub mod departing_host;
+pub mod host_removal;
+pub mod prune;
+pub mod reinstalled_hosts;
+pub mod replacement;
+mod replacement_config;

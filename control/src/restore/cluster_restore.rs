@@ -1,0 +1,228 @@
+//! Restores all hosts of cluster.yaml from a snapshot.
+
+use std::time::Duration;
+
+use cluster::{JoinToken, Role};
+use engine::{Error, Result};
+use fleet::protocol::WireSecret;
+use fleet::rolling::{self, Outcome, RollingHost as _, Strategy};
+use lifecycle::job::Job;
+use lifecycle::job::snapshot::{
+    ExamineRestore, FinishRestore, RejoinCluster, RestoreSnapshot, StopForRestore,
+};
+
+use crate::hosts::remote::RemoteHosts;
+use crate::hosts::rollout::{RESUME_HINT, SurveyedHost, common_ca};
+use crate::restore::restore_plan::{RestoreCandidate, RestorePlan, reported_state};
+
+/// A restore of a whole cluster from an etcd snapshot, with the state that each host reported.
+pub struct ClusterRestore<'a> {
+    remote: &'a RemoteHosts,
+    snapshot: &'a str,
+    hosts: Vec<SurveyedHost<'a>>,
+    /// The restore state that each host reported, in the order of cluster.yaml.
+    pub candidates: Vec<RestoreCandidate>,
+}
+
+impl<'a> ClusterRestore<'a> {
+    /// Queries the restore state of all hosts, including whether each host has `snapshot`. If
+    /// `replaces_ca` is true, the agent nodes can already have the CA that the restore brings back
+    /// to the servers.
+    ///
+    /// # Errors
+    /// Refuses if a host belongs to another cluster.
+    pub async fn examine(
+        remote: &'a RemoteHosts,
+        snapshot: &'a str,
+        replaces_ca: bool,
+    ) -> Result<Self> {
+        let hosts = remote.survey_without_ca(&remote.cluster.hosts).await?;
+        let candidates = hosts
+            .iter()
+            .map(|host| examine_host(remote, host, snapshot, None));
+        let candidates = futures::future::join_all(candidates).await;
+        // During the restore of another cluster's snapshot, the hosts have different CAs.
+        if !candidates
+            .iter()
+            .flat_map(|c| &c.state)
+            .any(|state| state.marker.is_some())
+        {
+            common_ca(
+                hosts
+                    .iter()
+                    .filter(|host| !replaces_ca || host.role() == Role::Server),
+            )?;
+        }
+        Ok(Self {
+            remote,
+            snapshot,
+            hosts,
+            candidates,
+        })
+    }
+
+    /// Examines the snapshot again with the server token `token`. Only servers that have the
+    /// snapshot receive the token.
+    pub async fn try_token(&mut self, token: &JoinToken) {
+        for (host, candidate) in self.hosts.iter().zip(&mut self.candidates) {
+            if host.role() == Role::Server && candidate.state.iter().any(|s| s.found.is_some()) {
+                *candidate = examine_host(self.remote, host, self.snapshot, Some(token)).await;
+            }
+        }
+    }
+
+    /// Restores the cluster according to `plan`. `timeout` applies to each host. Returns a
+    /// description of each change.
+    ///
+    /// # Errors
+    /// Fails if any host fails. If only agent nodes fail, the function fails although the snapshot
+    /// is fully restored.
+    pub async fn run(
+        &self,
+        plan: &RestorePlan,
+        token: Option<&JoinToken>,
+        timeout: Duration,
+    ) -> Result<Vec<String>> {
+        let first = (self.select(&[plan.first]).next())
+            .ok_or_else(|| Error::failed("no server has the snapshot"))?;
+        let rollout = self.remote.rollout(Strategy::Restart);
+        let stop = async |host| self.call(host, &StopForRestore, "stopping k3s").await;
+        let mut changes =
+            rolling::require_all(rollout.run(self.select(&plan.stop), stop).await)?.concat();
+
+        let servers = (self.hosts.iter())
+            .filter(|host| host.role() == Role::Server)
+            .filter_map(|host| Some(host.info.as_ref().ok()?.member.as_ref()?.address));
+        let job = RestoreSnapshot {
+            servers: servers.collect(),
+            snapshot: self.snapshot.to_owned(),
+            token: token.map(wire_token),
+            finish: false,
+            timeout,
+        };
+        let restored = self
+            .call(first, &job, "restoring etcd from the snapshot")
+            .await;
+        let restored = restored.map_err(|e| e.on_host(first.name()))?;
+        changes.extend(restored.changes);
+        let old = restored.old_data_dirs.iter().map(|path| path.display());
+        changes.extend(
+            old.map(|path| format!("{}: archived the old etcd data in {path}", first.name())),
+        );
+
+        let rejoin = async |host: &SurveyedHost<'_>| {
+            let job = RejoinCluster {
+                join_token: Some(restored.tickets.for_role(host.role()).clone()),
+                finish: false,
+                timeout,
+            };
+            self.call(host, &job, "joining the restored cluster").await
+        };
+        let hosts = self.select(&plan.rejoin).chain(self.select(&plan.agents));
+        let rejoined = rollout.run(hosts, rejoin).await;
+        let mut servers = rejoined
+            .iter()
+            .filter(|(host, _)| host.role() == Role::Server);
+        // A marker that outlived a failed agent node would turn the next restore into a resumption.
+        if servers.all(|(_, outcome)| matches!(outcome, Outcome::Done(_))) {
+            let removed = self.finish(plan, first).await?;
+            changes.extend(
+                rolling::require_all(rejoined)
+                    .map_err(failed_agents)?
+                    .concat(),
+            );
+            changes.extend(removed);
+        } else {
+            rolling::require_all(rejoined)?;
+        }
+        if !plan.not_set_up.is_empty() {
+            changes
+                .push("run `smartup apply -f FILE` to join the hosts that are not set up".into());
+        }
+        changes.extend(self.select(&plan.absent).map(|host| {
+            format!(
+                "{0}: skipped. If the host is permanently lost, run `smartup remove -f FILE {0}`. \
+                 If the host comes back online, run `smartup reset --local --removed` on the host \
+                 before the host rejoins",
+                host.name()
+            )
+        }));
+        Ok(changes)
+    }
+
+    /// Removes the restore markers from all servers, and deletes the Node objects of the hosts that
+    /// are not set up. The marker of the restored server is removed last.
+    async fn finish(&self, plan: &RestorePlan, first: &SurveyedHost<'_>) -> Result<Vec<String>> {
+        let mut job = FinishRestore {
+            stale_nodes: Vec::new(),
+        };
+        let others = self.select(&plan.rejoin).map(|host| host.spec);
+        let finished = self.remote.require_all(others, &job).await;
+        finished.map_err(|e| e.hint(RESUME_HINT))?;
+        let not_set_up = plan
+            .not_set_up
+            .iter()
+            .filter_map(|n| reported_state(&self.candidates, *n));
+        job.stale_nodes
+            .extend(not_set_up.map(|state| state.node.clone()));
+        self.call(first, &job, "finishing the restore")
+            .await
+            .map_err(|e| e.on_host(first.name()))
+    }
+
+    fn select<'s>(
+        &'s self,
+        indexes: &[usize],
+    ) -> impl Iterator<Item = &'s SurveyedHost<'a>> + use<'s, 'a> {
+        let hosts: Vec<_> = indexes.iter().filter_map(|n| self.hosts.get(*n)).collect();
+        hosts.into_iter()
+    }
+
+    async fn call<J: Job>(
+        &self,
+        host: &SurveyedHost<'_>,
+        job: &J,
+        action: &str,
+    ) -> Result<J::Output> {
+        self.remote
+            .console
+            .notice(&format!("{}: {action}", host.name()));
+        self.remote.call(host.spec, job).await.map_err(|mut error| {
+            error.hint.get_or_insert_with(|| RESUME_HINT.into());
+            error
+        })
+    }
+}
+
+fn failed_agents(error: Error) -> Error {
+    error
+        .within("the snapshot is restored, but some agent nodes failed")
+        .hint("do not restore again. Run `smartup snapshot rejoin` on each failed agent node")
+}
+
+/// Wraps `token` in a `WireSecret`, so that a job can carry the token to a host.
+pub fn wire_token(token: &JoinToken) -> WireSecret {
+    WireSecret(token.expose().to_owned())
+}
+
+async fn examine_host(
+    remote: &RemoteHosts,
+    host: &SurveyedHost<'_>,
+    snapshot: &str,
+    token: Option<&JoinToken>,
+) -> RestoreCandidate {
+    let job = ExamineRestore {
+        snapshot: snapshot.to_owned(),
+        token: token.map(wire_token),
+    };
+    let state = match host.reached() {
+        Ok(_) => remote.call(host.spec, &job).await,
+        Err(error) => Err(error),
+    };
+    RestoreCandidate {
+        host: host.name().to_owned(),
+        role: host.spec.role,
+        witness: host.spec.witness,
+        state: state.map_err(|e| e.chain()),
+    }
+}

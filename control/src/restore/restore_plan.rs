@@ -1,0 +1,563 @@
+//! Plans a restore of several hosts from the state that each host reported. This module performs no
+//! I/O.
+
+use std::fmt;
+
+use cluster::Role;
+use engine::{Error, Result};
+use jiff::Timestamp;
+use k3s::Quorum;
+use k3s::restore::RestoreStage;
+use lifecycle::snapshot::{FoundSnapshot, RestoreState};
+
+use crate::hosts::remote::UNREACHABLE_HINT;
+
+/// A host from cluster.yaml, with the state that the host reported.
+#[derive(Debug)]
+pub struct RestoreCandidate {
+    /// The name of the host in cluster.yaml.
+    pub host: String,
+    /// The role of the host in cluster.yaml: server or agent. A witness counts as a server.
+    pub role: Role,
+    /// True for a witness, which runs only etcd. A restore never starts on a witness.
+    pub witness: bool,
+    /// The restore state that the host reported, or the error message if the query failed.
+    pub state: Result<RestoreState, String>,
+}
+
+/// The actions of a restore on each host. Hosts are identified by their index in the candidate
+/// list.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RestorePlan {
+    /// The server on which the snapshot is restored.
+    pub first: usize,
+    /// The servers on which k3s is stopped before the snapshot is restored.
+    pub stop: Vec<usize>,
+    /// The servers that rejoin the restored cluster, in order.
+    pub rejoin: Vec<usize>,
+    /// The agent nodes, on which k3s is restarted after the snapshot is restored.
+    pub agents: Vec<usize>,
+    /// The hosts that smartup has not set up, or that have been reset.
+    pub not_set_up: Vec<usize>,
+    /// The unreachable hosts, which the restore skips.
+    pub absent: Vec<usize>,
+    /// True if an earlier run has already restored the snapshot on the first server.
+    pub resumes: bool,
+    /// The etcd quorum if the cluster is healthy and needs no restore. `None` if etcd has no
+    /// quorum, or if this run resumes a restore.
+    pub healthy: Option<Quorum>,
+}
+
+impl RestorePlan {
+    /// Plans the restore of `snapshot`. `without` lists the lost servers by their names in
+    /// cluster.yaml.
+    ///
+    /// # Errors
+    /// Refuses if an unreachable server that `without` does not list might still run the old
+    /// cluster. Returns `Invalid` if no server has the snapshot.
+    pub fn of(all: &[RestoreCandidate], snapshot: &str, without: &[String]) -> Result<Self> {
+        for name in without {
+            match all.iter().find(|o| o.host == *name) {
+                None => {
+                    return Err(Error::invalid(format!(
+                        "invalid value '{name}' for --without: host not found in cluster.yaml"
+                    ))
+                    .hint(
+                        "specify the host exactly as its `host` key is written in cluster.yaml",
+                    ));
+                }
+                Some(RestoreCandidate { state: Ok(_), .. }) => {
+                    return Err(Error::invalid(format!(
+                        "invalid value '{name}' for --without: the host is reachable"
+                    ))
+                    .hint(
+                        "remove this host from the `--without` flags. Only an unreachable host can \
+                         be excluded from the restore",
+                    ));
+                }
+                Some(_) => {}
+            }
+        }
+        let unreachable = all
+            .iter()
+            .find(|o| o.role == Role::Server && o.state.is_err() && !without.contains(&o.host));
+        if let Some(RestoreCandidate {
+            host,
+            state: Err(reason),
+            ..
+        }) = unreachable
+        {
+            return Err(Error::refused(format!(
+                "server {host} is unreachable and might still run the old cluster: {reason}"
+            ))
+            .hint(format!(
+                "make the server reachable. To restore without the server, pass `--without \
+                 {host}`, and keep the server powered off until you reinstall it"
+            )));
+        }
+        let first = first_server(all, snapshot)?;
+        let others: Vec<usize> = hosts_with_role(all, Some(Role::Server))
+            .filter(|n| *n != first)
+            .collect();
+        let resumes = reported_state(all, first).is_some_and(|s| match (&s.marker, &s.found) {
+            (Some(marker), Some(found)) => {
+                marker.stage
+                    == RestoreStage::Restored {
+                        snapshot: found.snapshot.path.clone(),
+                    }
+            }
+            _ => false,
+        });
+        Ok(Self {
+            first,
+            // A server that an earlier run has marked is stopped or already has the restored data.
+            stop: others
+                .iter()
+                .copied()
+                .filter(|n| {
+                    !(resumes && reported_state(all, *n).is_some_and(|s| s.marker.is_some()))
+                })
+                .collect(),
+            rejoin: others,
+            agents: hosts_with_role(all, Some(Role::Agent)).collect(),
+            not_set_up: hosts_with_role(all, None).collect(),
+            absent: (0..all.len())
+                .filter(|n| reported_state(all, *n).is_none())
+                .collect(),
+            resumes,
+            healthy: all
+                .iter()
+                .filter_map(|o| o.state.as_ref().ok()?.quorum)
+                .find(|q| q.is_met())
+                .filter(|_| !resumes),
+        })
+    }
+
+    /// Describes the planned actions for the user, with one line per action.
+    pub fn describe(&self, all: &[RestoreCandidate], found: &FoundSnapshot) -> Vec<String> {
+        let name = |n: &usize| all.get(*n).map_or("?", |o| o.host.as_str());
+        let snapshot = found.snapshot.path.display();
+        let mut lines: Vec<String> = self
+            .stop
+            .iter()
+            .map(|n| format!("{}: would stop k3s", name(n)))
+            .collect();
+        let first = name(&self.first);
+        if self.resumes {
+            lines.push(format!(
+                "{first}: would resume the interrupted restore (etcd is already restored from \
+                 {snapshot})"
+            ));
+        } else {
+            lines.push(format!(
+                "{first}: would stop k3s, archive the old etcd data, restore {snapshot} as a \
+                 single-member etcd cluster, start k3s"
+            ));
+        }
+        lines.extend(self.rejoin.iter().map(|n| {
+            format!(
+                "{}: would archive the old etcd data, start k3s, join {first}",
+                name(n)
+            )
+        }));
+        lines.extend(
+            self.agents
+                .iter()
+                .map(|n| format!("{}: would restart k3s", name(n))),
+        );
+        lines.extend(self.not_set_up.iter().map(|n| {
+            format!(
+                "{}: delete the node, because the host is not set up (run `smartup apply` \
+                 afterward to join the host)",
+                name(n)
+            )
+        }));
+        lines.extend(
+            self.absent
+                .iter()
+                .map(|n| format!("{}: skip the unreachable host", name(n))),
+        );
+        lines
+    }
+}
+
+/// Returns the state of the host at the given index, or `None` if the host did not respond.
+pub fn reported_state(all: &[RestoreCandidate], host: usize) -> Option<&RestoreState> {
+    all.get(host)?.state.as_ref().ok()
+}
+
+/// Returns the indexes of the hosts that report the given role. `None` selects the hosts that are
+/// not set up.
+fn hosts_with_role(all: &[RestoreCandidate], role: Option<Role>) -> impl Iterator<Item = usize> {
+    (0..all.len()).filter(move |n| reported_state(all, *n).is_some_and(|s| s.role == role))
+}
+
+/// The server that receives a snapshot from outside the cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RestoreTarget {
+    /// The index of the server in the candidate list.
+    pub server: usize,
+    /// True if no host in cluster.yaml is a server yet, so that the restore creates a new cluster.
+    pub is_new: bool,
+}
+
+impl RestoreTarget {
+    /// Selects the first host that is already a server, or otherwise the first reachable host that
+    /// is configured as a server.
+    ///
+    /// # Errors
+    /// Fails if no server in cluster.yaml is reachable.
+    pub fn choose(all: &[RestoreCandidate]) -> Result<Self> {
+        let existing = reachable_servers(all).find(|(_, state)| state.role == Some(Role::Server));
+        let (server, _) = existing
+            .or_else(|| reachable_servers(all).next())
+            .ok_or_else(|| {
+                Error::failed("cannot reach any server in cluster.yaml").hint(UNREACHABLE_HINT)
+            })?;
+        let is_new = existing.is_none();
+        Ok(Self { server, is_new })
+    }
+}
+
+/// Returns the index and the state of each reachable server in cluster.yaml, except witnesses.
+fn reachable_servers(all: &[RestoreCandidate]) -> impl Iterator<Item = (usize, &RestoreState)> {
+    let servers = all
+        .iter()
+        .enumerate()
+        .filter(|(_, o)| o.role == Role::Server && !o.witness);
+    servers.filter_map(|(n, o)| Some((n, o.state.as_ref().ok()?)))
+}
+
+/// Returns the server on which an earlier run started the restore, or otherwise the first server
+/// that has the snapshot.
+fn first_server(all: &[RestoreCandidate], snapshot: &str) -> Result<usize> {
+    let mut with_snapshot = all
+        .iter()
+        .enumerate()
+        .filter(|(_, o)| !o.witness)
+        .filter_map(|(n, o)| Some((n, o, o.state.as_ref().ok()?)))
+        .filter_map(|(n, o, s)| Some((n, o, s, s.found.as_ref()?)));
+    let chosen = with_snapshot
+        .clone()
+        .find(|(_, _, s, f)| has_started_restore(s, f))
+        .or_else(|| with_snapshot.next());
+    let Some((n, candidate, _, found)) = chosen else {
+        return Err(
+            Error::invalid(format!("snapshot {snapshot} not found on any server"))
+                .hint("run `smartup snapshot list -f FILE` to list the snapshots"),
+        );
+    };
+    found
+        .check_usable()
+        .map(|()| n)
+        .map_err(|e| e.on_host(&candidate.host))
+}
+
+/// Returns true if an earlier run has started to restore this snapshot on the host.
+fn has_started_restore(state: &RestoreState, found: &FoundSnapshot) -> bool {
+    match state.marker.as_ref().map(|m| &m.stage) {
+        Some(RestoreStage::Restoring { snapshot } | RestoreStage::Restored { snapshot }) => {
+            *snapshot == found.snapshot.path
+        }
+        _ => false,
+    }
+}
+
+/// Checks that the snapshot `found` belongs to the cluster of the server that reported `state`. An
+/// interrupted restore of the same snapshot has passed this check already.
+///
+/// # Errors
+/// Refuses if the snapshot does not contain the private key of the cluster's CA.
+pub fn check_origin(state: &RestoreState, found: &FoundSnapshot) -> Result<()> {
+    if found.same_cluster || has_started_restore(state, found) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        "the snapshot belongs to another cluster: the CA key of this cluster is not in the \
+         snapshot",
+    )
+    .hint(
+        "check that you selected the right snapshot. To overwrite this cluster with the data of \
+         the other cluster, pass --allow-other-cluster",
+    ))
+}
+
+/// Describes the data that a restore loses: everything written after the snapshot was created.
+pub fn describe_loss(created: Timestamp, now: Timestamp) -> impl fmt::Display {
+    let minutes = now.duration_since(created).as_mins();
+    let ago = match minutes {
+        0..=119 => cluster::pluralize(minutes, "minute"),
+        120..=2879 => format!("{} hours", minutes / 60),
+        _ => format!("{} days", minutes / 1440),
+    };
+    format!(
+        "everything written to the cluster since {} ({ago} ago)",
+        created.strftime("%Y-%m-%d %H:%M:%S UTC")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s::EtcdSnapshot;
+    use k3s::restore::RestoreMarker;
+    use lifecycle::snapshot::MatchingToken;
+
+    use super::*;
+
+    fn found() -> FoundSnapshot {
+        let created = "2026-01-02T03:04:05Z".parse().unwrap();
+        let snapshot = EtcdSnapshot {
+            name: "s".into(),
+            path: "/db/snapshots/s".into(),
+            size: 1,
+            created,
+        };
+        FoundSnapshot {
+            snapshot,
+            error: None,
+            token: MatchingToken::Stored,
+            same_cluster: true,
+            encrypted_secrets: true,
+            encrypted_token: None,
+            changed_settings: Vec::new(),
+        }
+    }
+
+    fn state(role: Option<Role>) -> RestoreState {
+        RestoreState {
+            node: "n".parse().unwrap(),
+            role,
+            running: true,
+            quorum: None,
+            healthy: vec![],
+            marker: None,
+            found: None,
+            fixed_settings: Vec::new(),
+        }
+    }
+
+    /// Returns three servers and an agent node. Only the second server has the snapshot.
+    fn all() -> Vec<RestoreCandidate> {
+        let candidate = |host: &str, role| RestoreCandidate {
+            host: host.into(),
+            role,
+            witness: false,
+            state: Ok(state(Some(role))),
+        };
+        let mut all = vec![
+            candidate("h1", Role::Server),
+            candidate("h2", Role::Server),
+            candidate("h3", Role::Server),
+            candidate("h4", Role::Agent),
+        ];
+        state_mut(&mut all[1]).found = Some(found());
+        all
+    }
+
+    #[test]
+    fn a_fixed_setting_matters_only_if_the_snapshot_changes_it() {
+        let server = RestoreState {
+            fixed_settings: vec![k3s::KeptSetting::Token],
+            ..state(Some(Role::Server))
+        };
+        let mut snapshot = found();
+        snapshot.changed_settings.push(k3s::KeptSetting::AgentToken);
+        snapshot.check_settings(&server).unwrap();
+        snapshot.changed_settings.push(k3s::KeptSetting::Token);
+        let error = snapshot.check_settings(&server).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
+    }
+
+    fn state_mut(candidate: &mut RestoreCandidate) -> &mut RestoreState {
+        candidate.state.as_mut().unwrap()
+    }
+
+    fn marker_at(stage: RestoreStage) -> RestoreMarker {
+        RestoreMarker {
+            started_at: 1,
+            stage,
+        }
+    }
+
+    #[test]
+    fn the_server_that_has_the_snapshot_is_restored_and_the_others_join_it() {
+        let all = all();
+        let plan = RestorePlan::of(&all, "s", &[]).unwrap();
+        insta::assert_snapshot!(plan.describe(&all, &found()).join("\n"), @"
+        h1: would stop k3s
+        h3: would stop k3s
+        h2: would stop k3s, archive the old etcd data, restore /db/snapshots/s as a single-member etcd cluster, start k3s
+        h1: would archive the old etcd data, start k3s, join h2
+        h3: would archive the old etcd data, start k3s, join h2
+        h4: would restart k3s
+        ");
+        assert_eq!(plan.healthy, None);
+    }
+
+    #[test]
+    fn an_unreachable_server_must_be_excluded_explicitly() {
+        let mut all = all();
+        all[2].state = Err("no route".into());
+        all[3].state = Err("no route".into());
+        let e = RestorePlan::of(&all, "s", &[]).unwrap_err();
+        assert_eq!(
+            (e.kind, e.message.as_str()),
+            (
+                engine::ErrorKind::Refused,
+                "server h3 is unreachable and might still run the old cluster: no route"
+            )
+        );
+        assert_eq!(
+            RestorePlan::of(&all, "s", &["h3".into()]).unwrap().absent,
+            [2, 3]
+        );
+        for (without, expected) in [
+            (
+                "h1",
+                "invalid value 'h1' for --without: the host is reachable",
+            ),
+            (
+                "h9",
+                "invalid value 'h9' for --without: host not found in cluster.yaml",
+            ),
+        ] {
+            assert_eq!(
+                RestorePlan::of(&all, "s", &[without.into()])
+                    .unwrap_err()
+                    .message,
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn rejects_a_missing_or_damaged_snapshot_and_a_missing_token() {
+        let mut all = all();
+        state_mut(&mut all[1]).found = None;
+        assert_eq!(
+            RestorePlan::of(&all, "s", &[]).unwrap_err().message,
+            "snapshot s not found on any server"
+        );
+        state_mut(&mut all[1]).found = Some(FoundSnapshot {
+            error: Some("it is damaged".into()),
+            ..found()
+        });
+        let e = RestorePlan::of(&all, "s", &[]).unwrap_err();
+        assert_eq!(
+            (e.kind, e.message.as_str()),
+            (engine::ErrorKind::Invalid, "h2: it is damaged")
+        );
+        state_mut(&mut all[1]).found = Some(FoundSnapshot {
+            token: MatchingToken::None,
+            encrypted_token: Some("YQ".into()),
+            ..found()
+        });
+        let e = RestorePlan::of(&all, "s", &[]).unwrap_err();
+        assert_eq!(e.kind, engine::ErrorKind::Refused);
+        insta::assert_snapshot!(e.hint.unwrap(), @"pass --identity FILE to decrypt the server token that is stored with the snapshot, or pass the server token directly with --token-file FILE");
+    }
+
+    #[test]
+    fn an_interrupted_restore_resumes_on_the_same_server() {
+        let mut all = all();
+        state_mut(&mut all[0]).found = Some(found());
+        state_mut(&mut all[1]).marker = Some(marker_at(RestoreStage::Restoring {
+            snapshot: "/db/snapshots/s".into(),
+        }));
+        state_mut(&mut all[0]).marker = Some(marker_at(RestoreStage::Stopped));
+        let plan = RestorePlan::of(&all, "s", &[]).unwrap();
+        assert_eq!(
+            (plan.first, plan.resumes, plan.stop),
+            (1, false, vec![0, 2])
+        );
+
+        // A server with a marker (rejoined or stopped) is not stopped again. The server without a
+        // marker is stopped.
+        state_mut(&mut all[1]).marker = Some(marker_at(RestoreStage::Restored {
+            snapshot: "/db/snapshots/s".into(),
+        }));
+        state_mut(&mut all[0]).marker = Some(marker_at(RestoreStage::Rejoined));
+        state_mut(&mut all[1]).quorum = Some(Quorum {
+            voters: 2,
+            healthy: 2,
+        });
+        let plan = RestorePlan::of(&all, "s", &[]).unwrap();
+        assert_eq!(
+            (
+                plan.first,
+                plan.resumes,
+                plan.stop,
+                plan.rejoin,
+                plan.healthy
+            ),
+            (1, true, vec![2], vec![0, 2], None)
+        );
+
+        // A different snapshot starts a new restore.
+        state_mut(&mut all[1]).marker = Some(marker_at(RestoreStage::Restored {
+            snapshot: "/db/snapshots/other".into(),
+        }));
+        let plan = RestorePlan::of(&all, "s", &[]).unwrap();
+        assert_eq!((plan.first, plan.stop), (0, vec![1, 2]));
+    }
+
+    #[test]
+    fn a_snapshot_of_another_cluster_is_refused_unless_its_restore_has_started() {
+        let mut server = state(Some(Role::Server));
+        check_origin(&server, &found()).unwrap();
+        let other = FoundSnapshot {
+            same_cluster: false,
+            ..found()
+        };
+        let error = check_origin(&server, &other).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        let snapshot = other.snapshot.path.clone();
+        server.marker = Some(marker_at(RestoreStage::Restoring { snapshot }));
+        check_origin(&server, &other).unwrap();
+    }
+
+    #[test]
+    fn an_external_snapshot_is_sent_to_a_reachable_server() {
+        let mut all = all();
+        let target = |all: &[_]| RestoreTarget::choose(all).unwrap();
+        assert!(!target(&all).is_new);
+        for host in &mut all {
+            host.state = Ok(state(None));
+        }
+        let (server, is_new) = (0, true);
+        assert_eq!(target(&all), RestoreTarget { server, is_new });
+        all[0].state = Err("no route".into());
+        assert_eq!(target(&all).server, 1);
+        for host in &mut all {
+            host.state = Err("no route".into());
+        }
+        assert!(RestoreTarget::choose(&all).is_err());
+    }
+
+    #[test]
+    fn reports_new_hosts_and_a_healthy_cluster() {
+        let mut all = all();
+        all[0].state = Ok(state(None));
+        state_mut(&mut all[2]).quorum = Some(Quorum {
+            voters: 3,
+            healthy: 2,
+        });
+        let plan = RestorePlan::of(&all, "s", &[]).unwrap();
+        assert_eq!(
+            (&plan.not_set_up[..], &plan.rejoin[..]),
+            (&[0][..], &[2][..])
+        );
+        assert_eq!(
+            plan.healthy,
+            Some(Quorum {
+                voters: 3,
+                healthy: 2
+            })
+        );
+        let now = "2026-01-02T03:18:30Z".parse().unwrap();
+        assert_eq!(
+            describe_loss(found().snapshot.created, now).to_string(),
+            "everything written to the cluster since 2026-01-02 03:04:05 UTC (14 minutes ago)"
+        );
+    }
+}

@@ -1,0 +1,416 @@
+//! Selects how a snapshot is restored: on this server, on an existing cluster, or on new hosts.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use cluster::file::HostSpec;
+use cluster::{JoinToken, Role};
+use engine::{Context as _, Error, Result};
+use fleet::protocol::WireSecret;
+use jiff::Timestamp;
+use lifecycle::age;
+use lifecycle::job::snapshot::{ExamineRestore, RestoreSnapshot};
+use lifecycle::snapshot::store::StoredName;
+use lifecycle::snapshot::{self, FoundSnapshot, RestoreResult};
+use tokio_util::sync::CancellationToken;
+
+use crate::apply::setup::set_up_hosts;
+use crate::config::input::read_secret;
+use crate::console::{Console, ProgressOptions};
+use crate::hosts::local::{self, LocalRunner};
+use crate::hosts::prompt_target;
+use crate::hosts::remote::RemoteHosts;
+use crate::restore::cluster_restore::{ClusterRestore, wire_token};
+use crate::restore::restore_plan::{
+    RestoreCandidate, RestorePlan, RestoreTarget, check_origin, describe_loss, reported_state,
+};
+use crate::restore::stored_snapshots::FetchedSnapshot;
+
+/// The options for restoring an etcd snapshot.
+#[derive(Debug)]
+pub struct SnapshotRestore {
+    /// The name of a snapshot on a server or in a backup target, or the path of a file on a server.
+    pub snapshot: String,
+    /// The age identity file that decrypts the snapshot or its server token.
+    pub identity: Option<PathBuf>,
+    /// The permanently lost servers that the restore leaves out, by their names in cluster.yaml.
+    pub without: Vec<String>,
+    /// If true, the snapshot can come from another cluster.
+    pub allow_other_cluster: bool,
+    /// If true, the restore starts without a confirmation prompt.
+    pub confirmed: bool,
+    /// If true, the restore only runs the checks and returns the planned changes.
+    pub dry_run: bool,
+    /// The maximum time to wait for each host during the restore.
+    pub timeout: Duration,
+    /// The options for the progress display while the restore sets up new hosts.
+    pub progress: ProgressOptions,
+}
+
+impl SnapshotRestore {
+    /// Restores all hosts of a cluster config, and returns the changes. `token` is the server token
+    /// of the snapshot. The restore calls `stop_on_signal` before it downloads a snapshot from a
+    /// backup target, and stops when the returned token is canceled.
+    ///
+    /// # Errors
+    /// Fails if a check or a host fails, or if the user declines.
+    pub async fn restore_cluster(
+        &self,
+        remote: RemoteHosts,
+        token: Option<JoinToken>,
+        stop_on_signal: fn() -> Result<CancellationToken>,
+    ) -> Result<Vec<String>> {
+        if let Ok(name) = self.snapshot.parse::<StoredName>() {
+            return self
+                .restore_stored(remote, &name, token.as_ref(), stop_on_signal)
+                .await;
+        }
+        let source = SnapshotSource {
+            path: &self.snapshot,
+            token,
+            created: None,
+            on_new_hosts: false,
+        };
+        self.restore_all(&remote, source).await
+    }
+
+    /// Restores only this server. `token` is the server token of the snapshot. Returns the changes,
+    /// followed by the steps that the user must run on the other nodes.
+    ///
+    /// # Errors
+    /// Fails if a check or the restore fails, or if the user declines.
+    pub async fn restore_locally(
+        &self,
+        token: Option<JoinToken>,
+        runner: &impl LocalRunner,
+        console: &dyn Console,
+    ) -> Result<Vec<String>> {
+        snapshot::server_membership()?;
+        k3s::EtcdSnapshot::find(&self.snapshot)?;
+        let examine = |token: Option<&JoinToken>| {
+            local::query(ExamineRestore {
+                snapshot: self.snapshot.clone(),
+                token: token.map(wire_token),
+            })
+        };
+        let mut state = examine(token.as_ref()).await?;
+        let decrypted = self.decrypt_token(state.found.as_ref())?;
+        let token = token.or(decrypted);
+        if token.is_some() {
+            state = examine(token.as_ref()).await?;
+        }
+        let name = state.node.to_string();
+        let (role, others) = (state.role.unwrap_or(Role::Server), state.healthy.clone());
+        let all = [RestoreCandidate {
+            host: name.clone(),
+            role,
+            witness: false,
+            state: Ok(state),
+        }];
+        let plan = RestorePlan::of(&all, &self.snapshot, &[])?;
+        let found = self.checked_snapshot(&all, &plan, false)?;
+        let next_steps = format!(
+            "After the restore, run `smartup snapshot rejoin` on the other servers, one at a time, \
+             and then on each agent node.{}",
+            if token.is_some() {
+                "\nIf the server token has changed, run `smartup token create` on this server, and \
+                 pass the join token with `--join-token-file FILE`."
+            } else {
+                ""
+            }
+        );
+        if self.dry_run {
+            let mut lines = vec![if others.is_empty() {
+                "Before the restore, run `smartup snapshot stop` on all other running servers."
+                    .to_owned()
+            } else {
+                format!(
+                    "Before the restore, run `smartup snapshot stop` on the other servers ({}).",
+                    others.join(", ")
+                )
+            }];
+            lines.extend(plan.describe(&all, found));
+            lines.push(next_steps);
+            return Ok(lines);
+        }
+        let loss = describe_loss(found.snapshot.created, Timestamp::now());
+        confirm_restore(
+            console,
+            &prompt_target::hosts(None),
+            self.confirmed,
+            &plan,
+            &loss.to_string(),
+        )?;
+        let job = RestoreSnapshot {
+            servers: Vec::new(),
+            snapshot: self.snapshot.clone(),
+            token: token.as_ref().map(wire_token),
+            finish: true,
+            timeout: self.timeout,
+        };
+        let RestoreResult {
+            changes: mut done,
+            old_data_dirs,
+            ..
+        } = runner.run(job).await?;
+        done.extend(
+            old_data_dirs
+                .iter()
+                .map(|o| format!("{name}: the previous etcd data is in {}", o.display())),
+        );
+        done.push(next_steps);
+        Ok(done)
+    }
+
+    /// Decrypts the server token that is stored with the snapshot. Returns `None` if `--identity`
+    /// is not set or if no snapshot was found.
+    fn decrypt_token(&self, found: Option<&FoundSnapshot>) -> Result<Option<JoinToken>> {
+        let (Some(path), Some(found)) = (&self.identity, found) else {
+            return Ok(None);
+        };
+        let Some(encrypted) = &found.encrypted_token else {
+            return Err(Error::invalid(format!(
+                "no encrypted copy of the server token found for the snapshot {}",
+                found.snapshot.path.display()
+            ))
+            .hint(
+                "omit --identity, or copy the encrypted server token (NAME.token.age) to the \
+                directory of the snapshot",
+            ));
+        };
+        let identities = age::AgeIdentity::parse_all(&read_secret(path, "identities")?)?;
+        let encrypted = BASE64_STANDARD
+            .decode(encrypted)
+            .context("cannot decode the encrypted token")?;
+        Ok(Some(JoinToken::parse(&String::from_utf8_lossy(
+            &age::decrypt(&encrypted, &identities)?,
+        ))?))
+    }
+
+    /// Returns the snapshot that `plan` restores, after checking that the snapshot belongs to this
+    /// cluster and matches the settings of the servers. Skips the first check for new hosts and
+    /// with `--allow-other-cluster`.
+    fn checked_snapshot<'a>(
+        &self,
+        hosts: &'a [RestoreCandidate],
+        plan: &RestorePlan,
+        on_new_hosts: bool,
+    ) -> Result<&'a FoundSnapshot> {
+        let server = reported_state(hosts, plan.first);
+        let (server, found) = (server.and_then(|server| Some((server, server.found.as_ref()?))))
+            .ok_or_else(|| Error::failed("no server has the snapshot"))?;
+        if !self.allow_other_cluster && !on_new_hosts {
+            check_origin(server, found)?;
+        }
+        let others = plan.rejoin.iter().filter_map(|n| reported_state(hosts, *n));
+        for state in others.chain([server]) {
+            found.check_settings(state)?;
+        }
+        Ok(found)
+    }
+
+    /// Restores the whole cluster from a snapshot in a backup target. The hosts can be new and
+    /// empty.
+    async fn restore_stored(
+        &self,
+        remote: RemoteHosts,
+        name: &StoredName,
+        expected_token: Option<&JoinToken>,
+        stop_on_signal: fn() -> Result<CancellationToken>,
+    ) -> Result<Vec<String>> {
+        let identity = self.identity.as_ref().ok_or_else(|| {
+            Error::invalid("a private key is required to decrypt a snapshot from a backup target")
+                .hint(
+                    "pass `--identity FILE` with the age private key for one of the public keys in \
+                 `snapshots.recipients`",
+                )
+        })?;
+        let identities = age::AgeIdentity::parse_all(&read_secret(identity, "identities")?)?;
+        let hosts = ClusterRestore::examine(&remote, &self.snapshot, self.allow_other_cluster)
+            .await?
+            .candidates;
+        let target = RestoreTarget::choose(&hosts)?;
+        let server = remote.cluster.hosts[target.server].clone();
+        let saved_at = name.taken.strftime("%Y-%m-%d %H:%M:%S UTC");
+        let plan = if target.is_new {
+            format!(
+                "{}: create a new cluster from the snapshot of {saved_at}, then join the other hosts in \
+                 the cluster config",
+                server.host
+            )
+        } else {
+            format!(
+                "{}: copy the snapshot of {saved_at} to this server, then restore the cluster",
+                server.host
+            )
+        };
+        if self.dry_run {
+            return Ok(vec![plan]);
+        }
+        if target.is_new && !self.confirmed {
+            remote.console.require_confirmation(
+                &prompt_target::config(&remote.file),
+                &format!("Planned changes:\n  {plan}\n"),
+            )?;
+        }
+        // Handle signals so that an interrupted restore leaves no decrypted snapshot on disk.
+        let stop = stop_on_signal()?;
+        let restore = async {
+            let fetched = FetchedSnapshot::fetch(&remote, name, &identities).await?;
+            if expected_token.is_some_and(|token| token.password() != fetched.token().password()) {
+                return Err(Error::refused(format!(
+                    "the token in --token-file does not match the server token of snapshot {name}"
+                ))
+                .hint(
+                    "check the snapshot name, and use the server token that the cluster had \
+                    when the snapshot was saved",
+                ));
+            }
+            if target.is_new {
+                self.restore_on_new(remote, &server, &fetched, name).await
+            } else {
+                self.restore_fetched(&remote, &server, &fetched, name, false)
+                    .await
+            }
+        };
+        tokio::select! {
+            done = restore => done,
+            () = stop.cancelled() => Err(Error::failed("the restore was interrupted")
+                .hint("run the same command again to resume. If you are restoring onto new hosts, \
+                    also pass --allow-other-cluster")),
+        }
+    }
+
+    /// Copies a downloaded snapshot to `server`, restores the existing cluster from the copy, and
+    /// then deletes the copy.
+    async fn restore_fetched(
+        &self,
+        remote: &RemoteHosts,
+        server: &HostSpec,
+        fetched: &FetchedSnapshot,
+        name: &StoredName,
+        on_new_hosts: bool,
+    ) -> Result<Vec<String>> {
+        let path = fetched.send_to(remote, server).await?;
+        let source = SnapshotSource {
+            path: &path,
+            token: Some(fetched.token().clone()),
+            created: Some(name.taken),
+            on_new_hosts,
+        };
+        let done = self.restore_all(remote, source).await;
+        let removed = fetched.remove_from(remote, server).await;
+        done.and_then(|done| removed.map(|()| done))
+    }
+
+    /// Creates a cluster on new hosts and restores a downloaded snapshot into that cluster.
+    async fn restore_on_new(
+        &self,
+        remote: RemoteHosts,
+        server: &HostSpec,
+        fetched: &FetchedSnapshot,
+        name: &StoredName,
+    ) -> Result<Vec<String>> {
+        let mut remote = remote.with_files()?;
+        let all = std::mem::replace(&mut remote.cluster.hosts, vec![server.clone()]);
+        remote.token = Some(WireSecret(fetched.token().password().to_owned()));
+        set_up_hosts(&remote, &[], self.progress).await?;
+        remote.cluster.hosts = all;
+        let mut done = self
+            .restore_fetched(&remote, server, fetched, name, true)
+            .await?;
+        set_up_hosts(&remote, &[], self.progress).await?;
+        done.push("the other hosts joined the restored cluster".into());
+        Ok(done)
+    }
+
+    /// Restores all hosts of cluster.yaml from a snapshot file that is already on a server.
+    async fn restore_all(
+        &self,
+        remote: &RemoteHosts,
+        source: SnapshotSource<'_>,
+    ) -> Result<Vec<String>> {
+        let replaces_ca = self.allow_other_cluster || source.on_new_hosts;
+        let mut restore = ClusterRestore::examine(remote, source.path, replaces_ca).await?;
+        let mut states = restore.candidates.iter().flat_map(|host| &host.state);
+        let token = match source.token {
+            Some(token) => Some(token),
+            None => self.decrypt_token(states.find_map(|state| state.found.as_ref()))?,
+        };
+        if let Some(token) = &token {
+            restore.try_token(token).await;
+        }
+        let plan = RestorePlan::of(&restore.candidates, source.path, &self.without)?;
+        let found = self.checked_snapshot(&restore.candidates, &plan, source.on_new_hosts)?;
+        if self.dry_run {
+            return Ok(plan.describe(&restore.candidates, found));
+        }
+        let loss = describe_loss(
+            source.created.unwrap_or(found.snapshot.created),
+            Timestamp::now(),
+        );
+        confirm_restore(
+            &*remote.console,
+            &prompt_target::config(&remote.file),
+            self.confirmed || source.on_new_hosts,
+            &plan,
+            &loss.to_string(),
+        )?;
+        restore.run(&plan, token.as_ref(), self.timeout).await
+    }
+}
+
+/// The snapshot file on a server from which a cluster is restored.
+struct SnapshotSource<'a> {
+    /// The name or the path of the snapshot on the server.
+    path: &'a str,
+    token: Option<JoinToken>,
+    /// The time at which the snapshot was originally taken. `None` unless the file on the server is
+    /// an uploaded copy.
+    created: Option<Timestamp>,
+    /// True if this command created the cluster that is restored.
+    on_new_hosts: bool,
+}
+
+/// Prompts for confirmation of a restore that discards the data described by `loss`. Skips the
+/// prompt if `yes` is true or if the run resumes a restore. Fails if stdin is not a terminal, with
+/// `Refused` if the cluster is healthy.
+fn confirm_restore(
+    console: &dyn Console,
+    target: &str,
+    yes: bool,
+    plan: &RestorePlan,
+    loss: &str,
+) -> Result<()> {
+    if yes || plan.resumes {
+        return Ok(());
+    }
+    let healthy = plan.healthy;
+    if console.require_interactive().is_err() {
+        return Err(match healthy {
+            Some(quorum) => Error::refused(format!(
+                "refusing to restore a healthy cluster ({quorum}): a restore discards {loss}"
+            ))
+            .hint("pass `--yes` to restore the snapshot anyway"),
+            None => Error::invalid(format!(
+                "confirmation required, but stdin is not a terminal: a restore discards {loss}"
+            ))
+            .hint("pass `--yes` to skip the confirmation prompt"),
+        });
+    }
+    if console.confirm(
+        target,
+        &format!(
+            "{}This restore discards {loss}.\n",
+            healthy
+                .map(|quorum| format!("The cluster is healthy ({quorum}).\n"))
+                .unwrap_or_default()
+        ),
+    )? {
+        Ok(())
+    } else {
+        Err(Error::failed("canceled: nothing was restored"))
+    }
+}

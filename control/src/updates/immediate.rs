@@ -1,0 +1,156 @@
+//! Requests an immediate update of nodes, or an immediate check for updates.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use engine::{Error, Result};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use updates::UpdateStage;
+use updates::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
+
+use super::client::{UpdateObjects, missing_manager};
+use super::edits::no_such_node;
+use super::status_fields::find_node;
+use super::view::current_obstacle;
+
+/// The maximum time to wait for the operator to reflect a change in the `UpdateManager` status. The
+/// value is sufficient for 5,000 nodes.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between polls of the `UpdateManager` status.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The labels of all nodes, by node name.
+type NodeLabels = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Requests a check for updates on all nodes. `report` receives a description of the change.
+///
+/// # Errors
+/// Fails if the cluster runs a third-party operator, or if an API request fails.
+pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
+    objects.read_manager().await?;
+    if objects.node_updates.is_none() {
+        return Err(Error::failed(
+            "cannot request a check for updates: this cluster runs a third-party update \
+             operator instead of smartup's",
+        ));
+    }
+    // The patch changes only the annotation, so the patch needs no `resourceVersion`.
+    let now = Timestamp::now().to_string();
+    let patch = json!({ "metadata": { "annotations": { CHECK_ANNOTATION: now } } });
+    objects
+        .patch(&objects.managers, INSTANCE, &patch)
+        .await?
+        .ok_or_else(missing_manager)?;
+    report(&objects.describe_change("requested a check for updates on all nodes"));
+    Ok(())
+}
+
+/// Requests an update of `nodes` that does not wait for a maintenance window. `report` receives a
+/// line for each node, which includes any reason that currently blocks the update.
+///
+/// # Errors
+/// Fails if a node is unknown, if the cluster runs a third-party operator, or if an API request
+/// fails.
+pub async fn request_update(
+    objects: &UpdateObjects,
+    nodes: &[String],
+    report: impl Fn(&str),
+) -> Result<()> {
+    let mut manager = objects.read_manager_json().await?;
+    if objects.node_updates.is_none() {
+        return Err(Error::failed(
+            "cannot request an update: this cluster runs a third-party update operator \
+             instead of smartup's",
+        ));
+    }
+    let known = objects.node_labels().await?;
+    if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
+        return Err(no_such_node(
+            unknown,
+            &known.keys().map(String::as_str).collect::<Vec<_>>(),
+        ));
+    }
+    let started_at = Instant::now();
+    while started_at.elapsed() < STATUS_TIMEOUT
+        && nodes
+            .iter()
+            .any(|node| is_status_stale(&manager, &known, node))
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        manager = objects.read_manager_json().await?;
+    }
+    let now = objects.api_time().await?;
+    for node in nodes {
+        // The patch changes only the annotation, so the patch needs no `resourceVersion`.
+        let patch = json!({ "metadata": { "annotations": { RUN_ANNOTATION: now.to_string() } } });
+        let patched = objects.patch(&objects.nodes, node, &patch).await?;
+        patched.ok_or_else(|| {
+            Error::failed(format!(
+                "cannot update node {node}: conflict with a concurrent change"
+            ))
+            .hint("run the same command again")
+        })?;
+        let requested = format!("{node}: update requested, valid for 1h");
+        let change = match describe_obstacle(&manager, &known, node) {
+            None => requested,
+            Some(reason) => format!("{requested}; currently blocked: {reason}"),
+        };
+        report(&objects.describe_change(&change));
+    }
+    Ok(())
+}
+
+/// Describes the reason that blocks the update of a node, or reports that the status is stale.
+/// Returns `None` if nothing blocks the update.
+fn describe_obstacle(manager: &Value, labels: &NodeLabels, node: &str) -> Option<String> {
+    if is_status_stale(manager, labels, node) {
+        return Some("the operator has not processed the latest change yet".into());
+    }
+    current_obstacle(manager, node)
+}
+
+/// Returns true if the status describes an older generation of the spec, or if the node's stage in
+/// the status differs from the node's policy label. The label needs a separate check, because a
+/// label change creates no new generation.
+fn is_status_stale(manager: &Value, labels: &NodeLabels, node: &str) -> bool {
+    let status = &manager["status"];
+    if status["observedGeneration"].as_i64() < manager["metadata"]["generation"].as_i64() {
+        return true;
+    }
+    let desired = labels
+        .get(node)
+        .and_then(|node_labels| node_labels.get(POLICY_LABEL)?.parse::<UpdateStage>().ok());
+    desired
+        .zip(find_node(manager, node))
+        .is_some_and(|(stage, entry)| entry.stage_name.as_deref() != Some(stage.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_a_stale_status_instead_of_no_updates() {
+        for (generation, policy, expected) in [
+            (1, "slow", "has no updates"),
+            (1, "auto", "has no updates"),
+            (1, "fast", "has not processed"),
+            (2, "slow", "has not processed"),
+        ] {
+            let manager = json!({
+                "metadata": { "generation": generation },
+                "status": { "observedGeneration": 1, "nodes": [
+                    { "id": "h1", "stageName": "slow", "rpmPackages": { "status": "UpToDate" } },
+                ] },
+            });
+            let node_labels = BTreeMap::from([(POLICY_LABEL.to_owned(), policy.to_owned())]);
+            let labels = NodeLabels::from([("h1".to_owned(), node_labels)]);
+            let obstacle = describe_obstacle(&manager, &labels, "h1").unwrap();
+            assert!(
+                obstacle.contains(expected),
+                "{generation}, {policy}: {obstacle}"
+            );
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! Manages smart updates through the Kubernetes API, and formats the update status.
+
+pub mod bans;
+pub mod client;
+pub mod disable;
+pub mod edits;
+pub mod enable;
+mod group_view;
+pub mod history;
+pub mod immediate;
+pub mod node_requests;
+pub mod plan;
+pub mod reports;
+pub mod share;
+pub mod status;
+mod status_fields;
+pub mod status_page;
+pub mod view;
+pub mod windows;

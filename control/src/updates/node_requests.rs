@@ -1,0 +1,410 @@
+//! Sends reboot and command requests for individual nodes to the operator. The operator applies the
+//! same safety checks as for an update.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use engine::{Error, Result};
+use jiff::Timestamp;
+use kube::ResourceExt as _;
+use serde::Serialize;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use updates::NodeRequest;
+use updates::api::{NodeUpdate, Phase};
+use updates::names::REQUEST_ANNOTATION;
+
+use super::client::UpdateObjects;
+use super::edits::no_such_node;
+use crate::console::Console;
+
+/// The interval between polls of the progress of a reboot or command request.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of polls after which a reboot or command request that is missing from the node's
+/// status counts as lost. A single poll is not enough, because the cache of another API server can
+/// be stale.
+const MAX_MISSING_POLLS: u32 = 10;
+/// The time after an interrupt for which the withdrawal of a request is retried while the API is
+/// unavailable.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The result of a reboot or command request on a node.
+#[derive(Debug, Serialize)]
+pub struct RequestResult {
+    /// The name of the node that the reboot or command was requested for.
+    pub node: String,
+    /// The reason why the reboot or command request failed on the node, or `None` if the request
+    /// succeeded.
+    pub failure: Option<String>,
+}
+
+/// Returns the names of the nodes that a reboot or command request applies to. An empty `nodes`
+/// selects all nodes.
+///
+/// # Errors
+/// Fails if a node is unknown, if the cluster runs a third-party operator, or if an API request
+/// fails.
+pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<Vec<String>> {
+    if objects.node_updates.is_none() {
+        return Err(Error::failed(
+            "cannot request a reboot or a command: this cluster runs a third-party update \
+             operator instead of smartup's",
+        ));
+    }
+    let known = objects.node_labels().await?;
+    if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
+        let known: Vec<_> = known.keys().map(String::as_str).collect();
+        return Err(no_such_node(unknown, &known));
+    }
+    Ok(if nodes.is_empty() {
+        known.into_keys().collect()
+    } else {
+        nodes.to_vec()
+    })
+}
+
+/// Validates `request` with the API server, and describes the actions on each node. `objects` must
+/// be in dry-run mode.
+///
+/// # Errors
+/// Fails if the API server rejects the request or is unavailable.
+pub async fn preview_request(
+    objects: &UpdateObjects,
+    nodes: &[String],
+    request: &NodeRequest,
+) -> Result<Vec<String>> {
+    annotate(objects, nodes, Some(request)).await?;
+    let changes = nodes.iter().map(|node| describe_request(node, request));
+    Ok(changes.collect())
+}
+
+/// Requests a reboot or a command on `nodes`, and waits for the operator to finish.
+///
+/// The operator processes the nodes one at a time, as for updates. After a failure, or after `stop`
+/// is canceled, the request is withdrawn from the nodes on which the request has not started.
+///
+/// # Errors
+/// Fails if the request cannot be sent or withdrawn.
+pub async fn run_request(
+    objects: &UpdateObjects,
+    nodes: Vec<String>,
+    request: NodeRequest,
+    stop: &CancellationToken,
+    console: &dyn Console,
+) -> Result<Vec<RequestResult>> {
+    if let Err(e) = annotate(objects, &nodes, Some(&request)).await {
+        let withdrawn = withdraw(objects, nodes.clone()).await;
+        return Err(match withdrawn {
+            Ok(()) => e,
+            Err(_) => withdrawal_error(&e, &nodes),
+        });
+    }
+    console.notice(
+        "Waiting for the operator. Run `smartup updates status` to see why a node is waiting.",
+    );
+    follow(objects, RequestProgress::new(request, nodes), stop, console).await
+}
+
+/// Describes the actions that the operator would perform on a node for `request`: drain, run a
+/// command, or reboot.
+fn describe_request(node: &str, request: &NodeRequest) -> String {
+    let drain = request.drain.then(|| "drain".to_owned());
+    let command = request.command.as_ref().map(|name| format!("run {name}"));
+    let reboot = request.reboot.then(|| "reboot".to_owned());
+    let actions: Vec<String> = [drain, command, reboot].into_iter().flatten().collect();
+    format!("{node}: {}", actions.join(", then "))
+}
+
+/// Sets the request annotation on `nodes`. Removes the annotation if `request` is `None`.
+async fn annotate(
+    objects: &UpdateObjects,
+    nodes: &[String],
+    request: Option<&NodeRequest>,
+) -> Result<()> {
+    let text = request.map(|request| json!(request).to_string());
+    let patch = json!({ "metadata": { "annotations": { REQUEST_ANNOTATION: text } } });
+    for node in nodes {
+        let patched = objects.patch(&objects.nodes, node, &patch).await?;
+        patched.ok_or_else(|| {
+            Error::failed(format!(
+                "cannot update node {node}: conflict with a concurrent change"
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+/// Removes the request annotation from `nodes`. Skips nodes that no longer exist.
+async fn withdraw(objects: &UpdateObjects, mut nodes: Vec<String>) -> Result<()> {
+    let known = objects.node_labels().await?;
+    nodes.retain(|node| known.contains_key(node));
+    annotate(objects, &nodes, None).await
+}
+
+/// Polls the progress of a request until every node has a result. After a failure or an interrupt,
+/// withdraws the request from the nodes on which the request has not started.
+async fn follow(
+    objects: &UpdateObjects,
+    mut progress: RequestProgress,
+    stop: &CancellationToken,
+    console: &dyn Console,
+) -> Result<Vec<RequestResult>> {
+    let mut withdrawn = false;
+    let mut api_reachable = true;
+    let mut interrupted_at = None;
+    while !progress.open.is_empty() {
+        let interrupted = stop.is_cancelled();
+        if interrupted {
+            interrupted_at.get_or_insert_with(Instant::now);
+        }
+        tokio::select! {
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = stop.cancelled(), if !interrupted => {}
+        }
+        let poll = async {
+            let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+            for change in progress.observe(&updates) {
+                console.notice(&change);
+            }
+            if withdrawn {
+                progress.end_withdrawn(interrupted);
+            } else if interrupted || progress.has_failed() {
+                withdraw(objects, progress.not_started()).await?;
+                withdrawn = true;
+            }
+            progress.end_expired(objects.api_time().await?);
+            Ok(())
+        };
+        match poll.await {
+            Ok(()) => api_reachable = true,
+            Err(e) if interrupted_at.is_some_and(|at| at.elapsed() > WITHDRAWAL_TIMEOUT) => {
+                return Err(withdrawal_error(&e, &progress.not_started()));
+            }
+            // The API can be unavailable because the request is rebooting a server.
+            Err(e) => {
+                if api_reachable {
+                    console.warn(&format!("{} (retrying)", e.chain()));
+                }
+                api_reachable = false;
+            }
+        }
+    }
+    progress.results.sort_by(|a, b| a.node.cmp(&b.node));
+    Ok(progress.results)
+}
+
+/// Wraps `error` in an error that warns the user that the request is still active on `nodes`.
+fn withdrawal_error(error: &Error, nodes: &[String]) -> Error {
+    let nodes = nodes.join(" ");
+    Error::failed(format!(
+        "cannot cancel the reboot or command requested for {nodes}, so the operator may still run \
+         it in the next 24h"
+    ))
+    .because(error.clone())
+    .hint(format!(
+        "run `kubectl annotate node {nodes} {REQUEST_ANNOTATION}-` to cancel the request"
+    ))
+}
+
+/// The state of an unfinished reboot or command request on a node.
+#[derive(Debug, Default)]
+struct OpenRequest {
+    /// The current phase of the reboot or command request, or `None` if the request has not started
+    /// on the node.
+    phase: Option<Phase>,
+    /// The number of consecutive polls that found neither the started request nor a result, or that
+    /// found no `NodeUpdate` for the node.
+    missing: u32,
+}
+
+/// The progress of a reboot or command request on each node.
+#[derive(Debug)]
+struct RequestProgress {
+    request: NodeRequest,
+    open: BTreeMap<String, OpenRequest>,
+    results: Vec<RequestResult>,
+}
+
+impl RequestProgress {
+    fn new(request: NodeRequest, nodes: Vec<String>) -> Self {
+        Self {
+            request,
+            open: nodes
+                .into_iter()
+                .map(|node| (node, OpenRequest::default()))
+                .collect(),
+            results: Vec::new(),
+        }
+    }
+
+    /// Updates the progress from the `NodeUpdate` objects. Returns a line for each phase change.
+    fn observe(&mut self, updates: &[NodeUpdate]) -> Vec<String> {
+        let mut changes = Vec::new();
+        let existing: BTreeSet<String> = updates.iter().map(NodeUpdate::name_any).collect();
+        for (node, open) in &mut self.open {
+            open.missing += u32::from(!existing.contains(node));
+        }
+        for update in updates {
+            let node = update.name_any();
+            let Some(open) = self.open.get_mut(&node) else {
+                continue;
+            };
+            let transaction = update.spec.transaction.as_ref();
+            if let Some(current) = transaction.filter(|t| t.request.as_ref() == Some(&self.request))
+            {
+                if open.phase.replace(current.phase) != Some(current.phase) {
+                    changes.push(format!("{node}: {}", current.phase));
+                }
+                open.missing = 0;
+                continue;
+            }
+            open.missing += u32::from(open.phase.is_some());
+            let mut history = update.status.iter().flat_map(|status| &status.history);
+            if let Some(run) = history.find(|run| run.is_result_of(&self.request)) {
+                let failure = run.failure.as_ref();
+                self.end(
+                    &node,
+                    failure.map(|f| format!("{}: {}", f.reason, f.message)),
+                );
+            }
+        }
+        let lost = self
+            .open
+            .iter()
+            .filter(|(_, open)| open.missing >= MAX_MISSING_POLLS);
+        let lost: Vec<String> = lost.map(|(node, _)| node.clone()).collect();
+        for node in lost {
+            self.end(
+                &node,
+                Some(
+                    "result unknown: the request disappeared from the update status of the \
+                node"
+                        .into(),
+                ),
+            );
+        }
+        changes
+    }
+
+    fn end(&mut self, node: &str, failure: Option<String>) {
+        self.open.remove(node);
+        let node = node.to_owned();
+        self.results.push(RequestResult { node, failure });
+    }
+
+    fn has_failed(&self) -> bool {
+        self.results.iter().any(|result| result.failure.is_some())
+    }
+
+    fn not_started(&self) -> Vec<String> {
+        let waiting = self.open.iter().filter(|(_, open)| open.phase.is_none());
+        waiting.map(|(node, _)| node.clone()).collect()
+    }
+
+    /// Records a result for the nodes on which the withdrawn request never started. If
+    /// `interrupted` is true, also stops tracking the nodes that are still in progress.
+    fn end_withdrawn(&mut self, interrupted: bool) {
+        for node in self.not_started() {
+            self.end(&node, Some("not started".into()));
+        }
+        if interrupted {
+            for node in std::mem::take(&mut self.open).into_keys() {
+                self.end(
+                    &node,
+                    Some("still in progress: the operator continues in the background".into()),
+                );
+            }
+        }
+    }
+
+    /// If the request has expired, records a failure for the nodes on which the request has not
+    /// started.
+    fn end_expired(&mut self, now: Timestamp) {
+        if self.request.is_expired(now) {
+            for node in self.not_started() {
+                self.end(
+                    &node,
+                    Some("not started: the request expired after 24h".into()),
+                );
+            }
+        }
+    }
+}
+
+/// Formats the results of a reboot or command request, with one line per node.
+pub fn format_results(results: &[RequestResult]) -> String {
+    let lines: Vec<String> = results
+        .iter()
+        .map(|result| match &result.failure {
+            None => format!("{}: succeeded", result.node),
+            Some(failure) => format!("{}: {failure}", result.node),
+        })
+        .collect();
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_ends_when_its_result_is_in_the_history() {
+        let request: NodeRequest =
+            serde_json::from_value(json!({ "at": "2026-12-23T01:00:00Z", "command": "tidy" }))
+                .unwrap();
+        let update = |node: &str, transaction: serde_json::Value, history: serde_json::Value| {
+            let spec = json!({ "stage": "stable", "requestedStage": "auto", "check": "", "transaction": transaction });
+            let status = json!({
+                "agentVersion": "1", "reportedAt": "2026-12-23T01:00:00Z", "kernel": "6", "check": "", "history": history,
+            });
+            serde_json::from_value::<NodeUpdate>(json!({
+                "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate",
+                "metadata": { "name": node }, "spec": spec, "status": status,
+            }))
+            .unwrap()
+        };
+        let in_progress = json!({
+            "id": "0123456789abcdef", "reboot": "never", "startedAt": "2026-12-23T01:00:05Z", "phase": "Installing",
+            "since": "2026-12-23T01:00:05Z", "request": request,
+        });
+        let run = |at: &str, requested_at: &str| {
+            json!([{
+                "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 0, "patches": 0,
+                "rebooted": false, "operation": request.describe(), "requestedAt": requested_at,
+                "failure": { "reason": "InstallFailed", "message": "tidy: exit code 1", "at": at },
+            }])
+        };
+        let nodes = ["h1", "h2", "h3"].map(str::to_owned).to_vec();
+        let mut progress = RequestProgress::new(request.clone(), nodes);
+        progress.observe(&[
+            update(
+                "h1",
+                json!(null),
+                run("2026-12-22T01:00:00Z", "2026-12-22T01:00:00Z"),
+            ),
+            update("h2", in_progress, json!([])),
+            update(
+                "h3",
+                json!(null),
+                run("2026-12-23T01:00:05Z", "2026-12-23T01:00:00Z"),
+            ),
+        ]);
+        assert_eq!(
+            progress.not_started(),
+            ["h1"],
+            "the run on h1 belongs to an earlier request"
+        );
+        assert!(progress.has_failed());
+        progress.end_withdrawn(false);
+        insta::assert_snapshot!(format_results(&progress.results), @"
+        h3: InstallFailed: tidy: exit code 1
+        h1: not started
+        ");
+        // The request disappears from h2 without a history entry from the update agent.
+        for _ in 0..MAX_MISSING_POLLS {
+            assert_eq!(progress.open.len(), 1);
+            progress.observe(&[update("h2", json!(null), json!([]))]);
+        }
+        assert!(progress.open.is_empty());
+    }
+}

@@ -1,0 +1,597 @@
+//! Computes, formats and approves the plan of the upcoming updates.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::Role;
+use engine::{Error, Result};
+use futures::{StreamExt as _, TryStreamExt as _};
+use jiff::{Timestamp, Zoned};
+use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt as _;
+use kube::api::ListParams;
+use lifecycle::format_table;
+use serde::{Deserialize as _, Serialize};
+use sha2::{Digest as _, Sha256};
+use updates::UpdateSlot;
+use updates::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates::edit::ManagerEdit;
+use updates::planner::NodeCordon;
+use updates::planner::simulation::{
+    PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, simulate_updates,
+};
+use updates::{BootId, PublicationDates, UpdateItem, names, time_format};
+
+use super::client::{UpdateObjects, api_error};
+use super::edits::patch_manager;
+
+/// The maximum number of nodes for which eviction dry runs are in progress at the same time.
+const MAX_CONCURRENT_NODES: usize = 8;
+
+/// Computes the updates of the next seven days, and lists the pods that would block a drain.
+///
+/// # Errors
+/// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
+/// an API request fails.
+pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
+    let sources = PlanSources::read(objects).await?;
+    let mut shown = ShownPlan::of(&sources, Timestamp::now());
+    shown.blocked_pods = list_blocked_pods(objects, &sources.spec, &shown.updates).await?;
+    Ok(shown)
+}
+
+/// Approves the packages, live patches and reboots of the plan with the ID `id`. `report` receives
+/// a description of each change.
+///
+/// # Errors
+/// Fails if the current plan has another ID, or if the plan cannot be computed or approved.
+pub async fn approve_plan(objects: &UpdateObjects, id: &str, report: impl Fn(&str)) -> Result<()> {
+    let sources = PlanSources::read(objects).await?;
+    let shown = ShownPlan::of(&sources, Timestamp::now());
+    if shown.plan != id {
+        return Err(Error::refused(format!(
+            "the update plan has changed: the current plan ID is {}, not {id}",
+            shown.plan
+        ))
+        .hint("run `smartup updates plan` to review the current plan, and approve the new ID"));
+    }
+    let edits: Vec<_> = shown
+        .plan_items()
+        .into_iter()
+        .map(ManagerEdit::Approve)
+        .chain(
+            shown
+                .plan_boots()
+                .into_iter()
+                .map(ManagerEdit::ApproveReboot),
+        )
+        .collect();
+    if edits.is_empty() {
+        report("no updates to approve");
+        return Ok(());
+    }
+    patch_manager(objects, &edits, report).await
+}
+
+/// The cluster state from which an update plan is computed.
+struct PlanSources {
+    spec: UpdateManagerSpec,
+    status: UpdateManagerStatus,
+    nodes: Vec<SimulatedNode>,
+    locks: Vec<UpdateSlot>,
+}
+
+impl PlanSources {
+    async fn read(objects: &UpdateObjects) -> Result<Self> {
+        let manager = objects.read_manager_json().await?;
+        if objects.node_updates.is_none() {
+            return Err(Error::failed(
+                "cannot compute an update plan: this cluster runs a third-party update operator \
+                 instead of smartup's",
+            ));
+        }
+        let part = |name: &str| manager.get(name).filter(|part| !part.is_null());
+        let spec = part("spec").map_or_else(
+            || Ok(UpdateManagerSpec::default()),
+            UpdateManagerSpec::deserialize,
+        );
+        let spec = spec.map_err(|e| {
+            Error::failed("the UpdateManager spec is invalid, so no update can start")
+                .because(e)
+                .hint(
+                    "fix the spec with `kubectl -n vz-maintenance-operator edit updatemanagers \
+                     default`",
+                )
+        })?;
+        let status = part("status")
+            .and_then(|s| UpdateManagerStatus::deserialize(s).ok())
+            .unwrap_or_default();
+        let mut updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+        let mut dates = PublicationDates::default();
+        // The second pass gives every node the publication dates that later nodes reported in the
+        // first pass.
+        for _ in 0..2 {
+            for NodeUpdate {
+                metadata, status, ..
+            } in &mut updates
+            {
+                let since = metadata.creation_timestamp.as_ref().map(|t| t.0);
+                let name = metadata.name.as_deref().unwrap_or_default();
+                if let Some(status) = status {
+                    dates.settle_dates(name, status, since, Timestamp::now());
+                }
+            }
+        }
+        let nodes = objects
+            .nodes
+            .list(&ListParams::default())
+            .await
+            .map_err(|e| api_error("cannot list the nodes", e))?;
+        let leases = objects
+            .leases
+            .list(&ListParams::default())
+            .await
+            .map_err(|e| api_error("cannot list the Leases", e))?;
+        let mut updates: BTreeMap<String, NodeUpdate> =
+            updates.into_iter().map(|u| (u.name_any(), u)).collect();
+        let nodes = nodes
+            .items
+            .iter()
+            .map(|node| simulated_node(node, updates.remove(&node.name_any())))
+            .collect();
+        Ok(Self {
+            spec,
+            status,
+            nodes,
+            locks: leases.items.iter().filter_map(UpdateSlot::of).collect(),
+        })
+    }
+}
+
+/// Returns the pods that cannot be evicted now, by node name. Runs eviction dry runs only on the
+/// nodes that the plan is certain to drain.
+async fn list_blocked_pods(
+    objects: &UpdateObjects,
+    spec: &UpdateManagerSpec,
+    updates: &[PlannedUpdate],
+) -> Result<BTreeMap<String, Vec<String>>> {
+    let (client, rules) = (
+        objects.nodes.clone().into_client(),
+        operator::drain_rules(&spec.drain),
+    );
+    let drained: BTreeSet<&str> = updates
+        .iter()
+        .filter(|planned| planned.drain_first || planned.reboot == PlannedReboot::Yes)
+        .map(|planned| planned.node.as_str())
+        .collect();
+    let check_node = async |node: &str| {
+        let blocked = k3s::dry_run_evictions(&client, node, &rules)
+            .await
+            .map_err(|e| api_error("cannot check which pods can be evicted", e))?;
+        Ok::<_, Error>((node.to_owned(), blocked))
+    };
+    let pods_by_node: BTreeMap<_, _> = futures::stream::iter(drained.into_iter().map(check_node))
+        .buffer_unordered(MAX_CONCURRENT_NODES)
+        .try_collect()
+        .await?;
+    Ok(pods_by_node
+        .into_iter()
+        .filter(|(_, blocked)| !blocked.is_empty())
+        .collect())
+}
+
+/// Converts a node into the input of the update simulation. Ignores a `NodeUpdate` that belongs to
+/// another node with the same name.
+fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
+    let uid = node.uid().unwrap_or_default();
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|s| s.conditions.iter().flatten());
+    let unschedulable = node
+        .spec
+        .as_ref()
+        .and_then(|s| s.unschedulable)
+        .unwrap_or(false);
+    SimulatedNode {
+        ready: conditions.any(|c| c.type_ == "Ready" && c.status == "True"),
+        server: Role::of_node(node.labels()) == Role::Server,
+        cordon: NodeCordon::of(unschedulable, node.annotations().get(k3s::CORDON)),
+        run_requested: node
+            .annotations()
+            .get(names::RUN_ANNOTATION)
+            .and_then(|at| at.parse().ok()),
+        labels: node.labels().clone(),
+        name: node.name_any(),
+        update: update.filter(|u| u.belongs_to(&uid)),
+        uid,
+    }
+}
+
+/// An update plan in the form that `smartup updates plan` prints.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ShownPlan {
+    /// The plan ID, which is a digest of the planned packages, live patches and reboots.
+    plan: String,
+    /// True if the plan requires approval before the updates can start.
+    needs_approval: bool,
+    updates: Vec<PlannedUpdate>,
+    waiting: Vec<WaitingNode>,
+    /// The pods that PodDisruptionBudgets currently protect from eviction, by node name. Includes
+    /// only nodes that the plan drains.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    blocked_pods: BTreeMap<String, Vec<String>>,
+    /// True if the plan is truncated, so that more updates are planned than `updates` lists.
+    truncated: bool,
+}
+
+/// A node that is not updated within the period that the plan covers.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct WaitingNode {
+    node: String,
+    reason: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    until: Option<Timestamp>,
+}
+
+impl WaitingNode {
+    /// Returns the cells of the node's row in the table of waiting nodes.
+    fn table_cells(&self, now: &Zoned) -> Vec<String> {
+        vec![
+            self.node.clone(),
+            self.reason.clone(),
+            self.until.map_or("-".into(), |at| {
+                time_format::local_and_utc(at, now.time_zone())
+            }),
+        ]
+    }
+}
+
+impl ShownPlan {
+    /// Computes the update plan as if all updates were approved.
+    fn of(sources: &PlanSources, now: Timestamp) -> Self {
+        let spec = UpdateManagerSpec {
+            approval: Approval::Automatic,
+            groups: sources
+                .spec
+                .groups
+                .clone()
+                .with_approval(Approval::Automatic),
+            ..sources.spec.clone()
+        };
+        let UpdateForecast {
+            planned,
+            waiting,
+            more,
+        } = simulate_updates(
+            &spec,
+            sources.status.clone(),
+            sources.nodes.clone(),
+            sources.locks.clone(),
+            now,
+        );
+        let waiting = waiting.into_iter().map(|(node, wait)| WaitingNode {
+            node,
+            reason: wait.reason.to_string(),
+            until: wait.until,
+        });
+        let mut shown = Self {
+            plan: String::new(),
+            needs_approval: false,
+            updates: planned,
+            waiting: waiting.collect(),
+            blocked_pods: BTreeMap::new(),
+            truncated: more,
+        };
+        let (items, boots) = (shown.plan_items(), shown.plan_boots());
+        shown.needs_approval = shown.updates.iter().any(|update| {
+            let node = sources.nodes.iter().find(|node| node.name == update.node);
+            node.is_some_and(|node| lacks_approval(&sources.spec, &node.labels, update))
+        });
+        shown.plan = plan_id(&items, &boots);
+        shown
+    }
+
+    fn plan_items(&self) -> BTreeSet<UpdateItem> {
+        let packages = self
+            .updates
+            .iter()
+            .flat_map(|u| u.packages.iter().cloned().map(UpdateItem::Package));
+        packages
+            .chain(
+                self.updates
+                    .iter()
+                    .flat_map(|u| u.patches.iter().copied().map(UpdateItem::Patch)),
+            )
+            .collect()
+    }
+
+    fn plan_boots(&self) -> BTreeSet<BootId> {
+        self.updates
+            .iter()
+            .filter_map(|u| u.boot_id.clone())
+            .collect()
+    }
+}
+
+/// Returns true if the node with these labels requires manual approval, and `update` contains a
+/// package, live patch or reboot that is not approved. The approval mode of the node's group takes
+/// precedence over `spec.approval`.
+fn lacks_approval(
+    spec: &UpdateManagerSpec,
+    labels: &BTreeMap<String, String>,
+    update: &PlannedUpdate,
+) -> bool {
+    let group = spec.groups.group_of(labels);
+    let approval = group.and_then(|g| g.approval).unwrap_or(spec.approval);
+    let (packages, patches, boot) = (&update.packages, &update.patches, &update.boot_id);
+    let is_approved = packages.iter().all(|p| spec.approved_packages.contains(p))
+        && patches.iter().all(|p| spec.approved_patches.contains(p))
+        && boot.iter().all(|b| spec.approved_reboots.contains(b));
+    approval == Approval::Manual && !is_approved
+}
+
+fn plan_id(items: &BTreeSet<UpdateItem>, boots: &BTreeSet<BootId>) -> String {
+    let mut digest = Sha256::new();
+    for text in items
+        .iter()
+        .map(ToString::to_string)
+        .chain(boots.iter().map(ToString::to_string))
+    {
+        digest.update(text);
+        digest.update([0]);
+    }
+    digest
+        .finalize()
+        .iter()
+        .take(6)
+        .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+/// Formats an update plan as tables, with the times in the time zone of `now`.
+pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
+    let mut text = Vec::new();
+    if shown.updates.is_empty() {
+        text.push("No updates are planned for the next 7 days.".to_owned());
+    } else {
+        let rows = shown
+            .updates
+            .iter()
+            .map(|planned| plan_row(planned, now))
+            .collect();
+        text.push(format_table(
+            &[
+                "start",
+                "node",
+                "stage",
+                "est. duration",
+                "packages",
+                "live patches",
+                "drain",
+                "reboot",
+            ],
+            rows,
+        ));
+        let last = shown.updates.iter().map(|u| u.end_time).max();
+        text.extend(last.map(|at| {
+            format!(
+                "\nEstimated completion: {}",
+                time_format::local_and_utc(at, now.time_zone())
+            )
+        }));
+        text.extend(
+            shown
+                .truncated
+                .then(|| "Only the first 100 updates are shown.".to_owned()),
+        );
+    }
+    if !shown.waiting.is_empty() {
+        text.push(format!(
+            "\n{}",
+            format_table(
+                &["waiting node", "reason", "until"],
+                shown
+                    .waiting
+                    .iter()
+                    .map(|node| node.table_cells(now))
+                    .collect()
+            )
+        ));
+    }
+    if !shown.blocked_pods.is_empty() {
+        let pods = shown
+            .blocked_pods
+            .values()
+            .flatten()
+            .map(|pod| format!("  {pod}"));
+        text.push(format!(
+            "\nThe following pods currently block a drain. The node stays cordoned while the \
+             operator waits. If the drain times out, the operator aborts the update and \
+             uncordons the node.\n{}",
+            pods.collect::<Vec<_>>().join("\n")
+        ));
+    }
+    let items: Vec<_> = shown
+        .plan_items()
+        .iter()
+        .map(|item| format!("  {item}"))
+        .collect();
+    if !items.is_empty() {
+        text.push(format!("\nUpdates to install:\n{}", items.join("\n")));
+    }
+    if shown.needs_approval {
+        text.push(format!(
+            "\nThis plan requires approval. To approve the plan, run: smartup updates approve {}",
+            shown.plan
+        ));
+    } else if !shown.updates.is_empty() {
+        text.push(format!("\nPlan ID: {}", shown.plan));
+    }
+    text.join("\n")
+}
+
+fn plan_row(planned: &PlannedUpdate, now: &Zoned) -> Vec<String> {
+    let drain = match (planned.drain_first, planned.reboot) {
+        (true, _) | (_, PlannedReboot::Yes) => "yes",
+        (false, PlannedReboot::IfNeeded) => "for reboot",
+        (false, PlannedReboot::No) => "no",
+    };
+    let reboot = match planned.reboot {
+        PlannedReboot::No => "no",
+        PlannedReboot::IfNeeded => "if needed",
+        PlannedReboot::Yes => "yes",
+    };
+    let starts = planned
+        .start_time
+        .to_zoned(now.time_zone().clone())
+        .strftime("%a %Y-%m-%d %H:%M %Z")
+        .to_string();
+    let starts = if planned.start_time <= now.timestamp() {
+        "now".into()
+    } else {
+        starts
+    };
+    let numbers = [
+        planned.packages.len().to_string(),
+        planned.patches.len().to_string(),
+    ];
+    let duration = time_format::duration_text(planned.end_time.duration_since(planned.start_time));
+    [
+        vec![
+            starts,
+            planned.node.clone(),
+            planned.stage.to_string(),
+            duration,
+        ],
+        numbers.to_vec(),
+        vec![drain.into(), reboot.into()],
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn shown(updates: &Value, needs_approval: bool) -> ShownPlan {
+        let parse_update = |v: &Value| PlannedUpdate {
+            node: v["node"].as_str().unwrap().into(),
+            stage: serde_json::from_value(v["stage"].clone()).unwrap(),
+            start_time: v["startTime"].as_str().unwrap().parse().unwrap(),
+            end_time: v["endTime"].as_str().unwrap().parse().unwrap(),
+            packages: serde_json::from_value(v["packages"].clone()).unwrap(),
+            patches: serde_json::from_value(v["patches"].clone()).unwrap(),
+            drain_first: v["drainFirst"] == true,
+            reboot: if v["reboot"] == true {
+                PlannedReboot::Yes
+            } else {
+                PlannedReboot::IfNeeded
+            },
+            boot_id: serde_json::from_value(v["bootId"].clone()).unwrap(),
+        };
+        let updates = updates
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(parse_update)
+            .collect();
+        let waiting = vec![WaitingNode {
+            node: "h9".into(),
+            reason: "WaitingForStageDelay".into(),
+            until: "2026-12-24T00:00:00Z".parse().ok(),
+        }];
+        let mut shown = ShownPlan {
+            plan: String::new(),
+            needs_approval,
+            updates,
+            waiting,
+            blocked_pods: BTreeMap::new(),
+            truncated: false,
+        };
+        shown.plan = plan_id(&shown.plan_items(), &shown.plan_boots());
+        shown
+    }
+
+    #[test]
+    fn the_approval_mode_of_a_group_overrides_the_cluster_setting() {
+        let updates = json!([
+            { "node": "h1", "stage": "fast", "startTime": "2026-11-21T12:00:00Z", "endTime": "2026-11-21T12:20:00Z", "packages": ["bash-5-1.noarch"], "patches": [] },
+        ]);
+        let plan = shown(&updates, false);
+        let (update, ungrouped) = (&plan.updates[0], BTreeMap::new());
+        let grouped = BTreeMap::from([("tier".to_owned(), "db".to_owned())]);
+        let spec = |cluster: Approval, group: Approval| -> UpdateManagerSpec {
+            let group = json!({ "name": "db", "nodeSelector": grouped, "approval": group });
+            serde_json::from_value(json!({ "approval": cluster, "groups": [group] })).unwrap()
+        };
+        let automatic_group = spec(Approval::Manual, Approval::Automatic);
+        assert!(!lacks_approval(&automatic_group, &grouped, update));
+        assert!(lacks_approval(&automatic_group, &ungrouped, update));
+
+        let mut manual_group = spec(Approval::Automatic, Approval::Manual);
+        assert!(lacks_approval(&manual_group, &grouped, update));
+        assert!(!lacks_approval(&manual_group, &ungrouped, update));
+        manual_group.approved_packages = serde_json::from_str(r#"["bash-5-1.noarch"]"#).unwrap();
+        assert!(!lacks_approval(&manual_group, &grouped, update));
+    }
+
+    #[test]
+    fn formats_the_plan_and_derives_a_stable_id() {
+        let updates = json!([
+            { "node": "h1", "stage": "fast", "startTime": "2026-11-21T12:00:00Z", "endTime": "2026-11-21T12:20:00Z", "packages": ["bash-5-1.noarch", "kernel-6-1.noarch"], "patches": ["1-2-r3"], "drainFirst": true },
+            { "node": "h2", "stage": "slow", "startTime": "2026-11-22T01:00:00Z", "endTime": "2026-11-22T03:20:00Z", "packages": ["bash-5-1.noarch"], "patches": [] },
+            { "node": "h3", "stage": "slow", "startTime": "2026-11-22T03:20:00Z", "endTime": "2026-11-22T03:30:00Z", "packages": [], "patches": [], "reboot": true, "bootId": "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab" },
+        ]);
+        let now: Zoned = "2026-11-21T13:00:00+01:00[Europe/Berlin]".parse().unwrap();
+        insta::assert_snapshot!(format_plan(&shown(&updates, true), &now), @"
+        START                      NODE   STAGE   EST. DURATION   PACKAGES   LIVE PATCHES   DRAIN        REBOOT
+        now                        h1     fast    20 min          2          1              yes          if needed
+        Sun 2026-11-22 02:00 CET   h2     slow    2 h 20 min      1          0              for reboot   if needed
+        Sun 2026-11-22 04:20 CET   h3     slow    10 min          0          0              yes          yes
+
+        Estimated completion: Sun 2026-11-22 04:30 CET (Sun 2026-11-22 03:30 UTC)
+
+        WAITING NODE   REASON                 UNTIL
+        h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET (Thu 2026-12-24 00:00 UTC)
+
+        Updates to install:
+          bash-5-1.noarch
+          kernel-6-1.noarch
+          1-2-r3
+
+        This plan requires approval. To approve the plan, run: smartup updates approve 6a09c95b9d92
+        ");
+        let (one, other) = (shown(&updates, false), shown(&json!([updates[0]]), false));
+        assert!(
+            one.plan.len() == 12 && one.plan != other.plan,
+            "{} {}",
+            one.plan,
+            other.plan
+        );
+        let mut later = updates.clone();
+        later[1]["startTime"] = json!("2026-11-22T02:00:00Z");
+        assert_eq!(
+            shown(&later, false).plan,
+            one.plan,
+            "the plan ID does not depend on the start times"
+        );
+        insta::assert_snapshot!(format_plan(&shown(&json!([]), false), &now), @"
+        No updates are planned for the next 7 days.
+
+        WAITING NODE   REASON                 UNTIL
+        h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET (Thu 2026-12-24 00:00 UTC)
+        ");
+        let mut blocked = shown(&json!([]), false);
+        blocked.blocked_pods = [(
+            "h2".to_owned(),
+            vec!["eviction of n/db is blocked by PodDisruptionBudget n/db".to_owned()],
+        )]
+        .into();
+        assert!(
+            format_plan(&blocked, &now)
+                .contains("\n  eviction of n/db is blocked by PodDisruptionBudget n/db")
+        );
+    }
+}

@@ -1,0 +1,328 @@
+//! Formats the update status of the nodes. This module performs no I/O.
+
+use std::collections::BTreeMap;
+
+use jiff::Zoned;
+use lifecycle::format_table;
+use serde_json::Value;
+use updates::api::{ItemsStatus, Reason, SPEC_VALID, State};
+use updates::time_format;
+
+use super::group_view;
+use super::reports::{MissingFix, NodeReport, Reports};
+use super::status_fields::{ConditionEntry, NodeEntry, find_node, read_conditions, read_nodes};
+use super::windows::WindowTimes;
+
+/// Formats a table with a row for each node, followed by the cluster-wide update status.
+pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String {
+    let nodes = read_nodes(manager);
+    let spec = manager.get("spec");
+    let cluster_windows = WindowTimes::of(spec, now);
+    let groups = group_view::read_groups(manager, now);
+    let mut text = vec![if nodes.is_empty() {
+        "The operator has not reported any node status yet.".into()
+    } else {
+        let queue = update_queue(&nodes, reports);
+        let rows = nodes
+            .iter()
+            .map(|node| {
+                let group = groups.iter().find(|group| group.has(node));
+                let window_times = group.and_then(|group| group.windows.as_ref());
+                node_row(
+                    node,
+                    reports,
+                    &queue,
+                    window_times.unwrap_or(&cluster_windows),
+                )
+            })
+            .collect();
+        format_table(
+            &[
+                "node",
+                "stage",
+                "kernel",
+                "live patches",
+                "packages",
+                "last report",
+                "next window",
+                "reason",
+            ],
+            rows,
+        )
+    }];
+    text.extend(group_view::groups_table(manager, &groups, &nodes, now));
+    text.push(String::new());
+    if manager.pointer("/spec/suspend") == Some(&Value::Bool(true)) {
+        text.push(
+            "Updates are suspended for the cluster. Run `smartup updates resume` to resume \
+             updates."
+                .into(),
+        );
+    }
+    text.extend(cluster_windows.describe_windows());
+    text.extend(read_conditions(manager).iter().filter_map(unmet_condition));
+    text.extend(describe_host_needs(reports));
+    text.extend(missing_fixes_table(reports));
+    text.join("\n")
+}
+
+/// Formats a table of the missing security fixes, with the advisories and the affected nodes of
+/// each package. Returns `None` if no fix is missing.
+fn missing_fixes_table(reports: &Reports) -> Option<String> {
+    let mut missing = BTreeMap::<&MissingFix, Vec<&str>>::new();
+    for (node, report) in reports {
+        for fix in &report.missing_fixes {
+            missing.entry(fix).or_default().push(node);
+        }
+    }
+    let rows: Vec<_> = missing
+        .into_iter()
+        .map(|(fix, nodes)| missing_fix_row(fix, &nodes))
+        .collect();
+    let head = ["missing security fix", "advisories", "nodes"];
+    (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
+}
+
+/// Returns the table row for a security fix that is missing on `nodes`.
+fn missing_fix_row(fix: &MissingFix, nodes: &[&str]) -> Vec<String> {
+    let fixes: Vec<_> = fix.names.iter().map(String::as_str).collect();
+    vec![fix.build.clone(), names_cell(&fixes), names_cell(nodes)]
+}
+
+/// Joins `names` into a comma-separated list for a table cell. A long list shows the first five
+/// names and the number of omitted names. Returns a dash if `names` is empty.
+/// five names. Returns a dash if `names` is empty.
+fn names_cell(names: &[&str]) -> String {
+    if names.is_empty() {
+        "-".into()
+    } else {
+        cluster::shorten_list(names, 5, ", ")
+    }
+}
+
+/// Describes the host problems that updates do not resolve, such as outdated services. Each problem
+/// is one line that lists all affected nodes.
+fn describe_host_needs(reports: &Reports) -> Vec<String> {
+    let mut needs = BTreeMap::<String, Vec<&str>>::new();
+    for (node, report) in reports {
+        let services = report.outdated_services.join(", ");
+        if !services.is_empty() {
+            let need = format!(
+                "restart the services that still use outdated files, or reboot: {services}"
+            );
+            needs.entry(need).or_default().push(node);
+        }
+        if let Some(reason) = &report.reboot_unknown {
+            let need = format!("cannot determine whether a reboot is required: {reason}");
+            needs.entry(need).or_default().push(node);
+        }
+        if let Some(blocker) = &report.reboot_blocker {
+            let need = format!("reboots are blocked: {blocker}");
+            needs.entry(need).or_default().push(node);
+        }
+    }
+    let lines = needs.into_iter();
+    lines
+        .map(|(need, nodes)| format!("On {}: {need}", nodes.join(", ")))
+        .collect()
+}
+
+/// Returns the names of the queued nodes, starting with the next node to be updated. The nodes are
+/// sorted by last update attempt (oldest first), and then by name.
+fn update_queue<'a>(nodes: &'a [NodeEntry], reports: &Reports) -> Vec<&'a str> {
+    let waiting = nodes.iter().filter(|node| is_queued(node));
+    let mut queue: Vec<_> = waiting
+        .map(|node| {
+            (
+                reports.get(node.name()).and_then(|r| r.last_attempt_at),
+                node.name(),
+            )
+        })
+        .collect();
+    queue.sort_unstable();
+    queue.into_iter().map(|(_, id)| id).collect()
+}
+
+/// Returns true if the node's packages or live patches are queued behind other nodes.
+fn is_queued(node: &NodeEntry) -> bool {
+    node.items()
+        .any(|items| items.reason == Some(Reason::Queued))
+}
+
+fn node_row(
+    node: &NodeEntry,
+    reports: &Reports,
+    queue: &[&str],
+    window_times: &WindowTimes<'_>,
+) -> Vec<String> {
+    let (patches, packages) = (node.patches.as_ref(), node.packages.as_ref());
+    let id = node.name();
+    let report = reports.get(id);
+    let reported = report.map_or("-".into(), |r| {
+        time_format::time_ago(window_times.now.timestamp().duration_since(r.at))
+    });
+    let suspended = node.items().any(|items| items.status == State::Suspended);
+    let next = if suspended {
+        "-".into()
+    } else {
+        window_times.next_window()
+    };
+    let reason_cell = describe_reasons(packages, patches, |reason| match (reason, report) {
+        (Reason::Queued, _) => {
+            let position_suffix = queue
+                .iter()
+                .position(|queued| *queued == id)
+                .map(|n| format!(" (position {})", n + 1));
+            describe_reason(reason) + &position_suffix.unwrap_or_default()
+        }
+        (_, Some(report)) => describe_reason_in_detail(reason, report, window_times.now),
+        (_, None) => describe_reason(reason),
+    });
+    vec![
+        id.to_owned(),
+        node.stage_name.as_deref().unwrap_or("-").to_owned(),
+        node.kernel.as_deref().unwrap_or("-").to_owned(),
+        patches.map_or("-".into(), describe_items),
+        packages.map_or("-".into(), describe_items),
+        reported,
+        next,
+        reason_cell,
+    ]
+}
+
+fn describe_items(items: &ItemsStatus) -> String {
+    let word = match (&items.status, &items.reason) {
+        (State::UpToDate, Some(Reason::NotSupported)) => "not supported",
+        (State::UpToDate, _) => "up to date",
+        (State::Suspended, _) => "suspended",
+        (State::Pending, _) => "pending",
+        (State::Unknown, _) => "unknown",
+        (State::Other(word), _) => word,
+    };
+    items
+        .number_of_packages_to_update
+        .map_or_else(|| word.to_owned(), |n| format!("{word}, {n} available"))
+}
+
+/// Describes the reason that would block an update of `node` that a user requests now. Maintenance
+/// windows, downloads, the queue and the retry backoff do not count as blocking.
+pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
+    if manager.pointer("/spec/suspend") == Some(&Value::Bool(true)) {
+        return Some(describe_reason(&Reason::ClusterSuspended));
+    }
+    let entry = find_node(manager, node)?;
+    if entry.items().all(|items| items.status == State::UpToDate) {
+        return Some("the node has no updates that are ready to install".into());
+    }
+    let non_blocking = [
+        Reason::WindowClosed,
+        Reason::WindowTooShort,
+        Reason::RetryLater,
+        Reason::Downloading,
+        Reason::Queued,
+    ];
+    let first_reason = entry
+        .items()
+        .filter(|items| items.status != State::UpToDate)
+        .find_map(|items| items.reason.as_ref());
+    first_reason
+        .filter(|reason| !non_blocking.contains(reason))
+        .map(describe_reason)
+}
+
+/// Joins the distinct reasons why updates are pending. The reason for packages precedes the reason
+/// for live patches.
+fn describe_reasons(
+    packages: Option<&ItemsStatus>,
+    patches: Option<&ItemsStatus>,
+    describe: impl Fn(&Reason) -> String,
+) -> String {
+    let (package_reason, patch_reason) = (pending_reason(packages), pending_reason(patches));
+    let patch_reason = patch_reason.filter(|r| Some(r) != package_reason.as_ref());
+    let descriptions: Vec<_> = package_reason
+        .iter()
+        .chain(&patch_reason)
+        .map(describe)
+        .collect();
+    if descriptions.is_empty() {
+        "-".into()
+    } else {
+        descriptions.join("; ")
+    }
+}
+
+/// Returns the reason why updates of one kind are not installed, or `None` if the node is up to
+/// date.
+fn pending_reason(items: Option<&ItemsStatus>) -> Option<Reason> {
+    items
+        .filter(|i| i.status != State::UpToDate)?
+        .reason
+        .clone()
+}
+
+/// Describes the reason why a node's update is pending, with details from the update agent's report
+/// and the controller's state.
+fn describe_reason_in_detail(reason: &Reason, report: &NodeReport, now: &Zoned) -> String {
+    let summary = describe_reason(reason);
+    match (reason, &report.phase, &report.deferral) {
+        (Reason::CheckFailed | Reason::RepositoryUnreachable, ..) if !report.errors.is_empty() => {
+            format!("{summary}: {}", report.errors.join("; "))
+        }
+        (Reason::Updating, Some(phase), _) => format!("{summary}: {phase}"),
+        (_, None, Some(deferred))
+            if *reason == Reason::RetryLater || reason.to_string() == deferred.reason =>
+        {
+            format!(
+                "{summary}: {}; next attempt on {}",
+                deferred.message,
+                time_format::local_and_utc_short(deferred.until, now.time_zone())
+            )
+        }
+        _ => summary,
+    }
+}
+
+fn describe_reason(reason: &Reason) -> String {
+    match reason {
+        Reason::InvalidSpec => "the UpdateManager spec is invalid".into(),
+        Reason::Broken => "the node stays cordoned until it recovers from its update".into(),
+        Reason::Other(word) => word.clone(),
+        plain => {
+            let mut meaning = plain.meaning().to_owned();
+            meaning
+                .get_mut(..1)
+                .into_iter()
+                .for_each(str::make_ascii_lowercase);
+            meaning
+        }
+    }
+}
+
+/// Describes a status condition whose status is not `True`. Returns `None` for all other
+/// conditions, and for unknown condition types.
+fn unmet_condition(condition: &ConditionEntry) -> Option<String> {
+    // A suspension is already reported from the spec.
+    if condition.reason.as_deref() == Some(Reason::ClusterSuspended.as_str()) {
+        return None;
+    }
+    let summary = match (condition.kind.as_deref()?, condition.status.as_deref()?) {
+        (_, "True") => return None,
+        (SPEC_VALID, _) => "Invalid UpdateManager",
+        (updates::api::AGENTS_REPORTING, _) => "The status may be outdated",
+        (updates::api::UPDATES_ALLOWED, _) => "Updates are blocked",
+        (updates::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
+        (updates::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
+        // For a third-party condition, it is unknown whether `False` indicates a problem.
+        _ => return None,
+    };
+    Some(format!(
+        "{summary}: {}",
+        condition
+            .message
+            .as_deref()
+            .unwrap_or("no details available")
+    ))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,333 @@
+use serde_json::json;
+
+use super::super::reports::{Deferral, read_reports};
+use super::*;
+
+fn now() -> Zoned {
+    "2026-11-21T14:00:00+01:00[Europe/Berlin]".parse().unwrap()
+}
+
+fn node(id: &str, patches: &Value, packages: &Value) -> Value {
+    json!({ "id": id, "kernel": "6.1.0-40-amd64", "stageName": "slow", "readyKernel": patches, "rpmPackages": packages })
+}
+
+fn report(minutes: i64, errors: &[&str]) -> NodeReport {
+    let at = now().timestamp() - jiff::SignedDuration::from_mins(minutes);
+    NodeReport {
+        at,
+        errors: errors.iter().map(|e| (*e).to_owned()).collect(),
+        last_attempt_at: None,
+        missing_fixes: Vec::new(),
+        outdated_services: Vec::new(),
+        reboot_unknown: None,
+        reboot_blocker: None,
+        phase: None,
+        deferral: None,
+    }
+}
+
+#[test]
+fn describes_every_reason() {
+    let up_to_date = json!({ "status": "UpToDate" });
+    let unsupported = json!({ "status": "UpToDate", "reason": "NotSupported" });
+    let due =
+        json!({ "status": "Pending", "reason": "WindowClosed", "numberOfPackagesToUpdate": 3 });
+    let suspended = |reason: &str| json!({ "status": "Suspended", "reason": reason });
+    let unknown = |reason: &str| json!({ "status": "Unknown", "reason": reason });
+    let nodes = [
+        node("n1", &up_to_date, &up_to_date),
+        node("n2", &unsupported, &due),
+        node(
+            "n3",
+            &suspended("ManuallySuspended"),
+            &suspended("ManuallySuspended"),
+        ),
+        node(
+            "n4",
+            &suspended("StorageNode"),
+            &json!({ "status": "Suspended", "reason": "StorageNode", "numberOfPackagesToUpdate": 12 }),
+        ),
+        node("n5", &up_to_date, &unknown("CheckFailed")),
+        node(
+            "n6",
+            &unknown("AgentNotReporting"),
+            &unknown("AgentNotReporting"),
+        ),
+        json!({ "id": "n7", "readyKernel": { "status": "Unknown", "reason": "NotReported" }, "rpmPackages": unknown("NotReported") }),
+        node(
+            "n8",
+            &json!({ "status": "Installing" }),
+            &json!({ "status": "Held", "reason": "WaitsForItsTurn" }),
+        ),
+        json!({ "id": "n9", "stageName": "weekly", "rpmPackages": 7 }),
+        node("n10", &suspended("InvalidStage"), &suspended("InvalidSpec")),
+        node(
+            "n11",
+            &up_to_date,
+            &json!({ "status": "UpToDate", "numberOfPackagesToUpdate": 1 }),
+        ),
+    ];
+    let manager = json!({
+        "spec": { "maintenanceWindows": [
+            { "schedule": "0 1 * * 1-5", "duration": "1h30m" }, { "schedule": "0 22 * * 0", "duration": "1h" }, { "schedule": "@daily" },
+        ] },
+        "status": { "nodes": nodes, "conditions": [
+            { "type": "SpecValid", "status": "False", "message": "@daily: is not a schedule" },
+            { "type": "AgentsReporting", "status": "False", "message": "no report from n6, n7" },
+            { "type": "Degraded", "status": "False" },
+        ] },
+    });
+    let reports = [
+        ("n1", report(0, &[])),
+        ("n2", report(12, &[])),
+        ("n5", report(130, &["dnf: no route to host"])),
+        ("n6", report(4000, &[])),
+    ];
+    let reports = reports
+        .map(|(name, report)| (name.to_owned(), report))
+        .into();
+    insta::assert_snapshot!(format_status(&manager, &reports, &now()), @r#"
+    NODE   STAGE    KERNEL           LIVE PATCHES    PACKAGES                  LAST REPORT   NEXT WINDOW                       REASON
+    n1     slow     6.1.0-40-amd64   up to date      up to date                now           Sun 11-22 23:00 CET (22:00 UTC)   -
+    n2     slow     6.1.0-40-amd64   not supported   pending, 3 available      12 min ago    Sun 11-22 23:00 CET (22:00 UTC)   no maintenance window is open
+    n3     slow     6.1.0-40-amd64   suspended       suspended                 -             -                                 the node has the label maintenance.virtuozzo.io/suspend
+    n4     slow     6.1.0-40-amd64   suspended       suspended, 12 available   -             -                                 updates are suspended on storage nodes
+    n5     slow     6.1.0-40-amd64   up to date      unknown                   2 h ago       Sun 11-22 23:00 CET (22:00 UTC)   the check for updates failed: dnf: no route to host
+    n6     slow     6.1.0-40-amd64   unknown         unknown                   2 d ago       Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported for more than 25 hours
+    n7     -        -                unknown         unknown                   -             Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported yet
+    n8     slow     6.1.0-40-amd64   Installing      Held                      -             Sun 11-22 23:00 CET (22:00 UTC)   WaitsForItsTurn
+    n9     weekly   -                -               -                         -             Sun 11-22 23:00 CET (22:00 UTC)   -
+    n10    slow     6.1.0-40-amd64   suspended       suspended                 -             -                                 the UpdateManager spec is invalid; the node's stage label is not fast, slow, stable or auto
+    n11    slow     6.1.0-40-amd64   up to date      up to date, 1 available   -             Sun 11-22 23:00 CET (22:00 UTC)   -
+
+    No maintenance window is open.
+    The next maintenance window opens on Sun 2026-11-22 23:00 CET (Sun 2026-11-22 22:00 UTC).
+    Invalid maintenance window: {"schedule":"@daily"}
+    Invalid UpdateManager: @daily: is not a schedule
+    The status may be outdated: no report from n6, n7
+    "#);
+}
+
+#[test]
+fn shows_queue_positions_phases_and_retry_times() {
+    let due = |id: &str, reason: &str| {
+        node(
+            id,
+            &json!({ "status": "UpToDate" }),
+            &json!({ "status": "Pending", "reason": reason }),
+        )
+    };
+    let nodes = [
+        due("n1", "Queued"),
+        due("n2", "Queued"),
+        due("n3", "Updating"),
+        due("n4", "RetryLater"),
+        due("n5", "PodDisruptionBudget"),
+        due("n6", "WindowClosed"),
+        due("n7", "Broken"),
+    ];
+    let deferral = |reason: &str, message: &str| {
+        let until = "2026-11-21T18:00:00Z".parse().unwrap();
+        Some(Deferral {
+            reason: reason.into(),
+            message: message.into(),
+            until,
+        })
+    };
+    let all = [
+        (
+            "n1",
+            NodeReport {
+                last_attempt_at: Some(now().timestamp()),
+                ..report(1, &[])
+            },
+        ),
+        ("n2", report(1, &[])),
+        (
+            "n3",
+            NodeReport {
+                phase: Some("Draining".into()),
+                deferral: deferral("Crashed", "the time before"),
+                ..report(1, &[])
+            },
+        ),
+        (
+            "n4",
+            NodeReport {
+                deferral: deferral("InstallFailed", "postinst of bash"),
+                ..report(1, &[])
+            },
+        ),
+        (
+            "n5",
+            NodeReport {
+                deferral: deferral(
+                    "PodDisruptionBudget",
+                    "PodDisruptionBudget default/kept: pod web",
+                ),
+                ..report(1, &[])
+            },
+        ),
+        (
+            "n6",
+            NodeReport {
+                deferral: deferral("Crashed", "it did"),
+                ..report(1, &[])
+            },
+        ),
+        (
+            "n7",
+            NodeReport {
+                phase: Some("Broken".into()),
+                ..report(1, &[])
+            },
+        ),
+    ];
+    let reports = all.map(|(name, report)| (name.to_owned(), report)).into();
+    let shown = format_status(&json!({ "status": { "nodes": nodes } }), &reports, &now());
+    let reasons: Vec<_> = shown
+        .lines()
+        .filter(|line| line.starts_with('n'))
+        .filter_map(|line| line.split("any time   ").nth(1))
+        .collect();
+    insta::assert_snapshot!(reasons.join("\n"), @"
+    the node is queued behind other nodes (position 2)
+    the node is queued behind other nodes (position 1)
+    an update is in progress: Draining
+    the last update failed and will be retried: postinst of bash; next attempt on Sat 11-21 19:00 CET (18:00 UTC)
+    a pod disruption budget blocks the drain: PodDisruptionBudget default/kept: pod web; next attempt on Sat 11-21 19:00 CET (18:00 UTC)
+    no maintenance window is open
+    the node stays cordoned until it recovers from its update
+    ");
+}
+
+#[test]
+fn shows_the_cluster_wide_status() {
+    let render = |spec: Value| format_status(&json!({ "spec": spec }), &Reports::new(), &now());
+    insta::assert_snapshot!(render(json!({})), @"
+    The operator has not reported any node status yet.
+
+    No maintenance windows are configured. Updates can start at any time.
+    ");
+    insta::assert_snapshot!(render(json!({ "suspend": true, "maintenanceWindows": [{ "schedule": "30 13 * * *", "duration": "1h", "timeZone": "Europe/Berlin" }] })), @"
+    The operator has not reported any node status yet.
+
+    Updates are suspended for the cluster. Run `smartup updates resume` to resume updates.
+    A maintenance window is open until Sat 2026-11-21 14:30 CET (Sat 2026-11-21 13:30 UTC).
+    The next maintenance window opens on Sun 2026-11-22 13:30 CET (Sun 2026-11-22 12:30 UTC).
+    ");
+}
+
+#[test]
+fn describes_the_obstacle_to_a_requested_update() {
+    let items = |status: &str, reason: Option<&str>| json!({ "status": status, "reason": reason });
+    let up_to_date = items("UpToDate", None);
+    let due = |reason| items("Pending", Some(reason));
+    let nodes = [
+        node("due", &up_to_date, &items("Pending", None)),
+        node("closed", &up_to_date, &due("WindowClosed")),
+        node("failed", &up_to_date, &due("RetryLater")),
+        node(
+            "current",
+            &items("UpToDate", Some("NotSupported")),
+            &up_to_date,
+        ),
+        node(
+            "held",
+            &items("Suspended", Some("ManuallySuspended")),
+            &items("Suspended", Some("ManuallySuspended")),
+        ),
+        node("alerts", &due("AlertsFiring"), &up_to_date),
+    ];
+    let obstacle = |spec: Value, id: &str| {
+        current_obstacle(&json!({ "spec": spec, "status": { "nodes": nodes } }), id)
+            .unwrap_or_else(|| "-".into())
+    };
+    let all = [
+        "due", "closed", "failed", "current", "held", "alerts", "new",
+    ]
+    .map(|id| format!("{id}: {}", obstacle(json!({}), id)));
+    insta::assert_snapshot!(all.join("\n"), @"
+    due: -
+    closed: -
+    failed: -
+    current: the node has no updates that are ready to install
+    held: the node has the label maintenance.virtuozzo.io/suspend
+    alerts: blocking alerts are firing, or Prometheus is unreachable
+    new: -
+    ");
+    assert_eq!(
+        obstacle(json!({ "suspend": true }), "due"),
+        describe_reason(&Reason::ClusterSuspended)
+    );
+}
+
+#[test]
+fn groups_hosts_with_the_same_problem() {
+    let outdated = |services: &[&str], reboot_unknown: Option<&str>| NodeReport {
+        outdated_services: services.iter().map(|s| (*s).to_owned()).collect(),
+        reboot_unknown: reboot_unknown.map(str::to_owned),
+        ..report(1, &[])
+    };
+    let reports = [
+        ("a", outdated(&["auditd.service", "cron.service"], None)),
+        (
+            "b",
+            outdated(&[], Some("the host has no kernel of its own")),
+        ),
+        ("c", outdated(&["auditd.service", "cron.service"], None)),
+        ("d", outdated(&[], None)),
+    ];
+    let reports = reports
+        .map(|(name, report)| (name.to_owned(), report))
+        .into();
+    insta::assert_snapshot!(describe_host_needs(&reports).join("\n"), @"
+    On b: cannot determine whether a reboot is required: the host has no kernel of its own
+    On a, c: restart the services that still use outdated files, or reboot: auditd.service, cron.service
+    ");
+}
+
+#[test]
+fn reboot_blocker_is_read_from_the_status_and_shown() {
+    let reboot = json!({ "needed": "yes", "blockedBy": "kernel 6.2 has no initrd" });
+    let status = json!({ "reportedAt": "2026-11-21T10:00:00Z", "reboot": reboot });
+    let update = json!({ "metadata": { "name": "a" }, "status": status });
+    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+    assert_eq!(
+        describe_host_needs(&reports),
+        ["On a: reboots are blocked: kernel 6.2 has no initrd"]
+    );
+}
+
+#[test]
+fn download_is_no_obstacle_to_a_requested_update() {
+    let packages = json!({ "status": "Pending", "reason": "Downloading" });
+    let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
+    let manager = json!({ "status": { "nodes": nodes } });
+    assert_eq!(current_obstacle(&manager, "a"), None);
+}
+
+#[test]
+fn lists_missing_security_fixes_with_their_nodes() {
+    let report_missing = |fixes: &[(&str, &[&str])]| {
+        let fixes = fixes.iter().map(|(build, names)| MissingFix {
+            build: (*build).to_owned(),
+            names: names.iter().map(|n| (*n).to_owned()).collect(),
+        });
+        NodeReport {
+            missing_fixes: fixes.collect(),
+            ..report(1, &[])
+        }
+    };
+    let bash: (&str, &[&str]) = ("bash-5.2-2.x86_64", &["CVE-2026-1", "CVE-2026-2"]);
+    let mut reports: Reports = ["a", "b", "c", "d", "e", "f"]
+        .map(|name| (name.to_owned(), report_missing(&[bash])))
+        .into();
+    reports.insert("g".into(), report_missing(&[("curl=8.5.0-3", &[])]));
+    insta::assert_snapshot!(missing_fixes_table(&reports).unwrap(), @"
+    MISSING SECURITY FIX   ADVISORIES               NODES
+    bash-5.2-2.x86_64      CVE-2026-1, CVE-2026-2   a, b, c, d, e, f
+    curl=8.5.0-3           -                        g
+    ");
+    assert_eq!(missing_fixes_table(&Reports::new()), None);
+}

@@ -1,0 +1,113 @@
+//! Detects files that changed after smartup wrote them.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::Serialize;
+
+use crate::fs::checksum::sha256_hex;
+use crate::{Journal, Result, UndoRecord, fs::install, read_optional};
+
+/// The state of a file compared with the content that smartup last wrote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FileDrift {
+    /// The file has the content that smartup wrote.
+    Unchanged,
+    /// The file was modified after smartup wrote it.
+    Modified,
+    /// The file was removed after smartup wrote it.
+    Missing,
+}
+
+/// A file that smartup wrote, and whether the file has changed since.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct WrittenFile {
+    /// The path of the file that smartup wrote.
+    pub path: PathBuf,
+    /// The state of the file compared with the content that smartup last wrote: unchanged, modified
+    /// or missing.
+    pub state: FileDrift,
+}
+
+/// Returns all files that smartup wrote on this host, sorted by path. Compares each file with the
+/// content that smartup last wrote.
+///
+/// # Errors
+/// Fails if an existing file cannot be read. An unreadable file that was recorded as
+/// [`UndoRecord::Installed`] is reported as missing instead.
+pub fn written_files(journal: &Journal) -> Result<Vec<WrittenFile>> {
+    let mut last = BTreeMap::new();
+    for entry in journal.entries() {
+        match entry.undo {
+            UndoRecord::File { path, after, .. } if after.is_empty() => last.remove(&path),
+            UndoRecord::File { path, after, .. } => last.insert(path, (after, false)),
+            UndoRecord::Installed { path, after, .. } => last.insert(path, (after, true)),
+            _ => None,
+        };
+    }
+    last.into_iter()
+        .map(|(path, (after, large))| {
+            let current = if large {
+                install::hash(&path).ok()
+            } else {
+                read_optional(&path)?.map(|f| sha256_hex(&f.content))
+            };
+            let state = match current {
+                None => FileDrift::Missing,
+                Some(current) if current == after => FileDrift::Unchanged,
+                Some(_) => FileDrift::Modified,
+            };
+            Ok(WrittenFile { path, state })
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compares_files_with_the_last_written_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let journal = Journal::open(dir.path().join("j/journal.jsonl")).unwrap();
+        let path = |name: &str| dir.path().join(name);
+        for (name, after) in [
+            ("a", "one"),
+            ("a", "two"),
+            ("b", "b"),
+            ("c", "c"),
+            ("d", "d"),
+        ] {
+            journal
+                .record(UndoRecord::File {
+                    path: path(name),
+                    before: None,
+                    after: sha256_hex(after.as_bytes()),
+                })
+                .unwrap();
+        }
+        journal
+            .record(UndoRecord::File {
+                path: path("d"),
+                before: None,
+                after: String::new(),
+            })
+            .unwrap();
+        std::fs::write(path("a"), "two").unwrap();
+        std::fs::write(path("b"), "edited").unwrap();
+        let state: Vec<_> = written_files(&journal)
+            .unwrap()
+            .into_iter()
+            .map(|f| f.state)
+            .collect();
+        assert_eq!(
+            state,
+            [
+                FileDrift::Unchanged,
+                FileDrift::Modified,
+                FileDrift::Missing
+            ]
+        );
+    }
+}

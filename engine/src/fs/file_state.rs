@@ -1,0 +1,32 @@
+//! A snapshot of a file, in the form that the journal stores.
+
+use serde::{Deserialize, Serialize};
+
+/// A snapshot of the content, mode and owner of a file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileState {
+    /// The content of the file. The journal stores the content as base64.
+    #[serde(with = "base64_bytes")]
+    pub content: Vec<u8>,
+    /// The permission bits of the file.
+    pub mode: u32,
+    /// The user ID of the file's owner.
+    pub uid: u32,
+    /// The group ID of the file.
+    pub gid: u32,
+}
+
+mod base64_bytes {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(bytes: &[u8], s: S) -> Result<S::Ok, S::Error> {
+        s.serialize_str(&STANDARD.encode(bytes))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Vec<u8>, D::Error> {
+        let text = String::deserialize(d)?;
+        STANDARD.decode(text).map_err(serde::de::Error::custom)
+    }
+}

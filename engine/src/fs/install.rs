@@ -1,0 +1,257 @@
+//! Installs large files, and backs up the original files for `smartup reset`.
+
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest as _, Sha256};
+
+use crate::fs::files::replace_file;
+use crate::{Context as _, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux};
+
+/// Installs a large file atomically, and marks the systemd unit `read_by` for a restart or reload.
+///
+/// The file is copied next to `target`, synced and renamed. Without the sync, a subsequent fsync of
+/// a database would have to flush the file. An existing target that smartup did not install is
+/// backed up until a reset.
+///
+/// # Errors
+/// Fails if the source cannot be read or the target cannot be written. The old target then remains
+/// in place.
+pub async fn install_file(
+    host: &Host,
+    source: &Path,
+    target: &Path,
+    mode: u32,
+    read_by: &str,
+) -> Result<()> {
+    let context = || {
+        format!(
+            "cannot install {} as {}",
+            source.display(),
+            target.display()
+        )
+    };
+    let after = hash(source).context(context())?;
+    let before = match hash(target) {
+        Ok(sum) => Some(sum),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
+        Err(e) => return Err(e).context(context()),
+    };
+    let (backup, is_managed) = original_backup(&host.journal.entries(), target, before);
+    host.journal.record(UndoRecord::Installed {
+        path: target.to_owned(),
+        original: backup.clone(),
+        after,
+    })?;
+    if let Some(backup) = backup
+        && !is_managed
+    {
+        back_up_file(target, &backup)?;
+    }
+    mark_changed(read_by)?;
+    copy_atomically(source, target, mode).context(context())?;
+    selinux::restore_context(host.selinux(), target).await
+}
+
+/// Returns the path of a backup file in smartup's rollback directory. A reset removes the
+/// directory.
+pub fn backup_path(name: &str) -> PathBuf {
+    Path::new(Host::STATE).join("rollback").join(name)
+}
+
+/// Returns the path of the existing or future backup that a reset restores to `path`, and whether
+/// smartup installed the current file. `before` is the SHA-256 of the current file, or `None` if
+/// the file does not exist.
+fn original_backup(
+    journal: &[JournalEntry],
+    path: &Path,
+    before: Option<String>,
+) -> (Option<PathBuf>, bool) {
+    let Some(before) = before else {
+        return (None, false);
+    };
+    let recorded = journal.iter().rev().find_map(|e| match &e.undo {
+        UndoRecord::Installed {
+            path: p,
+            original: backup,
+            after,
+        } if p == path && *after == before => Some(backup.clone()),
+        _ => None,
+    });
+    match recorded {
+        Some(backup) => (backup, true),
+        None => (Some(backup_path(&before)), false),
+    }
+}
+
+/// Copies `file` to `backup`, unless the backup already exists.
+///
+/// # Errors
+/// Fails if the file cannot be read or the backup cannot be written.
+pub fn back_up_file(file: &Path, backup: &Path) -> Result<()> {
+    if backup.exists() {
+        return Ok(());
+    }
+    let context = || format!("cannot back up {} to {}", file.display(), backup.display());
+    fs::create_dir_all(backup.parent().unwrap_or(Path::new(Host::STATE))).context(context())?;
+    copy_atomically(
+        file,
+        backup,
+        fs::metadata(file).context(context())?.permissions().mode() & 0o7777,
+    )
+    .context(context())
+}
+
+/// Returns true if two files have identical content. Returns false if either file does not exist.
+///
+/// # Errors
+/// Fails if an existing file cannot be read.
+pub fn same_content(a: &Path, b: &Path) -> Result<bool> {
+    let context = || format!("cannot compare {} with {}", a.display(), b.display());
+    match (
+        file_size(a).context(context())?,
+        file_size(b).context(context())?,
+    ) {
+        (Some(m), Some(n)) if m == n => same_bytes(
+            File::open(a).context(context())?,
+            File::open(b).context(context())?,
+        )
+        .context(context()),
+        _ => Ok(false),
+    }
+}
+
+/// Returns the size of a file in bytes, or `None` if the file does not exist.
+fn file_size(path: &Path) -> std::io::Result<Option<u64>> {
+    match fs::metadata(path) {
+        Ok(m) => Ok(Some(m.len())),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(e),
+    }
+}
+
+/// Returns true if a file has the given size in bytes and the given hexadecimal SHA-256. Compares
+/// the size first to avoid reading the file.
+///
+/// # Errors
+/// Fails if the file exists but cannot be read.
+pub fn has_content(path: &Path, sha256: &str, size: u64) -> Result<bool> {
+    let context = || format!("cannot read {}", path.display());
+    match fs::metadata(path) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(e) => Err(e).context(context()),
+        Ok(meta) if meta.len() != size => Ok(false),
+        Ok(_) => Ok(hash(path).context(context())? == sha256),
+    }
+}
+
+fn same_bytes(mut a: File, mut b: File) -> std::io::Result<bool> {
+    let (mut left, mut right) = (vec![0; 1 << 18], vec![0; 1 << 18]);
+    loop {
+        let n = fill_buffer(&mut a, &mut left)?;
+        if n != fill_buffer(&mut b, &mut right)? || left[..n] != right[..n] {
+            return Ok(false);
+        }
+        if n == 0 {
+            return Ok(true);
+        }
+    }
+}
+
+fn fill_buffer(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
+    let mut n = 0;
+    while n < buffer.len() {
+        match file.read(&mut buffer[n..])? {
+            0 => break,
+            more => n += more,
+        }
+    }
+    Ok(n)
+}
+
+/// Returns the hexadecimal SHA-256 of a file, without loading the entire file into memory.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn hash(path: &Path) -> std::io::Result<String> {
+    let mut file = File::open(path)?;
+    let mut sum = Sha256::new();
+    let mut buffer = vec![0; 1 << 18];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(crate::encode_hex(&sum.finalize())),
+            n => sum.update(&buffer[..n]),
+        }
+    }
+}
+
+/// Copies a file atomically.
+pub(crate) fn copy_atomically(source: &Path, target: &Path, mode: u32) -> std::io::Result<()> {
+    replace_file(target, mode, |file| {
+        std::io::copy(&mut File::open(source)?, file).map(drop)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selects_the_backup_of_the_original_file() {
+        let path = Path::new("/usr/local/bin/k3s");
+        let installed = |backup: Option<PathBuf>, after: &str| JournalEntry {
+            time: jiff::Timestamp::UNIX_EPOCH,
+            undo: UndoRecord::Installed {
+                path: path.to_owned(),
+                original: backup,
+                after: after.into(),
+            },
+        };
+        let backup_for = |journal: &[JournalEntry], before: &str| {
+            original_backup(journal, path, Some(before.into()))
+        };
+        assert_eq!(original_backup(&[], path, None), (None, false));
+        assert_eq!(
+            backup_for(&[], "theirs"),
+            (Some(backup_path("theirs")), false)
+        );
+        let overwritten = [installed(Some(backup_path("theirs")), "one")];
+        assert_eq!(
+            backup_for(&overwritten, "one"),
+            (Some(backup_path("theirs")), true)
+        );
+        let fresh_install = [installed(None, "one"), installed(None, "two")];
+        assert_eq!(backup_for(&fresh_install, "two"), (None, true));
+        assert_eq!(
+            backup_for(&fresh_install, "content that a user wrote later"),
+            (Some(backup_path("content that a user wrote later")), false)
+        );
+        assert_eq!(
+            original_backup(&overwritten, Path::new("/other"), Some("one".into())),
+            (Some(backup_path("one")), false)
+        );
+    }
+
+    #[test]
+    fn compares_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (a, b) = (dir.path().join("a"), dir.path().join("b"));
+        fs::write(&a, vec![7; 600_000]).unwrap();
+        assert!(!same_content(&a, &b).unwrap());
+        copy_atomically(&a, &b, 0o755).unwrap();
+        assert!(same_content(&a, &b).unwrap());
+        let sum = hash(&a).unwrap();
+        assert!(has_content(&b, &sum, 600_000).unwrap());
+        assert!(
+            !has_content(&b, &sum, 600_001).unwrap()
+                && !has_content(&dir.path().join("c"), &sum, 600_000).unwrap()
+        );
+        let mut other = vec![7; 600_000];
+        other[599_999] = 8;
+        fs::write(&b, other).unwrap();
+        assert!(!same_content(&a, &b).unwrap());
+        assert!(!has_content(&b, &sum, 600_000).unwrap());
+    }
+}

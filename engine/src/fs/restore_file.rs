@@ -1,0 +1,145 @@
+//! The step that restores a file to its state before smartup wrote the file.
+
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+
+use crate::fs::checksum::sha256_hex;
+use crate::history::undo::restore_file_state;
+use crate::{
+    FileState, Host, JournalEntry, Result, Step, StepState, UndoRecord, mark_changed, read_optional,
+};
+
+/// A step that restores the original state of a file that smartup no longer manages. The step does
+/// not change a file that was edited after smartup wrote it.
+pub struct RestoreFileStep {
+    /// The path of the file to restore to its original state.
+    pub path: PathBuf,
+    /// The systemd unit to restart or reload when the file changes.
+    pub read_by: String,
+}
+
+#[async_trait(?Send)]
+impl Step for RestoreFileStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.read_by)
+    }
+
+    fn name(&self) -> String {
+        format!("file {}", self.path.display())
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let current = read_optional(&self.path)?;
+        let path = self.path.display();
+        Ok(
+            match original_state(&host.journal.entries(), &self.path, current.clone()) {
+                before if before == current => StepState::InSync,
+                None => StepState::drifted(format!("remove {path}")),
+                Some(_) => StepState::drifted(format!("restore the original {path}")),
+            },
+        )
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        let current = read_optional(&self.path)?;
+        let before = original_state(&host.journal.entries(), &self.path, current.clone());
+        let after = before
+            .as_ref()
+            .map_or_else(String::new, |f| sha256_hex(&f.content));
+        host.journal.record(UndoRecord::File {
+            path: self.path.clone(),
+            before: current,
+            after,
+        })?;
+        mark_changed(&self.read_by)?;
+        restore_file_state(host, &self.path, before.as_ref()).await
+    }
+}
+
+/// Returns the state of a file before smartup first wrote the file. Walks the journal backwards
+/// from `current`, and reverts only the entries whose checksum matches. `None` means that the file
+/// does not exist.
+fn original_state(
+    journal: &[JournalEntry],
+    path: &Path,
+    current: Option<FileState>,
+) -> Option<FileState> {
+    journal
+        .iter()
+        .rev()
+        .fold(current, |current, entry| match &entry.undo {
+            UndoRecord::File {
+                path: p,
+                before,
+                after,
+            } if p == path
+                && current
+                    .as_ref()
+                    .map_or_else(String::new, |f| sha256_hex(&f.content))
+                    == *after =>
+            {
+                before.clone()
+            }
+            _ => current,
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reverts_only_content_that_smartup_wrote() {
+        let path = Path::new("/etc/rancher/k3s/registries.yaml");
+        let file = |content: &str| {
+            Some(FileState {
+                content: content.into(),
+                mode: 0o600,
+                uid: 0,
+                gid: 0,
+            })
+        };
+        let wrote = |before: Option<FileState>, after: &str| JournalEntry {
+            time: jiff::Timestamp::UNIX_EPOCH,
+            undo: UndoRecord::File {
+                path: path.to_owned(),
+                before,
+                after: if after.is_empty() {
+                    String::new()
+                } else {
+                    sha256_hex(after.as_bytes())
+                },
+            },
+        };
+        let twice = [wrote(None, "one"), wrote(file("one"), "two")];
+        assert_eq!(original_state(&twice, path, file("two")), None);
+        assert_eq!(
+            original_state(&twice, path, file("one")),
+            None,
+            "interrupted before the second write"
+        );
+        assert_eq!(original_state(&twice, path, file("edited")), file("edited"));
+        assert_eq!(original_state(&twice, path, None), None);
+        assert_eq!(
+            original_state(&twice, Path::new("/other"), file("two")),
+            file("two")
+        );
+        let overwritten = [wrote(file("theirs"), "one")];
+        assert_eq!(
+            original_state(&overwritten, path, file("one")),
+            file("theirs")
+        );
+        let reverted = [wrote(None, "one"), wrote(file("one"), "")];
+        assert_eq!(original_state(&reverted, path, None), None);
+        assert_eq!(
+            original_state(&reverted, path, file("one")),
+            None,
+            "interrupted before the removal"
+        );
+        assert_eq!(
+            original_state(&reverted, path, file("theirs, since")),
+            file("theirs, since")
+        );
+    }
+}

@@ -1,0 +1,334 @@
+//! Reverts the changes that the journal records, for `smartup reset`.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::fs::checksum::sha256_hex;
+use crate::fs::files::temporary_path;
+use crate::fs::install::{backup_path, copy_atomically, hash};
+use crate::fs::symlink::undo_symlink;
+use crate::os::kernel::sysctl_path;
+use crate::{
+    Context as _, FileState, Host, JournalEntry, Result, UndoOutcome, UndoRecord, UndoneChange,
+    audit_changes, os::selinux, read_optional, remove_file, run_command, write_atomically,
+};
+
+/// The options of [`undo_all`], which select the host changes that a reset leaves in place.
+#[derive(Debug, Clone)]
+pub struct UndoOptions {
+    /// The installed files ([`UndoRecord::Installed`]) that a reset leaves in place. The backups of
+    /// these files are deleted.
+    pub keep: Vec<PathBuf>,
+    /// If true, a reset removes the packages that smartup installed.
+    pub packages: bool,
+    /// The systemd unit that a reset neither stops nor disables, even if smartup started the unit.
+    /// `None` exempts no unit.
+    pub keep_unit: Option<String>,
+}
+
+impl UndoOptions {
+    /// Returns true if [`Self::keep`] or [`Self::keep_unit`] exempts this record from the undo.
+    pub fn keeps(&self, record: &UndoRecord) -> bool {
+        match record {
+            UndoRecord::Installed { path, .. } => self.keep.contains(path),
+            UndoRecord::Unit { unit, .. } => self.keep_unit.as_ref() == Some(unit),
+            _ => false,
+        }
+    }
+}
+
+/// Reverts all changes in the journal, newest first, and then clears the journal. The callback
+/// `undo_other` reverts the changes of other crates ([`UndoRecord::Other`]). Installed packages are
+/// removed only if [`UndoOptions::packages`] is true. This function is safe to run again after a
+/// crash.
+///
+/// # Errors
+/// Fails if a change cannot be reverted. The journal is then kept.
+pub async fn undo_all<F>(
+    host: &Host,
+    options: UndoOptions,
+    mut undo_other: F,
+) -> Result<Vec<UndoneChange>>
+where
+    F: AsyncFnMut(&Host, &str, &serde_json::Value) -> Result<UndoneChange>,
+{
+    audit_changes();
+    let mut edited = BTreeSet::new();
+    let mut changes = Vec::new();
+    let entries = host.journal.entries();
+    for (n, entry) in entries.iter().enumerate().rev() {
+        let change = match &entry.undo {
+            UndoRecord::File {
+                path,
+                before,
+                after,
+            } => {
+                if edited.contains(path) {
+                    continue;
+                }
+                // Do not recreate a deleted file with the content of an earlier run, not even
+                // temporarily.
+                if before
+                    .as_ref()
+                    .is_some_and(|file| has_written(&entries[..n], path, file))
+                    && read_optional(path)?.is_none()
+                {
+                    continue;
+                }
+                let change = undo_file(host, path, before.as_ref(), after).await?;
+                if change.outcome == UndoOutcome::Kept {
+                    edited.insert(path.clone());
+                }
+                change
+            }
+            UndoRecord::Installed { path, .. } if options.keeps(&entry.undo) => {
+                // Each upgrade adds a record, but the file is reported only once.
+                if !edited.insert(path.clone()) {
+                    continue;
+                }
+                remove_file(&temporary_path(path))?;
+                UndoneChange::left_in_place(format!("file {} (still in use)", path.display()))
+            }
+            UndoRecord::Installed { path, original, .. } => {
+                undo_installed(host, path, original.as_deref(), |sum| {
+                    has_installed(&entries, path, sum)
+                })
+                .await?
+            }
+            UndoRecord::Symlink { path, target } => undo_symlink(path, target)?,
+            UndoRecord::Directory { path } => undo_directory(path)?,
+            UndoRecord::Unit { .. } if options.keeps(&entry.undo) => continue,
+            UndoRecord::Unit {
+                unit,
+                enabled,
+                active,
+            } => undo_unit(host, unit, *enabled, *active).await?,
+            UndoRecord::Sysctl { key, before } => undo_sysctl(key, before)?,
+            UndoRecord::Module { module } => undo_module(module).await?,
+            UndoRecord::Package { package } if options.packages => match host.facts.manager {
+                Some(manager) => {
+                    manager.remove_package(package).await?;
+                    UndoneChange::reverted(format!("package {package} removed"))
+                }
+                None => UndoneChange::left_in_place(format!(
+                    "package {package} (no supported package manager found)"
+                )),
+            },
+            UndoRecord::Package { package } => UndoneChange::left_in_place(format!(
+                "package {package} (use --packages to remove packages)"
+            )),
+            UndoRecord::Other { component, data } => undo_other(host, component, data).await?,
+        };
+        changes.push(change);
+    }
+    host.systemd.daemon_reload().await?;
+    remove_file(&Path::new(Host::STATE).join(Host::DOWNLOAD))?;
+    for directory in [backup_path(""), Path::new(Host::STATE).join(Host::UPDATES)] {
+        if directory.exists() {
+            fs::remove_dir_all(&directory)
+                .context(format!("cannot remove {}", directory.display()))?;
+        }
+    }
+    host.journal.clear()?;
+    Ok(changes)
+}
+
+/// Returns true if smartup installed a file with this checksum at the path.
+fn has_installed(entries: &[JournalEntry], path: &Path, sum: &str) -> bool {
+    entries.iter().any(|e| match &e.undo {
+        UndoRecord::Installed { path: p, after, .. } => p == path && after == sum,
+        _ => false,
+    })
+}
+
+/// Returns true if smartup wrote this content to the file.
+fn has_written(entries: &[JournalEntry], path: &Path, file: &FileState) -> bool {
+    let sum = sha256_hex(&file.content);
+    entries.iter().any(|e| match &e.undo {
+        UndoRecord::File { path: p, after, .. } => p == path && *after == sum,
+        _ => false,
+    })
+}
+
+async fn undo_file(
+    host: &Host,
+    path: &Path,
+    before: Option<&FileState>,
+    after: &str,
+) -> Result<UndoneChange> {
+    let display_path = path.display();
+    remove_file(&temporary_path(path))?;
+    let current = read_optional(path)?;
+    if current.as_ref() == before {
+        return Ok(UndoneChange::already_gone(format!("file {display_path}")));
+    }
+    if current
+        .as_ref()
+        .is_some_and(|f| sha256_hex(&f.content) != after)
+    {
+        return Ok(UndoneChange::left_in_place(format!(
+            "file {display_path} (modified after smartup wrote it)"
+        )));
+    }
+    restore_file_state(host, path, before).await?;
+    Ok(UndoneChange::reverted(format!(
+        "file {display_path} {}",
+        if before.is_none() {
+            "removed"
+        } else {
+            "restored"
+        }
+    )))
+}
+
+/// Restores the content, mode and owner of a file from `before`. Removes the file if `before` is
+/// `None`.
+pub(crate) async fn restore_file_state(
+    host: &Host,
+    path: &Path,
+    before: Option<&FileState>,
+) -> Result<()> {
+    let Some(f) = before else {
+        return remove_file(path);
+    };
+    write_atomically(path, &f.content, f.mode)?;
+    chown(path, Some(f.uid), Some(f.gid))
+        .context(format!("cannot restore the owner of {}", path.display()))?;
+    selinux::restore_context(host.selinux(), path).await
+}
+
+/// Removes an installed file, or restores the original file from `backup`. `is_ours` returns true
+/// if smartup installed a file with the given SHA-256 checksum at `path`.
+async fn undo_installed(
+    host: &Host,
+    path: &Path,
+    backup: Option<&Path>,
+    is_ours: impl Fn(&str) -> bool,
+) -> Result<UndoneChange> {
+    let display_path = path.display();
+    remove_file(&temporary_path(path))?;
+    match hash(path) {
+        Ok(current) if is_ours(&current) => {}
+        Ok(_) if backup.is_none_or(|k| !k.exists()) => {
+            return Ok(UndoneChange::left_in_place(format!(
+                "file {display_path} (replaced after smartup installed it)"
+            )));
+        }
+        Ok(_) => return Ok(UndoneChange::already_gone(format!("file {display_path}"))),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            return Ok(UndoneChange::already_gone(format!("file {display_path}")));
+        }
+        Err(e) => return Err(e).context(format!("cannot read {display_path}")),
+    }
+    let Some(backup) = backup else {
+        remove_file(path)?;
+        return Ok(UndoneChange::reverted(format!(
+            "file {display_path} removed"
+        )));
+    };
+    let mode = fs::metadata(backup)
+        .context(format!("cannot read {}", backup.display()))?
+        .permissions()
+        .mode();
+    copy_atomically(backup, path, mode & 0o7777)
+        .context(format!("cannot restore {display_path}"))?;
+    selinux::restore_context(host.selinux(), path).await?;
+    Ok(UndoneChange::reverted(format!(
+        "file {display_path} restored"
+    )))
+}
+
+fn undo_directory(path: &PathBuf) -> Result<UndoneChange> {
+    let display_path = path.display();
+    match fs::remove_dir(path) {
+        Ok(()) => Ok(UndoneChange::reverted(format!(
+            "directory {display_path} removed"
+        ))),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(UndoneChange::already_gone(
+            format!("directory {display_path}"),
+        )),
+        Err(e) if e.kind() == std::io::ErrorKind::DirectoryNotEmpty => Ok(
+            UndoneChange::left_in_place(format!("directory {display_path} (not empty)")),
+        ),
+        Err(e) => Err(e).context(format!("cannot remove directory {display_path}")),
+    }
+}
+
+async fn undo_unit(host: &Host, unit: &str, enabled: bool, active: bool) -> Result<UndoneChange> {
+    let state = host.systemd.unit_state(unit).await?;
+    if !state.exists() {
+        return Ok(UndoneChange::already_gone(format!("unit {unit}")));
+    }
+    let mut actions = Vec::new();
+    if state.is_enabled() && !enabled && state.file != "static" {
+        host.systemd.disable_unit(unit).await?;
+        actions.push("disabled");
+    }
+    if state.active != "inactive" && !active {
+        host.report_waiting("undo", format!("{unit} to stop"));
+        host.systemd.stop_unit(unit).await?;
+        actions.push("stopped");
+    }
+    Ok(if actions.is_empty() {
+        UndoneChange::already_gone(format!("unit {unit}"))
+    } else {
+        UndoneChange::reverted(format!("unit {unit} {}", actions.join(" and ")))
+    })
+}
+
+fn undo_sysctl(key: &str, before: &str) -> Result<UndoneChange> {
+    let path = sysctl_path(key);
+    // The key disappears with its kernel module. An empty value means that the key did not exist
+    // before the module was loaded.
+    if before.is_empty() || !path.exists() {
+        return Ok(UndoneChange::already_gone(format!("sysctl {key}")));
+    }
+    fs::write(&path, before).context(format!("cannot restore sysctl {key} to {before}"))?;
+    Ok(UndoneChange::reverted(format!(
+        "sysctl {key} restored to {before}"
+    )))
+}
+
+/// Unloads a kernel module. A module that is still in use remains loaded.
+async fn undo_module(module: &str) -> Result<UndoneChange> {
+    let out = run_command("modprobe", &["-r", module], Duration::from_secs(30)).await?;
+    Ok(if out.success() {
+        UndoneChange::reverted(format!("kernel module {module} unloaded"))
+    } else {
+        UndoneChange::left_in_place(format!(
+            "kernel module {module} (remains loaded until the next reboot: {})",
+            out.last_lines(1)
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distinguishes_original_content_from_written_content() {
+        let file = |text: &str| FileState {
+            content: text.into(),
+            mode: 0o600,
+            uid: 0,
+            gid: 0,
+        };
+        let path = Path::new("/etc/x");
+        let written = |before: &str, after: &str| JournalEntry {
+            time: jiff::Timestamp::UNIX_EPOCH,
+            undo: UndoRecord::File {
+                path: path.into(),
+                before: Some(file(before)),
+                after: sha256_hex(after.as_bytes()),
+            },
+        };
+        let entries = [written("found", "first"), written("first", "second")];
+        assert!(has_written(&entries, path, &file("first")));
+        assert!(!has_written(&entries, path, &file("found")));
+        assert!(!has_written(&entries, Path::new("/etc/y"), &file("first")));
+    }
+}

@@ -1,0 +1,164 @@
+//! The listening sockets of this host, from the tables in `/proc/net` (proc(5)).
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::PortProtocol;
+
+use crate::directory_entries;
+
+/// The code of the socket state `TCP_LISTEN` in the tables in `/proc/net`.
+const LISTENING: &str = "0A";
+/// The code of the socket state `TCP_CLOSE`, which `/proc/net` reports for a UDP socket without a
+/// peer.
+const UNCONNECTED: &str = "07";
+
+/// A listening TCP socket, or an unconnected UDP socket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listener {
+    /// The local address of the listening socket. The unspecified address stands for all addresses
+    /// of the host.
+    pub address: IpAddr,
+    /// The local port of the listening socket.
+    pub port: u16,
+    /// The transport protocol of the listening socket: TCP or UDP.
+    pub protocol: PortProtocol,
+    inode: u64,
+}
+
+impl Listener {
+    /// Returns the process that owns the socket, for example `sshd (pid 7)`. Returns `an unknown
+    /// process` for a socket of the kernel, or if the owner is not visible.
+    ///
+    /// This function scans the open files of all processes, so filter the listeners first.
+    pub fn process_name(&self) -> String {
+        socket_owner(self.inode).unwrap_or_else(|| "an unknown process".to_owned())
+    }
+}
+
+/// Returns the listening TCP and UDP sockets of this host, sorted by port, protocol and address.
+/// Sockets that share all three are listed once. Skips a `/proc/net` table that cannot be read, for
+/// example if IPv6 is disabled.
+pub fn listeners() -> Vec<Listener> {
+    let tables = [
+        ("/proc/net/tcp", PortProtocol::Tcp),
+        ("/proc/net/tcp6", PortProtocol::Tcp),
+        ("/proc/net/udp", PortProtocol::Udp),
+        ("/proc/net/udp6", PortProtocol::Udp),
+    ];
+    let mut found: Vec<Listener> = tables
+        .into_iter()
+        .flat_map(|(path, protocol)| {
+            parse_listeners(&fs::read_to_string(path).unwrap_or_default(), protocol)
+        })
+        .collect();
+    found.sort_by_key(|socket| (socket.port, socket.protocol, socket.address));
+    found.dedup_by_key(|socket| (socket.port, socket.protocol, socket.address));
+    found
+}
+
+pub(crate) fn parse_listeners(table: &str, protocol: PortProtocol) -> Vec<Listener> {
+    let state = match protocol {
+        PortProtocol::Tcp => LISTENING,
+        PortProtocol::Udp => UNCONNECTED,
+    };
+    table
+        .lines()
+        .filter_map(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            if *fields.get(3)? != state {
+                return None;
+            }
+            let (address, port) = fields.get(1)?.split_once(':')?;
+            Some(Listener {
+                address: parse_address(address)?,
+                port: u16::from_str_radix(port, 16).ok()?,
+                protocol,
+                inode: fields.get(9)?.parse().ok()?,
+            })
+        })
+        .collect()
+}
+
+/// Parses an address from `/proc/net`. The kernel prints an address as 32-bit hexadecimal numbers
+/// in the byte order of the host.
+fn parse_address(digits: &str) -> Option<IpAddr> {
+    let mut bytes: Vec<u8> = Vec::new();
+    for start in (0..digits.len()).step_by(8) {
+        let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+    if let Ok(ipv4) = <[u8; 4]>::try_from(bytes.as_slice()) {
+        return Some(IpAddr::from(ipv4));
+    }
+    let ipv6 = <[u8; 16]>::try_from(bytes.as_slice()).ok()?;
+    Some(IpAddr::from(ipv6).to_canonical())
+}
+
+fn socket_owner(inode: u64) -> Option<String> {
+    let socket = format!("socket:[{inode}]");
+    directory_entries(Path::new("/proc")).find_map(|process| {
+        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
+        let path = process.path();
+        let owns = directory_entries(&path.join("fd"))
+            .any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == Path::new(&socket)));
+        owns.then(|| {
+            let name = fs::read_to_string(path.join("comm")).unwrap_or_default();
+            format!("{} (pid {pid})", name.trim())
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, UdpSocket};
+
+    use super::*;
+
+    const TABLE: &str = "\
+        sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode
+        0: 00000000:24E3 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345 1
+        1: 0100007F:0016 0100007F:8000 01 00000000:00000000 00:00000000 00000000 0 0 99 1
+        2: 3500007F:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 7 2";
+
+    #[test]
+    fn parses_listening_and_unconnected_sockets() {
+        let parse = |protocol| -> Vec<String> {
+            let found = parse_listeners(TABLE, protocol).into_iter();
+            found
+                .map(|socket| format!("{}:{} {}", socket.address, socket.port, socket.inode))
+                .collect()
+        };
+        assert_eq!(parse(PortProtocol::Tcp), ["0.0.0.0:9443 12345"]);
+        assert_eq!(parse(PortProtocol::Udp), ["127.0.0.53:53 7"]);
+    }
+
+    #[test]
+    fn parses_ipv6_addresses() {
+        let parse = |digits: &str| parse_address(digits).map(|address| address.to_string());
+        assert_eq!(parse("00000000000000000000000001000000").unwrap(), "::1");
+        let mapped = "0000000000000000FFFF00000100007F";
+        assert_eq!(parse(mapped).unwrap(), "127.0.0.1");
+        assert_eq!(parse("0100007"), None);
+    }
+
+    #[test]
+    fn finds_the_sockets_of_this_process() {
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        for (local, protocol) in [
+            (tcp.local_addr().unwrap(), PortProtocol::Tcp),
+            (udp.local_addr().unwrap(), PortProtocol::Udp),
+        ] {
+            let expected = (local.ip(), local.port(), protocol);
+            let process = listeners()
+                .into_iter()
+                .find(|socket| (socket.address, socket.port, socket.protocol) == expected)
+                .unwrap()
+                .process_name();
+            let pid = format!("pid {}", std::process::id());
+            assert!(process.contains(&pid), "{process}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The general preflight checks of a host, such as the checks of memory, disk space and the clock.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::PreflightCheck;
+use rustix::fs::statvfs;
+
+use crate::{Error, Host, PreflightFinding, os::selinux};
+
+const MIB: u64 = 1024 * 1024;
+
+/// Runs the general preflight checks of the host. `family` is any address of the cluster's IP
+/// family. `node_name` is the name under which k3s registers this host.
+pub fn host_checks(
+    host: &Host,
+    family: IpAddr,
+    node_name: crate::Result<cluster::NodeName>,
+) -> Vec<PreflightFinding> {
+    let facts = &host.facts;
+    let mut found = vec![
+        if facts.root {
+            PreflightFinding::ok(PreflightCheck::Root, "running as root")
+        } else {
+            PreflightFinding::fail(
+                PreflightCheck::Root,
+                &Error::failed("smartup is not running as root").hint("run the command with sudo"),
+            )
+        },
+        if facts.systemd {
+            PreflightFinding::ok(PreflightCheck::Systemd, "the init system is systemd")
+        } else {
+            PreflightFinding::fail(
+                PreflightCheck::Systemd,
+                &Error::failed("the init system is not systemd"),
+            )
+        },
+        match node_name {
+            Ok(name) => {
+                PreflightFinding::ok(PreflightCheck::Hostname, format!("the node name is {name}"))
+            }
+            Err(e) => PreflightFinding::fail(PreflightCheck::Hostname, &e),
+        },
+        if facts.has_default_route(family) {
+            PreflightFinding::ok(PreflightCheck::DefaultRoute, "a default route exists")
+        } else {
+            let hint = "add a route with `ip route add default via GATEWAY` (k3s requires a default \
+                 route even if the gateway is unreachable)";
+            PreflightFinding::fail(
+                PreflightCheck::DefaultRoute,
+                &Error::failed("the host has no default route").hint(hint),
+            )
+        },
+        check_memory(facts.memory),
+        check_memory_cgroup(has_memory_cgroup(Path::new("/sys/fs/cgroup"))),
+    ];
+    found.push(check_disk(Path::new("/var/lib")));
+    found.push(check_clock());
+    found.extend(selinux::check_policy(facts.selinux));
+    found
+}
+
+/// Returns true if the memory controller is available in the cgroup file system at `root`. cgroup
+/// v2 lists its controllers in a file, and cgroup v1 mounts each controller on a directory.
+fn has_memory_cgroup(root: &Path) -> bool {
+    match fs::read_to_string(root.join("cgroup.controllers")) {
+        Ok(controllers) => controllers.split_whitespace().any(|name| name == "memory"),
+        Err(_) => root.join("memory").exists(),
+    }
+}
+
+/// Fails the check if the memory cgroup is disabled, which is the default on Raspberry Pi OS. k3s
+/// does not start without the memory controller.
+fn check_memory_cgroup(is_enabled: bool) -> PreflightFinding {
+    if is_enabled {
+        return PreflightFinding::ok(PreflightCheck::MemoryCgroup, "the memory cgroup is enabled");
+    }
+    let error = Error::failed("k3s requires the memory cgroup, which is disabled").hint(
+        "add `cgroup_enable=memory cgroup_memory=1` to the kernel command line, and reboot. On a \
+         Raspberry Pi, append both parameters to the line in /boot/firmware/cmdline.txt",
+    );
+    PreflightFinding::fail(PreflightCheck::MemoryCgroup, &error)
+}
+
+/// Checks the total memory against the k3s requirements page, which specifies 512 MB for an agent
+/// node and 2 GB for a server. The check fails below 480 MiB and warns below 1900 MiB.
+fn check_memory(bytes: u64) -> PreflightFinding {
+    let mib = bytes / MIB;
+    if mib < 480 {
+        PreflightFinding::fail(
+            PreflightCheck::Memory,
+            &Error::failed(format!(
+                "insufficient memory: the host has {mib} MiB, but k3s requires 512 MiB"
+            )),
+        )
+    } else if mib < 1900 {
+        PreflightFinding::warn(
+            PreflightCheck::Memory,
+            format!("{mib} MiB of memory"),
+            "provide at least 2 GiB of memory on a server and 512 MiB on an agent node",
+        )
+    } else {
+        PreflightFinding::ok(PreflightCheck::Memory, format!("{mib} MiB of memory"))
+    }
+}
+
+fn check_disk(path: &Path) -> PreflightFinding {
+    match statvfs(path) {
+        Err(e) => PreflightFinding::warn(
+            PreflightCheck::Disk,
+            format!(
+                "cannot determine the free disk space in {}: {e}",
+                path.display()
+            ),
+            "check the free disk space with `df -h`",
+        ),
+        Ok(fs) => {
+            let free = fs.f_bavail.saturating_mul(fs.f_frsize) / MIB;
+            if free < 1024 {
+                PreflightFinding::fail(
+                    PreflightCheck::Disk,
+                    &Error::failed(format!(
+                        "insufficient disk space: {free} MiB free in {}, but container images and \
+                         etcd require at least 1024 MiB",
+                        path.display()
+                    )),
+                )
+            } else if free < 5120 {
+                PreflightFinding::warn(
+                    PreflightCheck::Disk,
+                    format!("{free} MiB free in {}", path.display()),
+                    "provide at least 5 GiB of free disk space for container images",
+                )
+            } else {
+                PreflightFinding::ok(
+                    PreflightCheck::Disk,
+                    format!("{free} MiB free in {}", path.display()),
+                )
+            }
+        }
+    }
+}
+
+/// Warns if the host has no time synchronization. Looks for the flag file of systemd-timesyncd, or
+/// for a running daemon such as chronyd or ntpd.
+fn check_clock() -> PreflightFinding {
+    let synced = Path::new("/run/systemd/timesync/synchronized").exists();
+    if synced || is_time_daemon_running() {
+        PreflightFinding::ok(PreflightCheck::Clock, "time synchronization is active")
+    } else {
+        PreflightFinding::warn(
+            PreflightCheck::Clock,
+            "no time synchronization service detected",
+            "install chrony, or enable systemd-timesyncd",
+        )
+    }
+}
+
+/// Returns true if a time synchronization daemon is running.
+fn is_time_daemon_running() -> bool {
+    let names = ["chronyd", "ntpd", "ptp4l", "systemd-timesyn"];
+    fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|p| fs::read_to_string(p.path().join("comm")).is_ok_and(|c| names.contains(&c.trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CheckVerdict;
+
+    #[test]
+    fn the_memory_cgroup_is_found_in_both_cgroup_versions() {
+        let verdict = |root: &Path| check_memory_cgroup(has_memory_cgroup(root)).verdict;
+        let v1 = tempfile::tempdir().unwrap();
+        assert_eq!(verdict(v1.path()), CheckVerdict::Fail);
+        fs::create_dir(v1.path().join("memory")).unwrap();
+        assert_eq!(verdict(v1.path()), CheckVerdict::Ok);
+
+        let v2 = tempfile::tempdir().unwrap();
+        let controllers = v2.path().join("cgroup.controllers");
+        fs::write(&controllers, "cpuset cpu io pids\n").unwrap();
+        assert_eq!(verdict(v2.path()), CheckVerdict::Fail);
+        fs::write(&controllers, "cpuset cpu io memory pids\n").unwrap();
+        assert_eq!(verdict(v2.path()), CheckVerdict::Ok);
+    }
+}

@@ -1,0 +1,261 @@
+//! Facts about a host, gathered before any change is made.
+
+use std::fs;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use cluster::{InterfaceName, NodeName, Subnet};
+use serde::Deserialize;
+
+use crate::network::routes::{Family, Route, default_interface, parse_routes};
+use crate::platform::total_memory;
+use crate::{Context as _, Error, PackageInstaller, Result, run_command};
+
+/// The SELinux mode of a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeLinux {
+    /// SELinux is disabled or not installed.
+    Disabled,
+    /// SELinux only logs policy violations. Files still have security contexts.
+    Permissive,
+    /// SELinux denies operations that violate the policy.
+    Enforcing,
+}
+
+/// A network interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkLink {
+    /// The name of the network interface.
+    pub name: InterfaceName,
+    /// The link type, such as `vxlan`, `bridge` or `veth`. `None` for a physical interface.
+    pub kind: Option<String>,
+    /// The MAC address, or `None` if the interface has no Ethernet address.
+    pub mac: Option<[u8; 6]>,
+    /// True if the network interface is administratively up (the `UP` flag).
+    pub up: bool,
+    /// The interface's IP addresses of global scope with their prefix lengths, in the order that
+    /// the kernel reports.
+    pub addrs: Vec<Subnet>,
+}
+
+/// Facts about a host: interfaces, routes, memory, SELinux.
+#[derive(Debug, Clone)]
+pub struct HostFacts {
+    /// The raw hostname. The field is private because only a validated name identifies a node.
+    hostname: String,
+    /// All network interfaces of the host.
+    pub links: Vec<NetworkLink>,
+    /// The interfaces of the IPv4 default route and the IPv6 default route, in that order. `None`
+    /// if the IP family has no default route.
+    pub default_routes: [Option<InterfaceName>; 2],
+    /// The unicast routes of the main routing table, for IPv4 and IPv6.
+    pub routes: Vec<Route>,
+    /// The total memory of the host in bytes.
+    pub memory: u64,
+    /// The current SELinux mode.
+    pub selinux: SeLinux,
+    /// The package manager, or `None` if no supported package manager was found.
+    pub manager: Option<PackageInstaller>,
+    /// True if this process runs as root.
+    pub root: bool,
+    /// True if systemd is the init system (`sd_booted(3)`).
+    pub systemd: bool,
+}
+
+impl HostFacts {
+    /// Gathers the facts about this host without changing anything.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command is missing or fails, or if its output cannot be parsed.
+    pub async fn gather() -> Result<Self> {
+        let links = parse_links(&run_ip(&["-j", "-d", "addr", "show"]).await?)?;
+        let ipv4 = parse_routes(&run_ip(&["-j", "-4", "route", "show"]).await?, Family::V4)?;
+        let ipv6 = parse_routes(&run_ip(&["-j", "-6", "route", "show"]).await?, Family::V6)?;
+        let selinux = match fs::read_to_string("/sys/fs/selinux/enforce")
+            .as_deref()
+            .map(str::trim)
+        {
+            Ok("1") => SeLinux::Enforcing,
+            Ok(_) => SeLinux::Permissive,
+            Err(_) => SeLinux::Disabled,
+        };
+        Ok(Self {
+            hostname: rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned(),
+            links,
+            default_routes: [default_interface(&ipv4), default_interface(&ipv6)],
+            routes: [ipv4, ipv6].concat(),
+            memory: total_memory().context("cannot determine the memory size")?,
+            selinux,
+            manager: PackageInstaller::detect(),
+            root: rustix::process::geteuid().is_root(),
+            systemd: fs::metadata("/run/systemd/system").is_ok(),
+        })
+    }
+
+    /// Returns the hostname as a node name. The k3s setting `node-name` overrides this default.
+    ///
+    /// # Errors
+    /// Fails if the hostname is not a valid node name.
+    pub fn host_name(&self) -> Result<NodeName> {
+        let name: NodeName = self.hostname.parse().map_err(|e| {
+            Error::from(e).hint("set a unique hostname with `hostnamectl set-hostname NAME`")
+        })?;
+        Ok(name)
+    }
+
+    /// Returns true if the address is assigned to an interface of this host.
+    pub fn has_address(&self, addr: IpAddr) -> bool {
+        self.links
+            .iter()
+            .any(|l| l.addrs.iter().any(|a| a.addr() == addr))
+    }
+
+    /// Returns true if the host has a default route for the IP family of `address`.
+    pub fn has_default_route(&self, address: IpAddr) -> bool {
+        self.default_routes[usize::from(address.is_ipv6())].is_some()
+    }
+
+    /// Returns true if `interface` can reach `address` on the layer 2 network, without a router or
+    /// a tunnel. ARP and VRRP probes work only for such an address.
+    pub fn is_on_link(&self, interface: &InterfaceName, address: IpAddr) -> bool {
+        self.link(interface).is_some_and(|link| {
+            link.mac.is_some() && link.addrs.iter().any(|own| own.contains(&address))
+        })
+    }
+
+    pub(crate) fn link(&self, name: &InterfaceName) -> Option<&NetworkLink> {
+        self.links.iter().find(|link| link.name == *name)
+    }
+}
+
+async fn run_ip(args: &[&str]) -> Result<String> {
+    let out = run_command("ip", args, Duration::from_secs(10))
+        .await
+        .map_err(|e| e.hint("install the iproute2 package (iproute on RHEL)"))?;
+    if out.success() {
+        Ok(out.stdout)
+    } else {
+        Err(Error::failed(format!(
+            "`ip {}` failed: {}",
+            args.join(" "),
+            out.last_lines(2)
+        )))
+    }
+}
+
+#[derive(Deserialize)]
+struct RawLink {
+    ifname: String,
+    #[serde(default)]
+    flags: Vec<String>,
+    address: Option<String>,
+    linkinfo: Option<RawInfo>,
+    #[serde(default)]
+    addr_info: Vec<RawAddr>,
+}
+
+#[derive(Deserialize)]
+struct RawInfo {
+    info_kind: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct RawAddr {
+    local: Option<IpAddr>,
+    prefixlen: u8,
+    scope: Option<String>,
+}
+
+pub(crate) fn parse_links(json: &str) -> Result<Vec<NetworkLink>> {
+    // Older versions of iproute2 pad lists with empty objects.
+    let raw: Vec<serde_json::Value> =
+        serde_json::from_str(json).context("cannot parse the output of `ip -j addr`")?;
+    let raw = raw
+        .into_iter()
+        .filter_map(|v| serde_json::from_value::<RawLink>(v).ok());
+    Ok(raw
+        .filter_map(|l| {
+            let addrs = l
+                .addr_info
+                .iter()
+                .filter(|a| a.scope.as_deref() == Some("global"));
+            Some(NetworkLink {
+                name: l.ifname.parse().ok()?,
+                kind: l.linkinfo.and_then(|i| i.info_kind),
+                mac: l.address.as_deref().and_then(parse_mac),
+                up: l.flags.iter().any(|f| f == "UP"),
+                addrs: addrs
+                    .filter_map(|a| Subnet::new(a.local?, a.prefixlen).ok())
+                    .collect(),
+            })
+        })
+        .collect())
+}
+
+fn parse_mac(text: &str) -> Option<[u8; 6]> {
+    let bytes: Vec<u8> = text
+        .split(':')
+        .map(|b| u8::from_str_radix(b, 16).ok())
+        .collect::<Option<_>>()?;
+    bytes.try_into().ok()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// The output of `ip -j -d addr show` on a node with the VIP, flannel and a Docker bridge,
+    /// reduced to the parsed fields.
+    const ADDR: &str = r#"[{"ifname":"lo","flags":["LOOPBACK","UP"],"address":"00:00:00:00:00:00","addr_info":[{"family":"inet","local":"127.0.0.1","prefixlen":8,"scope":"host"}]},{},
+      {"ifname":"eth0","flags":["BROADCAST","UP"],"address":"02:79:00:00:00:01","addr_info":[{"local":"10.0.0.11","prefixlen":24,"scope":"global"},{"local":"10.0.0.10","prefixlen":24,"scope":"global"},{"local":"fd00::11","prefixlen":64,"scope":"global"},{"local":"fe80::1","prefixlen":64,"scope":"link"}]},
+      {"ifname":"flannel.1","flags":["UP"],"linkinfo":{"info_kind":"vxlan"},"addr_info":[{"local":"10.42.0.0","prefixlen":32,"scope":"global"}]},
+      {"ifname":"docker0","flags":[],"linkinfo":{"info_kind":"bridge"},"addr_info":[{"local":"172.17.0.1","prefixlen":16,"scope":"global"}]},
+      {"ifname":"ovpn","flags":["UP"],"linkinfo":{"info_kind":"tun"},"addr_info":[{"local":"10.8.0.2","prefixlen":24,"scope":"global"}]}]"#;
+
+    pub(crate) fn facts() -> HostFacts {
+        HostFacts {
+            hostname: "h1".into(),
+            links: parse_links(ADDR).unwrap(),
+            default_routes: [None, None],
+            routes: Vec::new(),
+            memory: 0,
+            selinux: SeLinux::Disabled,
+            manager: None,
+            root: true,
+            systemd: true,
+        }
+    }
+
+    /// Returns a host with one Ethernet interface for each name and address, and with the output
+    /// of `ip -j -4 route` as its routes.
+    pub(crate) fn host_with(addresses: &[(&str, &str)], routes: &str) -> HostFacts {
+        let links = addresses.iter().map(|(name, address)| NetworkLink {
+            name: name.parse().unwrap(),
+            kind: None,
+            mac: Some([2, 0, 0, 0, 0, 1]),
+            up: true,
+            addrs: vec![address.parse().unwrap()],
+        });
+        let routes = parse_routes(routes, Family::V4).unwrap();
+        HostFacts {
+            links: links.collect(),
+            default_routes: [default_interface(&routes), None],
+            routes,
+            ..facts()
+        }
+    }
+
+    #[test]
+    fn an_address_is_on_link_only_in_a_subnet_of_an_ethernet_interface() {
+        let on_link = |interface: &str, address: &str| {
+            facts().is_on_link(&interface.parse().unwrap(), address.parse().unwrap())
+        };
+        assert!(on_link("eth0", "10.0.0.50") && on_link("eth0", "fd00::50"));
+        assert!(!on_link("eth0", "10.0.1.50"));
+        assert!(!on_link("ovpn", "10.8.0.9"));
+        assert!(!on_link("eth9", "10.0.0.50"));
+    }
+}

@@ -1,0 +1,44 @@
+//! The Linux implementation of the platform functions.
+
+use std::fs::File;
+use std::io;
+
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use rustix::time::{ClockId, clock_gettime};
+
+/// Disables core dumps, and prevents other processes of the same user from reading the memory of
+/// this process.
+pub fn protect_memory() -> io::Result<()> {
+    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
+}
+
+/// Returns the size of the main memory of this host, in bytes.
+pub fn total_memory() -> io::Result<u64> {
+    let info = rustix::system::sysinfo();
+    Ok(info.totalram.saturating_mul(u64::from(info.mem_unit)))
+}
+
+/// Returns the time since the boot of this host in seconds, including any time in suspend.
+pub fn uptime() -> io::Result<i64> {
+    Ok(clock_gettime(ClockId::Boottime).tv_sec)
+}
+
+/// Lazily unmounts the file system at `path` (`MNT_DETACH` in umount(2)). Also succeeds if `path`
+/// does not exist or is not a mount point.
+pub fn detach_mount(path: &str) -> io::Result<()> {
+    match unmount(path, UnmountFlags::DETACH) {
+        Ok(()) | Err(Errno::INVAL | Errno::NOENT) => Ok(()),
+        Err(e) => Err(e.into()),
+    }
+}
+
+/// Opens a non-blocking netlink socket to the netfilter subsystem of the kernel.
+pub fn open_netfilter_socket() -> io::Result<File> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let protocol = Some(netlink::NETFILTER);
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
+    Ok(File::from(socket))
+}

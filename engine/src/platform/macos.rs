@@ -1,0 +1,37 @@
+//! The macOS implementation of the platform functions. Each function that only a host needs fails.
+
+use std::fs::File;
+use std::io;
+
+use rustix::process::{Resource, Rlimit, setrlimit};
+
+use super::unsupported;
+
+/// Disables core dumps of this process and its child processes.
+pub fn protect_memory() -> io::Result<()> {
+    let limit = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    Ok(setrlimit(Resource::Core, limit)?)
+}
+
+/// Always fails, because sysinfo(2) requires Linux.
+pub fn total_memory() -> io::Result<u64> {
+    Err(unsupported("reading the memory size"))
+}
+
+/// Always fails, because `CLOCK_BOOTTIME` requires Linux.
+pub fn uptime() -> io::Result<i64> {
+    Err(unsupported("reading the uptime"))
+}
+
+/// Always fails, because a lazy unmount requires Linux.
+pub fn detach_mount(_path: &str) -> io::Result<()> {
+    Err(unsupported("detaching a mount"))
+}
+
+/// Always fails, because netlink requires Linux.
+pub fn open_netfilter_socket() -> io::Result<File> {
+    Err(unsupported("opening a netlink socket"))
+}

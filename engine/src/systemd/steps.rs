@@ -1,0 +1,170 @@
+//! The steps that enable, start and reload systemd units.
+
+use async_trait::async_trait;
+
+use crate::systemd::marker::restart_marker;
+use crate::{
+    Error, Host, ProbeResult, Result, StateChange, Step, StepState, UndoRecord, UnitState,
+    last_lines, remove_file,
+};
+
+/// The action that a running unit needs after one of its configuration files changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnChange {
+    /// Restart the unit.
+    Restart,
+    /// Reload the unit's configuration.
+    Reload,
+}
+
+/// A step that ensures that a systemd unit is enabled and running.
+#[derive(Debug, Clone)]
+pub struct UnitStep {
+    /// The full name of the systemd unit to enable and start, for example `keepalived.service`.
+    pub unit: String,
+    /// The action to take after one of the unit's configuration files changes.
+    pub on_change: OnChange,
+    /// If true, the step waits until the unit is active. If false, the step also accepts a unit
+    /// that is still starting.
+    pub wait: bool,
+}
+
+impl UnitStep {
+    fn is_settled(&self, state: &UnitState) -> bool {
+        if self.wait {
+            state.active == "active"
+        } else {
+            state.is_running()
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Step for UnitStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.unit)
+    }
+
+    fn name(&self) -> String {
+        format!("unit {}", self.unit)
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        // This fast path avoids the cost of querying the full unit state in the common case.
+        if !restart_marker(&self.unit).exists()
+            && host.systemd.is_active_and_enabled(&self.unit).await?
+        {
+            return Ok(StepState::InSync);
+        }
+        let state = host.systemd.unit_state(&self.unit).await?;
+        let mut changes = Vec::new();
+        if state.load == "masked" {
+            return Err(Error::refused(format!("{} is masked", self.unit))
+                .hint(format!("run `systemctl unmask {}`", self.unit)));
+        }
+        if !state.is_enabled() {
+            changes.push(StateChange::new(format!("enable {}", self.unit)));
+        }
+        if !state.is_running() {
+            changes.push(StateChange::new(format!("start {}", self.unit)));
+        } else if !self.is_settled(&state) {
+            changes.push(StateChange::new(format!("wait for {}", self.unit)));
+        } else if restart_marker(&self.unit).exists() {
+            let verb = if self.on_change == OnChange::Restart {
+                "restart"
+            } else {
+                "reload"
+            };
+            changes.push(StateChange::new(format!(
+                "{verb} {} (configuration changed)",
+                self.unit
+            )));
+        }
+        Ok(StepState::from_changes(changes))
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        let unit = self.unit.as_str();
+        let systemd = &host.systemd;
+        if systemd.unit_state(unit).await?.stale {
+            systemd.daemon_reload().await?;
+        }
+        let state = systemd.unit_state(unit).await?;
+        if !state.exists() {
+            return Err(Error::failed(format!("{unit} does not exist on this host")));
+        }
+        let before = UndoRecord::Unit {
+            unit: unit.to_owned(),
+            enabled: state.is_enabled(),
+            active: state.is_running(),
+        };
+        if !host
+            .journal
+            .entries()
+            .iter()
+            .any(|e| matches!(&e.undo, UndoRecord::Unit { unit: u, .. } if u == unit))
+        {
+            host.journal.record(before)?;
+        }
+        if !state.is_enabled() {
+            systemd.enable_unit(unit).await?;
+        }
+        match (
+            state.is_running(),
+            restart_marker(unit).exists(),
+            self.on_change,
+        ) {
+            (false, _, _) => systemd.start_unit(unit).await?,
+            (true, true, OnChange::Restart) => systemd.restart_unit(unit).await?,
+            (true, true, OnChange::Reload) => systemd.reload_unit(unit).await?,
+            (true, false, _) => {}
+        }
+        remove_file(&restart_marker(unit))?;
+        host.wait_for(&self.name(), unit, async || {
+            let state = systemd.unit_state(unit).await?;
+            match state.active.as_str() {
+                _ if self.is_settled(&state) => Ok(ProbeResult::Done(())),
+                "failed" => Err(Error::failed(format!(
+                    "{unit} failed:\n{}",
+                    last_lines(unit, 10, None).await.join("\n")
+                ))
+                .hint(format!("run `journalctl -u {unit}` for the full log"))),
+                other => Ok(ProbeResult::still_missing(format!(
+                    "the unit is {other} ({})",
+                    state.sub
+                ))),
+            }
+        })
+        .await
+    }
+}
+
+/// A step that reloads a unit that smartup does not manage, after smartup has changed the unit's
+/// configuration. The step does nothing if the unit is not active.
+#[derive(Debug, Clone)]
+pub struct ReloadUnitStep {
+    /// The full name of the systemd unit to reload.
+    pub unit: String,
+}
+
+#[async_trait(?Send)]
+impl Step for ReloadUnitStep {
+    fn name(&self) -> String {
+        format!("reload {}", self.unit)
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let running = restart_marker(&self.unit).exists()
+            && host.systemd.active_state(&self.unit).await? == "active";
+        Ok(if running {
+            StepState::drifted(format!("reload {} (configuration changed)", self.unit))
+        } else {
+            StepState::InSync
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        host.systemd.reload_unit(&self.unit).await?;
+        remove_file(&restart_marker(&self.unit))
+    }
+}

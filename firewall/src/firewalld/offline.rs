@@ -1,0 +1,98 @@
+//! Reads and changes the configuration of firewalld while firewalld is stopped.
+
+use std::time::Duration;
+
+use engine::{CommandOutput, Error, Result, run_command};
+
+use crate::FirewallRule;
+use crate::binaries::find_binary;
+use crate::firewalld::RuleAction;
+use crate::hints::suggest_no_firewall;
+
+/// The tool that edits the configuration files of a stopped firewalld, whose D-Bus interface is
+/// unavailable.
+const BINARY: &str = "firewall-offline-cmd";
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns true if firewalld is installed.
+pub(crate) fn is_installed() -> bool {
+    find_binary("firewalld").is_some()
+}
+
+async fn run_offline(args: &[String]) -> Result<CommandOutput> {
+    run_command(BINARY, args, COMMAND_TIMEOUT).await
+}
+
+fn checked_stdout(args: &[String], out: &CommandOutput) -> Result<String> {
+    if out.success() {
+        Ok(out.stdout.trim().to_owned())
+    } else {
+        let message = format!(
+            "`{BINARY} {}` failed: {}",
+            args.join(" "),
+            out.last_lines(3)
+        );
+        Err(suggest_no_firewall(
+            Error::failed(message).hint("fix the firewalld configuration"),
+        ))
+    }
+}
+
+/// Returns the zone that an interface is bound to, or the default zone if the interface is unbound.
+pub(crate) async fn zone_of(interface: &str) -> Result<String> {
+    let out = run_offline(&[format!("--get-zone-of-interface={interface}")]).await?;
+    // The command prints "no zone" and fails if the interface is unbound.
+    if out.success() && !out.stdout.trim().is_empty() {
+        return Ok(out.stdout.trim().to_owned());
+    }
+    default_zone().await
+}
+
+/// Returns the default firewalld zone, which applies to traffic that no other zone matches.
+pub(crate) async fn default_zone() -> Result<String> {
+    let args = ["--get-default-zone".to_owned()];
+    checked_stdout(&args, &run_offline(&args).await?)
+}
+
+/// Returns true if `zone` allows the SSH port, either directly or through the service `ssh` for
+/// port 22.
+pub(crate) async fn allows_ssh(zone: &str, port: u16) -> Result<bool> {
+    let zone = format!("--zone={zone}");
+    if port == 22
+        && run_offline(&[zone.clone(), "--query-service=ssh".into()])
+            .await?
+            .success()
+    {
+        return Ok(true);
+    }
+    Ok(run_offline(&[zone, format!("--query-port={port}/tcp")])
+        .await?
+        .success())
+}
+
+/// Returns true if the permanent configuration of `zone` has exactly this rule.
+pub(crate) async fn has_rule(rule: &FirewallRule, zone: &str) -> Result<bool> {
+    Ok(
+        run_offline(&[format!("--zone={zone}"), rule_option("query", rule)])
+            .await?
+            .success(),
+    )
+}
+
+/// Adds or removes a rule in the permanent configuration of `zone`.
+pub(crate) async fn change_rule(action: RuleAction, rule: &FirewallRule, zone: &str) -> Result<()> {
+    let verb = match action {
+        RuleAction::Add => "add",
+        RuleAction::Remove => "remove",
+    };
+    let args = [format!("--zone={zone}"), rule_option(verb, rule)];
+    checked_stdout(&args, &run_offline(&args).await?).map(|_| ())
+}
+
+fn rule_option(verb: &str, rule: &FirewallRule) -> String {
+    match rule {
+        FirewallRule::Port { ports, protocol } => format!("--{verb}-port={ports}/{protocol}"),
+        FirewallRule::Vrrp => format!("--{verb}-rich-rule={}", FirewallRule::VRRP),
+        FirewallRule::Source { net } => format!("--{verb}-source={net}"),
+    }
+}

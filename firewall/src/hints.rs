@@ -1,0 +1,22 @@
+//! The parts of error hints that suggest another firewall mode.
+
+use cluster::FirewallMode;
+use engine::{Error, HostOption};
+
+/// Adds the mode `auto` to the hint of an error that prevents smartup from starting firewalld.
+pub(crate) fn suggest_no_firewall(error: Error) -> Error {
+    let alternative = format!(
+        "use {} to continue without firewalld",
+        mode_option(FirewallMode::Auto)
+    );
+    let hint = match &error.hint {
+        Some(hint) => format!("{hint}; alternatively, {alternative}"),
+        None => alternative,
+    };
+    error.hint(hint)
+}
+
+/// Returns the flag or the cluster.yaml key that selects `mode`.
+pub(crate) fn mode_option(mode: FirewallMode) -> String {
+    HostOption::Firewall.with_value(&mode.to_string())
+}

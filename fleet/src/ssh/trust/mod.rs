@@ -1,0 +1,4 @@
+//! Verifies the keys of hosts.
+
+pub(super) mod host_key;
+pub(super) mod known_hosts;

@@ -1,0 +1,288 @@
+//! The disk of a host. A disk consists of an overlay mount on the trees that all hosts share, and
+//! of plain directories for data that cannot be stored on an overlay.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::layout::{HostPlan, LabLayout, MAX_HOSTS, Segment};
+use crate::sandbox::cgroup;
+use crate::util::random;
+use crate::util::run::run;
+
+/// The directories in a host's `/var/lib` that are bind-mounted from the machine's file system.
+/// Containers use overlays too, and the upper directory of an overlay cannot be on another overlay.
+pub(crate) const DIRECT: [&str; 4] = ["containerd", "kubelet", "etcd", "rancher"];
+
+/// The directories of a host's disk that contain all data that the host has written.
+pub(crate) const PARTS: [&str; 2] = ["upper", "direct"];
+
+/// Returns the mount point of the host's root file system on the machine.
+pub(crate) fn root(layout: &LabLayout, host: &str) -> PathBuf {
+    layout.host(host).join("root")
+}
+
+/// Returns the directory on the machine that is mounted at `/var/lib/NAME` on the host.
+pub(crate) fn direct(layout: &LabLayout, host: &str, name: &str) -> PathBuf {
+    layout.host(host).join("direct").join(name)
+}
+
+/// Returns the upper directory of the host's overlay, which contains all differences from the
+/// shared trees.
+pub(crate) fn upper(layout: &LabLayout, host: &str) -> PathBuf {
+    layout.host(host).join("upper")
+}
+
+/// Mounts the host's disk unless the disk is already mounted. Creates the disk if necessary.
+pub(crate) fn mount(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    let name = host.name();
+    let root = root(layout, &name);
+    if !root.exists() {
+        create(layout, host).with_context(|| format!("cannot create the disk of {name}"))?;
+    }
+    if mounts_below(&root)?.is_empty() {
+        let layers: Vec<String> = host
+            .layers
+            .iter()
+            .map(|layer| layer.display().to_string())
+            .collect();
+        let (upper, work) = (upper(layout, &name), layout.host(&name).join("work"));
+        let options = format!(
+            "lowerdir={},upperdir={},workdir={}",
+            layers.join(":"),
+            upper.display(),
+            work.display()
+        );
+        run(Command::new("mount")
+            .args(["-t", "overlay", "overlay", "-o", &options])
+            .arg(&root))?;
+    }
+    let k3s = direct(layout, &name, "rancher");
+    if let Some(size) = host
+        .k3s_disk
+        .filter(|_| mounts_below(&k3s).is_ok_and(|mounts| mounts.is_empty()))
+    {
+        run(Command::new("mount")
+            .args([
+                "-t",
+                "tmpfs",
+                "rancher",
+                "-o",
+                &format!("size={size}m,mode=755"),
+            ])
+            .arg(&k3s))?;
+        fill_data_directory(layout, host)?;
+    }
+    Ok(())
+}
+
+/// Adds the files that pods need in the lab to the k3s data directory.
+fn fill_data_directory(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    if host.real_k3s {
+        restrict_oom_score(layout, host)?;
+    }
+    copy_images(layout, host)
+}
+
+/// Sets `restrict_oom_score_adj` for the containerd of a real k3s, as the stand-in does. The
+/// machine can lack `CAP_SYS_RESOURCE`, in which case OOM scores cannot be lowered and no pod would
+/// start.
+fn restrict_oom_score(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    let directory = "k3s/agent/etc/containerd/config-v3.toml.d";
+    let directory = direct(layout, &host.name(), "rancher").join(directory);
+    fs::create_dir_all(&directory)?;
+    let drop_in = "[plugins.'io.containerd.cri.v1.runtime']\nrestrict_oom_score_adj = true\n";
+    fs::write(directory.join("lab.toml"), drop_in).context("cannot write containerd's drop-in")
+}
+
+/// Copies the images of the lab's pods to the directory from which k3s imports images at startup.
+/// The hosts cannot reach a registry.
+fn copy_images(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    let Some(images) = host
+        .layers
+        .iter()
+        .map(|layer| layer.join("usr/share/lab/images.tar"))
+        .find(|file| file.exists())
+    else {
+        return Ok(());
+    };
+    let directory = direct(layout, &host.name(), "rancher").join("k3s/agent/images");
+    fs::create_dir_all(&directory)?;
+    fs::copy(images, directory.join("lab.tar"))
+        .context("cannot copy the images of the lab's pods")?;
+    // If this file exists, k3s imports only the images that have changed.
+    fs::File::create(directory.join(".cache.json"))?;
+    Ok(())
+}
+
+/// Unmounts and removes the host's disk.
+pub(crate) fn wipe(layout: &LabLayout, host: &str) -> Result<()> {
+    unmount(&layout.host(host))?;
+    remove(&layout.host(host))
+}
+
+/// Unmounts every mount at or below `directory`.
+pub(crate) fn unmount(directory: &Path) -> Result<()> {
+    let mut mounts = mounts_below(directory)?;
+    mounts.reverse();
+    mounts
+        .iter()
+        .try_for_each(|mount| run(Command::new("umount").arg(mount)).map(drop))
+}
+
+/// Removes a directory recursively. Succeeds if the directory does not exist.
+pub(crate) fn remove(directory: &Path) -> Result<()> {
+    match fs::remove_dir_all(directory) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {}", directory.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn mounts_below(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mounts =
+        fs::read_to_string("/proc/self/mountinfo").context("cannot read the machine's mounts")?;
+    let points = mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .map(PathBuf::from);
+    Ok(points
+        .filter(|point| point.starts_with(directory))
+        .collect())
+}
+
+fn create(layout: &LabLayout, host: &HostPlan) -> Result<()> {
+    let name = host.name();
+    let directory = layout.host(&name);
+    let upper = upper(layout, &name);
+    fs::create_dir_all(directory.join("work"))?;
+    if upper.exists() {
+        // The disk was copied from a template.
+        return Ok(fs::create_dir(directory.join("root"))?);
+    }
+    fs::create_dir_all(&upper)?;
+    for part in DIRECT {
+        fs::create_dir_all(direct(layout, &name, part))?;
+    }
+    fill_data_directory(layout, host)?;
+    write_file(&upper, "etc/hostname", 0o644, &format!("{name}\n"))?;
+    write_file(
+        &upper,
+        "etc/machine-id",
+        0o444,
+        &format!("{}\n", random::hex::<16>()?),
+    )?;
+    ssh_key(&upper.join("etc/ssh/ssh_host_ed25519_key"), &name)?;
+    // The root directory is created last, because its existence marks the disk as complete.
+    fs::create_dir(directory.join("root"))?;
+    Ok(())
+}
+
+/// Creates the overlay file system layer that all hosts of a lab share. The layer contains the
+/// binaries under test and the lab's configuration files.
+pub(crate) fn create_layer(
+    layout: &LabLayout,
+    hosts: &[HostPlan],
+    binaries: &[(String, PathBuf)],
+) -> Result<()> {
+    let layer = layout.layer();
+    fs::create_dir_all(&layer)?;
+    ssh_key(&layout.key(), "lab")?;
+    let (private, public) = (
+        fs::read_to_string(layout.key())?,
+        fs::read_to_string(layout.key().with_extension("pub"))?,
+    );
+    fs::create_dir_all(layer.join("root/.ssh"))?;
+    write_file(&layer, "root/.ssh/authorized_keys", 0o600, &public)?;
+    write_file(&layer, "root/.ssh/id_ed25519", 0o600, &private)?;
+    write_file(&layer, "root/.ssh/id_ed25519.pub", 0o644, &public)?;
+    write_file(
+        &layer,
+        "root/.ssh/config",
+        0o600,
+        "StrictHostKeyChecking accept-new\n",
+    )?;
+    for directory in ["root", "root/.ssh"] {
+        fs::set_permissions(layer.join(directory), fs::Permissions::from_mode(0o700))?;
+    }
+    write_file(
+        &layer,
+        "etc/ssh/sshd_config.d/lab.conf",
+        0o644,
+        "UseDNS no\n",
+    )?;
+    write_file(
+        &layer,
+        "usr/lib/systemd/system/keepalived.service.d/lab.conf",
+        0o644,
+        &real_time_drop_in(),
+    )?;
+    write_file(&layer, "etc/hosts", 0o644, &hosts_file(hosts))?;
+    write_file(
+        &layer,
+        "usr/lib/lab/init",
+        0o755,
+        include_str!("../init.sh"),
+    )?;
+    fs::create_dir_all(layer.join("usr/local/bin"))?;
+    for (name, binary) in binaries {
+        let target = layer.join("usr/local/bin").join(name);
+        // Prefer a hard link, because a debug build is large.
+        if fs::hard_link(binary, &target).is_err() {
+            fs::copy(binary, &target)
+                .with_context(|| format!("cannot copy {}", binary.display()))?;
+        }
+    }
+    for part in DIRECT {
+        fs::create_dir_all(layer.join("var/lib").join(part))?;
+    }
+    Ok(())
+}
+
+/// Returns a systemd drop-in that passes the host's real-time runtime on to keepalived. systemd
+/// does not assign that runtime on cgroup v1 with real-time group scheduling.
+fn real_time_drop_in() -> String {
+    let groups = "for g in system.slice system.slice/%n";
+    let grant = format!(
+        "echo {} 2>/dev/null >/sys/fs/cgroup/cpu/$$g/cpu.rt_runtime_us",
+        cgroup::RT_RUNTIME_MICROS
+    );
+    format!("[Service]\nExecStartPre=+-/bin/sh -c '{groups}; do {grant}; done 2>/dev/null'\n")
+}
+
+fn hosts_file(hosts: &[HostPlan]) -> String {
+    let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n");
+    for number in 1..=MAX_HOSTS {
+        let host = hosts.iter().find(|host| host.number == number);
+        let address = host.map_or(Segment::Main.host(number), HostPlan::address);
+        text.extend([
+            format!("{} h{number}\n", address.v4),
+            format!("{} h{number}\n", address.v6),
+        ]);
+    }
+    text
+}
+
+fn ssh_key(file: &Path, comment: &str) -> Result<()> {
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    run(Command::new("ssh-keygen")
+        .args(["-q", "-t", "ed25519", "-N", "", "-C", comment, "-f"])
+        .arg(file))
+    .map(drop)
+}
+
+fn write_file(tree: &Path, path: &str, mode: u32, content: &str) -> Result<()> {
+    let file = tree.join(path);
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    fs::write(&file, content).with_context(|| format!("cannot write {}", file.display()))?;
+    fs::set_permissions(&file, fs::Permissions::from_mode(mode))?;
+    Ok(())
+}

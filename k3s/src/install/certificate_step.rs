@@ -1,0 +1,68 @@
+//! The step that adds the API address to the certificate of an adopted server.
+
+use async_trait::async_trait;
+use cluster::{ApiAddress, Role, TcpPort};
+use engine::{Host, ProbeResult, Result, Step, StepState, mark_changed};
+
+use crate::kubernetes::api_certificate::serves_address;
+use crate::paths;
+use crate::service::start::StartStep;
+use crate::service::startup_watch::StartupWatch;
+
+/// The step that waits until an adopted server presents a certificate for the API address. The
+/// servers share their certificate, so only one server has to restart with the new `tls-san`.
+pub(crate) struct ApiCertificateStep {
+    pub(crate) api: ApiAddress,
+    pub(crate) port: TcpPort,
+    /// The step that restarts k3s to add the API address to the certificate. `None` on a server
+    /// that only waits for the certificate.
+    pub(crate) restart: Option<StartStep>,
+}
+
+#[async_trait(?Send)]
+impl Step for ApiCertificateStep {
+    fn name(&self) -> String {
+        format!("{} in the API certificate", self.api.kind())
+    }
+
+    fn affected_unit(&self) -> Option<&str> {
+        self.restart.as_ref()?.affected_unit()
+    }
+
+    async fn check(&self, _host: &Host) -> Result<StepState> {
+        let address = self.api.host();
+        if serves_address(self.port, &address).await.unwrap_or(false) {
+            return Ok(StepState::InSync);
+        }
+        Ok(StepState::drifted(match self.affected_unit() {
+            Some(unit) => format!("restart {unit} to add {address} to the certificate"),
+            None => format!("wait until the certificate includes {address}"),
+        }))
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        if let Some(restart) = &self.restart {
+            mark_changed(&paths::unit(Role::Server))?;
+            restart.apply(host).await?;
+        }
+        let address = self.api.host();
+        let awaited = format!("the certificate to include the {}", self.api.kind());
+        let probe = async || {
+            Ok(match serves_address(self.port, &address).await {
+                Ok(true) => ProbeResult::Done(()),
+                Ok(false) => ProbeResult::still_missing(format!(
+                    "the certificate does not include {address} yet"
+                )),
+                Err(_) => ProbeResult::still_missing("k3s is not serving the API yet"),
+            })
+        };
+        StartupWatch::new(host, Role::Server)
+            .wait_for(&self.name(), &awaited, probe)
+            .await
+    }
+
+    fn max_attempts(&self) -> usize {
+        // A second attempt would restart k3s again.
+        if self.restart.is_some() { 1 } else { 2 }
+    }
+}

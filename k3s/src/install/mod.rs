@@ -1,0 +1,12 @@
+//! Installs k3s on a host, and verifies that the host meets the requirements.
+
+pub(crate) mod adopted;
+pub(crate) mod binary;
+pub(crate) mod certificate_step;
+pub(crate) mod cgroups;
+pub(crate) mod discovery;
+pub(crate) mod images;
+pub(crate) mod installation;
+pub(crate) mod preflight;
+pub(crate) mod steps;
+pub(crate) mod unit;

@@ -1,0 +1,86 @@
+//! Finds deprecated Kubernetes APIs that clients still use and that a newer release no longer
+//! serves.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use cluster::K3sVersion;
+use engine::{Error, Result};
+
+use crate::kubernetes::api_error::describe_api_error;
+use crate::kubernetes::client::api_client;
+use crate::paths;
+
+/// The metric in which the API server records requests to deprecated APIs
+/// (kubernetes.io/docs/reference/using-api/deprecation-guide).
+const METRIC: &str = "apiserver_requested_deprecated_apis{";
+
+/// Returns the APIs that clients have requested since the local API server started and that
+/// `version` no longer serves, for example `cronjobs.batch/v1beta1`.
+///
+/// # Errors
+/// Fails if the local API server is unreachable or does not return its metrics.
+pub(crate) async fn removed_apis_in_use(version: &K3sVersion) -> Result<BTreeSet<String>> {
+    let client = api_client(Path::new(paths::KUBECONFIG), None).await?;
+    let fail =
+        |reason: String| Error::failed(format!("cannot read the API server metrics: {reason}"));
+    let request = http::Request::get("/metrics")
+        .body(Vec::new())
+        .map_err(|e| fail(e.to_string()))?;
+    let metrics = client
+        .request_text(request)
+        .await
+        .map_err(|e| fail(describe_api_error(&e)))?;
+    Ok(find_removed(&metrics, version.minor()))
+}
+
+fn find_removed(metrics: &str, target: (u64, u64)) -> BTreeSet<String> {
+    metrics
+        .lines()
+        .filter_map(|line| line.strip_prefix(METRIC)?.split_once('}'))
+        .filter_map(|(labels, _)| {
+            let (major, minor) = label_value(labels, "removed_release")?.split_once('.')?;
+            let removed = (major.parse().ok()?, minor.parse().ok()?);
+            let group = label_value(labels, "group").filter(|g| !g.is_empty());
+            let group = group.map(|g| format!(".{g}")).unwrap_or_default();
+            (removed <= target).then_some(format!(
+                "{}{group}/{}",
+                label_value(labels, "resource")?,
+                label_value(labels, "version")?
+            ))
+        })
+        .collect()
+}
+
+/// Returns the value of the label `name` from metric labels in the format `a="1",b="2"`.
+fn label_value<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
+    labels
+        .split("\",")
+        .find_map(|l| l.strip_prefix(name)?.strip_prefix("=\""))
+        .map(|v| v.trim_end_matches('"'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_requested_apis_that_the_target_version_removes() {
+        let metrics = r#"# TYPE apiserver_requested_deprecated_apis gauge
+apiserver_requested_deprecated_apis{group="",removed_release="",resource="endpoints",subresource="",version="v1"} 1
+apiserver_requested_deprecated_apis{group="flowcontrol.apiserver.k8s.io",removed_release="1.32",resource="flowschemas",subresource="status",version="v1beta3"} 1
+apiserver_requested_deprecated_apis{group="storage.k8s.io",removed_release="1.40",resource="x",subresource="",version="v1beta1"} 1
+apiserver_request_total{code="200"} 7
+"#;
+        let removed = |minor| {
+            find_removed(metrics, (1, minor))
+                .into_iter()
+                .collect::<Vec<_>>()
+        };
+        assert!(removed(31).is_empty());
+        assert_eq!(
+            removed(37),
+            ["flowschemas.flowcontrol.apiserver.k8s.io/v1beta3"]
+        );
+    }
+}

@@ -1,0 +1,216 @@
+//! Finds the `PodDisruptionBudget` that blocks the eviction of a pod. Only [`list_budgets`] does
+//! I/O.
+
+use std::fmt;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::core::{Selector, SelectorExt as _};
+use kube::{Client, ResourceExt as _};
+
+/// A `PodDisruptionBudget` (PDB) with its current status.
+#[derive(Debug, Clone)]
+pub(super) struct DisruptionBudget {
+    namespace: String,
+    name: String,
+    /// The label selector of the PDB. `None` selects no pods.
+    selector: Option<Selector>,
+    healthy: i32,
+    needed: i32,
+    allowed: i32,
+}
+
+impl DisruptionBudget {
+    /// Converts a PDB from the API. Set `empty_selects_all` for `policy/v1`, where an empty
+    /// selector selects all pods in the namespace. In `policy/v1beta1`, an empty selector selects
+    /// no pods.
+    fn from_pdb(pdb: PodDisruptionBudget, empty_selects_all: bool) -> Self {
+        let (namespace, name) = (pdb.namespace().unwrap_or_default(), pdb.name_any());
+        let selector = pdb
+            .spec
+            .and_then(|s| s.selector)
+            .and_then(|s| Selector::try_from(s).ok());
+        let selector = selector.filter(|s| empty_selects_all || !s.selects_all());
+        let status = pdb.status.unwrap_or_default();
+        let (healthy, needed, allowed) = (
+            status.current_healthy,
+            status.desired_healthy,
+            status.disruptions_allowed,
+        );
+        Self {
+            namespace,
+            name,
+            selector,
+            healthy,
+            needed,
+            allowed,
+        }
+    }
+
+    fn covers(&self, pod: &Pod) -> bool {
+        let labels = pod.labels();
+        self.namespace == pod.namespace().unwrap_or_default()
+            && self.selector.as_ref().is_some_and(|s| s.matches(labels))
+    }
+}
+
+impl fmt::Display for DisruptionBudget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            namespace,
+            name,
+            healthy,
+            needed,
+            allowed,
+            ..
+        } = self;
+        write!(
+            f,
+            "PodDisruptionBudget {namespace}/{name} ({healthy} healthy, {needed} required, \
+             {allowed} allowed disruptions)"
+        )
+    }
+}
+
+/// Returns the PDBs that block the eviction of `pod`. A single PDB blocks the eviction if the PDB
+/// allows no disruptions. Multiple PDBs always block the eviction, because the eviction subresource
+/// does not support more than one PDB per pod.
+pub(super) fn blocking_budgets<'a>(
+    pod: &Pod,
+    budgets: &'a [DisruptionBudget],
+) -> Vec<&'a DisruptionBudget> {
+    let covering: Vec<&DisruptionBudget> = budgets.iter().filter(|b| b.covers(pod)).collect();
+    match covering[..] {
+        [one] if one.allowed > 0 => Vec::new(),
+        _ => covering,
+    }
+}
+
+/// Lists all PDBs in the API version that the server supports: `policy/v1` since Kubernetes 1.21,
+/// or `policy/v1beta1` before 1.25.
+pub(super) async fn list_budgets(client: &Client) -> kube::Result<Vec<DisruptionBudget>> {
+    match list_in_version(client, "v1").await {
+        Err(kube::Error::Api(status)) if status.code == 404 => {
+            list_in_version(client, "v1beta1").await
+        }
+        other => other,
+    }
+}
+
+async fn list_in_version(client: &Client, version: &str) -> kube::Result<Vec<DisruptionBudget>> {
+    let kind = GroupVersionKind::gvk("policy", version, "PodDisruptionBudget");
+    let resource = ApiResource::from_gvk_with_plural(&kind, "poddisruptionbudgets");
+    let found = Api::<DynamicObject>::all_with(client.clone(), &resource)
+        .list(&ListParams::default())
+        .await?;
+    // The fields that are read here are the same in both API versions.
+    let parsed = found
+        .items
+        .into_iter()
+        .filter_map(|o| o.try_parse::<PodDisruptionBudget>().ok());
+    Ok(parsed
+        .map(|pdb| DisruptionBudget::from_pdb(pdb, version == "v1"))
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use fake_api::FakeApi;
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::super::pod_filter::tests::pod;
+    use super::*;
+
+    fn budget(namespace: &str, selector: &Value, allowed: i32, v1: bool) -> DisruptionBudget {
+        let pdb = json!({
+            "metadata": { "namespace": namespace, "name": "b" },
+            "spec": { "selector": selector, "minAvailable": 2 },
+            "status": { "currentHealthy": 2, "desiredHealthy": 2, "disruptionsAllowed": allowed, "expectedPods": 2 },
+        });
+        DisruptionBudget::from_pdb(serde_json::from_value(pdb).unwrap(), v1)
+    }
+
+    fn web() -> Pod {
+        pod(
+            json!({ "metadata": { "namespace": "n", "name": "web-1", "labels": { "app": "web", "tier": "front" } } }),
+        )
+    }
+
+    #[test]
+    fn a_budget_displays_its_pod_counts() {
+        let b = budget("n", &json!({ "matchLabels": { "app": "web" } }), 0, true);
+        insta::assert_snapshot!(b, @"PodDisruptionBudget n/b (2 healthy, 2 required, 0 allowed disruptions)");
+    }
+
+    #[test]
+    fn a_budget_covers_the_selected_pods_in_its_namespace() {
+        let covers =
+            |namespace, selector: Value, v1| budget(namespace, &selector, 0, v1).covers(&web());
+        assert!(covers(
+            "n",
+            json!({ "matchLabels": { "app": "web" } }),
+            true
+        ));
+        assert!(!covers(
+            "other",
+            json!({ "matchLabels": { "app": "web" } }),
+            true
+        ));
+        assert!(!covers(
+            "n",
+            json!({ "matchLabels": { "app": "web", "tier": "back" } }),
+            true
+        ));
+        let expression = |operator: &str, values: Value| json!({ "matchExpressions": [{ "key": "app", "operator": operator, "values": values }] });
+        assert!(covers("n", expression("In", json!(["api", "web"])), true));
+        assert!(!covers("n", expression("NotIn", json!(["web"])), true));
+        assert!(covers("n", expression("Exists", json!([])), true));
+        assert!(covers("n", json!({}), true), "all pods in policy/v1");
+        assert!(!covers("n", json!({}), false), "none in policy/v1beta1");
+        assert!(!covers("n", Value::Null, true));
+    }
+
+    #[tokio::test]
+    async fn budgets_are_found_in_the_servers_own_version() {
+        for (version, found) in [("v1", 2), ("v1beta1", 1)] {
+            let api = FakeApi::default();
+            let path = |name: &str| {
+                format!("/apis/policy/{version}/namespaces/n/poddisruptionbudgets/{name}")
+            };
+            api.put(&path("all"), json!({ "spec": { "selector": {} } }));
+            api.put(
+                &path("web"),
+                json!({ "spec": { "selector": { "matchLabels": { "app": "web" } } } }),
+            );
+            api.put("/apis/policy/v1/namespaces/n/others/x", json!({}));
+            let absent = if version == "v1" {
+                "/apis/policy/v1beta1/poddisruptionbudgets"
+            } else {
+                "/apis/policy/v1/poddisruptionbudgets"
+            };
+            api.fail("GET", absent, 404);
+            let budgets = list_budgets(&api.client()).await.unwrap();
+            assert_eq!(budgets.len(), 2);
+            assert_eq!(blocking_budgets(&web(), &budgets).len(), found, "{version}");
+        }
+    }
+
+    proptest! {
+        /// A blocking PDB always selects the pod. A PDB that allows disruptions blocks only if
+        /// another PDB also selects the pod.
+        #[test]
+        fn only_budgets_that_select_the_pod_block_eviction(budgets in prop::collection::vec((0_usize..2, 0_usize..3, 0_i32..2), 0..5)) {
+            let selectors = [json!({ "matchLabels": { "app": "web" } }), json!({ "matchLabels": { "app": "db" } }), json!({})];
+            let all: Vec<DisruptionBudget> = budgets.iter().map(|(n, s, allowed)| budget(["n", "m"][*n], &selectors[*s], *allowed, true)).collect();
+            let covering: Vec<i32> = budgets.iter().filter(|(n, s, _)| *n == 0 && *s != 1).map(|(_, _, allowed)| *allowed).collect();
+            let expected = match covering[..] {
+                [] => 0,
+                [allowed] => usize::from(allowed == 0),
+                _ => covering.len(),
+            };
+            prop_assert_eq!(blocking_budgets(&web(), &all).len(), expected);
+        }
+    }
+}

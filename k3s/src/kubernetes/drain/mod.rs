@@ -1,0 +1,691 @@
+//! Drains a node as `kubectl drain` does. Pods are removed through the Eviction API, which respects
+//! each `PodDisruptionBudget`.
+
+mod budget;
+mod cordon;
+mod pod_filter;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster::shorten_list;
+use engine::{Error, Result, exponential_delay};
+use futures::StreamExt as _;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, DeleteParams, ListParams, Preconditions};
+use kube::core::Status;
+use kube::{Client, ResourceExt};
+use serde_json::json;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use budget::DisruptionBudget;
+use pod_filter::{DrainBlocker, DrainPlan};
+
+pub use cordon::{
+    CORDON, CordonOwner, cordon_node, is_cordoned, is_cordoned_for, lift_cordon, release_cordon,
+    uncordon_for, uncordon_node,
+};
+pub use pod_filter::{DrainRules, PodName, SkipReason};
+
+/// The options for [`drain_node`].
+#[derive(Debug, Clone)]
+pub struct DrainOptions {
+    /// Time after which the drain fails. Each pod may use its full termination grace period, which
+    /// is 30 seconds by default.
+    pub timeout: Duration,
+    /// The rules that select the pods to evict.
+    pub rules: DrainRules,
+    /// The reason for the drain, which is stored in the Node annotation `smartup/cordoned`
+    /// ([`CORDON`]).
+    pub reason: String,
+    /// The token that cancels the drain when the user interrupts the command.
+    pub stop: CancellationToken,
+}
+
+/// The result of a successful drain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DrainResult {
+    /// The owner of the cordon on the drained node. Use [`uncordon_node`] to remove smartup's
+    /// cordon.
+    pub cordon: CordonOwner,
+    /// The pods that were evicted and have terminated.
+    pub evicted: BTreeSet<PodName>,
+    /// The pods that the drain skipped and left on the node, each with the reason.
+    pub skipped: Vec<(PodName, SkipReason)>,
+}
+
+/// The interval between two checks of the pods on a node during a drain.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of concurrent eviction requests. An admission webhook may take seconds per
+/// request.
+const MAX_CONCURRENT_EVICTIONS: usize = 8;
+/// The maximum number of pods that an error or progress message of a drain lists.
+const MAX_LISTED_PODS: usize = 5;
+
+/// Cordons a node, evicts its pods, and waits until the pods have terminated. Calls `report` with a
+/// progress message whenever the progress changes.
+///
+/// `DaemonSet` pods, static pods and finished pods are skipped. Data in emptyDir volumes is deleted
+/// (as with `kubectl drain --delete-emptydir-data`), because any pod deletion loses that data. An
+/// eviction that a `PodDisruptionBudget` blocks is retried with backoff until the timeout.
+///
+/// If the drain fails or is cancelled, smartup's cordon is removed, including a cordon from an
+/// earlier run. A cordon from another client is kept. If the process exits during the drain, the
+/// next run identifies smartup's cordon by the annotation [`CORDON`].
+///
+/// The client must have `default_retry` disabled. Otherwise, kube would silently retry rejected
+/// evictions.
+///
+/// # Errors
+/// Returns `Refused` before any change if a pod has no controller and `force` is not set. Returns
+/// `Refused` if a `PodDisruptionBudget` blocks an eviction until the timeout. Fails if a pod does
+/// not terminate, an eviction is denied, the API is unavailable for too long, or the drain is
+/// cancelled.
+pub async fn drain_node(
+    client: &Client,
+    node: &str,
+    options: &DrainOptions,
+    report: impl Fn(&str),
+) -> Result<DrainResult> {
+    let mut session = DrainSession::new(client, node, &options.rules);
+    let pods = session
+        .list_pods(PodSource::Fresh)
+        .await
+        .map_err(|e| session.list_error(&e))?;
+    let plan = DrainPlan::decide(&pods, None, &options.rules, Timestamp::now());
+    refuse_blocked(node, &plan)?;
+    let lost: Vec<String> = plan
+        .evict
+        .iter()
+        .filter(|p| pod_filter::loses_data(p))
+        .map(|p| PodName::of_pod(p).to_string())
+        .collect();
+    if !lost.is_empty() {
+        report(&format!(
+            "the emptyDir data of these pods will be deleted: {}",
+            shorten_list(&lost, MAX_LISTED_PODS, "; ")
+        ));
+    }
+
+    let deadline = Instant::now() + options.timeout;
+    let outcome = tokio::select! {
+        biased;
+        () = options.stop.cancelled() => Err(
+            Error::failed(format!("the drain of {node} was interrupted"))
+                .hint("run the command again to resume the drain. Pods that were already evicted \
+                     do not move back")
+        ),
+        outcome = async {
+            let cordon = cordon::cordon_node(client, node, None, &options.reason).await?;
+            session.run_until(deadline, options.timeout, report).await.map(|skipped| (cordon, skipped))
+        } => outcome,
+    };
+    match outcome {
+        Ok((cordon, skipped)) => Ok(DrainResult {
+            cordon,
+            evicted: session.evicted,
+            skipped,
+        }),
+        Err(mut e) => {
+            // The cordon request may or may not have succeeded. Uncordoning is safe in both cases,
+            // because only smartup's own cordon is removed.
+            if let Err(uncordon_error) = uncordon_node(client, node).await {
+                e.message = format!(
+                    "{}; the node remains cordoned: {}",
+                    e.message, uncordon_error.message
+                );
+            }
+            Err(e)
+        }
+    }
+}
+
+/// Runs the checks of [`drain_node`], and returns a description of each change that the drain would
+/// make. If the API currently rejects evictions, a last line lists these evictions.
+///
+/// # Errors
+/// Refuses if a pod prevents the drain. Fails if the node does not exist or the API is unavailable.
+pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> Result<Vec<String>> {
+    let mut changes = Vec::new();
+    if !is_cordoned(client, node).await? {
+        changes.push(format!("cordon node {node}"));
+    }
+    let session = DrainSession::new(client, node, rules);
+    let pods = session.list_pods(PodSource::Fresh).await;
+    let pods = pods.map_err(|e| session.list_error(&e))?;
+    let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
+    refuse_blocked(node, &plan)?;
+    for pod in &plan.evict {
+        changes.push(format!("evict pod {}", PodName::of_pod(pod)));
+    }
+    let rejected = dry_run_evictions(client, node, rules).await;
+    let rejected = rejected.map_err(|e| session.list_error(&e))?;
+    if !rejected.is_empty() {
+        let reasons = shorten_list(&rejected, MAX_LISTED_PODS, "; ");
+        changes.push(format!("wait for blocked evictions: {reasons}"));
+    }
+    Ok(changes)
+}
+
+/// Finds the pods that would permanently block a drain of the node, without changing anything.
+/// Terminating pods are not blockers, because no eviction is needed. A `PodDisruptionBudget` is not
+/// a blocker either, because the budget may allow the eviction after the node is cordoned.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects the request.
+pub async fn find_obstacles(
+    client: &Client,
+    node: &str,
+    rules: &DrainRules,
+) -> kube::Result<DrainObstacles> {
+    let pods = DrainSession::new(client, node, rules)
+        .list_pods(PodSource::Fresh)
+        .await?;
+    let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
+    let left = plan.evict.len() + plan.terminating.len() + plan.blocked.len();
+    Ok(DrainObstacles {
+        blocked: plan
+            .blocked
+            .iter()
+            .map(|(pod, reason)| format!("{pod} {reason}"))
+            .collect(),
+        left,
+    })
+}
+
+/// The pods that block a node drain, and the number of pods to remove.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DrainObstacles {
+    /// One message for each pod that the drain rules allow neither to evict nor to skip.
+    pub blocked: Vec<String>,
+    /// The number of pods that the drain must remove, including terminating pods and blocking pods.
+    pub left: usize,
+}
+
+/// Sends dry-run evictions for the pods on a node, and returns one message for each rejected
+/// eviction. The message names the blocking `PodDisruptionBudget`, if any. A real drain may still
+/// succeed, because some operators move their pods when a node is cordoned.
+///
+/// # Errors
+/// Fails if the pods or the budgets cannot be listed.
+pub async fn dry_run_evictions(
+    client: &Client,
+    node: &str,
+    rules: &DrainRules,
+) -> kube::Result<Vec<String>> {
+    if rules.disable_eviction {
+        return Ok(Vec::new());
+    }
+    let pods = DrainSession::new(client, node, rules)
+        .list_pods(PodSource::Fresh)
+        .await?;
+    let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
+    let responses = evict_pods(client, plan.evict, rules, EvictionMode::DryRun).await;
+    let refused: Vec<_> = responses
+        .into_iter()
+        .filter_map(|(pod, response)| match response {
+            EvictionResponse::Evicted | EvictionResponse::Gone => None,
+            EvictionResponse::RetryLater { reason, .. } | EvictionResponse::Denied(reason) => {
+                Some((pod, reason))
+            }
+        })
+        .collect();
+    if refused.is_empty() {
+        return Ok(Vec::new());
+    }
+    let budgets = budget::list_budgets(client).await?;
+    let messages = refused.into_iter().map(|(pod, reason)| {
+        describe_blocking_budgets(pod, &budgets)
+            .unwrap_or_else(|| format!("{}: {reason}", PodName::of_pod(pod)))
+    });
+    Ok(messages.collect())
+}
+
+fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
+    let unmanaged = plan
+        .blocked
+        .iter()
+        .all(|(_, reason)| *reason == DrainBlocker::Unmanaged);
+    if plan.blocked.is_empty() {
+        return Ok(());
+    }
+    if unmanaged {
+        let names: Vec<String> = plan
+            .blocked
+            .iter()
+            .map(|(pod, _)| pod.to_string())
+            .collect();
+        return Err(Error::refused(format!(
+            "cannot drain {node}: no controller would recreate these pods: {}",
+            shorten_list(&names, MAX_LISTED_PODS, "; ")
+        ))
+        .hint("move or delete the pods, or pass --force to delete the pods permanently"));
+    }
+    let names: Vec<String> = plan
+        .blocked
+        .iter()
+        .map(|(pod, reason)| format!("{pod} {reason}"))
+        .collect();
+    Err(Error::refused(format!(
+        "cannot drain {node}: the drain options do not allow evicting these pods: {}",
+        shorten_list(&names, MAX_LISTED_PODS, "; ")
+    ))
+    .hint("move or delete the pods, then run the command again"))
+}
+
+/// Returns a message that names each `PodDisruptionBudget` that blocks the eviction of `pod`, or
+/// `None` if no budget blocks the eviction.
+fn describe_blocking_budgets(pod: &Pod, budgets: &[DisruptionBudget]) -> Option<String> {
+    let (name, blocking) = (PodName::of_pod(pod), budget::blocking_budgets(pod, budgets));
+    match &blocking.iter().map(ToString::to_string).collect::<Vec<_>>()[..] {
+        [] => None,
+        [one] => Some(format!("eviction of {name} is blocked by {one}")),
+        many => Some(format!(
+            "eviction of {name} is blocked because multiple PodDisruptionBudgets select the pod: \
+             {}",
+            many.join(", ")
+        )),
+    }
+}
+
+/// The state of a node drain. The caller drives the drain by calling [`Self::advance`] repeatedly.
+/// A session can be dropped at any time, and a new session resumes from the state of the cluster.
+pub struct DrainSession {
+    client: Client,
+    node: String,
+    rules: DrainRules,
+    /// The UIDs of the pods that were on the node at the start of the drain, after the cordon.
+    /// `None` until the drain has listed the pods for the first time.
+    initial_uids: Option<BTreeSet<String>>,
+    /// The retry state of each rejected eviction, by pod UID.
+    refused: BTreeMap<String, EvictionRefusal>,
+    evicted: BTreeSet<PodName>,
+    budgets: Vec<DisruptionBudget>,
+}
+
+/// The retry state of a rejected eviction that may succeed later.
+#[derive(Default)]
+struct EvictionRefusal {
+    attempts: u32,
+    retry_at: Option<Instant>,
+    reason: String,
+}
+
+/// The source from which the API server reads a pod list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PodSource {
+    /// The pod list is read from the API server's watch cache. The cache is indexed by node, so the
+    /// request is cheap even with thousands of pods.
+    Cached,
+    /// The pod list is a consistent read from etcd, so the list is never stale.
+    Fresh,
+}
+
+/// The progress of a node drain after one round of evictions.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DrainProgress {
+    /// The pods that the drain skips and leaves on the node, each with the reason.
+    pub skipped: Vec<(PodName, SkipReason)>,
+    /// One message for each pod whose eviction is blocked by a `PodDisruptionBudget`.
+    pub budget_blocked: Vec<String>,
+    /// Messages for the conditions other than a `PodDisruptionBudget` that the drain waits for,
+    /// such as terminating pods or an unavailable API.
+    pub awaited: Vec<String>,
+}
+
+impl DrainProgress {
+    /// Returns true if no pod remains to be evicted or to terminate.
+    pub fn is_done(&self) -> bool {
+        self.budget_blocked.is_empty() && self.awaited.is_empty()
+    }
+
+    /// Returns a progress message that lists the first five conditions that the drain waits for.
+    pub fn describe(&self) -> String {
+        shorten_list(
+            &[self.budget_blocked.clone(), self.awaited.clone()].concat(),
+            MAX_LISTED_PODS,
+            "; ",
+        )
+    }
+
+    fn timeout_error(&self, node: &str, timeout: Duration) -> Error {
+        let description = format!(
+            "the drain of {node} did not finish within {}s: {}",
+            timeout.as_secs(),
+            self.describe()
+        );
+        if self.budget_blocked.is_empty() {
+            return Error::failed(description).hint(
+                "inspect the remaining pods with `kubectl describe pod`. Pods cannot terminate \
+                 while the kubelet on the node is down",
+            );
+        }
+        Error::refused(description).hint(
+            "add replicas to the workload or relax its PodDisruptionBudget, then run the command \
+             again",
+        )
+    }
+}
+
+impl DrainSession {
+    /// Creates a drain session. Nothing is changed until the first call to [`Self::advance`].
+    /// Cordon the node first, or the scheduler may place the replacement pods on the same node.
+    pub fn new(client: &Client, node: &str, rules: &DrainRules) -> Self {
+        Self {
+            client: client.clone(),
+            node: node.to_owned(),
+            rules: rules.clone(),
+            initial_uids: None,
+            refused: BTreeMap::new(),
+            evicted: BTreeSet::new(),
+            budgets: Vec::new(),
+        }
+    }
+
+    /// Evicts the pods that can be evicted now, and returns the remaining work. An unavailable API
+    /// is reported in [`DrainProgress::awaited`] instead of as an error.
+    ///
+    /// # Errors
+    /// Returns `Refused` if the rules allow neither to evict nor to skip a pod. Fails if the API
+    /// rejects a request permanently.
+    pub async fn advance(&mut self) -> Result<DrainProgress> {
+        let source = if self.initial_uids.is_none() {
+            PodSource::Fresh
+        } else {
+            PodSource::Cached
+        };
+        let progress = self.poll_pods(source).await?;
+        // The watch cache may be stale, so a consistent read must confirm that the node is empty.
+        if progress.is_done() && source == PodSource::Cached {
+            self.poll_pods(PodSource::Fresh).await
+        } else {
+            Ok(progress)
+        }
+    }
+
+    async fn poll_pods(&mut self, source: PodSource) -> Result<DrainProgress> {
+        match self.list_pods(source).await {
+            Ok(pods) => self.evict_round(&pods).await,
+            Err(e) if is_transient(&e) => Ok(DrainProgress {
+                awaited: vec![format!(
+                    "the API is unavailable: {}",
+                    describe_api_error(&e)
+                )],
+                ..DrainProgress::default()
+            }),
+            Err(e) => Err(self.list_error(&e)),
+        }
+    }
+
+    fn list_error(&self, e: &kube::Error) -> Error {
+        Error::failed(format!(
+            "cannot list the pods on {}: {}",
+            self.node,
+            describe_api_error(e)
+        ))
+    }
+
+    async fn run_until(
+        &mut self,
+        deadline: Instant,
+        timeout: Duration,
+        report: impl Fn(&str),
+    ) -> Result<Vec<(PodName, SkipReason)>> {
+        let mut last_message = String::new();
+        loop {
+            let progress = self.advance().await?;
+            if progress.is_done() {
+                return Ok(progress.skipped);
+            }
+            let text = progress.describe();
+            if text != last_message {
+                report(&text);
+                last_message = text;
+            }
+            let now = Instant::now();
+            if now >= deadline {
+                return Err(progress.timeout_error(&self.node, timeout));
+            }
+            sleep_until(deadline.min(now + POLL_INTERVAL)).await;
+        }
+    }
+
+    async fn list_pods(&self, source: PodSource) -> kube::Result<Vec<Pod>> {
+        let mut params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
+        if source == PodSource::Cached {
+            params = params.match_any();
+        }
+        params.label_selector.clone_from(&self.rules.pod_selector);
+        Ok(Api::all(self.client.clone()).list(&params).await?.items)
+    }
+
+    /// Evicts the pods that can be evicted now, and returns the remaining work.
+    async fn evict_round(&mut self, pods: &[Pod]) -> Result<DrainProgress> {
+        let plan = DrainPlan::decide(
+            pods,
+            self.initial_uids.as_ref(),
+            &self.rules,
+            Timestamp::now(),
+        );
+        self.initial_uids
+            .get_or_insert_with(|| pods.iter().filter_map(ResourceExt::uid).collect());
+        refuse_blocked(&self.node, &plan)?;
+        let mut progress = DrainProgress {
+            skipped: plan.skipped,
+            ..DrainProgress::default()
+        };
+        let (mut refused, due): (Vec<_>, Vec<_>) = plan
+            .evict
+            .into_iter()
+            .partition(|pod| self.awaits_retry(pod));
+        let responses = evict_pods(&self.client, due, &self.rules, EvictionMode::Real).await;
+        let before = refused.len();
+        for (pod, response) in responses {
+            let uid = pod.uid().unwrap_or_default();
+            match response {
+                EvictionResponse::Evicted => {
+                    self.evicted.insert(PodName::of_pod(pod));
+                    self.refused.remove(&uid);
+                    progress
+                        .awaited
+                        .push(format!("{} is being evicted", PodName::of_pod(pod)));
+                }
+                EvictionResponse::Gone => progress.awaited.push(format!(
+                    "{} is already deleted or replaced",
+                    PodName::of_pod(pod)
+                )),
+                EvictionResponse::RetryLater {
+                    reason,
+                    retry_after,
+                } => {
+                    let refusal = self.refused.entry(uid).or_default();
+                    refusal.attempts = refusal.attempts.saturating_add(1);
+                    refusal.retry_at =
+                        Some(Instant::now() + retry_delay(refusal.attempts, retry_after));
+                    refusal.reason = reason;
+                    refused.push(pod);
+                }
+                EvictionResponse::Denied(reason) => {
+                    return Err(Error::failed(format!(
+                        "cannot evict pod {}: {reason}",
+                        PodName::of_pod(pod)
+                    )));
+                }
+            }
+        }
+        if refused.len() > before {
+            // Refresh the budgets so that the status matches the new rejections. If the list fails,
+            // the API's error messages are shown instead.
+            self.budgets = budget::list_budgets(&self.client).await.unwrap_or_default();
+        }
+        for pod in refused {
+            if let Some(budget_blocked) = describe_blocking_budgets(pod, &self.budgets) {
+                progress.budget_blocked.push(budget_blocked);
+            } else {
+                let reason = self
+                    .refused
+                    .get(&pod.uid().unwrap_or_default())
+                    .map_or("", |r| r.reason.as_str());
+                progress
+                    .awaited
+                    .push(format!("{}: {reason}", PodName::of_pod(pod)));
+            }
+        }
+        progress.awaited.extend(
+            plan.terminating
+                .into_iter()
+                .map(pod_filter::termination_reason),
+        );
+        Ok(progress)
+    }
+
+    /// Returns true if the eviction of `pod` was rejected and the retry delay has not elapsed.
+    fn awaits_retry(&self, pod: &Pod) -> bool {
+        let refusal = pod
+            .metadata
+            .uid
+            .as_ref()
+            .and_then(|uid| self.refused.get(uid));
+        refusal
+            .and_then(|r| r.retry_at)
+            .is_some_and(|retry_at| Instant::now() < retry_at)
+    }
+}
+
+/// The mode of an eviction request: a real eviction or a dry run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EvictionMode {
+    Real,
+    /// The API only validates the eviction and does not delete the pod.
+    DryRun,
+}
+
+/// Sends an eviction request for each pod, with limited concurrency.
+async fn evict_pods<'p>(
+    client: &Client,
+    pods: Vec<&'p Pod>,
+    rules: &DrainRules,
+    mode: EvictionMode,
+) -> Vec<(&'p Pod, EvictionResponse)> {
+    let requests: Vec<_> = pods
+        .into_iter()
+        .map(|pod| async move {
+            let response = evict_pod(client, pod, rules, mode).await;
+            (pod, EvictionResponse::from_result(response))
+        })
+        .collect();
+    futures::stream::iter(requests)
+        .buffered(MAX_CONCURRENT_EVICTIONS)
+        .collect()
+        .await
+}
+
+/// Evicts a pod, or deletes the pod if `rules.disable_eviction` is set. A UID precondition protects
+/// a newer pod with the same name.
+///
+/// kube's `Api::evict` is not used, because that method sends the delete options under a field name
+/// that the API does not know. The request has no `apiVersion`, so the server chooses
+/// `policy/v1beta1` before Kubernetes 1.22 and `policy/v1` since 1.22.
+async fn evict_pod(
+    client: &Client,
+    pod: &Pod,
+    rules: &DrainRules,
+    mode: EvictionMode,
+) -> kube::Result<()> {
+    let PodName { namespace, name } = PodName::of_pod(pod);
+    if rules.disable_eviction {
+        let preconditions = Preconditions {
+            uid: pod.metadata.uid.clone(),
+            resource_version: None,
+        };
+        let params = DeleteParams {
+            grace_period_seconds: rules.grace_period_seconds,
+            preconditions: Some(preconditions),
+            ..DeleteParams::default()
+        };
+        return Api::<Pod>::namespaced(client.clone(), &namespace)
+            .delete(&name, &params)
+            .await
+            .map(drop);
+    }
+    let mut options = json!({ "preconditions": { "uid": pod.metadata.uid } });
+    if let Some(seconds) = rules.grace_period_seconds {
+        options["gracePeriodSeconds"] = json!(seconds);
+    }
+    if mode == EvictionMode::DryRun {
+        options["dryRun"] = json!(["All"]);
+    }
+    let eviction =
+        json!({ "metadata": { "namespace": namespace, "name": name }, "deleteOptions": options });
+    let request = http::Request::post(format!(
+        "/api/v1/namespaces/{namespace}/pods/{name}/eviction"
+    ))
+    .header(http::header::CONTENT_TYPE, "application/json")
+    .body(eviction.to_string().into_bytes())
+    .map_err(kube::Error::HttpError)?;
+    client.request::<Status>(request).await.map(drop)
+}
+
+/// The API's response to an eviction request.
+#[derive(Debug, PartialEq)]
+enum EvictionResponse {
+    Evicted,
+    /// The pod is already deleted, or was replaced by a pod with the same name.
+    Gone,
+    /// The eviction was rejected but may succeed later. `retry_after` is the delay in seconds that
+    /// the API requests, or 0.
+    RetryLater {
+        reason: String,
+        retry_after: u32,
+    },
+    Denied(String),
+}
+
+impl EvictionResponse {
+    fn from_result(result: kube::Result<()>) -> Self {
+        let Err(e) = result else { return Self::Evicted };
+        let kube::Error::Api(status) = &e else {
+            let reason = describe_api_error(&e);
+            return if is_transient(&e) {
+                Self::RetryLater {
+                    reason,
+                    retry_after: 0,
+                }
+            } else {
+                Self::Denied(reason)
+            };
+        };
+        let (causes, retry_after) = status
+            .details
+            .as_ref()
+            .map_or((&[][..], 0), |d| (&d.causes[..], d.retry_after_seconds));
+        let budget = causes.iter().find(|c| c.reason == "DisruptionBudget");
+        let reason = budget.map_or_else(|| describe_api_error(&e), |c| c.message.clone());
+        match status.code {
+            404 | 409 => Self::Gone,
+            // The deletion of the namespace also deletes the pod.
+            403 if causes.iter().any(|c| c.reason == "NamespaceTerminating") => Self::RetryLater {
+                reason,
+                retry_after,
+            },
+            _ if is_transient(&e) => Self::RetryLater {
+                reason,
+                retry_after,
+            },
+            _ => Self::Denied(reason),
+        }
+    }
+}
+
+/// Returns the delay before a rejected eviction is retried: 1, 2, 4, 8 and then 10 seconds. A
+/// longer `retry_after` from the API takes precedence, up to 60 seconds.
+fn retry_delay(attempts: u32, retry_after: u32) -> Duration {
+    let backoff = exponential_delay(Duration::from_secs(1), Duration::from_secs(10), attempts);
+    backoff.max(Duration::from_secs(retry_after.min(60).into()))
+}
+
+#[cfg(test)]
+mod tests;

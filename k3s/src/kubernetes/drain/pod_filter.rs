@@ -1,0 +1,514 @@
+//! Selects the pods that a drain evicts. This module does no I/O.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Pod, Toleration};
+
+/// The namespace and name of a pod, displayed as `namespace/name`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PodName {
+    /// Namespace of the pod.
+    pub namespace: String,
+    /// Name of the pod within its namespace.
+    pub name: String,
+}
+
+impl PodName {
+    pub(super) fn of_pod(pod: &Pod) -> Self {
+        let m = &pod.metadata;
+        Self {
+            namespace: m.namespace.clone().unwrap_or_default(),
+            name: m.name.clone().unwrap_or_default(),
+        }
+    }
+}
+
+impl fmt::Display for PodName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// The reason why a drain leaves a pod on the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SkipReason {
+    /// The drain skips the pod because the pod belongs to a `DaemonSet`, which would immediately
+    /// recreate the pod on the same node.
+    DaemonSet,
+    /// The pod is a static pod. The kubelet runs the pod from a file, and the API only has a mirror
+    /// pod.
+    Static,
+    /// The pod has succeeded or failed. No container is running, and keeping the pod preserves its
+    /// logs.
+    Finished,
+    /// The pod was scheduled after the cordon and tolerates the cordon, so every replacement could
+    /// return to the node.
+    Tolerates,
+    /// The drain skips the pod because the pod has been terminating for longer than
+    /// [`DrainRules::skip_wait_for_delete`].
+    TerminatingTooLong,
+    /// The drain skips the pod because the pod runs the drain itself and is listed in
+    /// [`DrainRules::needed`].
+    Needed,
+}
+
+/// The rules that determine which pods a drain evicts, and how. The names and meanings follow the
+/// flags of `kubectl drain`.
+#[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "mirrors the kubectl flags")]
+pub struct DrainRules {
+    /// If true, pods without a controller are also evicted and are not recreated. If false (the
+    /// default), such pods block the drain.
+    pub force: bool,
+    /// If true (the default), pods with an emptyDir volume are evicted and the volume's data is
+    /// lost. If false, such pods block the drain.
+    pub delete_empty_dir_data: bool,
+    /// If true (the default), `DaemonSet` pods are skipped. If false, such pods block the drain.
+    pub ignore_daemon_sets: bool,
+    /// If true, pods are deleted instead of evicted, which bypasses every `PodDisruptionBudget`.
+    /// Defaults to false.
+    pub disable_eviction: bool,
+    /// The termination grace period for the pods that a drain evicts, in seconds. `None` (the
+    /// default) uses each pod's own grace period.
+    pub grace_period_seconds: Option<u32>,
+    /// The time after which the drain stops waiting for a terminating pod. `None` (the default)
+    /// waits for all pods.
+    pub skip_wait_for_delete: Option<SignedDuration>,
+    /// A label selector that limits the drain to matching pods. `None` (the default) selects all
+    /// pods.
+    pub pod_selector: Option<String>,
+    /// Pods that are never evicted, because the drain itself runs in these pods. Empty by default.
+    pub needed: Vec<PodName>,
+}
+
+impl Default for DrainRules {
+    fn default() -> Self {
+        Self {
+            force: false,
+            delete_empty_dir_data: true,
+            ignore_daemon_sets: true,
+            disable_eviction: false,
+            grace_period_seconds: None,
+            skip_wait_for_delete: None,
+            pod_selector: None,
+            needed: Vec::new(),
+        }
+    }
+}
+
+/// The reason why a pod blocks a drain. The rules allow neither to evict nor to skip the pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DrainBlocker {
+    /// The pod blocks the drain because the pod has no controller, so no replacement would be
+    /// created on another node.
+    Unmanaged,
+    /// The pod blocks the drain because the pod belongs to a `DaemonSet` and
+    /// [`DrainRules::ignore_daemon_sets`] is false.
+    DaemonSet,
+    /// The pod blocks the drain because the pod has an emptyDir volume, whose data would be lost.
+    EmptyDir,
+}
+
+impl fmt::Display for DrainBlocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unmanaged => "is not managed by a controller",
+            Self::DaemonSet => "is managed by a DaemonSet",
+            Self::EmptyDir => "uses an emptyDir volume",
+        })
+    }
+}
+
+/// The pods of a node, grouped by how a drain handles each pod.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct DrainPlan<'a> {
+    /// The pods to evict.
+    pub(super) evict: Vec<&'a Pod>,
+    /// The pods that are already terminating. The drain only waits for these pods.
+    pub(super) terminating: Vec<&'a Pod>,
+    /// The pods that the drain skips and leaves on the node, each with the reason.
+    pub(super) skipped: Vec<(PodName, SkipReason)>,
+    /// The pods that block the drain, because the rules allow neither to evict nor to skip these
+    /// pods.
+    pub(super) blocked: Vec<(PodName, DrainBlocker)>,
+}
+
+/// The key of the taint that Kubernetes sets on a cordoned node.
+const CORDONED: &str = "node.kubernetes.io/unschedulable";
+
+impl<'a> DrainPlan<'a> {
+    /// Classifies pods as `kubectl drain` does (`pkg/drain/filters.go` in kubectl). Unlike kubectl,
+    /// this function skips finished pods and also handles pods that arrive during the drain.
+    /// `initial_uids` contains the UIDs of the pods at the start of the drain, and is `None` in the
+    /// first round.
+    pub(super) fn decide(
+        pods: &'a [Pod],
+        initial_uids: Option<&BTreeSet<String>>,
+        rules: &DrainRules,
+        now: Timestamp,
+    ) -> Self {
+        let mut plan = Self::default();
+        for pod in pods {
+            match skip_reason(pod, initial_uids, rules) {
+                Some(SkipReason::DaemonSet) if !rules.ignore_daemon_sets => {
+                    plan.blocked
+                        .push((PodName::of_pod(pod), DrainBlocker::DaemonSet));
+                }
+                Some(reason) => plan.skipped.push((PodName::of_pod(pod), reason)),
+                None => match &pod.metadata.deletion_timestamp {
+                    Some(since)
+                        if rules
+                            .skip_wait_for_delete
+                            .is_some_and(|timeout| now.duration_since(since.0) > timeout) =>
+                    {
+                        plan.skipped
+                            .push((PodName::of_pod(pod), SkipReason::TerminatingTooLong));
+                    }
+                    Some(_) => plan.terminating.push(pod),
+                    None => match drain_blocker(pod, rules) {
+                        Some(reason) => plan.blocked.push((PodName::of_pod(pod), reason)),
+                        None => plan.evict.push(pod),
+                    },
+                },
+            }
+        }
+        plan
+    }
+}
+
+fn drain_blocker(pod: &Pod, rules: &DrainRules) -> Option<DrainBlocker> {
+    if controller_kind(pod).is_none() && !rules.force {
+        Some(DrainBlocker::Unmanaged)
+    } else if loses_data(pod) && !rules.delete_empty_dir_data {
+        Some(DrainBlocker::EmptyDir)
+    } else {
+        None
+    }
+}
+
+fn skip_reason(
+    pod: &Pod,
+    initial_uids: Option<&BTreeSet<String>>,
+    rules: &DrainRules,
+) -> Option<SkipReason> {
+    let annotations = pod.metadata.annotations.as_ref();
+    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
+    let late = initial_uids.is_some_and(|initial_uids| {
+        pod.metadata
+            .uid
+            .as_ref()
+            .is_none_or(|uid| !initial_uids.contains(uid))
+    });
+    if rules.needed.contains(&PodName::of_pod(pod)) {
+        Some(SkipReason::Needed)
+    } else if annotations.is_some_and(|a| a.contains_key("kubernetes.io/config.mirror")) {
+        Some(SkipReason::Static)
+    } else if controller_kind(pod) == Some("DaemonSet") {
+        Some(SkipReason::DaemonSet)
+    } else if matches!(phase, Some("Succeeded" | "Failed")) {
+        Some(SkipReason::Finished)
+    } else if late
+        && pod
+            .spec
+            .iter()
+            .filter_map(|s| s.tolerations.as_ref())
+            .flatten()
+            .any(tolerates_a_cordon)
+    {
+        Some(SkipReason::Tolerates)
+    } else {
+        None
+    }
+}
+
+/// Returns the kind of the pod's controller, or `None` if the pod has no controller.
+fn controller_kind(pod: &Pod) -> Option<&str> {
+    let owners = pod.metadata.owner_references.iter().flatten();
+    owners
+        .into_iter()
+        .find(|o| o.controller == Some(true))
+        .map(|o| o.kind.as_str())
+}
+
+fn tolerates_a_cordon(t: &Toleration) -> bool {
+    let key = t.key.as_deref().unwrap_or_default();
+    let value = match t.operator.as_deref() {
+        Some("Exists") => key.is_empty() || key == CORDONED,
+        _ => key == CORDONED && t.value.as_deref().unwrap_or_default().is_empty(),
+    };
+    value && matches!(t.effect.as_deref(), None | Some("" | "NoSchedule"))
+}
+
+/// Returns true if the pod has an emptyDir volume, whose data is deleted with the pod.
+pub(super) fn loses_data(pod: &Pod) -> bool {
+    pod.spec
+        .iter()
+        .flat_map(|s| s.volumes.iter().flatten())
+        .any(|v| v.empty_dir.is_some())
+}
+
+/// Returns a message with the likely reason why a terminating pod still exists: its finalizers or
+/// its grace period.
+pub(super) fn termination_reason(pod: &Pod) -> String {
+    let name = PodName::of_pod(pod);
+    let grace = pod
+        .metadata
+        .deletion_grace_period_seconds
+        .unwrap_or_default();
+    match pod.metadata.finalizers.as_deref() {
+        Some(finalizers @ [_, ..]) => format!(
+            "{name} is terminating (finalizers: {})",
+            finalizers.join(", ")
+        ),
+        _ => format!("{name} is terminating (grace period {grace}s)"),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    pub(in crate::kubernetes::drain) fn pod(value: Value) -> Pod {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn now() -> Timestamp {
+        "2026-01-02T00:00:00Z".parse().unwrap()
+    }
+
+    fn owned(by: &str) -> Value {
+        json!([{ "apiVersion": "apps/v1", "kind": by, "name": "o", "uid": "u", "controller": true }])
+    }
+
+    fn tolerated(t: Value) -> bool {
+        tolerates_a_cordon(&serde_json::from_value(t).unwrap())
+    }
+
+    #[test]
+    fn detects_tolerations_for_a_cordon() {
+        assert!(tolerated(json!({ "operator": "Exists" })));
+        assert!(tolerated(
+            json!({ "key": CORDONED, "operator": "Exists", "effect": "NoSchedule" })
+        ));
+        assert!(tolerated(json!({ "key": CORDONED })));
+        assert!(!tolerated(json!({ "key": CORDONED, "value": "x" })));
+        assert!(!tolerated(
+            json!({ "key": CORDONED, "operator": "Exists", "effect": "NoExecute" })
+        ));
+        assert!(!tolerated(
+            json!({ "key": "node.kubernetes.io/not-ready", "operator": "Exists" })
+        ));
+        assert!(
+            !tolerated(json!({ "value": "" })),
+            "an empty key tolerates all only with Exists"
+        );
+    }
+
+    #[test]
+    fn ignores_an_owner_that_is_not_a_controller() {
+        let mut owner = owned("ReplicaSet");
+        owner[0]["controller"] = json!(false);
+        let pods = [pod(
+            json!({ "metadata": { "namespace": "n", "name": "p", "ownerReferences": owner } }),
+        )];
+        let plan = DrainPlan::decide(&pods, None, &DrainRules::default(), now());
+        assert_eq!(
+            plan.blocked
+                .iter()
+                .map(|(pod, reason)| format!("{pod} {reason}"))
+                .collect::<Vec<_>>(),
+            ["n/p is not managed by a controller"]
+        );
+    }
+
+    #[test]
+    fn kubectl_options_change_the_plan() {
+        let mut terminating = build(
+            0,
+            &Case {
+                owner: Some("ReplicaSet"),
+                mirror: false,
+                phase: "Running",
+                terminating: true,
+                tolerates: false,
+            },
+        );
+        terminating.metadata.deletion_timestamp = Some(Time(now() - SignedDuration::from_secs(60)));
+        let daemon = build(
+            1,
+            &Case {
+                owner: Some("DaemonSet"),
+                mirror: false,
+                phase: "Running",
+                terminating: false,
+                tolerates: false,
+            },
+        );
+        let mut data = build(
+            2,
+            &Case {
+                owner: Some("ReplicaSet"),
+                mirror: false,
+                phase: "Running",
+                terminating: false,
+                tolerates: false,
+            },
+        );
+        data.spec.as_mut().unwrap().volumes = Some(vec![
+            serde_json::from_value(json!({ "name": "v", "emptyDir": {} })).unwrap(),
+        ]);
+        let pods = [terminating, daemon, data];
+        let plan = |rules: &DrainRules| {
+            let plan = DrainPlan::decide(&pods, None, rules, now());
+            let blocked = plan
+                .blocked
+                .iter()
+                .map(|(pod, reason)| format!("{pod} {reason}"))
+                .collect::<Vec<_>>();
+            (
+                plan.evict.len(),
+                plan.terminating.len(),
+                plan.skipped.len(),
+                blocked.join("; "),
+            )
+        };
+        assert_eq!(plan(&DrainRules::default()), (1, 1, 1, String::new()));
+        let needed = PodName {
+            namespace: "n".into(),
+            name: "p2".into(),
+        };
+        let rules = DrainRules {
+            needed: vec![needed],
+            ..DrainRules::default()
+        };
+        assert_eq!(plan(&rules), (0, 1, 2, String::new()));
+        let blocked = "n/p1 is managed by a DaemonSet; n/p2 uses an emptyDir volume".to_owned();
+        assert_eq!(
+            plan(&DrainRules {
+                delete_empty_dir_data: false,
+                ignore_daemon_sets: false,
+                ..DrainRules::default()
+            }),
+            (0, 1, 0, blocked)
+        );
+        let waits = |seconds| {
+            plan(&DrainRules {
+                skip_wait_for_delete: Some(SignedDuration::from_secs(seconds)),
+                ..DrainRules::default()
+            })
+        };
+        assert_eq!((waits(60).1, waits(59).1, waits(59).2), (1, 0, 2));
+    }
+
+    #[test]
+    fn reports_termination_reasons_and_data_loss() {
+        let at = "2026-01-01T00:00:00Z";
+        let p = pod(
+            json!({ "metadata": { "namespace": "n", "name": "p", "deletionTimestamp": at, "deletionGracePeriodSeconds": 30 } }),
+        );
+        assert_eq!(
+            termination_reason(&p),
+            "n/p is terminating (grace period 30s)"
+        );
+        let p = pod(
+            json!({ "metadata": { "namespace": "n", "name": "p", "deletionTimestamp": at, "finalizers": ["a/b"] } }),
+        );
+        assert_eq!(
+            termination_reason(&p),
+            "n/p is terminating (finalizers: a/b)"
+        );
+        assert!(loses_data(&pod(
+            json!({ "spec": { "containers": [], "volumes": [{ "name": "v", "emptyDir": {} }] } })
+        )));
+        assert!(!loses_data(&pod(
+            json!({ "spec": { "containers": [], "volumes": [{ "name": "v", "hostPath": { "path": "/" } }] } })
+        )));
+    }
+
+    #[derive(Debug, Clone)]
+    struct Case {
+        owner: Option<&'static str>,
+        mirror: bool,
+        phase: &'static str,
+        terminating: bool,
+        tolerates: bool,
+    }
+
+    fn case() -> impl Strategy<Value = Case> {
+        let owner = prop::sample::select(vec![
+            None,
+            Some("DaemonSet"),
+            Some("ReplicaSet"),
+            Some("StatefulSet"),
+            Some("Job"),
+        ]);
+        let phase =
+            prop::sample::select(vec!["Pending", "Running", "Succeeded", "Failed", "Unknown"]);
+        (owner, any::<bool>(), phase, any::<bool>(), any::<bool>()).prop_map(
+            |(owner, mirror, phase, terminating, tolerates)| Case {
+                owner,
+                mirror,
+                phase,
+                terminating,
+                tolerates,
+            },
+        )
+    }
+
+    fn build(i: usize, case: &Case) -> Pod {
+        let mut p = json!({
+            "metadata": { "namespace": "n", "name": format!("p{i}"), "uid": format!("u{i}"), "annotations": {} },
+            "spec": { "containers": [], "tolerations": [] },
+            "status": { "phase": case.phase },
+        });
+        if let Some(owner) = case.owner {
+            p["metadata"]["ownerReferences"] = owned(owner);
+        }
+        if case.mirror {
+            p["metadata"]["annotations"]["kubernetes.io/config.mirror"] = json!("x");
+        }
+        if case.terminating {
+            p["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        }
+        if case.tolerates {
+            p["spec"]["tolerations"] = json!([{ "operator": "Exists" }]);
+        }
+        pod(p)
+    }
+
+    proptest! {
+        /// Every pod is in exactly one group of the plan, and protected pods are never evicted.
+        #[test]
+        fn every_pod_is_in_exactly_one_group(cases in prop::collection::vec(case(), 0..12), known in 0_usize..12, late: bool, force: bool) {
+            let pods: Vec<Pod> = cases.iter().enumerate().map(|(i, c)| build(i, c)).collect();
+            let initial_uids: BTreeSet<String> = (0..known).map(|i| format!("u{i}")).collect();
+            let plan = DrainPlan::decide(&pods, late.then_some(&initial_uids), &DrainRules { force, ..DrainRules::default() }, now());
+            let names = |pods: &[&Pod]| pods.iter().map(|p| PodName::of_pod(p)).collect::<Vec<_>>();
+            let mut all = [names(&plan.evict), names(&plan.terminating)].concat();
+            all.extend(plan.blocked.iter().map(|(name, _)| name.clone()));
+            all.extend(plan.skipped.iter().map(|(name, _)| name.clone()));
+            all.sort();
+            let mut expected: Vec<PodName> = pods.iter().map(PodName::of_pod).collect();
+            expected.sort();
+            prop_assert_eq!(all, expected);
+
+            for (i, (case, pod)) in cases.iter().zip(&pods).enumerate() {
+                let finished = matches!(case.phase, "Succeeded" | "Failed");
+                let would_return = late && i >= known && case.tolerates;
+                let is_skipped = case.mirror || case.owner == Some("DaemonSet") || finished || would_return;
+                let name = PodName::of_pod(pod);
+                prop_assert_eq!(plan.skipped.iter().any(|(n, _)| *n == name), is_skipped);
+                let is_evicted = !is_skipped && !case.terminating && (force || case.owner.is_some());
+                prop_assert_eq!(names(&plan.evict).contains(&name), is_evicted);
+                let blocked = plan.blocked.contains(&(name, DrainBlocker::Unmanaged));
+                prop_assert_eq!(blocked, !is_skipped && !case.terminating && !force && case.owner.is_none());
+            }
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Clients for the Kubernetes API, and operations on Nodes, Leases and other objects.
+
+pub(crate) mod addons;
+pub(crate) mod api;
+pub(crate) mod api_certificate;
+pub(crate) mod api_error;
+pub(crate) mod client;
+pub(crate) mod connector;
+pub(crate) mod delete_node;
+pub(crate) mod deprecated_apis;
+pub(crate) mod drain;
+pub(crate) mod joining_servers;
+pub(crate) mod lease;
+pub(crate) mod node_addresses;
+pub(crate) mod node_attributes;
+pub(crate) mod node_info;
+pub(crate) mod node_patch;
+pub(crate) mod probe;
+pub(crate) mod resolver;
+pub(crate) mod volumes;
+pub(crate) mod write_log;

@@ -1,0 +1,134 @@
+//! The source IP addresses of the cluster's nodes.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+
+use engine::{Context as _, Result};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ListParams;
+use kube::runtime::watcher::{self, Event};
+use kube::runtime::{WatchStreamExt as _, reflector};
+use kube::{Api, Client};
+
+use crate::kubernetes::client::client_config;
+use crate::kubernetes::connector::client_builder;
+
+/// The number of seconds after which a Kubernetes watch restarts. A watch on a dead API server
+/// receives neither events nor an error.
+pub(crate) const WATCH_TIMEOUT_SECONDS: u32 = 60;
+/// The Node annotations in which flannel publishes the source address of the node's pod network
+/// traffic.
+const FLANNEL_ANNOTATIONS: [&str; 2] = [
+    "flannel.alpha.coreos.com/public-ip",
+    "flannel.alpha.coreos.com/public-ipv6",
+];
+
+/// Returns a stream that yields the addresses of all nodes each time a Node changes. The stream
+/// ends at the first API error, because the kubeconfig may have a new certificate or belong to
+/// another cluster by then.
+///
+/// # Errors
+/// Fails if the kubeconfig is missing or invalid.
+pub async fn watch_node_addresses(
+    kubeconfig: &Path,
+) -> Result<impl Stream<Item = BTreeSet<IpAddr>>> {
+    let client = watch_client(kubeconfig).await?;
+    let (nodes, writer) = reflector::store::<Node>();
+    let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
+    let watch = watcher::watcher(Api::<Node>::all(client), config)
+        .modify(keep_addresses)
+        .reflect(writer)
+        .inspect_err(|e| tracing::warn!("cannot watch the nodes: {e}"))
+        .take_while(|event| std::future::ready(event.is_ok()));
+    Ok(watch.filter_map(move |event| {
+        let is_complete = matches!(
+            event,
+            Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_))
+        );
+        let state = is_complete.then(|| nodes.state());
+        let current = state.map(|all| all.iter().flat_map(|node| node_addresses(node)).collect());
+        std::future::ready(current)
+    }))
+}
+
+/// Returns one list for each node, with the IP addresses that the kubelet and flannel report for
+/// the node.
+///
+/// # Errors
+/// Fails if the kubeconfig cannot be used, or if the API is unavailable.
+pub async fn list_node_addresses(kubeconfig: &Path) -> Result<Vec<Vec<IpAddr>>> {
+    let api = Api::<Node>::all(crate::api_client(kubeconfig, None).await?);
+    let nodes = api.list(&ListParams::default()).await;
+    let nodes = nodes.context("cannot list the nodes")?;
+    Ok(nodes.items.iter().map(node_addresses).collect())
+}
+
+/// Returns a client without the short read timeout of [`crate::api_client`], which would end a
+/// watch.
+pub(crate) async fn watch_client(kubeconfig: &Path) -> Result<Client> {
+    let mut config = client_config(kubeconfig).await?;
+    config.proxy_url = None;
+    let builder = client_builder(config).context(format!("cannot use {}", kubeconfig.display()))?;
+    Ok(builder.build())
+}
+
+/// Removes the labels, the spec, the managed fields and all status fields except the addresses from
+/// a Node, so that thousands of cached Nodes fit in memory.
+fn keep_addresses(node: &mut Node) {
+    node.metadata.managed_fields = None;
+    node.metadata.labels = None;
+    node.spec = None;
+    if let Some(status) = node.status.take() {
+        node.status.get_or_insert_default().addresses = status.addresses;
+    }
+}
+
+/// Returns the IP addresses that the kubelet and flannel report for a node.
+pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
+    let status = node
+        .status
+        .iter()
+        .flat_map(|s| s.addresses.iter().flatten());
+    let annotations = node.metadata.annotations.iter();
+    status
+        .filter(|a| a.type_ == "InternalIP" || a.type_ == "ExternalIP")
+        .map(|a| &a.address)
+        .chain(
+            annotations.flat_map(|all| FLANNEL_ANNOTATIONS.iter().filter_map(|key| all.get(*key))),
+        )
+        .filter_map(|address| address.parse().ok())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collects_the_addresses_from_the_kubelet_and_flannel() {
+        let mut node: Node = serde_json::from_value(serde_json::json!({
+            "metadata": {
+                "name": "h1",
+                "labels": {"a": "b"},
+                "annotations": {"flannel.alpha.coreos.com/public-ip": "203.0.113.7"},
+            },
+            "status": {
+                "addresses": [
+                    {"type": "InternalIP", "address": "10.0.0.11"},
+                    {"type": "InternalIP", "address": "fd00::11"},
+                    {"type": "Hostname", "address": "h1"},
+                ],
+                "capacity": {"cpu": "2"},
+            },
+        }))
+        .unwrap();
+        let addresses: [IpAddr; 3] =
+            ["10.0.0.11", "fd00::11", "203.0.113.7"].map(|a| a.parse().unwrap());
+        assert_eq!(node_addresses(&node), addresses);
+        keep_addresses(&mut node);
+        assert_eq!(node_addresses(&node), addresses);
+        assert_eq!(node.status.unwrap().capacity, None);
+    }
+}

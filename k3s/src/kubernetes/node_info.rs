@@ -1,0 +1,110 @@
+//! Lists the Nodes of a cluster, and summarizes the state of each Node.
+
+use cluster::Role;
+use engine::Result;
+use k8s_openapi::api::core::v1::Node;
+use kube::Client;
+use kube::api::{Api, ListParams};
+use serde::{Deserialize, Serialize};
+
+use crate::kubernetes::api_error::api_failure;
+use crate::kubernetes::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;
+use crate::settings::cni::reports_missing_cni;
+
+/// The summary of a node that `smartup status` shows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// The name of the Node.
+    pub name: String,
+    /// The k3s role of the node: server or agent. A witness counts as a server.
+    pub role: Role,
+    /// True for a witness, which is a server that runs only etcd.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
+    /// The status of the node's Ready condition: `True`, `False` or `Unknown`.
+    pub ready: String,
+    /// The message of the node's Ready condition. `None` if the node is Ready or the condition has
+    /// no message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The kubelet's version.
+    pub version: String,
+    /// The first `InternalIP` address of the node. Empty if the node reports no such address.
+    pub address: String,
+    /// True if the node is marked as unschedulable.
+    pub cordoned: bool,
+    /// True if the node has labels or taints that came from cluster.yaml.
+    #[serde(skip)]
+    pub has_file_attributes: bool,
+}
+
+impl NodeInfo {
+    /// Returns true if the Ready condition is `True`.
+    pub fn is_ready(&self) -> bool {
+        self.ready == "True"
+    }
+
+    /// Returns true if the kubelet runs, but the node is not Ready because it has no CNI plugin.
+    pub fn awaits_cni(&self) -> bool {
+        reports_missing_cni(&self.ready, self.reason.as_deref())
+    }
+
+    /// Returns true if the node is Ready, or only waits for a CNI plugin.
+    pub fn is_running(&self) -> bool {
+        self.is_ready() || self.awaits_cni()
+    }
+
+    /// Summarizes a Node object.
+    pub(crate) fn from_node(node: &Node) -> Self {
+        let labels = node.metadata.labels.as_ref();
+        let role = labels.map_or(Role::Agent, Role::of_node);
+        let status = node.status.as_ref();
+        let ready = status.and_then(|s| s.conditions.as_ref()?.iter().find(|c| c.type_ == "Ready"));
+        Self {
+            name: node.metadata.name.clone().unwrap_or_default(),
+            role,
+            witness: role == Role::Server && !labels.is_some_and(Role::runs_api),
+            ready: ready.map_or_else(|| "Unknown".into(), |c| c.status.clone()),
+            reason: ready
+                .filter(|c| c.status != "True")
+                .and_then(|c| c.message.clone()),
+            version: status
+                .and_then(|s| s.node_info.as_ref())
+                .map(|i| i.kubelet_version.clone())
+                .unwrap_or_default(),
+            address: status
+                .and_then(|s| {
+                    s.addresses
+                        .as_ref()?
+                        .iter()
+                        .find(|a| a.type_ == "InternalIP")
+                })
+                .map(|a| a.address.clone())
+                .unwrap_or_default(),
+            cordoned: node
+                .spec
+                .as_ref()
+                .and_then(|s| s.unschedulable)
+                .unwrap_or(false),
+            has_file_attributes: node
+                .metadata
+                .annotations
+                .as_ref()
+                .is_some_and(|a| a.contains_key(MANAGED_ATTRIBUTES_ANNOTATION)),
+        }
+    }
+}
+
+/// Returns all nodes, sorted by role (servers first) and then by name.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects the request.
+pub async fn list_nodes(client: &Client) -> Result<Vec<NodeInfo>> {
+    let list = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await;
+    let list = list.map_err(|e| api_failure("cannot list the nodes", &e))?;
+    let mut nodes: Vec<NodeInfo> = list.items.iter().map(NodeInfo::from_node).collect();
+    nodes.sort_by(|a, b| (a.role == Role::Agent, &a.name).cmp(&(b.role == Role::Agent, &b.name)));
+    Ok(nodes)
+}

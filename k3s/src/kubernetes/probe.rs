@@ -1,0 +1,149 @@
+//! Requests that check whether the API is available.
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::{Context as _, Result};
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use kube::Config;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Client, StatusCode};
+use serde_json::json;
+
+use crate::http_client;
+use crate::kubernetes::client::client_config;
+
+/// The maximum number of idle connections that a persistent API probe keeps open: one for each
+/// concurrent health check.
+const PERSISTENT_CONNECTIONS: usize = 2;
+
+/// An HTTPS client that checks the availability of the Kubernetes API with the credentials of this
+/// host, and verifies TLS with the cluster's CA.
+#[derive(Debug, Clone)]
+pub struct ApiProbe {
+    client: Client,
+    base: String,
+}
+
+impl ApiProbe {
+    /// Returns a probe for the API at `base` (`https://…`) that connects for each request, like a
+    /// new client. A request fails if the response takes longer than `timeout`.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is missing or invalid.
+    pub async fn new(kubeconfig: &Path, base: String, timeout: Duration) -> Result<Self> {
+        Self::from_config(&client_config(kubeconfig).await?, base, timeout, 0)
+            .context(format!("cannot use {}", kubeconfig.display()))
+    }
+
+    /// Returns a probe like [`Self::new`] that keeps up to two connections open. Such a probe needs
+    /// no TLS handshake for each request.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is missing or invalid.
+    pub async fn persistent(kubeconfig: &Path, base: String, timeout: Duration) -> Result<Self> {
+        let config = client_config(kubeconfig).await?;
+        Self::from_config(&config, base, timeout, PERSISTENT_CONNECTIONS)
+            .context(format!("cannot use {}", kubeconfig.display()))
+    }
+
+    fn from_config(
+        config: &Config,
+        base: String,
+        timeout: Duration,
+        idle_connections: usize,
+    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(Self {
+            client: http_client::for_api_probe(config, timeout, idle_connections)?,
+            base,
+        })
+    }
+
+    /// Returns true if `GET path` has a complete response with the status 200.
+    pub async fn responds_ok(&self, path: &str) -> bool {
+        let request = self.client.get(format!("{}{path}", self.base));
+        let Ok(response) = request.send().await else {
+            return false;
+        };
+        let status = response.status();
+        // A connection is reused only after its body has been read.
+        response.bytes().await.is_ok() && status == StatusCode::OK
+    }
+
+    /// Returns true if the API accepts a write. The write renews the Lease of this host's `node`,
+    /// which the kubelet also does and which the kubelet's credentials permit.
+    pub async fn accepts_write(&self, node: &str) -> bool {
+        let url = format!(
+            "{}/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}",
+            self.base
+        );
+        let renewed = json!({ "spec": { "renewTime": MicroTime(Timestamp::now()) } });
+        let request = self
+            .client
+            .patch(url)
+            .header(CONTENT_TYPE, "application/merge-patch+json")
+            .body(renewed.to_string());
+        request
+            .send()
+            .await
+            .is_ok_and(|response| response.status() == StatusCode::OK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Fails `/readyz`, and accepts other paths. The body follows the header with a delay.
+    async fn serve_connection(mut stream: TcpStream) -> Option<()> {
+        let (reader, mut writer) = stream.split();
+        let mut lines = BufReader::new(reader).lines();
+        loop {
+            let request = lines.next_line().await.ok()??;
+            while !lines.next_line().await.ok()??.is_empty() {}
+            let is_readiness = request.contains("/readyz");
+            let status = if is_readiness { "500 Error" } else { "200 OK" };
+            let head = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\n");
+            writer.write_all(head.as_bytes()).await.ok()?;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            writer.write_all(b"ok").await.ok()?;
+        }
+    }
+
+    /// Returns the number of connections that a probe opens for three requests.
+    async fn count_connections(idle_connections: usize) -> usize {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let base = format!("http://{}", listener.local_addr().unwrap());
+        let count = Arc::new(AtomicUsize::new(0));
+        let accepted = Arc::clone(&count);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                accepted.fetch_add(1, Ordering::Relaxed);
+                tokio::spawn(serve_connection(stream));
+            }
+        });
+        let mut config = Config::new(base.parse().unwrap());
+        config.root_cert = Some(Vec::new());
+        let timeout = Duration::from_secs(30);
+        let probe = ApiProbe::from_config(&config, base, timeout, idle_connections).unwrap();
+        for (path, expected) in [("/livez", true), ("/readyz", false), ("/livez", true)] {
+            assert_eq!(probe.responds_ok(path).await, expected, "{path}");
+            // A background task returns the connection to the pool.
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        count.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test]
+    async fn only_a_persistent_probe_reuses_its_connection() {
+        assert_eq!(count_connections(PERSISTENT_CONNECTIONS).await, 1);
+        assert_eq!(count_connections(0).await, 3);
+    }
+}

@@ -1,0 +1,227 @@
+//! Reads the k3s certificates on a host, and determines whether k3s must restart to renew a
+//! certificate.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use engine::{Context as _, Host, Result, replace_file, resolve_in};
+use jiff::{SignedDuration, Timestamp};
+use x509_parser::pem::Pem;
+
+use crate::paths;
+
+/// The remaining validity below which a certificate is due for renewal.
+///
+/// k3s issues certificates for 365 days. At startup, k3s renews certificates that expire within 120
+/// days (90 days before May 2025). Only a restart triggers a renewal (k3s issue 10865).
+const RENEWAL_THRESHOLD: SignedDuration = SignedDuration::from_hours(80 * 24);
+
+/// A certificate on disk and its validity period.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredCertificate {
+    /// The path of the file that contains the certificate.
+    pub file: PathBuf,
+    /// The start of the certificate's validity period. k3s copies this time from the CA
+    /// certificate.
+    pub not_before: Timestamp,
+    /// The time at which the certificate expires.
+    pub not_after: Timestamp,
+    /// The estimated time at which the certificate was issued: the modification time of the
+    /// certificate file, but no earlier than `not_before`.
+    pub issued: Timestamp,
+    /// True for a CA certificate. k3s does not renew CA certificates automatically.
+    pub is_ca: bool,
+}
+
+impl StoredCertificate {
+    /// Returns true if the host needs this certificate to communicate with other nodes.
+    fn is_vital(&self) -> bool {
+        VITAL.iter().any(|name| self.file.ends_with(name))
+    }
+}
+
+/// Reads all certificates in the given k3s directories. Returns the certificates sorted by expiry,
+/// and an error message for each unreadable file or directory.
+pub fn read_certificates(directories: &[PathBuf]) -> (Vec<StoredCertificate>, Vec<String>) {
+    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    let mut pending: Vec<PathBuf> = directories.to_vec();
+    while let Some(directory) = pending.pop() {
+        let entries = match fs::read_dir(&directory) {
+            Ok(entries) => entries,
+            Err(e) => {
+                errors.push(format!("{}: {e}", directory.display()));
+                continue;
+            }
+        };
+        for entry in entries.flatten() {
+            let path = entry.path();
+            match entry.file_type() {
+                // Only the server's directory is searched recursively, because the agent's
+                // directory also contains the images of containerd.
+                Ok(kind) if kind.is_dir() && path.starts_with(paths::server_certificates()) => {
+                    pending.push(path);
+                }
+                Ok(kind) if kind.is_file() && path.extension().is_some_and(|e| e == "crt") => {
+                    match parse_certificates(&path) {
+                        Ok(certificates) => found.extend(certificates),
+                        Err(e) => errors.push(e.chain()),
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    found.sort_by(|a, b| (a.not_after, &a.file).cmp(&(b.not_after, &b.file)));
+    (found, errors)
+}
+
+fn parse_certificates(path: &Path) -> Result<Vec<StoredCertificate>> {
+    let context = format!("cannot read the certificate {}", path.display());
+    let text = fs::read(path).context(&context)?;
+    let written = fs::metadata(path).and_then(|m| m.modified());
+    let issued = written.ok().and_then(|at| Timestamp::try_from(at).ok());
+    let time = |seconds| Timestamp::from_second(seconds).context(&context);
+    let mut found = Vec::new();
+    for pem in Pem::iter_from_buffer(&text) {
+        let pem = pem.context(&context)?;
+        let certificate = pem.parse_x509().context(&context)?;
+        let not_before = time(certificate.validity().not_before.timestamp())?;
+        found.push(StoredCertificate {
+            file: path.to_owned(),
+            not_before,
+            not_after: time(certificate.validity().not_after.timestamp())?,
+            issued: issued.map_or(not_before, |at| at.max(not_before)),
+            is_ca: certificate.is_ca(),
+        });
+    }
+    Ok(found)
+}
+
+/// The certificates that a host needs to communicate with other nodes: the API server's serving
+/// certificate, the etcd peer certificate and the kubelet's client certificate. The other
+/// certificates have the same age, except for leftovers from earlier k3s releases.
+const VITAL: [&str; 3] = [
+    "server/tls/serving-kube-apiserver.crt",
+    "server/tls/etcd/peer-server-client.crt",
+    "agent/client-kubelet.crt",
+];
+
+/// Returns the earliest expiry among the certificates, including their CAs, that a host needs to
+/// communicate with other nodes. `root` is the path of the host's root directory. Returns `None` if
+/// no such certificate is readable.
+pub fn vital_certificates_expiry(root: &Path) -> Option<Timestamp> {
+    let data = resolve_in(root, &paths::data());
+    let read = VITAL
+        .iter()
+        .flat_map(|file| parse_certificates(&data.join(file)));
+    read.flatten()
+        .map(|certificate| certificate.not_after)
+        .min()
+}
+
+/// The certificates on this host that k3s renews at startup, sorted by expiry. Excludes CA
+/// certificates, and certificates that an earlier restart of k3s failed to renew.
+#[derive(Debug)]
+pub struct RenewableCertificates(Vec<StoredCertificate>);
+
+impl RenewableCertificates {
+    /// Reads the renewable certificates from the k3s data directory. Unreadable files are skipped.
+    pub fn read() -> Self {
+        let directories = [paths::server_certificates(), paths::node_certificates()];
+        let unrenewed = fs::read_to_string(unrenewed_record_path()).unwrap_or_default();
+        let (mut found, _) = read_certificates(&directories);
+        found.retain(|c| {
+            !c.is_ca
+                && !unrenewed
+                    .lines()
+                    .any(|line| line == unrenewed_record_line(c))
+        });
+        Self(found)
+    }
+
+    /// Returns the earliest expiry time, or `None` if the host has no renewable certificates.
+    pub fn earliest_expiry(&self) -> Option<Timestamp> {
+        self.0.first().map(|c| c.not_after)
+    }
+
+    /// Returns true if a certificate has expired that this host needs to communicate with other
+    /// nodes.
+    pub fn have_expired(&self) -> bool {
+        let now = Timestamp::now();
+        self.0.iter().any(|c| c.is_vital() && c.not_after <= now)
+    }
+
+    /// Returns the certificates that are due for renewal by a restart of k3s, sorted by expiry.
+    pub fn due(&self) -> impl Iterator<Item = &StoredCertificate> {
+        let now = Timestamp::now();
+        self.0.iter().filter(move |c| is_due(c, now))
+    }
+}
+
+/// Records the certificates that are still due for renewal after k3s was restarted to renew them.
+/// The record prevents further restarts for the same certificates.
+///
+/// # Errors
+/// Fails if the record cannot be written.
+pub fn record_unrenewed_certificates() -> Result<()> {
+    let renewable = RenewableCertificates::read();
+    let mut lines = renewable.due().map(unrenewed_record_line).peekable();
+    if lines.peek().is_none() {
+        return Ok(());
+    }
+    let before = fs::read_to_string(unrenewed_record_path()).unwrap_or_default();
+    let all = before.lines().map(str::to_owned).chain(lines);
+    let text = all.fold(String::new(), |text, line| text + &line + "\n");
+    tracing::warn!("k3s did not renew these certificates when it restarted:\n{text}");
+    let file = unrenewed_record_path();
+    replace_file(&file, 0o600, |f| f.write_all(text.as_bytes()))
+        .context(format!("cannot write {}", file.display()))
+}
+
+fn unrenewed_record_path() -> PathBuf {
+    Path::new(Host::STATE)
+        .join(Host::UPDATES)
+        .join("unrenewed-certificates")
+}
+
+fn unrenewed_record_line(certificate: &StoredCertificate) -> String {
+    format!("{} {}", certificate.not_after, certificate.file.display())
+}
+
+/// Returns true if a certificate other than a CA expires within [`RENEWAL_THRESHOLD`]. A certificate with a
+/// much shorter lifetime than the default of 365 days is due only in the last quarter of that
+/// lifetime.
+fn is_due(certificate: &StoredCertificate, now: Timestamp) -> bool {
+    let remaining = certificate.not_after.duration_since(now);
+    let lifetime = certificate.not_after.duration_since(certificate.issued);
+    !certificate.is_ca && remaining < RENEWAL_THRESHOLD.min(lifetime / 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificates_are_due_for_renewal_before_expiry() {
+        let day = |n: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * (9000 + n));
+        let stored = |issued, not_after, is_ca| StoredCertificate {
+            file: "server/tls/etcd/server-client.crt".into(),
+            not_before: day(-2000),
+            not_after: day(not_after),
+            issued: day(issued),
+            is_ca,
+        };
+        for (certificate, due) in [
+            (stored(-284, 81, false), false),
+            (stored(-286, 79, false), true),
+            (stored(-400, -35, false), true),
+            (stored(-286, 79, true), false),
+            // These certificates have a lifetime of 60 days.
+            (stored(-40, 20, false), false),
+            (stored(-46, 14, false), true),
+        ] {
+            assert_eq!(is_due(&certificate, day(0)), due, "{certificate:?}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Evidence that the current k3s process is healthy.
+//!
+//! A Node stays Ready for 50 s after its kubelet has stopped, so the Ready condition alone does not
+//! show that a restart succeeded.
+
+use std::time::{Duration, Instant};
+
+use cluster::Role;
+use engine::{Host, Result, UnitUptime};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::{Api, Client};
+
+use crate::kubernetes::api_error::api_failure;
+use crate::kubernetes::client::api_client;
+use crate::paths;
+
+/// The time for which a restarted k3s must stay active. k3s reports readiness before it has started
+/// the kubelet and flannel, and exits within a few seconds if either rejects the configuration.
+pub const MIN_UPTIME: Duration = Duration::from_secs(10);
+
+/// Returns a message that describes the missing evidence that this host's k3s is healthy, or `None`
+/// if k3s is healthy.
+///
+/// The kubelet must have renewed its Lease since k3s started. If k3s started after `planned_at`,
+/// k3s must also have been active for [`MIN_UPTIME`]. `role_client` must use the kubeconfig of
+/// `role`.
+pub(crate) async fn missing_evidence(
+    host: &Host,
+    role: Role,
+    role_client: Client,
+    planned_at: Option<Instant>,
+) -> Result<Option<String>> {
+    let Some(uptime) = host.systemd.uptime(&paths::unit(role)).await? else {
+        return Ok(Some("k3s is not active".into()));
+    };
+    if is_unproven(uptime, planned_at.map(|at| at.elapsed())) {
+        let seconds = MIN_UPTIME.as_secs();
+        return Ok(Some(format!("k3s must stay active for {seconds}s")));
+    }
+    Ok(match lease_age(host, role, role_client).await {
+        Ok(age) if is_fresh(age, uptime) => None,
+        Ok(_) => Some("the kubelet has not renewed its Lease since k3s started".into()),
+        Err(error) => Some(error.chain()),
+    })
+}
+
+fn is_unproven(uptime: UnitUptime, plan_age: Option<Duration>) -> bool {
+    plan_age.is_some_and(|age| uptime.since_start <= age) && uptime.since_active < MIN_UPTIME
+}
+
+fn is_fresh(lease_age: Option<SignedDuration>, uptime: UnitUptime) -> bool {
+    lease_age.is_some_and(|age| age.unsigned_abs() < uptime.since_start)
+}
+
+/// Returns the time since the kubelet renewed its Lease, or `None` if the Lease or its renewal time
+/// is missing. The kubelet sets the renewal time from this host's clock, so the clocks of other
+/// hosts do not matter.
+async fn lease_age(host: &Host, role: Role, role_client: Client) -> Result<Option<SignedDuration>> {
+    let client = match role {
+        Role::Server => role_client,
+        // On an agent node, only the kubelet can read the Lease.
+        Role::Agent => api_client(&paths::kubelet_kubeconfig(), None).await?,
+    };
+    let lease = Api::<Lease>::namespaced(client, "kube-node-lease")
+        .get_opt(crate::node_name(&host.facts)?.as_str())
+        .await
+        .map_err(|e| api_failure("cannot read the Lease of the node", &e))?;
+    let renewed = lease.and_then(|lease| lease.spec?.renew_time);
+    Ok(renewed.map(|time| Timestamp::now().duration_since(time.0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn uptime(since_start: u64, since_active: u64) -> UnitUptime {
+        UnitUptime {
+            since_start: Duration::from_secs(since_start),
+            since_active: Duration::from_secs(since_active),
+        }
+    }
+
+    #[test]
+    fn a_lease_from_before_the_restart_is_not_evidence() {
+        let age = |seconds| Some(SignedDuration::from_secs(seconds));
+        assert!(is_fresh(age(3), uptime(20, 12)));
+        assert!(!is_fresh(age(25), uptime(20, 12)));
+        assert!(!is_fresh(None, uptime(20, 12)));
+    }
+
+    #[test]
+    fn only_a_restart_during_the_run_requires_the_minimum_uptime() {
+        let plan_age = |seconds| Some(Duration::from_secs(seconds));
+        assert!(is_unproven(uptime(8, 2), plan_age(9)));
+        assert!(!is_unproven(uptime(18, 12), plan_age(19)));
+        assert!(!is_unproven(uptime(8, 2), plan_age(1)));
+        assert!(!is_unproven(uptime(8, 2), None));
+    }
+}

@@ -1,0 +1,64 @@
+//! The step that starts or restarts the k3s unit.
+
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+use cluster::Role;
+use engine::{Host, OnChange, Result, Step, StepState, UnitStep};
+
+use crate::etcd::local_member::may_stop_here;
+use crate::service::etcd_join::wait_for_other_learners;
+use crate::{JoinTarget, paths};
+
+/// The step that starts or restarts the k3s unit. A running server is restarted only if etcd keeps
+/// quorum.
+pub(crate) struct StartStep {
+    unit: UnitStep,
+    role: Role,
+    node_ip: IpAddr,
+    /// The cluster that this server joins, or `None` if the step does not join a server. Before
+    /// starting k3s, the step waits until etcd in that cluster can accept another member.
+    pub(crate) joins: Option<JoinTarget>,
+}
+
+impl StartStep {
+    /// Creates the step that starts or restarts k3s. If `wait` is true, the step waits until k3s
+    /// reports readiness to systemd, which may never happen on a joining node.
+    pub(crate) fn new(role: Role, node_ip: IpAddr, wait: bool) -> Self {
+        Self {
+            unit: UnitStep {
+                unit: paths::unit(role),
+                on_change: OnChange::Restart,
+                wait,
+            },
+            role,
+            node_ip,
+            joins: None,
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Step for StartStep {
+    fn affected_unit(&self) -> Option<&str> {
+        self.unit.affected_unit()
+    }
+
+    fn name(&self) -> String {
+        self.unit.name()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        self.unit.check(host).await
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        let is_running = host.systemd.active_state(&self.unit.unit).await? == "active";
+        if self.role == Role::Server && is_running {
+            may_stop_here(host, self.node_ip).await?;
+        } else if let Some(cluster) = &self.joins {
+            wait_for_other_learners(host, &self.name(), cluster).await?;
+        }
+        self.unit.apply(host).await
+    }
+}

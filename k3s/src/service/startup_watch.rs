@@ -1,0 +1,153 @@
+//! Waits for k3s to start, and reports startup problems from the k3s log.
+
+use crate::diagnose_log;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use cluster::Role;
+use engine::{Error, Host, ProbeResult, Result, last_lines};
+
+use crate::paths;
+use crate::service::crash_loop;
+
+/// A watcher that observes the k3s unit during startup and diagnoses failures from the unit's log.
+pub(crate) struct StartupWatch<'a> {
+    host: &'a Host,
+    unit: String,
+    since: jiff::Timestamp,
+    started_at: Instant,
+    /// The lowest restart count that systemd has reported for the k3s unit during this watch. A
+    /// manual start resets systemd's counter.
+    restarts: Cell<u32>,
+    /// True if other servers are also down. k3s logs errors about those servers until they return,
+    /// so the log is not diagnosed.
+    after_outage: bool,
+}
+
+/// The time after the start of a wait from which the k3s log is diagnosed even if k3s has not
+/// exited. An agent node, for example, retries forever instead of exiting.
+const DIAGNOSIS_DELAY: Duration = Duration::from_secs(10);
+
+impl<'a> StartupWatch<'a> {
+    pub(crate) fn new(host: &'a Host, role: Role) -> Self {
+        Self {
+            host,
+            unit: paths::unit(role),
+            since: jiff::Timestamp::now(),
+            started_at: Instant::now(),
+            restarts: Cell::new(u32::MAX),
+            after_outage: false,
+        }
+    }
+
+    /// Sets whether all servers of the cluster are starting at the same time, for example after an
+    /// outage.
+    pub(crate) fn after_outage(mut self, is_outage: bool) -> Self {
+        self.after_outage = is_outage;
+        self
+    }
+
+    /// Returns the state of the k3s unit as a suffix for the progress message. The text is empty if
+    /// the unit is active.
+    ///
+    /// # Errors
+    /// Fails if k3s is in a crash loop, if the log shows a permanent error, or if the unit is
+    /// failed or inactive.
+    async fn log_summary(&self) -> Result<String> {
+        let state = self.host.systemd.unit_state(&self.unit).await?;
+        self.restarts.set(self.restarts.get().min(state.restarts));
+        if state.restarts - self.restarts.get() >= crash_loop::MAX_EXITS {
+            let log = last_lines(&self.unit, crash_loop::LOG_LINES, Some(self.since)).await;
+            if let Some(message) = crash_loop::repeated_exit_message(&log) {
+                let hint = match diagnose_log(&log) {
+                    Some(cause) if !cause.is_transient => cause.fix,
+                    _ => format!(
+                        "find the cause with `journalctl -u {}`. After fixing the cause, run the \
+                         command again",
+                        self.unit
+                    ),
+                };
+                return Err(Error::failed(format!(
+                    "{} exited {} times with the same error: {message}",
+                    self.unit,
+                    crash_loop::MAX_EXITS
+                ))
+                .hint(hint));
+            }
+        }
+        if state.active == "active" {
+            return Ok(String::new());
+        }
+        let exited = state.sub == "auto-restart" || state.active == "failed";
+        let overdue = self.started_at.elapsed() > DIAGNOSIS_DELAY;
+        let cause = if (exited || overdue) && !self.after_outage {
+            diagnose_log(&last_lines(&self.unit, 40, Some(self.since)).await)
+        } else {
+            None
+        };
+        match cause {
+            Some(cause) if !cause.is_transient => Err(Error::failed(format!(
+                "{} failed to start: {}",
+                self.unit, cause.message
+            ))
+            .hint(cause.fix)),
+            Some(cause) => Ok(format!(" ({}, retrying)", cause.message)),
+            None if state.active == "failed" || state.active == "inactive" => {
+                let lines = last_lines(&self.unit, 15, None).await.join("\n  ");
+                Err(Error::failed(format!(
+                    "{} exited with these log lines:\n  {lines}",
+                    self.unit
+                ))
+                .hint(format!(
+                    "read the full log with `journalctl -u {}`",
+                    self.unit
+                )))
+            }
+            None => Ok(format!(
+                " ({} {}, {})",
+                self.unit,
+                state.sub,
+                cluster::pluralize(state.restarts, "restart")
+            )),
+        }
+    }
+
+    /// Polls `probe` until the probe succeeds, and appends the state of k3s to each progress
+    /// message.
+    ///
+    /// # Errors
+    /// Fails if [`Host::wait_for`] fails or if k3s cannot start. A timeout error includes the last
+    /// log lines of k3s.
+    pub(crate) async fn wait_for<T>(
+        &self,
+        step: &str,
+        awaited: &str,
+        mut probe: impl AsyncFnMut() -> Result<ProbeResult<T>>,
+    ) -> Result<T> {
+        let done = self
+            .host
+            .wait_for(step, awaited, async || match probe().await? {
+                ProbeResult::Missing(description) => Ok(ProbeResult::Missing(
+                    description + &self.log_summary().await?,
+                )),
+                done @ ProbeResult::Done(_) => Ok(done),
+            })
+            .await;
+        match done {
+            Err(e) if Instant::now() >= self.host.deadline => Err(self.explain_error(e).await),
+            other => other,
+        }
+    }
+
+    /// Appends the last 10 log lines of k3s to a timeout error.
+    async fn explain_error(&self, error: Error) -> Error {
+        let lines = last_lines(&self.unit, 10, None).await.join("\n  ");
+        let (kind, hint) = (error.kind, error.hint.clone());
+        let mut e = Error::failed(format!(
+            "{}\n  last log lines of {}:\n  {lines}",
+            error.message, self.unit
+        ));
+        (e.kind, e.hint) = (kind, hint);
+        e
+    }
+}

@@ -1,0 +1,567 @@
+//! Upgrades k3s on the local host, and rolls back if the new version does not work.
+//!
+//! The old binary is kept at [`previous_binary`] from before the replacement until the new version
+//! works. The upgrade is in progress while that file exists. After an interruption at any point,
+//! running the upgrade again either completes the upgrade or rolls back.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use cluster::{K3sSource, K3sVersion, PreflightCheck, Role, shorten_list};
+use engine::{
+    Error, Host, HostOption, PreflightFinding, Result, RetryPolicy, Step, StepPlan, StepState,
+    back_up_file, backup_path, install_file, last_lines, same_content,
+};
+
+use crate::etcd::client as etcd;
+use crate::etcd::downgrade::{
+    CancelDowngradeStep, lower_cluster_version, remove_saved_etcd_version, save_etcd_version,
+};
+use crate::etcd::local_member::check_quorum;
+use crate::install::binary::{
+    BinaryStep, download_source, remove_download, source_version, version_of,
+};
+use crate::install::cgroups::check_kubelet_cgroups;
+use crate::kubernetes::client::{ClusterApi, api_client, server_version};
+use crate::kubernetes::deprecated_apis::removed_apis_in_use;
+use crate::kubernetes::node_info::list_nodes;
+use crate::service::restart::ready_plan;
+use crate::service::start::StartStep;
+use crate::settings::role_flags::unknown_flags;
+use crate::upgrade::removed_arguments::removed_arguments;
+use crate::upgrade::skew::{
+    RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
+};
+use crate::{Installation, K3sFlags, effective_settings, paths};
+
+/// The target version of a k3s upgrade, and the host settings that the upgrade requires.
+#[derive(Debug, Clone)]
+pub struct K3sUpgrade {
+    /// The role of the node: server or agent.
+    pub role: Role,
+    /// The IP address of the node.
+    pub node_ip: IpAddr,
+    /// The VIP or the endpoint of the cluster.
+    pub api: ClusterApi,
+    /// The source of the new k3s binary.
+    pub source: K3sSource,
+    /// The k3s version to upgrade to.
+    pub version: K3sVersion,
+}
+
+/// The time for which a failed API request is retried during an upgrade, because the VIP may be
+/// moving to another server.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Retries a read-only request for up to 15 seconds.
+///
+/// # Errors
+/// Returns the error of the last attempt.
+pub async fn retry_request<T, Fut>(request: impl FnMut() -> Fut) -> Result<T>
+where
+    Fut: Future<Output = Result<T>>,
+{
+    RetryPolicy::every(Duration::from_secs(1))
+        .with_timeout(RETRY_TIMEOUT)
+        .run(request, |_: &Error| true)
+        .await
+}
+
+/// Returns the path where the old k3s binary is kept while an upgrade is in progress.
+fn previous_binary() -> PathBuf {
+    backup_path("k3s-before-upgrade")
+}
+
+/// Returns true if both paths exist and resolve to the same file.
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    fs::canonicalize(a).is_ok_and(|a| fs::canonicalize(b).is_ok_and(|b| a == b))
+}
+
+impl K3sUpgrade {
+    fn binary_step(&self) -> BinaryStep {
+        BinaryStep {
+            source: self.source.clone(),
+            unit: paths::unit(self.role),
+        }
+    }
+
+    /// Returns true if the new k3s binary is not installed yet.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub async fn replaces_binary(&self, host: &Host) -> Result<bool> {
+        Ok(self.binary_step().check(host).await? != StepState::InSync)
+    }
+
+    /// Returns true if the target has a different minor version than the installed k3s. Returns
+    /// false if the installed binary cannot be run.
+    pub async fn changes_minor(&self) -> bool {
+        let installed = version_of(&paths::binary()).await;
+        installed.is_some_and(|installed| installed.minor() != self.version.minor())
+    }
+
+    /// Returns true if k3s must be restarted on this host.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or systemd does not respond.
+    pub async fn needs_restart(&self, host: &Host) -> Result<bool> {
+        Ok(self.replaces_binary(host).await?
+            || self.start_step().check(host).await? != StepState::InSync)
+    }
+
+    /// Returns true if an upgrade was started on this host and has not finished.
+    pub fn is_in_progress(&self) -> bool {
+        previous_binary().exists()
+    }
+
+    /// Checks that this host may change to the target version, given the current state of the
+    /// cluster. If `ordered` is true, the servers are upgraded before this agent node, so the
+    /// current server version is not checked.
+    ///
+    /// # Errors
+    /// Returns `Refused` with the violated rule if the change is not allowed. Fails if the cluster
+    /// cannot be queried.
+    pub async fn check_allowed(&self, host: &Host, ordered: bool) -> Result<()> {
+        match Installation::current().filter(|k3s| k3s.role == self.role) {
+            Some(k3s) if is_same_file(&k3s.binary, &paths::binary()) => {}
+            Some(k3s) => {
+                return Err(Error::refused(format!(
+                    "cannot upgrade k3s: {} runs {}, which smartup does not manage",
+                    k3s.unit,
+                    k3s.binary.display()
+                ))
+                .hint("upgrade k3s with the package manager that installed the binary"));
+            }
+            None => {
+                return Err(Error::refused(format!(
+                    "{} does not exist on this host",
+                    paths::unit(self.role)
+                ))
+                .hint("run `smartup doctor --local` on this host"));
+            }
+        }
+        if !self.replaces_binary(host).await? {
+            return Ok(());
+        }
+        let flags = effective_settings(self.role)?.flags();
+        check_kubelet_cgroups(&self.version, &flags)?;
+        self.refuse_unknown(&removed_arguments(&self.version, &flags))?;
+        let name = crate::node_name(&host.facts)?.to_string();
+        match self.role {
+            Role::Server => {
+                let client =
+                    api_client(&paths::kubeconfig(self.role), Some(&self.api.url())).await?;
+                let nodes = retry_request(|| list_nodes(&client)).await?;
+                let running: Vec<RunningNode> = nodes
+                    .iter()
+                    .map(RunningNode::try_from)
+                    .collect::<Result<_>>()?;
+                may_change_server(&name, &self.version, &running)?;
+                if crate::Installation::of_role(self.role).uses_sqlite() {
+                    return Ok(());
+                }
+                let members = etcd::etcd_members().await?;
+                may_change_etcd(&self.version, &members).or_else(|error| {
+                    // A member that is down reports no version. The risk to quorum matters more.
+                    check_quorum(host, self.node_ip, &members)?;
+                    Err(error)
+                })
+            }
+            Role::Agent => {
+                let installed = version_of(&paths::binary()).await;
+                let installed = installed.ok_or_else(|| {
+                    Error::failed(format!(
+                        "cannot determine the version of {}",
+                        paths::binary().display()
+                    ))
+                })?;
+                let server = if ordered {
+                    None
+                } else {
+                    Some(
+                        retry_request(|| async {
+                            server_version(self.role, &self.api.url()).await
+                        })
+                        .await?,
+                    )
+                };
+                may_change_agent(&name, &installed, &self.version, server.as_ref())
+            }
+        }
+    }
+
+    /// Downloads the new k3s binary without replacing the installed binary. Verifies that the new
+    /// binary runs, reports the target version and supports the configured flags.
+    ///
+    /// # Errors
+    /// Fails if the download or the verification fails. The installed k3s is unchanged in that
+    /// case.
+    pub async fn fetch_binary(&mut self, host: &Host) -> Result<()> {
+        if !self.replaces_binary(host).await? {
+            return Ok(());
+        }
+        self.source = download_source(host, &self.source).await?;
+        let file = match &self.source {
+            K3sSource::File(path) | K3sSource::Sent { path, .. } => path.clone(),
+            K3sSource::Host | K3sSource::Release { .. } => {
+                return Err(Error::invalid(
+                    "no source for the new k3s binary is specified",
+                ));
+            }
+        };
+        let verification = match version_of(&file).await {
+            Some(version) if version == self.version => self.check_flags_supported(&file).await,
+            Some(version) => Err(Error::refused(format!(
+                "the new k3s binary reports version {version} instead of {}",
+                self.version
+            ))
+            .hint(
+                "check that --k3s-binary or the mirror provides the requested k3s version. The \
+                 installed k3s is unchanged",
+            )),
+            None => Err(
+                Error::failed("cannot run the new k3s binary on this host").hint(
+                    "check that the binary is executable and built for the CPU architecture of \
+                     this host. The installed k3s is unchanged",
+                ),
+            ),
+        };
+        if verification.is_err() {
+            remove_download()?;
+        }
+        verification
+    }
+
+    /// Checks that the new k3s binary supports all flags that are configured on this host.
+    async fn check_flags_supported(&self, k3s: &Path) -> Result<()> {
+        let flags = effective_settings(self.role)?.flags();
+        let mut removed = unknown_flags(k3s, self.role, &flags).await?;
+        // A server ignores unknown config keys, so a key that the installed k3s does not know
+        // either is harmless. If the installed k3s cannot be queried, every unknown key counts.
+        if let Ok(ignored) = unknown_flags(&paths::binary(), self.role, &removed).await {
+            removed.remove_all(&ignored);
+        }
+        self.refuse_unknown(&removed)
+    }
+
+    fn refuse_unknown(&self, removed: &K3sFlags) -> Result<()> {
+        if removed.is_empty() {
+            return Ok(());
+        }
+        let hint = format!(
+            "remove the unsupported settings from cluster.yaml. On each host, also remove the \
+             settings from {}, its drop-ins, and the environment and command line of {}. The \
+             installed k3s is unchanged",
+            paths::config_file().display(),
+            paths::unit(self.role)
+        );
+        let description = format!("k3s {} no longer supports {removed}", self.version);
+        Err(Error::refused(description).hint(hint))
+    }
+
+    /// Warns if clients use APIs that the target version no longer serves.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub async fn warn_of_removed_apis(&self, host: &Host) -> Result<()> {
+        if self.role == Role::Agent || !self.replaces_binary(host).await? {
+            return Ok(());
+        }
+        match removed_apis_in_use(&self.version).await {
+            Ok(used) if used.is_empty() => {}
+            Ok(used) => {
+                let used: Vec<String> = used.into_iter().collect();
+                host.reporter.warn(
+                    format!(
+                        "clients have recently used APIs that k3s {} no longer serves: {}",
+                        self.version,
+                        shorten_list(&used, 5, ", ")
+                    ),
+                    Some(
+                        "migrate the clients to newer API versions, or their requests will fail. \
+                         See https://kubernetes.io/docs/reference/using-api/deprecation-guide/"
+                            .into(),
+                    ),
+                );
+            }
+            Err(e) => host.reporter.warn(
+                format!(
+                    "cannot check whether clients still use APIs that are removed in the new k3s \
+                     version: {}",
+                    e.chain()
+                ),
+                None,
+            ),
+        }
+        Ok(())
+    }
+
+    fn start_step(&self) -> StartStep {
+        StartStep::new(self.role, self.node_ip, true)
+    }
+
+    /// Returns the steps that install the new binary and restart k3s.
+    pub fn replace_plan(&self) -> StepPlan {
+        let mut plan = StepPlan::default();
+        plan.push(ReplaceStep {
+            upgrade: self.clone(),
+        });
+        plan.push(self.start_step());
+        plan
+    }
+
+    /// Returns the steps that wait until the node is ready with the target version.
+    pub fn wait_plan(&self) -> StepPlan {
+        self.wait_for(Some(self.version.clone()))
+    }
+
+    /// Returns the steps that finish the upgrade and delete the old binary.
+    pub fn cleanup_plan(&self) -> StepPlan {
+        let mut plan = StepPlan::default();
+        if self.role == Role::Server {
+            plan.push(CancelDowngradeStep);
+        }
+        plan.push(CleanupStep);
+        plan
+    }
+
+    /// Ensures that the old k3s version can start again, by lowering the etcd cluster version on a
+    /// server. Call this method while the new version is still running.
+    ///
+    /// # Errors
+    /// Fails if the old etcd version would not be able to start with the other members.
+    pub async fn prepare_rollback(&self, host: &Host) -> Result<()> {
+        match self.role {
+            Role::Server => lower_cluster_version(host).await,
+            Role::Agent => Ok(()),
+        }
+    }
+
+    /// Returns the steps that restore the old binary and wait until the node is ready.
+    pub async fn rollback_plan(&self) -> StepPlan {
+        let mut plan = StepPlan::default();
+        plan.push(RollbackStep {
+            unit: paths::unit(self.role),
+        });
+        plan.push(self.start_step());
+        plan.append(self.wait_for(version_of(&previous_binary()).await));
+        plan.append(self.cleanup_plan());
+        plan
+    }
+
+    fn wait_for(&self, version: Option<K3sVersion>) -> StepPlan {
+        ready_plan(self.role, &self.api, version)
+    }
+
+    /// Waits until k3s is in a crash loop, and then returns `Ok` with an error value that contains
+    /// the last log lines. Without this check, systemd would restart k3s forever.
+    ///
+    /// # Errors
+    /// Fails if systemd does not respond.
+    pub async fn wait_for_crash_loop(&self, host: &Host) -> Result<Error> {
+        let unit = paths::unit(self.role);
+        let mut baseline = u32::MAX;
+        loop {
+            let restarts = host.systemd.unit_state(&unit).await?.restarts;
+            // A manual restart resets systemd's counter.
+            baseline = baseline.min(restarts);
+            if restarts - baseline >= CRASH_LOOP_THRESHOLD {
+                let lines = last_lines(&unit, 10, None).await.join("\n  ");
+                return Ok(Error::failed(format!(
+                    "{unit} exited {CRASH_LOOP_THRESHOLD} times in a row with these log lines:\n  {lines}"
+                ))
+                .hint(format!("read the full log with `journalctl -u {unit}`")));
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+/// The number of unexpected k3s exits that counts as a crash loop. A single exit may be a transient
+/// failure.
+const CRASH_LOOP_THRESHOLD: u32 = 3;
+
+/// The step that replaces the k3s binary during an upgrade and keeps a copy of the old binary.
+struct ReplaceStep {
+    upgrade: K3sUpgrade,
+}
+
+#[async_trait(?Send)]
+impl Step for ReplaceStep {
+    fn name(&self) -> String {
+        "k3s binary".into()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        if !self.upgrade.replaces_binary(host).await? {
+            return Ok(StepState::InSync);
+        }
+        let installed = version_of(&paths::binary())
+            .await
+            .map_or_else(|| "(unknown version)".to_owned(), String::from);
+        Ok(StepState::drifted(format!(
+            "replace k3s {installed} with {}",
+            self.upgrade.version
+        )))
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        if self.upgrade.role == Role::Server {
+            save_etcd_version().await?;
+        }
+        // An existing copy is not overwritten, because the copy is the last version that worked.
+        back_up_file(&paths::binary(), &previous_binary())?;
+        self.upgrade.binary_step().apply(host).await
+    }
+}
+
+/// The step that restores the k3s binary from before the upgrade.
+struct RollbackStep {
+    unit: String,
+}
+
+#[async_trait(?Send)]
+impl Step for RollbackStep {
+    fn name(&self) -> String {
+        "k3s binary rollback".into()
+    }
+
+    async fn check(&self, _host: &Host) -> Result<StepState> {
+        let is_restored = same_content(&previous_binary(), &paths::binary())?;
+        Ok(if is_restored {
+            StepState::InSync
+        } else {
+            StepState::drifted("restore the previous k3s binary")
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        install_file(
+            host,
+            &previous_binary(),
+            &paths::binary(),
+            0o755,
+            &self.unit,
+        )
+        .await
+    }
+}
+
+/// The step that deletes the old k3s binary and the saved etcd version after an upgrade or a
+/// rollback.
+struct CleanupStep;
+
+#[async_trait(?Send)]
+impl Step for CleanupStep {
+    fn name(&self) -> String {
+        "upgrade cleanup".into()
+    }
+
+    async fn check(&self, _host: &Host) -> Result<StepState> {
+        let kept = previous_binary();
+        Ok(if kept.exists() {
+            StepState::drifted(format!("remove {}", kept.display()))
+        } else {
+            StepState::InSync
+        })
+    }
+
+    async fn apply(&self, _host: &Host) -> Result<()> {
+        remove_saved_etcd_version()?;
+        engine::remove_file(&previous_binary())
+    }
+}
+
+/// Returns the installed k3s version if this host belongs to a cluster and must be upgraded to
+/// `target`. Otherwise, returns `None`.
+pub async fn version_to_upgrade(role: Role, target: &K3sVersion) -> Option<K3sVersion> {
+    if !paths::ca(role).exists() {
+        return None;
+    }
+    let installed = version_of(&paths::binary()).await?;
+    needs_upgrade(&installed, target, previous_binary().exists()).then_some(installed)
+}
+
+/// Returns true if `target` is newer than the installed version, or if an upgrade to `target` was
+/// interrupted after the binary was replaced.
+fn needs_upgrade(installed: &K3sVersion, target: &K3sVersion, interrupted: bool) -> bool {
+    installed < target || (interrupted && installed == target)
+}
+
+/// Returns a failed preflight check if a setup would change the k3s version of a cluster member.
+/// Only an upgrade checks the version skew, and k3s does not support downgrades. Returns `None` if
+/// the host is not a member, or if the version is unchanged or unknown.
+pub async fn check_version_unchanged(role: Role, source: &K3sSource) -> Option<PreflightFinding> {
+    if !paths::ca(role).exists() {
+        return None;
+    }
+    if matches!(source, K3sSource::Host) {
+        return None;
+    }
+    let desired = source_version(source).await?;
+    let installed = version_of(&paths::binary())
+        .await
+        .filter(|installed| *installed != desired)?;
+    let error = version_change_error(&installed, &desired);
+    Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))
+}
+
+fn version_change_error(installed: &K3sVersion, desired: &K3sVersion) -> Error {
+    if desired < installed {
+        return Error::refused(format!(
+            "cannot downgrade k3s from {installed} to {desired}"
+        ))
+        .hint(format!(
+            "specify the installed version with {}. If you use {}, point it to a k3s \
+                 {installed} binary",
+            HostOption::K3sVersion.with_value(installed.as_str()),
+            HostOption::K3sPath
+        ));
+    }
+    Error::refused(format!(
+        "changing k3s from {installed} to {desired} requires an upgrade"
+    ))
+    .hint(format!(
+        "first upgrade to {desired} with `smartup upgrade {}`, or keep the installed \
+         version with {}",
+        engine::target_flag(),
+        HostOption::K3sVersion.with_value(installed.as_str())
+    ))
+}
+
+/// Returns a failed preflight check if the k3s version of a joining host is incompatible with the
+/// cluster version from the join token. Returns `None` if the versions are compatible or a version
+/// is unknown.
+pub async fn check_join_version(
+    role: Role,
+    source: &K3sSource,
+    cluster: &K3sVersion,
+) -> Option<PreflightFinding> {
+    let own = source_version(source).await?;
+    let error = may_join(role, &own, cluster).err()?;
+    Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_newer_version_or_an_interrupted_upgrade_starts_an_upgrade() {
+        let installed = "v1.36.3+k3s1".parse().unwrap();
+        for (target, interrupted, expected) in [
+            ("v1.36.3+k3s2", false, true),
+            ("v1.37.0+k3s1", false, true),
+            ("v1.36.3+k3s1", false, false),
+            ("v1.36.3+k3s1", true, true),
+            ("v1.36.2+k3s1", false, false),
+            ("v1.36.2+k3s1", true, false),
+        ] {
+            let needed = needs_upgrade(&installed, &target.parse().unwrap(), interrupted);
+            assert_eq!(needed, expected, "{target}, interrupted: {interrupted}");
+        }
+    }
+}

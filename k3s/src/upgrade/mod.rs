@@ -1,0 +1,7 @@
+//! Upgrades k3s on a host, and selects the releases that an upgrade can use.
+
+pub(crate) mod host_upgrade;
+pub(crate) mod path;
+pub(crate) mod release_channels;
+pub(crate) mod removed_arguments;
+pub(crate) mod skew;

@@ -1,0 +1,128 @@
+//! The k3s release channels, which name the recommended release and the newest release of each
+//! minor version.
+
+use cluster::ReleaseReference;
+use engine::{Context as _, Error, Result};
+use serde::Deserialize;
+
+use crate::http_client;
+
+/// The k3s release channels, each with its newest release.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct ReleaseChannels {
+    data: Vec<ReleaseChannel>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct ReleaseChannel {
+    id: String,
+    /// The newest release of the channel. Empty if the channel has no release yet.
+    #[serde(default)]
+    latest: String,
+}
+
+impl ReleaseChannel {
+    /// Returns true for the channel of a single minor version, such as `v1.33`.
+    fn is_minor_version(&self) -> bool {
+        let number = self.id.strip_prefix("v1.");
+        number.is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()))
+    }
+}
+
+impl ReleaseChannels {
+    /// The URL of the official channel list, which has the format of
+    /// github.com/rancher/channelserver.
+    pub const URL: &'static str = "https://update.k3s.io/v1-release/channels";
+
+    /// Downloads the release channels from `MIRROR/channels`, or from [`Self::URL`] if `mirror` is
+    /// `None`.
+    ///
+    /// # Errors
+    /// Returns `Refused` for a plain HTTP mirror. Fails if the download fails or the response is
+    /// not a channel list.
+    pub async fn of_mirror(mirror: Option<&str>) -> Result<Self> {
+        let url = mirror.map_or_else(
+            || Self::URL.to_owned(),
+            |mirror| format!("{mirror}/channels"),
+        );
+        if url.starts_with("http://") {
+            return Err(Error::refused(format!(
+                "cannot read the k3s release channels from {url}: plain HTTP is not allowed"
+            ))
+            .hint("use an HTTPS mirror, or specify an exact k3s version"));
+        }
+        let client =
+            http_client::for_release_channels().context("cannot create an HTTPS client")?;
+        Self::fetch(&client, &url).await
+    }
+
+    /// Downloads the release channels from `url`.
+    ///
+    /// # Errors
+    /// Fails if the download fails or the response is not a channel list.
+    pub async fn fetch(client: &reqwest::Client, url: &str) -> Result<Self> {
+        let download = async {
+            let response = client.get(url).send().await?.error_for_status()?;
+            response.text().await
+        };
+        let text = download.await.map_err(|e| {
+            Error::failed(format!(
+                "cannot download the k3s release channels from {url}"
+            ))
+            .because(e)
+            .hint(
+                "specify an exact k3s version, or pass --k3s-binary with a directory that \
+                 contains a k3s binary for each intermediate minor version",
+            )
+        })?;
+        serde_json::from_str(&text)
+            .context(format!("cannot parse the k3s release channels from {url}"))
+    }
+
+    /// Returns the newest release of a channel, such as `stable`, `latest` or `v1.37`. Returns
+    /// `None` if the channel is unknown or has no valid release.
+    pub fn newest(&self, channel: &str) -> Option<ReleaseReference> {
+        let found = self.data.iter().find(|c| c.id == channel)?;
+        found.latest.parse().ok()
+    }
+
+    /// Returns the newest release of each minor version.
+    pub fn releases(&self) -> Vec<ReleaseReference> {
+        let found = self.data.iter().filter(|c| c.is_minor_version());
+        found.filter_map(|c| c.latest.parse().ok()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_the_channel_list_of_k3s() {
+        let text = r#"{"type":"collection","links":{"self":"…/v1-release/channels"},"data":[
+            {"id":"stable","type":"channel","name":"stable","latest":"v1.36.3+k3s1"},
+            {"id":"testing","type":"channel","name":"testing","latest":"v1.37.2-rc1+k3s1"},
+            {"id":"v1.36","type":"channel","name":"v1.36","latest":"v1.36.5+k3s1"},
+            {"id":"v1.36-testing","type":"channel","name":"v1.36-testing","latest":"v1.36.6-rc1+k3s1"},
+            {"id":"v1.38","type":"channel","name":"v1.38"}]}"#;
+        let channels: ReleaseChannels = serde_json::from_str(text).unwrap();
+        assert_eq!(
+            channels.newest("stable").unwrap().version().as_str(),
+            "v1.36.3+k3s1"
+        );
+        assert_eq!(channels.newest("v1.38"), None);
+        let releases: Vec<String> = channels
+            .releases()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        assert_eq!(releases, ["v1.36.5+k3s1"]);
+    }
+
+    #[tokio::test]
+    async fn refuses_a_plain_http_mirror() {
+        let refused = ReleaseChannels::of_mirror(Some("http://mirror.example/k3s")).await;
+        let refused = refused.unwrap_err().message;
+        assert!(refused.contains("plain HTTP"), "{refused}");
+    }
+}

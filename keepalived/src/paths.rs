@@ -1,0 +1,27 @@
+//! Paths of keepalived's files.
+
+/// The configuration file of keepalived.
+pub const CONFIG: &str = "/etc/keepalived/keepalived.conf";
+/// The script with which keepalived checks the health of the API server.
+pub const CHECK: &str = "/etc/keepalived/check_apiserver.sh";
+/// The iproute2 file that registers the protocol number with which keepalived labels the VIP.
+pub const ADDRESS_PROTOCOL: &str = "/etc/iproute2/rt_addrprotos.d/keepalived.conf";
+/// The systemd unit of keepalived.
+pub const UNIT: &str = "keepalived.service";
+/// The drop-in that adds smartup's settings to the systemd unit of keepalived.
+pub const DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/10-smartup.conf";
+/// The runtime directory that contains keepalived's state file, track files and heartbeat file. The
+/// SELinux policy assigns a directory with this name to keepalived.
+pub const STATE_DIRECTORY: &str = "/run/keepalived-smartup";
+/// The state file, which contains 0 while k3s is running and ready, and 1 otherwise. The file
+/// is on a tmpfs, so the file is absent after a boot.
+pub const STATE: &str = "/run/keepalived-smartup/api-down";
+/// The track file that contains 1 while the API server is not ready. See
+/// [`TrackFiles`](crate::TrackFiles).
+pub const UNREADY: &str = "/run/keepalived-smartup/api-unready";
+/// The track file that contains 1 while the server must not hold the VIP. The node filter's
+/// daemon writes this file. Without a [`HEARTBEAT`], [`CHECK`] writes the file instead.
+pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
+/// The heartbeat file. The node filter's daemon writes to this file every second, and [`CHECK`]
+/// empties the file every 5 s.
+pub const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";

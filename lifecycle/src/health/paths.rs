@@ -1,0 +1,14 @@
+//! The systemd unit and the files of the health endpoint.
+
+/// The unit that serves the health endpoint.
+pub(crate) const UNIT: &str = "smartup-health.service";
+/// The path of the copy of the smartup binary that serves the health endpoint.
+pub(super) const BINARY_PATH: &str = "/usr/local/sbin/smartup-health";
+/// The directory, relative to `/run`, of the marker file that makes the health endpoint fail when
+/// k3s stops.
+pub(super) const RUNTIME_DIRECTORY: &str = "smartup-health";
+
+/// Returns the path of the file that exists from a regular stop of k3s until its next start.
+pub(super) fn stop_marker() -> String {
+    format!("/run/{RUNTIME_DIRECTORY}/stopping")
+}

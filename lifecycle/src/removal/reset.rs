@@ -1,0 +1,395 @@
+//! Reverts the changes that smartup has recorded in the journal of this host.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use cluster::Role;
+use cluster::json::{lenient, read_or_default};
+use engine::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
+use k3s::{Handover, Installation, PodRoutes};
+use serde::{Deserialize, Serialize};
+
+use crate::disruption::Disruption;
+use crate::membership::Membership;
+use crate::secrets::token_rotation;
+
+/// The time that k3s has to become healthy after a failed adoption is rolled back.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The mode of a host reset, which depends on whether the cluster keeps running, is deleted, or has
+/// already removed the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResetMode {
+    /// Resets the host while the rest of the cluster keeps running. A server takes the cluster
+    /// Lease and checks etcd's quorum first.
+    KeepQuorum,
+    /// Resets the host without checking etcd's quorum, for example because the whole cluster is
+    /// deleted.
+    Force,
+    /// Resets a host that has been removed from its cluster. Even an adopted k3s stays stopped and
+    /// loses its credentials.
+    Removed,
+}
+
+/// Reverts smartup's changes on this host.
+///
+/// # Errors
+/// Refuses if another run or operation is in progress, or if etcd would lose its quorum. Fails if a
+/// change cannot be reverted.
+pub async fn reset_host(host: &Host, mode: ResetMode, packages: bool) -> Result<Vec<UndoneChange>> {
+    let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+    // A damaged membership must not prevent a forced reset.
+    let saved = Membership::load().ok().flatten();
+    let routes = PodRoutes::of(saved.as_ref().map(Membership::network));
+    if mode == ResetMode::Removed {
+        record_removal(host)?;
+    }
+    let membership = match mode {
+        ResetMode::KeepQuorum => Membership::load()?,
+        ResetMode::Force | ResetMode::Removed => None,
+    };
+    let Some(membership) = membership else {
+        return undo_changes(host, packages, &routes, &lock).await;
+    };
+    let operation = format!("resetting server {}", membership.node_ip);
+    let disruption = Disruption::begin_if_running(host, &membership, &operation).await?;
+    let undone = async {
+        check_departure(host).await?;
+        undo_changes(host, packages, &routes, &lock).await
+    }
+    .await;
+    disruption.end(host, undone).await
+}
+
+/// Runs the checks of [`reset_host`], and returns the changes that the reset would make.
+pub(crate) async fn preview_reset(
+    host: &Host,
+    mode: ResetMode,
+    packages: bool,
+) -> Result<Vec<String>> {
+    require_root(host)?;
+    if mode == ResetMode::KeepQuorum {
+        check_departure(host).await?;
+    }
+    let is_removed =
+        (mode == ResetMode::Removed && Membership::load()?.is_some()) || removal_marker().exists();
+    let existing = existing_k3s(host)?.filter(|_| !is_removed);
+    let options = undo_options(packages, existing.as_ref());
+    let entries = host.journal.entries();
+    let records = entries.iter().map(|entry| &entry.undo);
+    let mut changes = describe_reverts(records.filter(|record| !options.keeps(record)), packages);
+    if is_removed {
+        changes.push("stop k3s and delete its credentials".into());
+    }
+    Ok(changes)
+}
+
+/// Returns one line per reverted item, newest first. The journal can record an item several times.
+fn describe_reverts<'a>(
+    records: impl DoubleEndedIterator<Item = &'a UndoRecord>,
+    packages: bool,
+) -> Vec<String> {
+    let describe = |record: &UndoRecord| match record {
+        UndoRecord::Package { package } => packages.then(|| format!("remove package {package}")),
+        other => Some(format!("revert {}", describe_change(other))),
+    };
+    let mut seen = BTreeSet::new();
+    let lines = records.rev().filter_map(describe);
+    lines.filter(|line| seen.insert(line.clone())).collect()
+}
+
+/// Returns the path of the marker file that exists while credentials still have to be deleted from
+/// a removed host. The file contains the tokens as a JSON array.
+fn removal_marker() -> PathBuf {
+    Path::new(Host::STATE).join("removal.json")
+}
+
+/// Records that this host is no longer a member. Every later reset completes the removal, also
+/// after an interruption.
+pub(crate) fn record_removal(host: &Host) -> Result<()> {
+    let Some(membership) = Membership::load()? else {
+        return Ok(());
+    };
+    if !journal_covers_data(host) {
+        let tokens = serde_json::to_vec(&k3s::known_tokens(membership.role));
+        engine::write_atomically(
+            &removal_marker(),
+            &tokens.context("cannot serialize removal.json")?,
+            0o600,
+        )?;
+    }
+    Membership::forget()
+}
+
+/// True if smartup created the data of k3s on this host, so that a reset deletes the data.
+fn journal_covers_data(host: &Host) -> bool {
+    host.journal.entries().iter().any(
+        |entry| matches!(&entry.undo, UndoRecord::Other { component, .. } if component == "k3s"),
+    )
+}
+
+/// Returns the state of a k3s whose data outlives a reset, if this host has such a k3s.
+fn existing_k3s(host: &Host) -> Result<Option<Handover>> {
+    if journal_covers_data(host) {
+        return Ok(None);
+    }
+    Handover::prepare()
+}
+
+/// Checks that the other servers keep etcd's quorum without this host. Always succeeds on a host
+/// that is not a server, or that uses SQLite.
+///
+/// # Errors
+/// Refuses if etcd would lose its quorum, or if the state of etcd cannot be determined. The error
+/// includes the member counts.
+pub async fn check_departure(host: &Host) -> Result<()> {
+    if Installation::of_role(Role::Server).uses_sqlite() {
+        return Ok(());
+    }
+    match Membership::load()? {
+        Some(member) if member.role == Role::Server => {
+            k3s::may_depart(host, member.node_ip).await.map_err(|e| {
+                e.hint(
+                    "repair the unhealthy servers first, or pass --force to accept the loss of \
+                     etcd quorum. To delete the whole cluster, run `smartup reset -f \
+                     cluster.yaml`",
+                )
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reverts smartup's changes on this host. If `packages` is true, also removes the packages that
+/// smartup installed.
+///
+/// # Errors
+/// Fails if smartup does not run as root, or if a change cannot be reverted.
+pub(crate) async fn undo_changes(
+    host: &Host,
+    packages: bool,
+    routes: &PodRoutes,
+    _lock: &HostLock,
+) -> Result<Vec<UndoneChange>> {
+    require_root(host)?;
+    // This directory holds the binaries that `smartup apply` uploaded. The current process keeps
+    // running even if its own binary is deleted.
+    if let Err(e) = std::fs::remove_dir_all(Host::BIN_DIR)
+        && e.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(e).context(format!("cannot remove {}", Host::BIN_DIR));
+    }
+    token_rotation::finish_rotation()?;
+    let Some(marker) = engine::read_optional(&removal_marker())? else {
+        let deletes_k3s = journal_covers_data(host);
+        let mut undone = undo_and_restore_k3s(host, packages).await?;
+        if deletes_k3s {
+            undone.extend(routes.remove().await);
+        }
+        return Ok(undone);
+    };
+    let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
+        .context(format!("cannot parse {}", removal_marker().display()))?;
+    k3s::stop_all_units(host).await?;
+    let mut undone = undo_journal(host, undo_options(packages, None)).await?;
+    undone.push(k3s::erase_credentials(host, &tokens).await?);
+    undone.extend(routes.remove().await);
+    engine::remove_file(&removal_marker())?;
+    // This call deletes the state directory, which is now empty.
+    host.journal.clear()?;
+    Ok(undone)
+}
+
+/// Undoes the journal. A k3s that existed before smartup keeps its binary and its current tokens.
+async fn undo_and_restore_k3s(host: &Host, packages: bool) -> Result<Vec<UndoneChange>> {
+    let Some(existing) = existing_k3s(host)? else {
+        return undo_journal(host, undo_options(packages, None)).await;
+    };
+    let had_vip = host
+        .journal
+        .has_written(Path::new(keepalived::paths::CONFIG));
+    let undone = undo_journal(host, undo_options(packages, Some(&existing))).await;
+    // A failed undo can already have restored the old tokens.
+    let kept = existing.keep_settings();
+    let mut undone = undone?;
+    undone.extend(kept?);
+    if had_vip {
+        reload_restored_keepalived(host).await?;
+    }
+    undone.extend(existing.restart_if_changed(host).await?);
+    Ok(undone)
+}
+
+/// Reverts a failed adoption, and restarts k3s unless k3s is healthy. Installed packages and the
+/// changes of the operator are kept. The caller must hold the host lock.
+///
+/// # Errors
+/// Fails if a change cannot be reverted, or if k3s is not healthy within 5 minutes.
+pub(crate) async fn roll_back_adoption(host: &mut Host) -> Result<()> {
+    host.deadline = Instant::now() + ROLLBACK_TIMEOUT;
+    let existing = Handover::prepare()?;
+    let had_vip = host
+        .journal
+        .has_written(Path::new(keepalived::paths::CONFIG));
+    let mut kept = host.journal.entries();
+    kept.retain(|entry| {
+        matches!(&entry.undo, UndoRecord::Other { component, .. } if is_operator_component(component))
+    });
+    let options = undo_options(false, existing.as_ref());
+    engine::undo_all(host, options, async |host, component, data| {
+        if is_operator_component(component) {
+            Ok(UndoneChange::left_in_place(component))
+        } else {
+            undo_other(host, component, data).await
+        }
+    })
+    .await?;
+    for entry in kept {
+        host.journal.record(entry.undo)?;
+    }
+    if had_vip {
+        reload_restored_keepalived(host).await?;
+    }
+    remove_runtime_files()?;
+    match existing {
+        Some(existing) => existing.restart_unless_healthy(host).await,
+        None => Ok(()),
+    }
+}
+
+/// True for the changes that `enable-updates` and the operator can make before an adoption.
+fn is_operator_component(component: &str) -> bool {
+    component == operator::image::JOURNAL_COMPONENT
+        || component == operator::auto_updates::JOURNAL_COMPONENT
+}
+
+/// Reloads a keepalived that ran before smartup. Otherwise, keepalived would keep running smartup's
+/// health check, which no longer exists, and would release the VIP.
+async fn reload_restored_keepalived(host: &Host) -> Result<()> {
+    let unit = keepalived::paths::UNIT;
+    if host.systemd.active_state(unit).await? == "active" {
+        host.systemd.reload_unit(unit).await?;
+    }
+    Ok(())
+}
+
+fn require_root(host: &Host) -> Result<()> {
+    if !host.facts.root {
+        return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
+    }
+    Ok(())
+}
+
+fn undo_options(packages: bool, existing: Option<&Handover>) -> UndoOptions {
+    UndoOptions {
+        keep: existing.map(Handover::kept_files).unwrap_or_default(),
+        keep_unit: existing.and_then(Handover::kept_unit),
+        packages,
+    }
+}
+
+async fn undo_journal(host: &Host, options: UndoOptions) -> Result<Vec<UndoneChange>> {
+    k3s::restore::remove_rejoin_drop_in(host).await?;
+    let undone = engine::undo_all(host, options, async |host, component, data| {
+        undo_other(host, component, data).await
+    })
+    .await?;
+    remove_runtime_files()?;
+    Ok(undone)
+}
+
+/// Removes the results of checks from `/run`. The journal does not record these files. A stale
+/// verdict would keep the VIP away from this host in the next setup.
+fn remove_runtime_files() -> Result<()> {
+    for path in [
+        keepalived::paths::UNREADY,
+        keepalived::paths::VERDICT,
+        keepalived::paths::HEARTBEAT,
+        firewall::VERIFIED_RECORD,
+    ] {
+        engine::remove_file(Path::new(path))?;
+    }
+    Ok(())
+}
+
+/// Reverts a change that `component` has recorded.
+async fn undo_other(
+    host: &Host,
+    component: &str,
+    data: &serde_json::Value,
+) -> Result<UndoneChange> {
+    match component {
+        firewall::JOURNAL_COMPONENT => firewall::undo_change(host, data).await,
+        "k3s" => k3s::undo_k3s(host, data).await,
+        k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(),
+        operator::image::JOURNAL_COMPONENT => operator::image::undo_image(host, data).await,
+        operator::auto_updates::JOURNAL_COMPONENT => operator::auto_updates::undo_hold(data),
+        other => Err(Error::failed(format!(
+            "smartup's change record on this host contains an unknown type of change: {other}"
+        ))
+        .hint("run the command with the newer smartup version that set up this host")),
+    }
+}
+
+/// The journal data of an override that disables the host's automatic updates.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DisabledService {
+    #[serde(deserialize_with = "lenient")]
+    service: Option<String>,
+}
+
+/// Returns a short description of the item that a journal record reverts, e.g. `unit k3s.service`.
+pub fn describe_change(undo: &UndoRecord) -> String {
+    match undo {
+        UndoRecord::File { path, .. } | UndoRecord::Installed { path, .. } => {
+            format!("file {}", path.display())
+        }
+        UndoRecord::Symlink { path, .. } => format!("symbolic link {}", path.display()),
+        UndoRecord::Directory { path } => format!("directory {}", path.display()),
+        UndoRecord::Unit { unit, .. } => format!("unit {unit}"),
+        UndoRecord::Sysctl { key, .. } => format!("sysctl {key}"),
+        UndoRecord::Module { module } => format!("kernel module {module}"),
+        UndoRecord::Package { package } => {
+            format!("package {package} (removed only with --packages)")
+        }
+        UndoRecord::Other { component, .. } if component == "k3s" => "k3s pods and data".into(),
+        UndoRecord::Other { component, .. } if component == k3s::ImagesStep::COMPONENT => {
+            "image archives".into()
+        }
+        UndoRecord::Other { component, .. } if component == operator::image::JOURNAL_COMPONENT => {
+            "operator image".into()
+        }
+        UndoRecord::Other { component, data }
+            if component == operator::auto_updates::JOURNAL_COMPONENT =>
+        {
+            let record: DisabledService = read_or_default(data);
+            format!(
+                "override that disables {}",
+                record.service.as_deref().unwrap_or("automatic updates")
+            )
+        }
+        UndoRecord::Other { component, .. } => format!("{component} rule"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dry_run_lists_each_item_once_and_packages_only_on_request() {
+        let module = || UndoRecord::Module {
+            module: "overlay".into(),
+        };
+        let package = UndoRecord::Package {
+            package: "keepalived".into(),
+        };
+        let records = [module(), module(), package];
+        assert_eq!(describe_reverts(records.iter(), false).len(), 1);
+        let all = describe_reverts(records.iter(), true);
+        assert_eq!(all.len(), 2);
+        assert!(all[0].contains("keepalived"), "{all:?}");
+    }
+}

@@ -1,0 +1,51 @@
+//! The steps on a single server that enable the encryption of Secrets in etcd for a running
+//! cluster. `smartup apply` coordinates the steps across the servers.
+
+use std::path::{Path, PathBuf};
+
+use engine::{Error, Host, Result, remove_file, run_plans, write_atomically};
+use fleet::protocol::WireSecret;
+use k3s::SecretsEncryption;
+use serde::{Deserialize, Serialize};
+
+/// The state of Secrets encryption and the prepared key, which a server reports before encryption
+/// is enabled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncryptionSurvey {
+    /// The state of Secrets encryption on the server.
+    pub state: SecretsEncryption,
+    /// The encryption key of the server, if the server has a key but has not encrypted any data
+    /// with that key yet.
+    pub key: Option<WireSecret>,
+}
+
+/// Returns the path of the marker file, which exists from the first change on this server until all
+/// Secrets are encrypted.
+fn marker() -> PathBuf {
+    Path::new(Host::STATE).join("secrets-encryption")
+}
+
+/// Returns true if this server encrypts Secrets, and the encryption of the existing Secrets has
+/// finished.
+pub fn is_complete() -> bool {
+    let state = SecretsEncryption::of_this_server();
+    state.is_ok_and(|state| state == SecretsEncryption::On) && !marker().exists()
+}
+
+pub(crate) async fn prepare(host: &Host, key: Option<&WireSecret>) -> Result<()> {
+    write_atomically(&marker(), b"", 0o600)?;
+    if SecretsEncryption::of_this_server()? == SecretsEncryption::Off {
+        k3s::prepare_secrets_encryption(key.map(|key| key.0.as_str()))?;
+    }
+    run_plans(host, &[&k3s::secrets_encryption_step()]).await
+}
+
+pub(crate) fn finish() -> Result<()> {
+    if SecretsEncryption::of_this_server()? != SecretsEncryption::On {
+        return Err(
+            Error::failed("Secrets encryption is not enabled on this server")
+                .hint("run the same command again to resume"),
+        );
+    }
+    remove_file(&marker())
+}

@@ -1,0 +1,121 @@
+//! Creates the join tokens with which new hosts join the cluster of this server.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::{JoinToken, K3sSource, Role};
+use engine::{Context as _, Error, Result};
+use fleet::protocol::JoinTokens;
+
+use crate::disruption::admin_client;
+use crate::membership::Membership;
+
+/// The error hint for a host that is not a server managed by smartup.
+pub const HINT: &str = "run this command as root on a server that smartup manages. If the cluster \
+was set up with the k3s installer, first run `smartup adopt`. If the cluster was set up manually \
+with keepalived, first run `smartup init --vip VIP` on its first server, which keeps the token and \
+the VRRP settings";
+
+/// Reads a k3s token from a file on this server.
+fn read_token(path: &Path) -> Result<JoinToken> {
+    let text = std::fs::read_to_string(path)
+        .context(format!("cannot read {}", path.display()))
+        .map_err(|e| {
+            e.hint("wait until k3s is ready (see `smartup status --local`), and try again")
+        })?;
+    Ok(JoinToken::parse(&text)?)
+}
+
+/// Creates the join token with which a host joins this server's cluster in the given role. Each
+/// join token for an agent node contains a new bootstrap token. A join token for a server contains
+/// the server token of the cluster.
+///
+/// # Errors
+/// Fails if k3s is not ready on this server, or if the cluster has a VIP and the VRRP settings are
+/// unknown. Refuses to create a join token for a server on a witness.
+pub async fn issue_join_token(
+    membership: &Membership,
+    role: Role,
+) -> Result<cluster::JoinCredentials> {
+    let token = match role {
+        Role::Server => read_token(&k3s::paths::node_token())?,
+        Role::Agent => match k3s::create_bootstrap_token().await? {
+            Some(token) => token,
+            None => read_token(&k3s::paths::agent_token())?,
+        },
+    };
+    let settings = k3s::effective_settings(Role::Server)?;
+    let agent_token = match settings.agent_token()? {
+        Some(secret) if role == Role::Server => {
+            Some(token.to_agent_token(JoinToken::parse(&secret)?.password())?)
+        }
+        _ => None,
+    };
+    let vrrp = match (role, &membership.vrrp) {
+        (Role::Agent, _) => None,
+        (Role::Server, Some(saved)) => {
+            let mut vrrp = saved.to_settings()?;
+            if !vrrp.unicast.is_empty() && !vrrp.unicast.contains(&membership.node_ip) {
+                vrrp.unicast.push(membership.node_ip);
+            }
+            Some(vrrp)
+        }
+        (Role::Server, None) if membership.witness => {
+            return Err(Error::refused(
+                "a witness (etcd-only server) cannot create join tokens for servers",
+            )
+            .hint("run the command on a server that also runs the Kubernetes API"));
+        }
+        (Role::Server, None) if membership.vip().is_none() => None,
+        (Role::Server, None) => {
+            return Err(Error::failed(
+                "cannot create a join token: the VRRP settings of this server are unknown",
+            )
+            .hint(HINT));
+        }
+    };
+    let etcd = if role == Role::Server {
+        settings.flags().etcd_timing()
+    } else {
+        None
+    };
+    Ok(cluster::JoinCredentials {
+        role,
+        api: membership.api.clone(),
+        dns_name: membership.dns_name.clone(),
+        cni: membership.firewall_rules().cni,
+        port: membership.port,
+        token,
+        agent_token,
+        vrrp,
+        etcd,
+        k3s: k3s::source_version(&K3sSource::Host).await,
+    })
+}
+
+/// Allows the new servers at `addresses` to reach etcd for 24 hours. Without an admission, the node
+/// filter blocks a server in another subnet. An address of an existing Node needs no admission.
+///
+/// # Errors
+/// Refuses if this host is not a server. Fails if the API is unavailable or rejects the request.
+pub async fn admit(addresses: &[IpAddr]) -> Result<()> {
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    k3s::admit_servers(&admin_client(None).await?, addresses).await
+}
+
+/// Admits `servers` with [`admit`], and returns the join tokens for both roles as text.
+///
+/// # Errors
+/// Returns the errors of [`admit`] and [`issue_join_token`].
+pub async fn issue_tokens_for_all_roles(
+    membership: &Membership,
+    servers: &[IpAddr],
+) -> Result<JoinTokens> {
+    admit(servers).await?;
+    Ok(JoinTokens::from_tokens(
+        &issue_join_token(membership, Role::Server).await?,
+        &issue_join_token(membership, Role::Agent).await?,
+    )?)
+}

@@ -1,0 +1,700 @@
+//! Sets up a host as a cluster member: resolves the settings, runs the preflight checks and plans
+//! the steps. The local commands and `smartup node` share this code.
+
+pub(crate) mod boot_overrides;
+pub(crate) mod immutable;
+pub(crate) mod kernel_settings;
+pub(crate) mod planned_installation;
+pub(crate) mod planned_membership;
+mod resolve;
+pub(crate) mod source_address;
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::{
+    ApiAddress, AuthPass, Cni, EtcdTiming, HostOptions, HostPayload, JoinCredentials, JoinToken,
+    K3sSource, K3sVersion, PreflightCheck, Role, Vip, VrrpSettings,
+};
+use engine::{
+    CheckVerdict, Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightReport, Result,
+    StepPlan, check_network_overlap, host_checks,
+};
+use firewall::FirewallRules;
+use fleet::snapshot::ScheduleWire;
+use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, Installation, K3sFlags};
+use operator::image::ImageStep;
+
+use crate::health;
+use crate::membership::Membership;
+use crate::node_filter::node_filter_plan;
+use crate::operator_image::operator_image_if_possible;
+use crate::payload::payload_plan;
+use crate::setup::immutable::check_cluster_settings;
+use crate::setup::kernel_settings::KernelSettings;
+pub use crate::setup::planned_installation::plan_installation;
+use crate::setup::source_address::check_source_address;
+use crate::snapshot::{SnapshotTokensStep, schedule_plan};
+
+/// The requested configuration of a host, before defaults and existing settings are merged in.
+pub struct SetupRequest {
+    /// The role, the API address and the other options of the host.
+    pub options: HostOptions,
+    /// True if this host is the first server, which creates the cluster.
+    pub first: bool,
+    /// The k3s token. `None` keeps the current token. Without a current token, the first server
+    /// generates a token, and a joining node receives a join token later.
+    pub token: Option<JoinToken>,
+    /// The agent token for a joining server. If `None`, the agent token is requested from the
+    /// cluster.
+    pub agent_token: Option<JoinToken>,
+    /// The source of the host's VRRP settings: the cluster or the host itself. Ignored on a host
+    /// that does not run keepalived.
+    pub vrrp: VrrpChoice,
+    /// The etcd timing of the servers. `None` keeps the current timing. For a new cluster, the
+    /// caller measures the timing.
+    pub etcd: Option<EtcdTiming>,
+    /// The schedule on which a server copies etcd snapshots to the backup targets.
+    pub snapshot_schedule: Option<ScheduleWire>,
+    /// The k3s version of the cluster that the host joins, or `None` if the version is unknown.
+    pub cluster_k3s: Option<K3sVersion>,
+    /// The sources of the k3s container images.
+    pub images: ImageSources,
+    /// The variables, files and manifests from cluster.yaml. Ignored unless `declarative`.
+    pub payload: HostPayload,
+    /// True if this adopted server restarts to add the API address to the certificate.
+    pub adds_vip_san: bool,
+    /// True if the setup request describes the complete configuration, as cluster.yaml does.
+    /// Otherwise, the k3s settings, the snapshot recipients, the firewall settings and the DNS name
+    /// of earlier runs persist.
+    pub declarative: bool,
+}
+
+/// The source of a server's VRRP settings.
+#[derive(Clone)]
+pub enum VrrpChoice {
+    /// Uses exactly the given VRRP settings, which come from the cluster.
+    Cluster(VrrpSettings),
+    /// Uses the existing VRRP settings of this host, or the defaults for the VIP in a new cluster.
+    /// The given password and peers override those settings.
+    Own {
+        /// The VRRP password. A password selects VRRPv2.
+        auth: Option<AuthPass>,
+        /// The unicast peers. An empty list keeps the existing peers, or selects multicast.
+        unicast: Vec<IpAddr>,
+    },
+}
+
+/// Returns the VRRP settings that smartup recorded, or else those of a manual keepalived setup.
+/// Returns `None` for an endpoint.
+///
+/// # Errors
+/// Fails if the recorded settings are invalid, or if the keepalived config cannot be read.
+pub fn existing_vrrp_settings(
+    host: &Host,
+    saved: Option<&Membership>,
+    api: &ApiAddress,
+) -> Result<Option<VrrpSettings>> {
+    let Some(vip) = api.vip() else {
+        return Ok(None);
+    };
+    match saved.and_then(|m| m.vrrp.as_ref()) {
+        Some(saved) => Ok(Some(saved.to_settings()?)),
+        None => keepalived::manual_vrrp_settings(host, vip.addr()),
+    }
+}
+
+impl VrrpChoice {
+    /// Returns the effective VRRP settings. If `keeps_peers` is true, an empty peer list keeps the
+    /// peers in `existing`.
+    fn resolve(
+        self,
+        existing: Option<VrrpSettings>,
+        keeps_peers: bool,
+        vip: Vip,
+    ) -> Result<VrrpSettings> {
+        match (self, existing) {
+            (Self::Cluster(vrrp), _) => Ok(vrrp),
+            (Self::Own { auth, unicast }, Some(existing)) => {
+                let unicast = if unicast.is_empty() && keeps_peers {
+                    existing.unicast
+                } else {
+                    unicast
+                };
+                Ok(VrrpSettings {
+                    version: auth.map_or(existing.version, cluster::VrrpVersion::V2),
+                    unicast,
+                    ..existing
+                })
+            }
+            (Self::Own { auth, unicast }, None) => {
+                Ok(VrrpSettings::for_vip(vip.addr(), auth, unicast)?)
+            }
+        }
+    }
+}
+
+/// The fully resolved settings for setting up a host, from which the preflight checks and the setup
+/// steps are derived.
+pub struct HostSetup {
+    /// The membership record that the setup writes to the host.
+    pub membership: Membership,
+    /// The resolved k3s settings that the setup applies to the host.
+    pub k3s: k3s::K3sSettings,
+    /// True if the host has not received a join token yet. Until then, `k3s` holds a random
+    /// placeholder token that no cluster accepts.
+    pub awaits_join_token: bool,
+    /// The k3s version of the cluster that the host joins, according to the join token.
+    cluster_k3s: Option<K3sVersion>,
+    /// The settings that must match between servers, and that this setup would change.
+    changed_settings: Vec<k3s::SettingDifference>,
+    source: K3sSource,
+    keepalived: Option<keepalived::KeepalivedSettings>,
+    snapshot_schedule: Option<ScheduleWire>,
+    payload: HostPayload,
+    /// The CNI plugin that the host, the options or the join token name. The membership records the
+    /// plugin only if the cluster does not use flannel.
+    cni: Option<Cni>,
+    /// True if the cluster reported another network or CNI after the host was prepared.
+    network_changed: bool,
+}
+
+/// The setup steps, divided into consecutive phases. A caller can do other work between two phases.
+pub struct SetupParts {
+    /// The setup steps that install the packages, kernel settings, files, firewall rules and
+    /// images. No step in this phase needs the token or starts k3s.
+    pub prepare: StepPlan,
+    /// The setup steps that start k3s and the health endpoint. The steps also start keepalived,
+    /// unless this host creates the cluster.
+    pub start: StepPlan,
+    /// The setup steps that wait until a joining server is a voting member of etcd.
+    pub vote: StepPlan,
+    /// The setup steps that wait for the API on this server. On the first server, the steps then
+    /// start keepalived.
+    pub api: StepPlan,
+    /// The setup steps that wait for the API through the VIP or the endpoint.
+    pub cluster_api: StepPlan,
+    /// The last setup steps, which wait until the node is Ready, and then set up items such as the
+    /// snapshots and the node filter.
+    pub node: StepPlan,
+}
+
+impl SetupParts {
+    /// Returns all phases of the setup in the order of execution.
+    pub fn all(&self) -> [&StepPlan; 6] {
+        [
+            &self.prepare,
+            &self.start,
+            &self.vote,
+            &self.api,
+            &self.cluster_api,
+            &self.node,
+        ]
+    }
+
+    /// Returns the total number of steps in all phases.
+    pub fn total(&self) -> usize {
+        self.all().iter().map(|p| p.0.len()).sum()
+    }
+}
+
+impl HostSetup {
+    /// Records the network of the cluster, and the CNI plugin if the network has no flannel.
+    fn set_network(&mut self, network: ClusterNetwork) {
+        self.membership.set_network(network);
+        self.membership.cni = self.cni.filter(|_| self.membership.has_external_cni());
+    }
+
+    /// Validates the user's settings with the k3s that will run, and drops the settings of the
+    /// other role. A new node downloads the release for that purpose. A `plan` downloads nothing,
+    /// and skips the validation if the binary is not on the host.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if k3s knows a key in neither role. Returns `Refused` if a config file of
+    /// an agent node has a key that the agent does not accept. Fails if the download fails.
+    pub async fn leave_out_flags(&mut self, host: &Host, plan: bool) -> Result<()> {
+        let adopted = Installation::is_adopted();
+        let role = self.membership.role;
+        let checks_files = role == Role::Agent
+            && !adopted
+            && !Installation::of_role(role).sources()?.files.is_empty();
+        if checks_files || !self.k3s.config.is_empty() {
+            // A setup never changes the version of a member, so the installed binary can decide.
+            let uses_installed = adopted
+                || (self.k3s.registered && k3s::source_version(&K3sSource::Host).await.is_some());
+            if !plan && !uses_installed {
+                self.source = k3s::download_source(host, &self.source).await?;
+            }
+            let source = if uses_installed {
+                &K3sSource::Host
+            } else {
+                &self.source
+            };
+            if let Some(binary) = k3s::source_binary(source).await {
+                let validated = self.validate_config(&binary, checks_files).await;
+                if validated.is_err() {
+                    k3s::remove_download()?;
+                }
+                validated?;
+            }
+        }
+        self.k3s.report_warnings(host)
+    }
+
+    async fn validate_config(&mut self, binary: &Path, checks_files: bool) -> Result<()> {
+        if checks_files {
+            k3s::check_agent_files(binary).await?;
+        }
+        let flags = K3sFlags::from_iter(self.k3s.config.to_flags());
+        let foreign = k3s::flags_of_the_other_role(binary, self.membership.role, &flags).await?;
+        for (name, _) in foreign.iter().filter_map(|flag| flag.split_once('=')) {
+            self.k3s.config.remove(name.trim_start_matches('-'));
+        }
+        Ok(())
+    }
+
+    /// Runs the preflight checks of this host. Also checks the cluster and the layer 2 network,
+    /// unless the host has not received a join token yet.
+    ///
+    /// # Errors
+    /// Fails if systemd does not respond. A failed check is not an error, and appears as a finding
+    /// in the report.
+    pub async fn preflight(&mut self, host: &Host) -> Result<PreflightReport> {
+        let node_name = k3s::node_name(&host.facts);
+        let mut checks = PreflightReport(host_checks(host, self.membership.node_ip, node_name));
+        checks.0.push(check_token_unchanged(&self.k3s));
+        checks.0.push(check_no_pending_restore()?);
+        checks
+            .0
+            .extend(check_cluster_settings(&self.changed_settings));
+        checks.0.extend(self.check_vrrp_mode(host).await?);
+        let rules = self.membership.firewall_rules();
+        let unit = k3s::paths::unit(self.membership.role);
+        let kubelet_runs = Installation::is_adopted() && host.systemd.is_running(&unit).await?;
+        // Run the checks concurrently, because one check waits for VRRP advertisements.
+        let (
+            k3s_findings,
+            version_findings,
+            cgroup_findings,
+            firewall_findings,
+            keepalived_findings,
+            cluster_findings,
+        ) = tokio::join!(
+            k3s::preflight(host, &self.k3s),
+            k3s::check_version_unchanged(self.membership.role, &self.source),
+            k3s::check_cgroups(&self.k3s, &self.source),
+            firewall::preflight(host, &rules),
+            async {
+                match &self.keepalived {
+                    Some(settings) => keepalived::preflight(host, settings).await,
+                    None => Vec::new(),
+                }
+            },
+            async {
+                if self.awaits_join_token {
+                    Ok(ClusterPreflight::default())
+                } else {
+                    self.examine_cluster(host).await
+                }
+            }
+        );
+        let cluster_findings = self.apply_cluster_settings(cluster_findings?);
+        // An agent node has only now learned the network of the cluster.
+        checks.0.push(self.check_overlap(host));
+        let source = Box::pin(check_source_address(&self.membership, &self.k3s)).await;
+        checks.0.push(source);
+        if !Installation::is_adopted() {
+            let kernel = KernelSettings::of(&host.facts, &self.membership);
+            checks.0.extend(kernel.boot_findings().await);
+        }
+        checks.0.extend(
+            k3s_findings?
+                .into_iter()
+                .chain(version_findings)
+                .chain(cgroup_findings.filter(|_| !kubelet_runs))
+                .chain(firewall_findings)
+                .chain(keepalived_findings)
+                .chain(cluster_findings),
+        );
+        Ok(checks)
+    }
+
+    fn check_overlap(&self, host: &Host) -> PreflightFinding {
+        check_network_overlap(&host.facts, &self.membership.networks, self.k3s.registered)
+    }
+
+    /// Returns a failure if the setup would switch a running keepalived between unicast and
+    /// multicast. Servers in different modes do not receive each other's advertisements, so two
+    /// servers would hold the VIP.
+    async fn check_vrrp_mode(&self, host: &Host) -> Result<Option<PreflightFinding>> {
+        let (Some(old), Some(new)) = (
+            existing_vrrp_settings(host, Membership::load()?.as_ref(), &self.membership.api)?,
+            &self.keepalived,
+        ) else {
+            return Ok(None);
+        };
+        if old.unicast.is_empty() == new.vrrp.unicast.is_empty()
+            || !host.systemd.is_running(keepalived::paths::UNIT).await?
+        {
+            return Ok(None);
+        }
+        let message = format!(
+            "cannot switch VRRP from {} to {} while keepalived is running: two servers would hold \
+             the VIP",
+            describe_vrrp_mode(&old.unicast),
+            describe_vrrp_mode(&new.vrrp.unicast)
+        );
+        let hint = "run `systemctl stop keepalived` on all servers, and run the same command \
+            again. The VIP is unavailable until smartup has reconfigured one of the servers";
+        Ok(Some(PreflightFinding::fail(
+            PreflightCheck::VrrpMatch,
+            &Error::refused(message).hint(hint),
+        )))
+    }
+
+    /// Runs the preflight checks of the layer 2 network and of the cluster that this host joins.
+    /// The hosts of a new cluster must not run these checks concurrently, because each host would
+    /// detect the other hosts' probes for the VIP.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`HostSetup::preflight`].
+    pub async fn cluster_preflight(&mut self, host: &Host) -> Result<PreflightReport> {
+        let found = self.examine_cluster(host).await?;
+        let (network, cni) = (self.membership.network(), self.membership.cni);
+        let mut findings = self.apply_cluster_settings(found);
+        let has_new_network = self.membership.network() != network;
+        if has_new_network {
+            findings.push(self.check_overlap(host));
+        }
+        self.network_changed |= has_new_network || self.membership.cni != cni;
+        Ok(PreflightReport(findings))
+    }
+
+    /// Applies the settings that the cluster reported, and returns the preflight findings.
+    fn apply_cluster_settings(&mut self, found: ClusterPreflight) -> Vec<PreflightFinding> {
+        self.k3s.agent_token = self.k3s.agent_token.take().or(found.agent_token);
+        self.k3s.secrets_encryption = self.k3s.secrets_encryption.or(found.secrets_encryption);
+        if let Some(network) = found.network {
+            self.k3s.network = Some(network.clone());
+            self.set_network(network);
+        }
+        found.findings
+    }
+
+    async fn examine_cluster(&self, host: &Host) -> Result<ClusterPreflight> {
+        let (network_findings, k3s_result, version_findings) = tokio::join!(
+            async {
+                match &self.keepalived {
+                    Some(settings) => {
+                        // During an adoption, the first server can be set up last.
+                        let joins = !self.membership.first || self.k3s.adopts;
+                        keepalived::wire_preflight(host, settings, joins).await
+                    }
+                    None => Vec::new(),
+                }
+            },
+            k3s::cluster_preflight(host, &self.k3s),
+            async {
+                let cluster = self.cluster_k3s.as_ref().filter(|_| !self.k3s.registered)?;
+                k3s::check_join_version(self.membership.role, &self.source, cluster).await
+            }
+        );
+        let mut found = k3s_result?;
+        found.findings.extend(network_findings);
+        found.findings.extend(version_findings);
+        Ok(found)
+    }
+
+    /// Completes the settings with a join token that arrived after the host was prepared.
+    ///
+    /// # Errors
+    /// Refuses if the role, the API address, the port or the VRRP settings in the join token differ
+    /// from the settings of this host.
+    pub fn accept_join_token(&mut self, join_token: JoinCredentials) -> Result<()> {
+        let membership = &self.membership;
+        let is_same_cluster = join_token.role == membership.role
+            && join_token.port == membership.port
+            && join_token.api.is_same(&membership.api, membership.port);
+        let vrrp_matches = self.keepalived.as_ref().is_none_or(|keepalived| {
+            let cluster = join_token.vrrp.as_ref();
+            cluster.is_some_and(|cluster| keepalived.vrrp.agrees_with(cluster))
+        });
+        if !is_same_cluster || !vrrp_matches {
+            return Err(Error::refused(
+                "the role, API address, port or VRRP settings in the join token do not match the \
+                 settings of this host",
+            )
+            .hint(
+                "use a join token from the cluster that this host belongs to. If the cluster's \
+                 settings changed during this run, run the same command again",
+            ));
+        }
+        self.k3s.token = join_token.token;
+        self.k3s.agent_token = join_token.agent_token;
+        self.k3s.etcd = self.k3s.etcd.or(join_token.etcd);
+        self.cluster_k3s = join_token.k3s;
+        self.awaits_join_token = false;
+        let previous_cni = self.membership.cni;
+        self.cni = self.cni.or(join_token.cni);
+        self.set_network(self.membership.network());
+        self.network_changed |= self.membership.cni != previous_cni;
+        Ok(())
+    }
+
+    /// Returns the setup steps for this host, divided into phases.
+    ///
+    /// # Errors
+    /// Fails if k3s is not installed and no source for k3s was specified, or if systemd does not
+    /// respond.
+    pub async fn plan_parts(&self, host: &Host) -> Result<SetupParts> {
+        let k3s = k3s::plan(host, &self.k3s, &self.source).await?;
+        let mut prepare = self.vip_packages_plan();
+        // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
+        let mut node_filter = StepPlan::default();
+        if !self.k3s.adopts {
+            let (package, unit) = node_filter_plan(&self.membership)?;
+            prepare.append(package);
+            node_filter.append(unit);
+            node_filter.push(k3s::HostPortsStep);
+        }
+        let installation = Installation::of_role(self.membership.role);
+        let adopted = Installation::is_adopted();
+        let kernel = KernelSettings::of(&host.facts, &self.membership);
+        let rules = self.firewall_rules();
+        if !adopted {
+            prepare.append(kernel.plan()?);
+        }
+        prepare.push(self.membership.write_step()?);
+        prepare.append(k3s.files);
+        prepare.append(firewall::plan(host, &rules).await?);
+        let (vip_files, vip_start) = self.vip_plans(host).await?;
+        prepare.append(vip_files);
+        let (health_files, health_start) = if self.membership.serves_health() {
+            health::plan(&installation.unit)?
+        } else {
+            (StepPlan::default(), StepPlan::default())
+        };
+        prepare.append(health_files);
+        let mut image = self.image_plan(adopted)?;
+        prepare.append(k3s.data);
+        prepare.append(self.payload_plan(host).await?);
+        // On a joining node, k3s imports the image while the node waits to join. The first server
+        // imports the image later, while the other nodes join.
+        if !self.membership.first && !self.k3s.registered {
+            prepare.append(std::mem::take(&mut image));
+        }
+        let (mut start, mut api) = (StepPlan::default(), k3s.own_api);
+        if self.network_changed {
+            // The preparation has already run, so repeat the steps that depend on the network.
+            if !adopted {
+                start.append(kernel.plan()?);
+            }
+            start.push(self.membership.write_step()?);
+            start.append(firewall::plan(host, &rules).await?);
+            start.append(self.payload_plan(host).await?);
+        }
+        // The load balancer can use this server as soon as its API is ready.
+        start.append(health_start);
+        if self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await? {
+            // keepalived must load its new checks before k3s restarts. Otherwise, this server keeps
+            // the VIP while its API is unavailable.
+            start.append(vip_start);
+            start.append(k3s.start);
+        } else if self.membership.first && !self.k3s.registered {
+            // The other hosts wait for the VIP. After a failed first check, keepalived waits 5 s.
+            start.append(k3s.start);
+            api.append(vip_start);
+        } else {
+            start.append(k3s.start);
+            start.append(vip_start);
+        }
+        let mut node = k3s.node;
+        node.append(self.snapshots_plan(&installation)?);
+        // These steps run last, so that they do not delay the setup of the next host.
+        node.append(node_filter);
+        node.append(image);
+        Ok(SetupParts {
+            prepare,
+            start,
+            vote: k3s.vote,
+            api,
+            cluster_api: k3s.cluster_api,
+            node,
+        })
+    }
+
+    /// Returns the steps that install the packages for the VIP, if this host runs keepalived.
+    fn vip_packages_plan(&self) -> StepPlan {
+        let mut plan = StepPlan::default();
+        if self.keepalived.is_some() {
+            plan.push(PackageStep {
+                package: "keepalived",
+                binary: "keepalived",
+                unit: Some(keepalived::paths::UNIT),
+            });
+            plan.push(PackageStep {
+                package: "curl",
+                binary: "curl",
+                unit: None,
+            });
+        }
+        plan
+    }
+
+    /// Returns the steps that write the files for the VIP, and the steps that start keepalived.
+    /// Both plans are empty if this host does not run keepalived.
+    async fn vip_plans(&self, host: &Host) -> Result<(StepPlan, StepPlan)> {
+        let Some(settings) = &self.keepalived else {
+            return Ok((StepPlan::default(), StepPlan::default()));
+        };
+        let (keepalived_files, start) = keepalived::plan(settings)?;
+        let mut files = keepalived::networkd_plan(host, &settings.interface).await?;
+        files.append(keepalived_files);
+        Ok((files, start))
+    }
+
+    /// Returns the firewall rules that this setup applies.
+    fn firewall_rules(&self) -> FirewallRules {
+        let rules = self.membership.firewall_rules();
+        if self.k3s.adopts {
+            rules.for_adopted_host()
+        } else {
+            rules
+        }
+    }
+
+    /// Returns the step that imports the operator's image. The plan is empty on an adopted host, or
+    /// if the image cannot be built from the running binary.
+    fn image_plan(&self, adopted: bool) -> Result<StepPlan> {
+        let mut plan = StepPlan::default();
+        if !adopted && let Some(image) = operator_image_if_possible()? {
+            plan.push(ImageStep {
+                image,
+                runtime: self.membership.runtime,
+            });
+        }
+        Ok(plan)
+    }
+
+    /// Returns the steps that store the server token for etcd snapshots, and that schedule the
+    /// uploads of the snapshots. The plan is empty if this host does not run etcd.
+    fn snapshots_plan(&self, installation: &Installation) -> Result<StepPlan> {
+        let mut plan = StepPlan::default();
+        // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
+        let stays_on_sqlite = self.k3s.adopts && installation.uses_sqlite();
+        if self.membership.role == Role::Server && !stays_on_sqlite {
+            plan.push(SnapshotTokensStep {
+                recipients: self.membership.snapshot_recipients.clone(),
+            });
+            if self.k3s.declarative && !self.membership.witness {
+                plan.append(schedule_plan(self.snapshot_schedule.as_ref())?);
+            }
+        }
+        Ok(plan)
+    }
+
+    async fn payload_plan(&self, host: &Host) -> Result<StepPlan> {
+        if self.k3s.declarative {
+            payload_plan(host, &self.membership, &self.payload).await
+        } else {
+            Ok(StepPlan::default())
+        }
+    }
+}
+
+/// Returns the VRRP mode for a peer list: `multicast` if the list is empty, and otherwise
+/// `unicast`.
+fn describe_vrrp_mode(unicast: &[IpAddr]) -> &'static str {
+    if unicast.is_empty() {
+        "multicast"
+    } else {
+        "unicast"
+    }
+}
+
+/// Returns true if k3s on this host has joined a cluster in the given role.
+pub fn has_joined(role: Role) -> bool {
+    k3s::paths::ca(role).exists()
+}
+
+/// Generates a random k3s token.
+pub(crate) fn generate_token() -> Result<JoinToken> {
+    JoinToken::generate().map_err(|e| Error::failed("cannot generate a random token").because(e))
+}
+
+/// Checks that the token of an initialized server does not change. k3s silently accepts a different
+/// token, which leaves the servers with inconsistent tokens.
+fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
+    let current = std::fs::read_to_string(k3s::paths::node_token())
+        .ok()
+        .and_then(|t| JoinToken::parse(&t).ok());
+    match current {
+        Some(current)
+            if settings.role == Role::Server && current.password() != settings.token.password() =>
+        {
+            PreflightFinding::fail(
+                PreflightCheck::Token,
+                &Error::refused(
+                    "the specified token differs from the server token of the existing cluster",
+                )
+                .hint(format!(
+                    "omit {} to keep the current token",
+                    engine::HostOption::TokenFile
+                )),
+            )
+        }
+        _ => PreflightFinding::ok(
+            PreflightCheck::Token,
+            "the token does not conflict with an existing server token",
+        ),
+    }
+}
+
+/// Checks that no snapshot restore is in progress. A server that is stopped for a restore still has
+/// the data of the old cluster, and a setup would restart that cluster.
+fn check_no_pending_restore() -> Result<PreflightFinding> {
+    use k3s::restore::{RestoreMarker, RestoreStage};
+    Ok(match RestoreMarker::load()?.map(|mark| mark.stage) {
+        Some(RestoreStage::Stopped | RestoreStage::Restoring { .. }) => PreflightFinding::fail(
+            PreflightCheck::Restore,
+            &Error::refused("a snapshot restore is in progress on this host").hint(
+                "run the same `smartup snapshot restore` command again to finish the restore",
+            ),
+        ),
+        _ => PreflightFinding::ok(PreflightCheck::Restore, "no restore is in progress"),
+    })
+}
+
+/// Enforces the results of the preflight checks. Reports warnings and ignored failures through the
+/// reporter of `host`.
+///
+/// # Errors
+/// Fails if a check has failed and is not listed in `ignore`.
+pub fn enforce_preflight(
+    host: &Host,
+    checks: &PreflightReport,
+    ignore: &[PreflightCheck],
+) -> Result<()> {
+    for finding in &checks.0 {
+        tracing::info!(check = %finding.check, verdict = ?finding.verdict, "{}", finding.message);
+        let ignored = ignore.contains(&finding.check);
+        match (finding.verdict, ignored) {
+            (CheckVerdict::Ok, _) | (CheckVerdict::Warn, true) | (CheckVerdict::Fail, false) => {}
+            (CheckVerdict::Warn, false) => host.reporter.warn(
+                format!("{}: {}", finding.check, finding.message),
+                finding.hint.clone(),
+            ),
+            (CheckVerdict::Fail, true) => host.reporter.warn(
+                format!("{} (ignored): {}", finding.check, finding.message),
+                None,
+            ),
+        }
+    }
+    let changes_settings = checks.0.iter().any(|finding| {
+        finding.check == PreflightCheck::ClusterSettings && !ignore.contains(&finding.check)
+    });
+    checks.ensure_passed(ignore).map_err(|mut error| {
+        error.reason = changes_settings.then_some(ErrorReason::ImmutableSetting);
+        error
+    })
+}

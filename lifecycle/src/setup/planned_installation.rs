@@ -1,0 +1,210 @@
+//! Decides which k3s installation a setup works with, and reads the values that the installation
+//! already fixes.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use cluster::{HostOptions, HostPayload, JoinToken, NodeName, Role, TcpPort};
+use engine::{Error, ErrorReason, HostFacts, HostOption, Result};
+use k3s::{EnvFile, Installation, Origin, paths};
+
+use crate::membership::Membership;
+use crate::setup::has_joined;
+
+/// The default of the k3s setting `https-listen-port`.
+const K3S_PORT: &str = "6443";
+
+/// Makes the installation that cluster.yaml describes the current installation, so that
+/// [`k3s::paths`] follows `data-dir` and `node-name`. The function is idempotent and writes nothing.
+///
+/// # Errors
+/// Returns `Refused` if k3s runs in another role, if the host must be adopted first, or if the
+/// data directory or the node name of a member would change. Fails if the configuration of k3s is
+/// unreadable or invalid.
+pub fn plan_installation(options: &HostOptions, payload: &HostPayload) -> Result<()> {
+    make_planned_current(options, payload, true)
+}
+
+/// Implements [`plan_installation`]. If `declarative` is false, the k3s settings of earlier runs
+/// persist.
+pub(crate) fn make_planned_current(
+    options: &HostOptions,
+    payload: &HostPayload,
+    declarative: bool,
+) -> Result<()> {
+    let role = options.role;
+    let saved = Membership::load()?;
+    if let Some(current) = Installation::current() {
+        if current.origin == Origin::Adopted && saved.is_none() && !options.adopts {
+            return Err(k3s::adoption_required(&current));
+        }
+        if current.role != role {
+            return Err(k3s::other_role_error(current.role, &current.unit));
+        }
+    }
+    let present = Installation::of_role(role);
+    let planned = if is_adopting(options) {
+        Installation::clone(&present)
+    } else {
+        let env = payload.env_values();
+        k3s::planned_installation(role, &options.k3s_config, &env, declarative)?
+    };
+    // The record also reveals a `data-dir` that was changed in the administrator's files.
+    let recorded = Installation::recorded().filter(|recorded| recorded.role == role);
+    for earlier in recorded.iter().chain([&*present]) {
+        if earlier.data_dir != planned.data_dir && has_ca(&earlier.data_dir, role) {
+            let [old, new] = [earlier, &planned].map(|k3s| k3s.data_dir.display());
+            return Err(immutable("data-dir", &old.to_string(), &new.to_string()));
+        }
+    }
+    if has_joined(role) && planned.node_name != present.node_name {
+        let joined_as = saved.and_then(|saved| saved.node_name);
+        let old = joined_as.or(present.node_name.clone()).or_else(hostname);
+        if let (Some(old), Some(new)) = (old, planned.node_name.clone().or_else(hostname))
+            && old != new
+        {
+            return Err(immutable("node-name", old.as_str(), new.as_str()));
+        }
+    }
+    planned.make_current();
+    Ok(())
+}
+
+/// Returns true if `smartup adopt` sets up an existing node, whose k3s settings then stay
+/// unchanged.
+pub(crate) fn is_adopting(options: &HostOptions) -> bool {
+    options.adopts && (Installation::is_adopted() || has_joined(options.role))
+}
+
+fn has_ca(data_dir: &Path, role: Role) -> bool {
+    paths::ca(role)
+        .strip_prefix(paths::data())
+        .is_ok_and(|relative| data_dir.join(relative).exists())
+}
+
+fn hostname() -> Option<NodeName> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    name.trim().parse().ok()
+}
+
+fn immutable(key: &str, old: &str, new: &str) -> Error {
+    Error::refused(format!(
+        "cannot change the k3s setting `{key}` from {old} to {new}: this host has already joined \
+         the cluster"
+    ))
+    .with_reason(ErrorReason::ImmutableSetting)
+    .hint(format!(
+        "set `{key}` to {old}. To use the new value, remove the node from the cluster and join \
+         the host again"
+    ))
+}
+
+/// Returns the Kubernetes API port for this host: the requested port, the recorded port or the
+/// default. An adopted server keeps the port on which k3s listens, and a request for another port
+/// is refused.
+pub(crate) fn api_port(options: &HostOptions, saved: Option<&Membership>) -> Result<TcpPort> {
+    if options.role == Role::Agent || !Installation::is_adopted() {
+        let saved = saved.map(|saved| saved.port);
+        return Ok(options.port.or(saved).unwrap_or(TcpPort::API));
+    }
+    let settings = k3s::effective_settings(Role::Server)?;
+    let port: TcpPort = settings
+        .value("https-listen-port")
+        .unwrap_or(K3S_PORT)
+        .parse()?;
+    match options.port.filter(|desired| *desired != port) {
+        None => Ok(port),
+        Some(desired) => Err(Error::refused(format!(
+            "cannot change the API port from {port} to {desired}"
+        ))
+        .with_reason(ErrorReason::ImmutableSetting)
+        .hint(format!(
+            "use {}",
+            HostOption::Port.with_value(&port.to_string())
+        ))),
+    }
+}
+
+/// Returns the IP address of this node from the k3s setting `node-ip`, the host options or the
+/// previous run, in that order. Returns `None` if the caller must choose the address.
+pub(crate) fn node_address(
+    facts: &HostFacts,
+    options: &HostOptions,
+    saved: Option<&Membership>,
+    declarative: bool,
+) -> Result<Option<IpAddr>> {
+    let vip = options.api.vip().map(|vip| vip.addr());
+    let configured = k3s::configured_node_ips(options.role, &options.k3s_config, declarative)?;
+    if !configured.is_empty() {
+        return choose_address(&configured, vip, options.node_ip).map(Some);
+    }
+    if let Some(vip) = vip.filter(IpAddr::is_ipv6)
+        && Installation::is_adopted()
+    {
+        return Err(Error::refused(format!(
+            "cannot use the IPv6 VIP {vip}: the k3s setting `node-ip` is not set on this host"
+        ))
+        .hint("use an IPv4 VIP, or set `node-ip` in the k3s config and restart k3s"));
+    }
+    let earlier = saved.map(|saved| saved.node_ip);
+    Ok(options
+        .node_ip
+        .or(earlier.filter(|address| facts.has_address(*address))))
+}
+
+/// Returns the address of the VIP's family from the k3s setting `node-ip`. Without a VIP, returns
+/// the first address. `configured` must not be empty.
+fn choose_address(
+    configured: &[IpAddr],
+    vip: Option<IpAddr>,
+    desired: Option<IpAddr>,
+) -> Result<IpAddr> {
+    let mut addresses = configured.iter().copied();
+    let fits = |address: &IpAddr| vip.is_none_or(|vip| address.is_ipv6() == vip.is_ipv6());
+    let Some(address) = addresses.find(fits) else {
+        let vip = vip.map(|vip| vip.to_string()).unwrap_or_default();
+        return Err(Error::invalid(format!(
+            "the k3s setting `node-ip` has no address in the IP family of the VIP {vip}"
+        ))
+        .hint("add an address of that family to `node-ip`, or use a VIP of the other family"));
+    };
+    match desired.filter(|desired| *desired != address) {
+        None => Ok(address),
+        Some(desired) => Err(Error::invalid(format!(
+            "{} conflicts with the address {address} in the k3s setting `node-ip`",
+            HostOption::NodeIp.with_value(&desired.to_string())
+        ))
+        .hint("use the same address in both places, or remove one of the settings")),
+    }
+}
+
+/// Returns the token with which k3s is already configured on this host, or `None` if k3s has no
+/// token.
+pub(crate) fn present_token(role: Role) -> Result<Option<JoinToken>> {
+    let text = if Installation::is_adopted() {
+        // A server without a configured token generates one.
+        let generated = || std::fs::read_to_string(paths::node_token()).ok();
+        k3s::effective_settings(role)?.token()?.or_else(generated)
+    } else {
+        EnvFile::of_unit(role).get("K3S_TOKEN")
+    };
+    let token = text.filter(|text| !text.is_empty());
+    Ok(token.map(|text| JoinToken::parse(&text)).transpose()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_node_address_has_the_family_of_the_vip() {
+        let [v4, v6, vip, other] = ["10.0.0.11", "fd00::11", "10.0.0.10", "10.0.0.12"]
+            .map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(choose_address(&[v6, v4], None, None).unwrap(), v6);
+        let vip = Some(vip);
+        assert_eq!(choose_address(&[v6, v4], vip, None).unwrap(), v4);
+        assert_eq!(choose_address(&[v6, v4], vip, Some(v4)).unwrap(), v4);
+        assert!(choose_address(&[v6, v4], vip, Some(other)).is_err());
+        assert!(choose_address(&[v6], vip, None).is_err());
+    }
+}

@@ -1,0 +1,221 @@
+//! Decides which membership a setup records. This module does no I/O.
+
+use std::collections::BTreeSet;
+
+use cluster::{
+    ApiAddress, ContainerRuntime, Endpoint, FirewallSettings, HEALTH_PORT, HostOptions,
+    InterfaceName, NodeName, Role, Subnet, TcpPort, VrrpSettings,
+};
+use engine::{Error, HostOption, Result};
+use fleet::protocol::VrrpWire;
+
+use crate::membership::Membership;
+
+/// The inputs from which a setup derives the membership of this host.
+pub(crate) struct PlannedMembership<'a> {
+    pub(crate) options: &'a HostOptions,
+    /// The membership record that the previous setup saved on this host, or `None` if there is no
+    /// record.
+    pub(crate) saved: Option<&'a Membership>,
+    /// True if `options` is complete, as in cluster.yaml. Otherwise, earlier settings persist.
+    pub(crate) declarative: bool,
+    /// True while `smartup adopt` sets up an existing node.
+    pub(crate) adopting: bool,
+    pub(crate) first: bool,
+    pub(crate) port: TcpPort,
+    pub(crate) interface: InterfaceName,
+    /// The IP address of the node, with the prefix length of its subnet.
+    pub(crate) address: Subnet,
+    pub(crate) node_name: Option<NodeName>,
+    /// The container runtime to use if neither `options` nor the saved membership specifies a
+    /// runtime.
+    pub(crate) default_runtime: ContainerRuntime,
+    pub(crate) vrrp: Option<&'a VrrpSettings>,
+}
+
+impl PlannedMembership<'_> {
+    /// Returns the membership record that the setup saves on this host. The caller sets the cluster
+    /// settings, the network and the CNI, which depend on the k3s settings.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the VIP does not fit the subnet of a host that runs keepalived, or if
+    /// the API port is the health port of a cluster with an endpoint.
+    pub(crate) fn decide(self) -> Result<Membership> {
+        let api = self.api()?;
+        let (options, saved) = (self.options, self.saved);
+        let earlier = saved.filter(|_| !self.declarative);
+        let dns_name = if self.adopting {
+            // `adopt` changes no k3s setting, so the certificate would lack a new name.
+            saved.and_then(|saved| saved.dns_name.clone())
+        } else {
+            let previous = earlier.and_then(|earlier| earlier.dns_name.clone());
+            options.dns_name.clone().or(previous)
+        };
+        let previous = earlier.map(|earlier| &earlier.firewall);
+        let firewall = FirewallSettings {
+            mode: options
+                .firewall
+                .or(previous.map(|firewall| firewall.mode))
+                .unwrap_or_default(),
+            allow: previous
+                .map_or(&options.firewall_allow, |firewall| &firewall.allow)
+                .clone(),
+        };
+        Ok(Membership {
+            role: options.role,
+            witness: options.witness,
+            first: self.first,
+            api,
+            dns_name,
+            port: self.port,
+            interface: self.interface,
+            node_name: self.node_name,
+            cluster_settings: None,
+            node_ip: self.address.addr(),
+            runtime: options
+                .runtime
+                .or(saved.map(|saved| saved.runtime))
+                .unwrap_or(self.default_runtime),
+            firewall,
+            cni: None,
+            networks: saved.map_or_else(Vec::new, |saved| saved.networks.clone()),
+            services: saved.map_or_else(BTreeSet::new, |saved| saved.services.clone()),
+            vrrp: self.vrrp.map(VrrpWire::from_settings),
+            snapshot_recipients: match earlier {
+                _ if options.role == Role::Agent => Vec::new(),
+                Some(earlier) => earlier.snapshot_recipients.clone(),
+                None => options.snapshot_recipients.clone(),
+            },
+        })
+    }
+
+    /// Returns the API address in a form that is the same for a join token and for cluster.yaml.
+    /// Otherwise, `plan` would report a change after `join`.
+    fn api(&self) -> Result<ApiAddress> {
+        Ok(match &self.options.api {
+            ApiAddress::Vip(vip) if self.options.runs_keepalived() => {
+                ApiAddress::Vip(vip.place_in_subnet(&self.address)?.to_string().parse()?)
+            }
+            ApiAddress::Vip(vip) => ApiAddress::Vip(vip.without_prefix()),
+            ApiAddress::Endpoint(_) if self.port.get() == HEALTH_PORT => {
+                return Err(Error::invalid(format!(
+                    "cannot use the API port {HEALTH_PORT}: the servers use that port for the \
+                     health checks of the load balancer"
+                ))
+                .hint(format!("select another API port with {}", HostOption::Port)));
+            }
+            ApiAddress::Endpoint(endpoint) => ApiAddress::Endpoint(Endpoint {
+                host: endpoint.host.clone(),
+                port: endpoint.port.or(Some(self.port)),
+            }),
+        })
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use cluster::{AllowedFrom, AllowedPort, FirewallMode};
+    use serde_json::to_value;
+
+    use super::*;
+
+    pub(crate) fn vip(text: &str) -> ApiAddress {
+        ApiAddress::Vip(text.parse().unwrap())
+    }
+
+    pub(crate) fn endpoint(text: &str) -> ApiAddress {
+        ApiAddress::Endpoint(text.parse().unwrap())
+    }
+
+    /// Returns the test inputs from which `smartup apply` derives the membership of a new host with
+    /// the address 10.0.1.11/24.
+    pub(crate) fn planned(options: &HostOptions) -> PlannedMembership<'_> {
+        PlannedMembership {
+            options,
+            saved: None,
+            declarative: true,
+            adopting: false,
+            first: false,
+            port: TcpPort::API,
+            interface: "eth0".parse().unwrap(),
+            address: "10.0.1.11/24".parse().unwrap(),
+            node_name: "h1".parse().ok(),
+            default_runtime: ContainerRuntime::Containerd,
+            vrrp: None,
+        }
+    }
+
+    #[test]
+    fn a_routed_agent_has_the_same_membership_after_join_and_apply() {
+        for (in_token, config_name) in [
+            (vip("10.0.0.10/24"), vip("10.0.0.10")),
+            (endpoint("lb:9443"), endpoint("lb")),
+        ] {
+            let join = HostOptions::new(Role::Agent, in_token);
+            let joined = PlannedMembership {
+                declarative: false,
+                ..planned(&join)
+            };
+            let joined = joined.decide().unwrap();
+            let mut apply = HostOptions::new(Role::Agent, config_name);
+            apply.firewall = Some(FirewallMode::Auto);
+            let applied = PlannedMembership {
+                saved: Some(&joined),
+                ..planned(&apply)
+            };
+            let applied = applied.decide().unwrap();
+            assert_eq!(to_value(joined).unwrap(), to_value(applied).unwrap());
+        }
+    }
+
+    #[test]
+    fn only_a_host_with_keepalived_needs_the_subnet_of_the_vip() {
+        let server = HostOptions::new(Role::Server, vip("10.0.1.10"));
+        assert_eq!(planned(&server).decide().unwrap().api, vip("10.0.1.10/24"));
+        let mut routed = HostOptions::new(Role::Server, vip("10.0.0.10/24"));
+        assert!(planned(&routed).decide().is_err());
+        routed.witness = true;
+        assert_eq!(planned(&routed).decide().unwrap().api, vip("10.0.0.10"));
+    }
+
+    #[test]
+    fn the_health_port_is_reserved_only_with_an_endpoint() {
+        for (api, is_valid) in [(endpoint("lb:6443"), false), (vip("10.0.1.10"), true)] {
+            let options = HostOptions::new(Role::Server, api);
+            let mut inputs = planned(&options);
+            inputs.port = "9440".parse().unwrap();
+            assert_eq!(inputs.decide().is_ok(), is_valid);
+        }
+    }
+
+    #[test]
+    fn the_firewall_and_the_dns_name_persist_without_cluster_yaml() {
+        let plain = HostOptions::new(Role::Server, vip("10.0.1.10"));
+        let mut custom = HostOptions::new(Role::Server, vip("10.0.1.10"));
+        custom.dns_name = "k8s.example.org".parse().ok();
+        custom.firewall = Some(FirewallMode::None);
+        custom.firewall_allow = vec![AllowedPort {
+            port: "9100/tcp".parse().unwrap(),
+            from: AllowedFrom::Nodes,
+        }];
+        let saved = planned(&custom).decide().unwrap();
+        let rerun = |declarative| {
+            let inputs = PlannedMembership {
+                saved: Some(&saved),
+                declarative,
+                ..planned(&plain)
+            };
+            let membership = inputs.decide().unwrap();
+            (membership.firewall, membership.dns_name)
+        };
+        assert_eq!(
+            rerun(false),
+            (saved.firewall.clone(), custom.dns_name.clone())
+        );
+        assert_eq!(rerun(true), (FirewallSettings::default(), None));
+
+        let mut adoption = planned(&custom);
+        adoption.adopting = true;
+        assert_eq!(adoption.decide().unwrap().dns_name, None);
+    }
+}

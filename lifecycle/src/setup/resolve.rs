@@ -1,0 +1,370 @@
+//! Resolves the settings of a host from a setup request and the current state of the host.
+
+use cluster::{
+    ApiAddress, ContainerRuntime, HostOptions, InterfaceName, JoinToken, K3sConfig, Role, Subnet,
+    TcpPort, VrrpSettings,
+};
+use engine::{Error, ErrorReason, Host, Result};
+use ipnet::IpNet;
+use k3s::{AGENT_TOKEN, EnvFile, Installation, K3sSettings};
+use keepalived::KeepalivedSettings;
+
+use super::immutable::settings_differences;
+use super::planned_installation::{
+    api_port, is_adopting, make_planned_current, node_address, present_token,
+};
+use super::planned_membership::PlannedMembership;
+use super::{
+    HostSetup, SetupRequest, VrrpChoice, existing_vrrp_settings, generate_token, has_joined,
+};
+use crate::membership::{Membership, node_addresses};
+
+impl HostSetup {
+    /// Resolves the settings for the setup of this host from the request, the existing
+    /// configuration and the host facts.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid, or if the request conflicts with the settings of the host's
+    /// cluster.
+    pub async fn resolve(host: &Host, mut request: SetupRequest) -> Result<Self> {
+        Installation::load_unused_unit(&host.systemd, request.options.role).await?;
+        make_planned_current(&request.options, &request.payload, request.declarative)?;
+        let (adopted, adopting) = (Installation::is_adopted(), is_adopting(&request.options));
+        // `adopt` changes no k3s setting, but an agent node needs the network of the servers.
+        let config = request.options.k3s_config.clone();
+        if adopting {
+            request.options.k3s_config = K3sConfig::default();
+        }
+        let saved = Membership::load()?;
+        let inputs = SetupInputs {
+            host,
+            request: &request,
+            saved: saved.as_ref(),
+            adopted,
+            adopting,
+        };
+        let host_network = inputs.host_network().await?;
+        let known_token = inputs.known_token().await?;
+        let awaits_join_token = known_token.is_none() && !request.first && !adopted;
+        let token = known_token.map_or_else(generate_token, Ok)?;
+        let mut membership = inputs.membership(&host_network)?;
+        let k3s = inputs.k3s_settings(&membership, token, config)?;
+        let (cluster_settings, changed_settings) = settings_differences(saved.as_ref(), &k3s)?;
+        membership.cluster_settings = cluster_settings;
+        let cluster_network = k3s.cluster_network(&k3s.predict()?);
+        let mut setup = Self {
+            membership,
+            k3s,
+            awaits_join_token,
+            cluster_k3s: request.cluster_k3s,
+            changed_settings,
+            source: request.options.k3s,
+            keepalived: host_network.into_keepalived_settings(),
+            snapshot_schedule: request.snapshot_schedule,
+            payload: request.payload,
+            cni: k3s::installed_cni()
+                .or(request.options.cni)
+                .or(saved.and_then(|saved| saved.cni)),
+            network_changed: false,
+        };
+        setup.set_network(cluster_network);
+        Ok(setup)
+    }
+}
+
+/// The resolved network settings of a host.
+struct HostNetwork {
+    /// The port of the Kubernetes API.
+    port: TcpPort,
+    interface: InterfaceName,
+    /// The IP address of the node, with the prefix length of its subnet.
+    address: Subnet,
+    /// The VIP with its prefix length, if the host runs keepalived.
+    vip: Option<IpNet>,
+    /// The VRRP settings, if the host runs keepalived.
+    vrrp: Option<VrrpSettings>,
+}
+
+impl HostNetwork {
+    /// Returns the settings of keepalived, or `None` if the host does not run keepalived.
+    fn into_keepalived_settings(self) -> Option<KeepalivedSettings> {
+        Some(KeepalivedSettings {
+            vip: self.vip?,
+            interface: self.interface,
+            node: self.address.addr(),
+            port: self.port,
+            vrrp: self.vrrp?,
+            k3s_unit: k3s::paths::unit(Role::Server),
+            k3s_tls_dir: k3s::paths::server_certificates(),
+        })
+    }
+}
+
+/// The request and the host state from which the settings of a host are resolved.
+struct SetupInputs<'a> {
+    host: &'a Host,
+    request: &'a SetupRequest,
+    /// The membership record that the previous setup saved on this host, or `None` if there is no
+    /// record.
+    saved: Option<&'a Membership>,
+    /// True if another tool installed k3s on this host.
+    adopted: bool,
+    /// True while `smartup adopt` sets up an existing node.
+    adopting: bool,
+}
+
+impl SetupInputs<'_> {
+    /// Returns true if the request replaces the k3s settings of earlier runs.
+    fn replaces_k3s_settings(&self) -> bool {
+        self.request.declarative && !self.adopting
+    }
+
+    /// Resolves the API port, the node address, the VIP and the VRRP settings. Refuses to change
+    /// the immutable settings of an existing member.
+    async fn host_network(&self) -> Result<HostNetwork> {
+        let (request, options, facts) = (self.request, &self.request.options, &self.host.facts);
+        let port = api_port(options, self.saved)?;
+        let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
+        let learns_vrrp = matches!(request.vrrp, VrrpChoice::Own { .. })
+            && existing_vrrp.is_none()
+            && !request.first
+            && !request.declarative;
+        let vip = options.api.vip().filter(|_| options.runs_keepalived());
+        let keeps_peers = self.saved.is_none() || !request.declarative;
+        let choice = request.vrrp.clone();
+        let mut vrrp = vip
+            .map(|vip| choice.resolve(existing_vrrp.clone(), keeps_peers, vip))
+            .transpose()?;
+        if let Some(saved) = self.saved {
+            check_unchanged(saved, &options.api, port)?;
+            check_witness_unchanged(saved, options.role, options.witness)?;
+        }
+        if let (Some(old), Some(new)) = (&existing_vrrp, &vrrp) {
+            check_vrrp_agrees(old, new)?;
+        }
+        let node_ip = node_address(facts, options, self.saved, self.replaces_k3s_settings())?;
+        let (interface, address) = facts.place_node(options, node_ip)?;
+        if let Some(saved) = self.saved.filter(|saved| has_joined(saved.role)) {
+            saved.node_name(facts)?;
+            saved.check_address(Some(address.addr()))?;
+        }
+        let placed = vip.map(|vip| vip.place_in_subnet(&address)).transpose()?;
+        if let Some((vrrp, vip)) = vrrp.as_mut().zip(vip)
+            && learns_vrrp
+            && let Some(learned) = keepalived::learn_vrrp(&interface, vip.addr()).await
+        {
+            (vrrp.router_id, vrrp.advert) = learned;
+        }
+        Ok(HostNetwork {
+            port,
+            interface,
+            address,
+            vip: placed,
+            vrrp,
+        })
+    }
+
+    /// Selects the requested k3s token or the current token of the host. Returns `None` if neither
+    /// token exists. Fails if a server would use a token that is valid only for agent nodes.
+    async fn known_token(&self) -> Result<Option<JoinToken>> {
+        let role = self.request.options.role;
+        // If k3s never joined, the stored token can belong to another cluster.
+        let current = if self.request.first || has_joined(role) {
+            present_token(role)?
+        } else {
+            None
+        };
+        let requested = self.request.token.clone();
+        // Each join token for an agent node has a different bootstrap token. A running agent node
+        // does not need the new token.
+        let token =
+            if role == Role::Agent && has_joined(role) && is_agent_running(self.host).await? {
+                current.or(requested)
+            } else {
+                requested.or(current)
+            };
+        if role == Role::Server && token.as_ref().is_some_and(|t| t.bootstrap_id().is_some()) {
+            return Err(Error::invalid(
+                "cannot join a server with a token that is valid only for agent nodes",
+            )
+            .hint(
+                "run `smartup token create --role server` on a server to create a join token \
+                 for servers",
+            ));
+        }
+        Ok(token)
+    }
+
+    /// Returns the membership record, without the fields that depend on the k3s settings.
+    fn membership(&self, network: &HostNetwork) -> Result<Membership> {
+        let options = &self.request.options;
+        let uses_docker = self.adopted && k3s::effective_settings(options.role)?.is_true("docker");
+        PlannedMembership {
+            options,
+            saved: self.saved,
+            declarative: self.request.declarative,
+            adopting: self.adopting,
+            first: self.request.first,
+            port: network.port,
+            interface: network.interface.clone(),
+            address: network.address,
+            node_name: k3s::node_name(&self.host.facts).ok(),
+            default_runtime: if uses_docker {
+                ContainerRuntime::Docker
+            } else {
+                ContainerRuntime::default()
+            },
+            vrrp: network.vrrp.as_ref(),
+        }
+        .decide()
+    }
+
+    /// Returns the k3s settings for this host. `config` contains the user's k3s settings. An
+    /// adoption uses only the network settings from `config`.
+    fn k3s_settings(
+        &self,
+        membership: &Membership,
+        token: JoinToken,
+        config: K3sConfig,
+    ) -> Result<K3sSettings> {
+        let request = self.request;
+        let mut k3s = membership.k3s_settings(token, config, self.replaces_k3s_settings());
+        k3s.take_network_keys();
+        if self.adopting {
+            k3s.config = K3sConfig::default();
+        } else {
+            k3s.env = request.payload.env_values();
+            k3s.images = request.images.clone();
+        }
+        k3s.addresses = node_addresses(&self.host.facts, &k3s);
+        k3s.adopts = self.adopting;
+        k3s.adds_vip_san = request.adds_vip_san;
+        k3s.etcd = request.etcd;
+        k3s.registered = has_joined(request.options.role);
+        k3s.agent_token = request.agent_token.clone().filter(|_| !k3s.registered);
+        if request.first && !k3s.registered {
+            set_new_cluster_defaults(&mut k3s, &request.options)?;
+        }
+        Ok(k3s)
+    }
+}
+
+/// Completes the settings of the server that creates a cluster. Generates an agent token unless the
+/// host has an agent token, and enables Secrets encryption unless the user disabled the encryption.
+fn set_new_cluster_defaults(k3s: &mut K3sSettings, options: &HostOptions) -> Result<()> {
+    if EnvFile::of_unit(options.role).get(AGENT_TOKEN).is_none() {
+        k3s.agent_token = Some(generate_token()?);
+    }
+    let (own, key) = (k3s::effective_settings(options.role)?, "secrets-encryption");
+    k3s.secrets_encryption = options
+        .secrets_encryption
+        .or(k3s.requested_encryption())
+        .or(own.value(key).map(|_| own.is_true(key)))
+        .or(Some(true));
+    Ok(())
+}
+
+/// Returns true if the k3s agent unit is running on this host.
+async fn is_agent_running(host: &Host) -> Result<bool> {
+    let unit = k3s::paths::unit(Role::Agent);
+    host.systemd.is_running(&unit).await
+}
+
+/// Refuses to change the API address or the API port of an existing member.
+fn check_unchanged(saved: &Membership, api: &ApiAddress, port: TcpPort) -> Result<()> {
+    if !saved.api.is_same(api, saved.port) {
+        let describe = |api: &ApiAddress| match api.vip() {
+            Some(vip) => vip.addr().to_string(),
+            None => api.to_string(),
+        };
+        let (kind, old, new) = (saved.api.kind(), describe(&saved.api), describe(api));
+        return difference_error(if kind == api.kind() {
+            format!("cannot change the {kind} from {old} to {new}")
+        } else {
+            format!(
+                "cannot replace the {kind} {old} with the {} {new}",
+                api.kind()
+            )
+        });
+    }
+    if saved.port != port {
+        return difference_error(format!(
+            "cannot change the API port from {} to {port}",
+            saved.port
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses to convert a server into a witness, or a witness into a server. The conversion would
+/// have to add or remove components while etcd is running.
+fn check_witness_unchanged(saved: &Membership, role: Role, witness: bool) -> Result<()> {
+    if saved.role != role || saved.witness == witness {
+        return Ok(());
+    }
+    let (current, requested) = if saved.witness {
+        ("a witness", "a server")
+    } else {
+        ("a server", "a witness")
+    };
+    Err(Error::refused(format!(
+        "cannot change this host from {current} to {requested}"
+    ))
+    .hint(format!(
+        "run `smartup leave` on the host, and then join the host again as {requested}"
+    )))
+}
+
+/// Refuses VRRP settings that differ from the current settings. Servers with different settings
+/// would cause a split brain.
+fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
+    if old.agrees_with(new) {
+        return Ok(());
+    }
+    let (old_version, new_version) = (old.version.number(), new.version.number());
+    if (old_version, old.router_id, old.advert) == (new_version, new.router_id, new.advert) {
+        return difference_error(
+            "cannot change the VRRP password: servers with different passwords would cause a \
+             split brain"
+                .into(),
+        );
+    }
+    difference_error(format!(
+        "cannot change VRRP from version {old_version} (router ID {}, interval {}s) to version {new_version} (router \
+         ID {}, interval {}s): servers with different settings would cause a split brain",
+        old.router_id, old.advert, new.router_id, new.advert
+    ))
+}
+
+fn difference_error(message: String) -> Result<()> {
+    Err(Error::refused(message)
+        .with_reason(ErrorReason::ImmutableSetting)
+        .hint(
+            "keep the current value, because this setting cannot be changed in an existing \
+             cluster",
+        ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::setup::planned_membership::tests::{endpoint, planned, vip};
+
+    #[test]
+    fn the_api_address_of_a_member_cannot_change() {
+        let check = |saved: ApiAddress, requested: ApiAddress| {
+            let saved = planned(&HostOptions::new(Role::Server, saved)).decide();
+            check_unchanged(&saved.unwrap(), &requested, TcpPort::API)
+        };
+        check(vip("10.0.1.10/24"), vip("10.0.1.10")).unwrap();
+        check(endpoint("lb:9443"), endpoint("lb")).unwrap();
+        for (saved, requested) in [
+            (vip("10.0.1.10"), vip("10.0.1.9")),
+            (vip("10.0.1.10"), endpoint("10.0.1.10")),
+            (endpoint("lb:6443"), endpoint("lb")),
+        ] {
+            let error = check(saved, requested).unwrap_err();
+            assert!(error.is(ErrorReason::ImmutableSetting));
+        }
+    }
+}

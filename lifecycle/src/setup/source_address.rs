@@ -1,0 +1,144 @@
+//! The preflight check `source-address`: the node filters of the other nodes accept this host.
+//!
+//! The filters know only the addresses in the Node objects. A host with several addresses, for
+//! example from SLAAC, can send from another address.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::time::Duration;
+
+use cluster::PreflightCheck;
+use engine::{Error, PreflightFinding};
+use firewall::NodeFilter;
+use ipnet::IpNet;
+
+use crate::membership::Membership;
+
+const CHECK: PreflightCheck = PreflightCheck::SourceAddress;
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Checks that this host connects to the other nodes from a source address that their node filters
+/// accept. A host that cannot list the nodes checks the route to the VIP. A blocked address is a
+/// failure only if the setup would add the filter to a node that has already joined, and is
+/// otherwise a warning.
+pub(crate) async fn check_source_address(
+    membership: &Membership,
+    settings: &k3s::K3sSettings,
+) -> PreflightFinding {
+    let mut nodes = Vec::new();
+    if settings.registered {
+        let kubeconfig = k3s::paths::agent_kubeconfig();
+        let listed = tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(&kubeconfig));
+        // An unavailable API must not prevent a setup that repairs the cluster.
+        if let Ok(Ok(listed)) = listed.await {
+            nodes = listed;
+        }
+    }
+    let adds_filter =
+        !nodes.is_empty() && !settings.adopts && !matches!(NodeFilter::is_loaded().await, Ok(true));
+    let node_ip = membership.node_ip;
+    nodes.push(vec![node_ip]);
+    nodes.extend(membership.vip().map(|vip| vec![vip.addr()]));
+    match find_blocked_route(node_ip, &nodes, &membership.networks, route_source) {
+        Some((peer, source)) => blocked_finding(node_ip, peer, source, adds_filter),
+        None => PreflightFinding::ok(
+            CHECK,
+            "no route to a known node has a blocked source address",
+        ),
+    }
+}
+
+/// Returns the first peer to which this host connects from an address that the node filters block,
+/// together with that source address. Returns `None` if no route is blocked. Only the first address
+/// of each node counts as a peer, because the other addresses are external or of another IP family.
+fn find_blocked_route(
+    node_ip: IpAddr,
+    nodes: &[Vec<IpAddr>],
+    pods: &[IpNet],
+    source_for: impl Fn(IpAddr) -> Option<IpAddr>,
+) -> Option<(IpAddr, IpAddr)> {
+    nodes
+        .iter()
+        .filter_map(|addresses| addresses.first().copied())
+        .filter(|peer| peer.is_ipv4() == node_ip.is_ipv4())
+        .filter_map(|peer| Some((peer, source_for(peer)?)))
+        .find(|(_, source)| {
+            !nodes.iter().any(|addresses| addresses.contains(source))
+                && !pods.iter().any(|network| network.contains(source))
+        })
+}
+
+/// Returns the source address from which this host connects to `peer`, as `ip route get` shows it,
+/// or `None` if there is no route. The lookup connects a UDP socket, which sends no packet.
+fn route_source(peer: IpAddr) -> Option<IpAddr> {
+    let any = match peer {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((peer, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+fn blocked_finding(
+    node_ip: IpAddr,
+    peer: IpAddr,
+    source: IpAddr,
+    adds_filter: bool,
+) -> PreflightFinding {
+    let message = format!(
+        "this host connects to {peer} from {source}, which is not a node address, so the node \
+         filter can block traffic to etcd, the kubelet and the pod network"
+    );
+    let hint = format!(
+        "set {node_ip} as the preferred source (`src`) of the routes to the other nodes, and verify \
+         the result with `ip route get {peer}`. Alternatively, add the restricted ports to \
+         `firewall.allow` with `from: anywhere`, and ignore this check"
+    );
+    if adds_filter {
+        // `Invalid` stops the run on all hosts. The filters of the other hosts cause the damage.
+        PreflightFinding::fail(CHECK, &Error::invalid(message).hint(hint))
+    } else {
+        PreflightFinding::warn(CHECK, message, hint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::{CheckVerdict, ErrorKind};
+
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn only_a_source_outside_the_nodes_and_pods_is_blocked() {
+        let nodes = [
+            vec![ip("fd00::12"), ip("2001:db8::12")],
+            vec![ip("fd00::11"), ip("2001:db8::11")],
+        ];
+        let pods: [IpNet; 1] = ["fd42::/56".parse().unwrap()];
+        let blocked =
+            |source: Option<IpAddr>| find_blocked_route(ip("fd00::11"), &nodes, &pods, |_| source);
+        for accepted in ["fd00::11", "2001:db8::11", "fd42::1"] {
+            assert_eq!(blocked(Some(ip(accepted))), None);
+        }
+        assert_eq!(blocked(None), None);
+        let slaac = ip("fd00::5054:ff:fe00:11");
+        assert_eq!(blocked(Some(slaac)), Some((ip("fd00::12"), slaac)));
+    }
+
+    #[test]
+    fn the_kernel_selects_the_source() {
+        assert_eq!(route_source(ip("127.0.0.2")), Some(ip("127.0.0.1")));
+    }
+
+    #[test]
+    fn a_blocked_source_stops_only_the_run_that_adds_the_filter() {
+        let finding = |adds| blocked_finding(ip("10.0.0.1"), ip("10.0.0.2"), ip("10.0.0.3"), adds);
+        assert_eq!(finding(true).verdict, CheckVerdict::Fail);
+        assert_eq!(finding(true).kind, ErrorKind::Invalid);
+        assert_eq!(finding(false).verdict, CheckVerdict::Warn);
+    }
+}

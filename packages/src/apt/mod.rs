@@ -1,0 +1,722 @@
+//! Package operations with apt-get(8) and dpkg(1).
+
+pub(crate) mod kernels;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::{CommandOutput, Error, Result, directory_entries};
+use updates::{PackageName, UpdateImpact};
+
+use crate::output::{check_output, command_error, unexpected_output};
+use crate::resolve::DryRun;
+use crate::security::SecurityFixes;
+use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository};
+
+/// Options for every apt-get command. The options forbid package removals, keep locally modified
+/// configuration files, wait up to 120 seconds for the dpkg lock, and keep dpkg in the process
+/// group of apt-get. apt must not add the other packages of the same source package, because any
+/// such package can be banned.
+const OPTIONS: [&str; 16] = [
+    "-q",
+    "-y",
+    "-o",
+    "APT::Install-Recommends=false",
+    "-o",
+    "APT::Get::Remove=false",
+    "-o",
+    "APT::Get::Upgrade-By-Source-Package=false",
+    "-o",
+    "Dpkg::Options::=--force-confdef",
+    "-o",
+    "Dpkg::Options::=--force-confold",
+    "-o",
+    "DPkg::Lock::Timeout=120",
+    "-o",
+    "Dpkg::Use-Pty=0",
+];
+
+fn apt_command<'a>(
+    command: &[&'a str],
+    packages: impl IntoIterator<Item = &'a str>,
+) -> Vec<String> {
+    ["apt-get"]
+        .into_iter()
+        .chain(OPTIONS)
+        .chain(command.iter().copied())
+        .chain(packages)
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Builds an apt-get command line that is allowed to remove packages.
+pub(crate) fn removal_command<'a>(
+    command: &[&'a str],
+    packages: impl IntoIterator<Item = &'a str>,
+) -> Vec<String> {
+    let allowed = ["-o", "APT::Get::Remove=true"];
+    apt_command(&[&allowed[..], command].concat(), packages)
+}
+
+/// Formats packages as apt-get arguments, for example `bash=5.2-1`.
+fn version_arguments(requested: &BTreeSet<PackageName>) -> Vec<String> {
+    requested.iter().map(ToString::to_string).collect()
+}
+
+/// Refreshes the metadata of all repositories, and returns the unreachable repositories. apt keeps
+/// the cached metadata of an unreachable repository.
+pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<UnreachableRepository>> {
+    // Without `Error-Mode=any`, apt reports only some failures as errors. Older apt versions do not
+    // support the option.
+    let out = host
+        .run_command(&apt_command(
+            &["-o", "APT::Update::Error-Mode=any", "update"],
+            [],
+        ))
+        .await?;
+    let unreachable = parse_unreachable(&out.stderr);
+    if !out.success() && unreachable.is_empty() {
+        return Err(command_error("refresh the package repositories", &out));
+    }
+    if !unreachable.is_empty() && !reached_any_repository(&out.stdout) {
+        return Err(UnreachableRepository::all(&unreachable));
+    }
+    Ok(unreachable)
+}
+
+/// Parses the unreachable repositories from the stderr of `apt-get update`. The relevant lines are
+/// `E: Failed to fetch URL  REASON` and `E: The repository 'URL SUITE Release' does not have …`.
+fn parse_unreachable(stderr: &str) -> Vec<UnreachableRepository> {
+    stderr.lines().filter_map(parse_fetch_failure).collect()
+}
+
+/// Parses the repository and the reason from an error or warning line of `apt-get update`.
+fn parse_fetch_failure(line: &str) -> Option<UnreachableRepository> {
+    let line = line
+        .strip_prefix("E: ")
+        .or_else(|| line.strip_prefix("W: "))?;
+    let (name, reason) = match line.strip_prefix("Failed to fetch ") {
+        Some(rest) => rest.split_once("  ")?,
+        None => line.strip_prefix("The repository '")?.split_once("' ")?,
+    };
+    Some(UnreachableRepository {
+        name: name.to_owned(),
+        reason: reason.trim().to_owned(),
+    })
+}
+
+/// Returns true if `apt-get update` reached at least one repository. A download succeeded if the
+/// last line with that item number is `Hit:3 …` or `Get:3 …`.
+fn reached_any_repository(stdout: &str) -> bool {
+    let mut last = BTreeMap::new();
+    for line in stdout.lines() {
+        let outcome = line
+            .split_once(' ')
+            .and_then(|(word, _)| word.split_once(':'));
+        if let Some((outcome @ ("Hit" | "Get" | "Ign" | "Err"), number)) = outcome {
+            last.insert(number, outcome);
+        }
+    }
+    last.values()
+        .any(|outcome| ["Hit", "Get"].contains(outcome))
+}
+
+pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrade>> {
+    let simulated = host
+        .run_command(&apt_command(&["-s", "--with-new-pkgs", "upgrade"], []))
+        .await?;
+    check_output("list available updates", &simulated)?;
+    let uris = host
+        .run_command(&apt_command(
+            &["--print-uris", "--with-new-pkgs", "upgrade"],
+            [],
+        ))
+        .await?;
+    check_output("list available updates", &uris)?;
+    let sizes = download_sizes(&uris.stdout);
+    let fixes = security_fixes(&simulated.stdout);
+    let upgrades = simulated_changes(&simulated.stdout)?
+        .into_iter()
+        .filter_map(|change| {
+            let installed = change.from?;
+            let download = sizes.get(&change.to.to_string()).copied();
+            let impact = UpdateImpact::of_package(change.to.name());
+            Some(PackageUpgrade {
+                package: change.to,
+                installed: Some(installed),
+                published: None,
+                download,
+                impact,
+                security: None,
+            })
+        });
+    let mut upgrades: Vec<_> = upgrades.collect();
+    fixes.mark(&mut upgrades);
+    Ok(upgrades)
+}
+
+/// Returns the packages that an apt simulation would install from a security archive. Debian's
+/// archive has the label `Debian-Security`. Ubuntu uses suites such as `noble-security`. The
+/// archives do not name the fixed vulnerabilities.
+fn security_fixes(simulated: &str) -> SecurityFixes {
+    let mut fixes = SecurityFixes::default();
+    for line in simulated
+        .lines()
+        .filter_map(|line| line.strip_prefix("Inst "))
+    {
+        let origin = line.split_once('(').map_or("", |(_, origin)| origin);
+        if let Some(name) = line.split(' ').next()
+            && (origin.contains("Debian-Security") || origin.contains("-security"))
+        {
+            // The name of a foreign-architecture package has the suffix `:ARCH`.
+            fixes.add(name.split(':').next().unwrap_or(name), None);
+        }
+    }
+    fixes
+}
+
+/// Parses the package changes from the output of `apt-get --simulate`. Each change is a line such
+/// as `Inst bash [5.1-1] (5.2-1 Debian:12.5/stable [amd64])`.
+fn simulated_changes(simulated: &str) -> Result<Vec<PackageChange>> {
+    let lines = simulated
+        .lines()
+        .filter_map(|line| line.strip_prefix("Inst "));
+    lines
+        .map(|line| {
+            parse_simulated_change(line)
+                .ok_or_else(|| unexpected_output("the output of `apt-get --simulate`", line))
+        })
+        .collect()
+}
+
+/// Parses a package change from an `Inst` line of `apt-get --simulate`. The caller strips the
+/// prefix `Inst `.
+fn parse_simulated_change(line: &str) -> Option<PackageChange> {
+    let (name, rest) = line.split_once(' ')?;
+    let (from, rest) = match rest.strip_prefix('[') {
+        Some(rest) => rest.split_once("] ").map(|(old, rest)| (Some(old), rest))?,
+        None => (None, rest),
+    };
+    let version = rest.strip_prefix('(')?.split([' ', ')']).next()?;
+    Some(PackageChange {
+        from: from.and_then(|old| format!("{name}={old}").parse().ok()),
+        to: format!("{name}={version}").parse().ok()?,
+    })
+}
+
+/// Parses the output of `apt-get --print-uris` into download sizes in bytes, keyed by
+/// `name=version`. A line has the format `'http://…/bash_5.2-1_amd64.deb' bash_5.2-1_amd64.deb
+/// 1490000 MD5Sum:…`.
+fn download_sizes(uris: &str) -> BTreeMap<String, u64> {
+    let lines = uris.lines().filter(|line| line.starts_with('\''));
+    lines.filter_map(parse_download_size).collect()
+}
+
+/// Parses `name=version` and the size in bytes from a line of `apt-get --print-uris`.
+fn parse_download_size(line: &str) -> Option<(String, u64)> {
+    let mut words = line.rsplitn(4, ' ');
+    let (_, size, file) = (words.next()?, words.next()?, words.next()?);
+    let mut parts = file.splitn(3, '_');
+    let (name, version) = (parts.next()?, parts.next()?.replace("%3a", ":"));
+    Some((format!("{name}={version}"), size.parse().ok()?))
+}
+
+pub(crate) async fn dry_run(
+    host: &HostAccess,
+    requested: &BTreeSet<PackageName>,
+) -> Result<DryRun> {
+    let arguments = version_arguments(requested);
+    let out = host
+        .run_command(&apt_command(
+            &["-s", "install"],
+            arguments.iter().map(String::as_str),
+        ))
+        .await?;
+    if out.success() {
+        let changes = simulated_changes(&out.stdout)?.into_iter().collect();
+        return Ok(Ok(PackageTransaction {
+            wanted: requested.clone(),
+            changes,
+            removed: BTreeSet::new(),
+        }));
+    }
+    // These errors describe the state of the host and are unrelated to the requested packages.
+    if [
+        "dpkg was interrupted",
+        "Could not get lock",
+        "Unable to lock",
+        "could not be opened",
+    ]
+    .iter()
+    .any(|t| out.stderr.contains(t))
+    {
+        return Err(command_error("resolve the package transaction", &out));
+    }
+    Ok(Err(rejection_reason(&out.stdout, &out.stderr)))
+}
+
+/// Summarizes why apt rejected a transaction: unmet dependencies, forbidden removals and error
+/// messages.
+fn rejection_reason(stdout: &str, stderr: &str) -> String {
+    let removed = stdout
+        .lines()
+        .skip_while(|line| !line.ends_with("will be REMOVED:"))
+        .skip(1)
+        .take_while(|line| line.starts_with(' '));
+    let removed: Vec<_> = removed.flat_map(str::split_whitespace).collect();
+    let removed = (!removed.is_empty()).then(|| format!("would remove {}", removed.join(", ")));
+    let unmet = stdout
+        .lines()
+        .skip_while(|line| !line.ends_with("unmet dependencies:"))
+        .skip(1)
+        .map(str::trim);
+    let errors = stderr.lines().filter_map(|line| line.strip_prefix("E: "));
+    let all: Vec<_> = unmet
+        .filter(|line| !line.is_empty())
+        .take(2)
+        .chain(removed.as_deref())
+        .chain(errors.take(2))
+        .collect();
+    all.join("; ")
+}
+
+/// Returns the number of bytes that the installation of `requested` must download. apt omits cached
+/// files, and includes new dependencies such as a kernel.
+pub(crate) async fn download_size(
+    host: &HostAccess,
+    requested: &BTreeSet<PackageName>,
+) -> Result<u64> {
+    let argv = apt_command(
+        &["--print-uris", "install"],
+        version_arguments(requested).iter().map(String::as_str),
+    );
+    let out = host.run_command(&argv).await?;
+    check_output("determine the download size", &out)?;
+    let files = out.stdout.lines().filter(|line| line.starts_with('\''));
+    Ok(files
+        .filter_map(parse_download_size)
+        .map(|(_, size)| size)
+        .fold(0, u64::saturating_add))
+}
+
+pub(crate) async fn download_packages(
+    host: &HostAccess,
+    requested: &BTreeSet<PackageName>,
+) -> Result<()> {
+    let argv = apt_command(
+        &["--download-only", "install"],
+        version_arguments(requested).iter().map(String::as_str),
+    );
+    check_output("download packages", &host.run_command(&argv).await?)
+}
+
+pub(crate) async fn install_transaction(
+    host: &HostAccess,
+    transaction: &PackageTransaction,
+) -> Result<()> {
+    let requested = version_arguments(&transaction.wanted);
+    let argv = apt_command(&["install"], requested.iter().map(String::as_str));
+    let out = run_keeping_marks(host, &argv, &requested).await?;
+    check_output("install packages", &out)
+}
+
+/// Runs the installation command `argv`, which names the builds in `requested`. Afterwards,
+/// restores the `auto` mark of the named packages that were automatically installed.
+async fn run_keeping_marks(
+    host: &HostAccess,
+    argv: &[String],
+    requested: &[String],
+) -> Result<CommandOutput> {
+    // apt marks each package on the command line as manually installed, so `autoremove` would never
+    // remove the package.
+    let auto = host.run_command(&["apt-mark", "showauto"]).await?;
+    check_output("list automatically installed packages", &auto)?;
+    let out = host.run_command(argv).await?;
+    let auto: BTreeSet<_> = auto.stdout.lines().collect();
+    let mut mark = vec!["apt-mark".to_owned(), "auto".to_owned()];
+    mark.extend(
+        requested
+            .iter()
+            .map(|w| without_version(w))
+            .filter(|n| auto.contains(n.as_str())),
+    );
+    if mark.len() > 2 {
+        host.run_command(&mark).await?;
+    }
+    Ok(out)
+}
+
+/// Returns the name part of `name=version`, including any `:ARCH` suffix.
+fn without_version(text: &str) -> String {
+    text.split_once('=')
+        .map_or(text, |(name, _)| name)
+        .to_owned()
+}
+
+/// Returns the names of the packages that `dpkg --audit` reports.
+pub(crate) async fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
+    let out = host.run_command(&["dpkg", "--audit"]).await?;
+    let names: BTreeSet<_> = half_installed(&out.stdout).collect();
+    if names.is_empty() {
+        check_output("audit the package database", &out)?;
+    }
+    Ok(names.into_iter().map(str::to_owned).collect())
+}
+
+/// Returns the package names in the output of `dpkg --audit`. The line of a package starts with a
+/// space and its name.
+fn half_installed(audit: &str) -> impl Iterator<Item = &str> {
+    let lines = audit.lines().filter(|line| line.starts_with(' '));
+    lines.filter_map(|line| line.split_whitespace().next()?.split(':').next())
+}
+
+pub(crate) async fn recover_dpkg(
+    host: &HostAccess,
+    interrupted: Option<&PackageTransaction>,
+) -> Result<()> {
+    let audit = host.run_command(&["dpkg", "--audit"]).await?;
+    // `dpkg --audit` does not report updates that a killed dpkg has not merged into the status
+    // database. `apt-get check` detects such updates.
+    let check = host.run_command(&apt_command(&["check"], [])).await?;
+    if audit.success() && audit.stdout.trim().is_empty() && check.success() {
+        return Ok(());
+    }
+    let configured = host
+        .run_command(&[
+            "dpkg",
+            "--force-confdef",
+            "--force-confold",
+            "--configure",
+            "-a",
+        ])
+        .await?;
+    // `--fix-broken` downloads partially installed packages and their dependencies again, but must
+    // not remove any package.
+    let simulated = host
+        .run_command(&apt_command(&["-s", "--fix-broken", "install"], []))
+        .await?;
+    let unapproved = if simulated.success() {
+        unapproved_changes(&simulated_changes(&simulated.stdout)?, interrupted)
+    } else {
+        Vec::new()
+    };
+    if let Some(transaction) = interrupted
+        && (!simulated.success() || !unapproved.is_empty())
+        && finish_from_cache(host, transaction).await?
+    {
+        return Ok(());
+    }
+    if !unapproved.is_empty() {
+        return Err(unrecoverable_error(&format!(
+            "`apt-get -f install` would install additional packages: {}",
+            unapproved.join(", ")
+        )));
+    }
+    let fixed = if simulated.success() {
+        host.run_command(&apt_command(&["--fix-broken", "install"], []))
+            .await?
+    } else {
+        simulated
+    };
+    if fixed.success() {
+        return Ok(());
+    }
+    let out = if configured.success() {
+        &fixed
+    } else {
+        &configured
+    };
+    Err(unrecoverable_error(&out.last_lines(6)))
+}
+
+/// Installs the rest of an interrupted transaction from the apt cache, because the repositories may
+/// offer different builds by now. Returns false and changes nothing if the cached files are
+/// insufficient.
+async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) -> Result<bool> {
+    let installed = installed_packages(host).await?;
+    let remaining: Vec<String> = transaction
+        .packages()
+        .filter(|package| !installed.contains(package))
+        .map(ToString::to_string)
+        .collect();
+    let files = cached_files(host, &remaining).await?;
+    if files.is_empty() {
+        return Ok(false);
+    }
+    // If the arguments are only files, apt first attempts the repair without the files, and apt 3
+    // aborts at that point. The package names prevent this.
+    let arguments = files.iter().chain(&remaining).map(String::as_str);
+    let simulation = apt_command(&["-s", "--fix-broken", "install"], arguments.clone());
+    let simulated = host.run_command(&simulation).await?;
+    if !simulated.success()
+        || !unapproved_changes(&simulated_changes(&simulated.stdout)?, Some(transaction)).is_empty()
+    {
+        return Ok(false);
+    }
+    let argv = apt_command(&["--fix-broken", "install"], arguments);
+    let out = run_keeping_marks(host, &argv, &remaining).await?;
+    if out.success() {
+        Ok(true)
+    } else {
+        Err(unrecoverable_error(&out.last_lines(6)))
+    }
+}
+
+/// Returns the paths of the files in the apt cache that contain the given builds.
+async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String>> {
+    let query = [
+        "apt-config",
+        "shell",
+        "DIRECTORY",
+        "Dir::Cache::Archives/d",
+        "ARCH",
+        "APT::Architecture",
+    ];
+    let out = host.run_command(&query).await?;
+    let values: Vec<&str> = out.stdout.split('\'').collect();
+    let [_, directory, _, native, _] = values.as_slice() else {
+        return Err(command_error("locate the apt cache", &out));
+    };
+    Ok(directory_entries(&host.host_path(directory))
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|file| build_of_file(file, native).is_some_and(|build| builds.contains(&build)))
+        .map(|file| format!("{directory}{file}"))
+        .collect())
+}
+
+/// Converts a file name such as `vim_2%3a9.0-1_amd64.deb` to the name that apt uses for the build.
+/// `native` is the architecture of the host.
+fn build_of_file(file: &str, native: &str) -> Option<String> {
+    let (name, rest) = file.strip_suffix(".deb")?.split_once('_')?;
+    let (version, arch) = rest.split_once('_')?;
+    let version = version.replace("%3a", ":");
+    Some(if ["all", native].contains(&arch) {
+        format!("{name}={version}")
+    } else {
+        format!("{name}:{arch}={version}")
+    })
+}
+
+/// Returns the error for a dpkg state that an administrator must repair manually.
+fn unrecoverable_error(reason: &str) -> Error {
+    let description = format!("cannot repair partially installed packages: {reason}");
+    Error::failed(description).hint(
+        "on the host: (1) list the affected packages with `dpkg --audit`, (2) run `dpkg \
+         --configure -a`, (3) run `apt-get -f install`",
+    )
+}
+
+/// Returns the builds in `changes` that are not part of the interrupted transaction. Such builds
+/// were never approved, or have been banned since.
+fn unapproved_changes(
+    changes: &[PackageChange],
+    interrupted: Option<&PackageTransaction>,
+) -> Vec<String> {
+    let approved: BTreeSet<_> = interrupted
+        .into_iter()
+        .flat_map(PackageTransaction::packages)
+        .collect();
+    changes
+        .iter()
+        .map(|change| &change.to)
+        .filter(|package| !approved.contains(package))
+        .map(ToString::to_string)
+        .collect()
+}
+
+pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
+    let out = host
+        .run_command(&[
+            "dpkg-query",
+            "-W",
+            "-f",
+            "${binary:Package}=${Version}\\t${db:Status-Status}\\n",
+        ])
+        .await?;
+    check_output("list installed packages", &out)?;
+    Ok(parse_installed(&out.stdout))
+}
+
+/// Parses the installed packages from the output of `dpkg-query`. dpkg appends the architecture to
+/// some names for which apt omits the architecture, so the result contains both spellings.
+fn parse_installed(query: &str) -> BTreeSet<PackageName> {
+    let names = query
+        .lines()
+        .filter_map(|line| line.strip_suffix("\tinstalled"));
+    names
+        .filter_map(with_and_without_arch)
+        .flatten()
+        .filter_map(|name| name.parse().ok())
+        .collect()
+}
+
+/// Returns both spellings of a build: `name:arch=version` and `name=version`.
+fn with_and_without_arch(name: &str) -> Option<[String; 2]> {
+    let (package, version) = name.split_once('=')?;
+    let bare = package.split_once(':').map_or(package, |(bare, _)| bare);
+    Some([name.to_owned(), format!("{bare}={version}")])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transaction::tests::format_transaction;
+
+    fn simulated(text: &str) -> String {
+        let changes = simulated_changes(text).unwrap().into_iter().collect();
+        format_transaction(&PackageTransaction {
+            changes,
+            ..PackageTransaction::default()
+        })
+    }
+
+    #[test]
+    fn parses_builds_from_cache_file_names() {
+        for (file, build) in [
+            ("vim_2%3a9.0-1_amd64.deb", Some("vim=2:9.0-1")),
+            ("tzdata_2026a-1_all.deb", Some("tzdata=2026a-1")),
+            ("libc6_2.36-9_i386.deb", Some("libc6:i386=2.36-9")),
+            ("lock", None),
+        ] {
+            assert_eq!(build_of_file(file, "amd64").as_deref(), build);
+        }
+    }
+
+    #[test]
+    fn detects_security_fixes_by_archive() {
+        let simulated = "Inst libssl3 [3.0.11-1] (3.0.15-1~deb12u1 Debian-Security:12/stable-security [amd64])\nInst bash [5.1-1] (5.2-1 \
+                         Debian:12.5/stable [amd64])\nInst curl [8.5.0-2] (8.5.0-3 Ubuntu:24.04/noble-updates, Ubuntu:24.04/noble-security \
+                         [amd64])\nConf bash (5.2-1 Debian:12.5/stable [amd64])\n";
+        assert_eq!(security_fixes(simulated).listed(), ["curl: ", "libssl3: "]);
+    }
+
+    #[test]
+    fn parses_simulated_changes() {
+        insta::assert_snapshot!(simulated(include_str!("../../fixtures/apt-upgrade.txt")), @r"
+        + lab-extra=2-1
+        lab-base=1-1 -> lab-base=2-1
+        lab-broken=1-1 -> lab-broken=2-1
+        lab-good=1-1 -> lab-good=2-1
+        lab-needy=1-1 -> lab-needy=2-1
+        lab-stuck=1-1 -> lab-stuck=2-1
+        ");
+        insta::assert_snapshot!(simulated(include_str!("../../fixtures/apt-install.txt")), @r"
+        + lab-extra=2-1
+        lab-base=1-1 -> lab-base=2-1
+        lab-good=1-1 -> lab-good=2-1
+        lab-needy=1-1 -> lab-needy=2-1
+        ");
+        insta::assert_snapshot!(simulated(include_str!("../../fixtures/apt-debian.txt")), @r"
+        iputils-ping=3:20221126-1+deb12u1 -> iputils-ping=3:20221126-1+deb12u1
+        libc6=2.36-9+deb12u14 -> libc6=2.36-9+deb12u14
+        zlib1g=1:1.2.13.dfsg-1 -> zlib1g=1:1.2.13.dfsg-1
+        ");
+        assert!(simulated_changes("Inst bash").is_err());
+    }
+
+    #[test]
+    fn recovery_approves_only_the_interrupted_transaction() {
+        let changes = simulated_changes(include_str!("../../fixtures/apt-install.txt")).unwrap();
+        let interrupted = PackageTransaction {
+            changes: changes.iter().cloned().collect(),
+            ..PackageTransaction::default()
+        };
+        assert!(
+            unapproved_changes(&changes, Some(&interrupted)).is_empty()
+                && unapproved_changes(&[], None).is_empty()
+        );
+        let other = PackageTransaction {
+            changes: changes.iter().skip(1).cloned().collect(),
+            ..PackageTransaction::default()
+        };
+        assert_eq!(
+            unapproved_changes(&changes, Some(&other)),
+            [changes[0].to.to_string()]
+        );
+        assert_eq!(unapproved_changes(&changes, None).len(), changes.len());
+    }
+
+    #[test]
+    fn parses_download_sizes() {
+        let sizes = download_sizes(include_str!("../../fixtures/apt-uris.txt"));
+        insta::assert_debug_snapshot!(sizes, @r#"
+        {
+            "lab-base=2-1": 796,
+            "lab-broken=2-1": 840,
+            "lab-extra=2-1": 796,
+            "lab-good=2-1": 812,
+            "lab-needy=2-1": 812,
+            "lab-stuck=2-1": 868,
+        }
+        "#);
+    }
+
+    #[test]
+    fn parses_package_names_from_dpkg_audit() {
+        let audit = "The following packages are only half configured, probably due to problems\nconfiguring them the first time.  The \
+                     configuration should be retried using\ndpkg --configure <package> or the configure menu option in dselect:\n bad\n \
+                     libc6:i386           GNU C Library\n\n";
+        assert_eq!(half_installed(audit).collect::<Vec<_>>(), ["bad", "libc6"]);
+        assert_eq!(half_installed("").count(), 0);
+    }
+
+    #[test]
+    fn explains_why_a_transaction_is_rejected() {
+        let unmet = rejection_reason(
+            include_str!("../../fixtures/apt-impossible.txt"),
+            include_str!("../../fixtures/apt-impossible.err"),
+        );
+        let unknown = rejection_reason(
+            include_str!("../../fixtures/apt-unknown.txt"),
+            include_str!("../../fixtures/apt-unknown.err"),
+        );
+        insta::assert_snapshot!(format!("{unmet}\n{unknown}"), @r"
+        lab-lost : Depends: lab-nowhere but it is not installable; Unable to correct problems, you have held broken packages.
+        Version '3-1' for 'lab-good' was not found
+        ");
+    }
+
+    #[test]
+    fn detects_unreachable_repositories() {
+        let stderr = "E: Failed to fetch http://127.0.0.1:9/dists/gone/InRelease  Unable to connect to 127.0.0.1:9:\n\
+            E: The repository 'file:/srv/empty stable Release' does not have a Release file.\n\
+            E: Some index files failed to download. They have been ignored, or old ones used instead.\n";
+        let found: Vec<_> = parse_unreachable(stderr)
+            .into_iter()
+            .map(|r| format!("{} | {}", r.name, r.reason))
+            .collect();
+        insta::assert_snapshot!(found.join("\n"), @r"
+        http://127.0.0.1:9/dists/gone/InRelease | Unable to connect to 127.0.0.1:9:
+        file:/srv/empty stable Release | does not have a Release file.
+        ");
+        assert!(parse_unreachable("E: Could not get lock /var/lib/apt/lists/lock\n").is_empty());
+
+        let failed = "Ign:1 http://127.0.0.1:9 gone InRelease\nErr:1 http://127.0.0.1:9 gone InRelease\n  Could not connect\n";
+        assert!(!reached_any_repository(failed));
+        assert!(reached_any_repository(&format!(
+            "{failed}Hit:2 http://mirror bookworm InRelease\nReading package lists...\n"
+        )));
+        // apt 2.6 prints `Get` for a local file before detecting that the file is missing.
+        let local = "Get:2 file:/srv/repo ./ InRelease\nIgn:2 file:/srv/repo ./ InRelease\n";
+        assert!(!reached_any_repository(&format!("{failed}{local}")));
+    }
+
+    #[test]
+    fn parses_installed_packages() {
+        let listed = parse_installed(include_str!("../../fixtures/apt-installed.txt"));
+        let listed: Vec<_> = listed.iter().map(ToString::to_string).collect();
+        insta::assert_snapshot!(listed.join("\n"), @r"
+        iputils-ping=3:20221126-1+deb12u1
+        lab-base=1-1
+        lab-broken=1-1
+        lab-good=1-1
+        lab-lost=1-1
+        lab-needy=1-1
+        lab-shell=1-1
+        lab-stuck=1-1
+        libc6=2.36-9+deb12u14
+        libc6:amd64=2.36-9+deb12u14
+        ");
+        let half = "lab-half=2-1\thalf-configured\n";
+        assert!(super::parse_installed(half).is_empty());
+    }
+}

@@ -1,0 +1,407 @@
+//! The operations of [`PackageManager`]. Each operation calls the module of the selected tool.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::{Error, Result};
+use updates::{BannedPackages, PackageName};
+
+use crate::apt::kernels::{OldKernelPackage, old_kernels, remove_kernels};
+use crate::boot_space::check_boot_space;
+use crate::download_space::check_cache_space;
+use crate::reboot::kernel::RunningKernel;
+use crate::resolve::{DryRun, ResolvedUpdate, resolve_requested};
+use crate::{
+    AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, PackageUpgrade, apt, dnf,
+    pacman, rpm, transactional_update, zypper,
+};
+
+impl PackageManager {
+    /// Refreshes the repository metadata and lists the available upgrades. Omits packages that the
+    /// host's configuration holds back. An unreachable repository does not block the upgrades from
+    /// other repositories.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails, or if no repository is reachable. With [`Self::Pacman`]
+    /// and [`Self::Yum`], a single unreachable repository is an error, because pacman does not
+    /// support partial upgrades and yum does not report which repository failed.
+    pub async fn available(self, host: &HostAccess) -> Result<AvailableUpgrades> {
+        let unreachable = match self {
+            Self::Apt => apt::refresh_repositories(host).await?,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::refresh_repositories(self, host).await?,
+            Self::Zypper | Self::TransactionalUpdate => zypper::refresh_repositories(host).await?,
+            // `ImageUpdater::available` contacts the remote below.
+            Self::Image(_) => Vec::new(),
+            Self::Pacman => pacman::refresh_repositories(host)
+                .await
+                .map(|()| Vec::new())?,
+        };
+        let mut upgrades = match self {
+            Self::Apt => apt::list_upgrades(host).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::list_upgrades(self, host).await,
+            Self::Zypper | Self::TransactionalUpdate => zypper::list_upgrades(host).await,
+            Self::Image(updater) => updater.available(host).await,
+            Self::Pacman => pacman::list_upgrades(host).await,
+        }?;
+        upgrades.sort_by(|a, b| a.package.cmp(&b.package));
+        upgrades.dedup_by(|a, b| a.package == b.package);
+        Ok(AvailableUpgrades {
+            upgrades,
+            unreachable,
+        })
+    }
+
+    /// Returns a map from each obsoleting package to the replaced installed package, which has a
+    /// different name. Uses the metadata of the last refresh. The map is empty for [`Self::Image`],
+    /// and for [`Self::Apt`], where the old package depends on the replacement instead.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails.
+    pub async fn successors(self, host: &HostAccess) -> Result<BTreeMap<PackageName, PackageName>> {
+        match self {
+            Self::Apt | Self::Image(_) => Ok(BTreeMap::new()),
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
+                dnf::list_successors(self, host, &rpm::installed_packages(host).await?).await
+            }
+            Self::Zypper | Self::TransactionalUpdate => zypper::list_successors(host).await,
+            Self::Pacman => pacman::list_successors(host).await,
+        }
+    }
+
+    /// Returns the available upgrades that `requested` omits, if the omission would cause an
+    /// unsupported partial upgrade. Uses the metadata of the last refresh. The list is always empty
+    /// for package managers other than pacman.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails.
+    pub async fn omitted_upgrades(
+        self,
+        host: &HostAccess,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<Vec<String>> {
+        if self == Self::Pacman {
+            pacman::omitted_upgrades(host, requested).await
+        } else {
+            Ok(Vec::new())
+        }
+    }
+
+    /// Resolves the exact transaction for the largest part of `requested` that can be installed
+    /// without any banned package. Does not change the host or contact a repository. Packages that
+    /// cannot be installed are reported as excluded.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails.
+    pub async fn resolve(
+        self,
+        host: &HostAccess,
+        requested: &BTreeSet<PackageName>,
+        bans: &BannedPackages<'_>,
+    ) -> Result<ResolvedUpdate> {
+        resolve_requested(requested, bans, async |subset| {
+            self.dry_run(host, subset).await
+        })
+        .await
+    }
+
+    async fn dry_run(self, host: &HostAccess, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+        match self {
+            Self::Apt => apt::dry_run(host, requested).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::dry_run(self, host, requested).await,
+            Self::Zypper | Self::TransactionalUpdate => zypper::dry_run(host, requested).await,
+            Self::Image(updater) => updater.dry_run(host, requested).await,
+            Self::Pacman => pacman::dry_run(host, requested).await,
+        }
+    }
+
+    /// Refuses unless the file system of `/var/cache` has room for the download and a reserve of
+    /// 512 MiB. Only apt includes new dependencies in the size, and omits cached files.
+    /// [`Self::Image`] skips the check, because images are stored elsewhere.
+    ///
+    /// # Errors
+    /// Returns `Refused` if the space is insufficient, and `Failed` if the package manager fails or
+    /// the free space is unknown.
+    pub async fn check_download_space(
+        self,
+        host: &HostAccess,
+        transaction: &PackageTransaction,
+    ) -> Result<()> {
+        let total_size = |upgrades: Vec<PackageUpgrade>| {
+            let builds: BTreeSet<_> = transaction.packages().collect();
+            upgrades
+                .into_iter()
+                .filter(|upgrade| builds.contains(&upgrade.package))
+                .filter_map(|upgrade| upgrade.download)
+                .fold(0, u64::saturating_add)
+        };
+        let size = match self {
+            Self::Apt => apt::download_size(host, &transaction.wanted).await?,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
+                total_size(dnf::list_upgrades(self, host).await?)
+            }
+            Self::Zypper | Self::TransactionalUpdate => {
+                total_size(zypper::list_upgrades(host).await?)
+            }
+            Self::Pacman => total_size(pacman::list_upgrades(host).await?),
+            Self::Image(_) => return Ok(()),
+        };
+        check_cache_space(host, size)
+    }
+
+    /// Downloads all packages of a transaction into the cache of the package manager.
+    ///
+    /// # Errors
+    /// Fails if the package manager or a repository fails, or if the disk is full. Returns
+    /// `Refused` if `/boot` has insufficient space for a new kernel.
+    pub async fn download(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
+        let running = RunningKernel::detect()?.release;
+        let removed = async || {
+            let old = self.old_kernels(host, &running).await;
+            old.into_iter().map(|package| package.release).collect()
+        };
+        check_boot_space(host, transaction, &running, removed).await?;
+        let requested = &transaction.wanted;
+        match self {
+            Self::Apt => apt::download_packages(host, requested).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
+                dnf::download_packages(self, host, requested).await
+            }
+            Self::Zypper => zypper::download_packages(host, requested).await,
+            Self::TransactionalUpdate => {
+                transactional_update::download_packages(host, requested).await
+            }
+            // The image is downloaded during staging, which `install` performs.
+            Self::Image(_) => Ok(()),
+            Self::Pacman => pacman::download_packages(host, requested).await,
+        }
+    }
+
+    /// Returns the kernel packages that apt marks as no longer needed but does not remove
+    /// automatically. The set is empty for other package managers. If the query fails, logs a
+    /// warning and returns an empty set.
+    async fn old_kernels(self, host: &HostAccess, running: &str) -> BTreeSet<OldKernelPackage> {
+        if self != Self::Apt {
+            return BTreeSet::new();
+        }
+        old_kernels(host, running).await.unwrap_or_else(|e| {
+            tracing::warn!("{}", e.chain());
+            BTreeSet::new()
+        })
+    }
+
+    /// Installs exactly the given transaction from the downloaded packages. With
+    /// [`Self::TransactionalUpdate`] and [`Self::Image`], the update takes effect at the next boot.
+    /// Kernels that apt marks as no longer needed are removed first.
+    ///
+    /// # Errors
+    /// Returns `Refused` and changes nothing if a new dry run fails or yields a different
+    /// transaction. Returns `Failed` if the package manager or a package script fails, if a new
+    /// build is missing afterwards, or if a replaced build is still installed.
+    pub async fn install(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
+        if transaction.is_empty() {
+            return Ok(());
+        }
+        match self
+            .dry_run(host, &transaction.wanted)
+            .await
+            .map_err(|e| Error::refused("cannot verify the package transaction").because(e))?
+        {
+            Ok(current) if current == *transaction => {}
+            Ok(current) => {
+                return Err(
+                    Error::refused(transaction_difference(transaction, &current))
+                        .hint("check for updates again with `smartup updates check`"),
+                );
+            }
+            Err(reason) => {
+                return Err(Error::refused(format!(
+                    "the package manager cannot resolve the planned package updates: {reason}"
+                )));
+            }
+        }
+        let old = self
+            .old_kernels(host, &RunningKernel::detect()?.release)
+            .await;
+        if let Err(e) = remove_kernels(host, &old).await {
+            tracing::warn!("{}", e.chain());
+        }
+        match self {
+            Self::Apt => apt::install_transaction(host, transaction).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
+                dnf::install_transaction(self, host, transaction).await
+            }
+            Self::Zypper => zypper::install_transaction(host, transaction).await,
+            Self::TransactionalUpdate => {
+                transactional_update::install_transaction(host, transaction).await
+            }
+            Self::Image(updater) => return updater.stage(host, transaction).await,
+            Self::Pacman => pacman::install_transaction(host, transaction).await,
+        }?;
+        let installed = self.installed(host).await?;
+        let missing: Vec<_> = transaction
+            .packages()
+            .filter(|p| !installed.contains(p))
+            .map(ToString::to_string)
+            .collect();
+        if !missing.is_empty() {
+            return Err(Error::failed(format!(
+                "the package manager reported success, but these packages are not installed: {}",
+                missing.join(", ")
+            )));
+        }
+        let older = transaction.changes.iter().filter_map(|c| c.from.as_ref());
+        let remaining: Vec<_> = older
+            .filter(|p| installed.contains(p))
+            .map(ToString::to_string)
+            .collect();
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        Err(Error::failed(format!(
+            "the package manager reported success, but these old package versions are still \
+             installed: {}",
+            remaining.join(", ")
+        )))
+    }
+
+    /// Repairs the package database after a killed package manager or a host crash. The repair
+    /// covers stale locks and duplicate, missing or unconfigured packages. Does nothing if the
+    /// database is consistent.
+    ///
+    /// The remainder of the `interrupted` transaction is normally not installed, and can be
+    /// resolved again. If the database cannot become consistent without the remainder, the
+    /// remainder is installed from the downloaded packages.
+    ///
+    /// # Errors
+    /// Fails if the package database cannot be repaired.
+    pub async fn recover(
+        self,
+        host: &HostAccess,
+        interrupted: Option<&PackageTransaction>,
+    ) -> Result<()> {
+        match self {
+            Self::Apt => apt::recover_dpkg(host, interrupted).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
+                rpm::recover_transaction(host, interrupted).await
+            }
+            Self::Pacman => pacman::recover_database(host, interrupted).await,
+            // An incomplete update never becomes the running system.
+            Self::TransactionalUpdate | Self::Image(_) => Ok(()),
+        }
+    }
+
+    /// Returns the sorted names of the packages that an interrupted or failed installation has left
+    /// partially installed. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the package database cannot be queried.
+    pub async fn unclean_packages(self, host: &HostAccess) -> Result<Vec<String>> {
+        match self {
+            Self::Apt => apt::unclean_packages(host).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => rpm::unclean_packages(host).await,
+            Self::Pacman => Ok(pacman::unclean_packages(host)),
+            // An incomplete update never becomes the running system.
+            Self::TransactionalUpdate | Self::Image(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns all installed packages, except for packages whose names cannot be expressed as a
+    /// ban.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails.
+    pub async fn installed(self, host: &HostAccess) -> Result<BTreeSet<PackageName>> {
+        match self {
+            Self::Apt => apt::installed_packages(host).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
+                rpm::installed_packages(host).await
+            }
+            Self::Pacman => pacman::installed_packages(host).await,
+            Self::TransactionalUpdate => transactional_update::installed_packages(host).await,
+            Self::Image(updater) => updater.installed(host).await,
+        }
+    }
+
+    /// Configures the next boot to start the image or snapshot that the host ran before the last
+    /// update.
+    ///
+    /// # Errors
+    /// Fails if the rollback command fails. Returns `Refused` if the host uses neither an OS image
+    /// nor transactional-update.
+    pub async fn roll_back(self, host: &HostAccess) -> Result<()> {
+        match self {
+            Self::TransactionalUpdate => transactional_update::roll_back(host).await,
+            Self::Image(updater) => updater.roll_back(host).await,
+            _ => Err(Error::refused(
+                "cannot roll back: this host does not use an image-based OS or \
+                 transactional-update",
+            )),
+        }
+    }
+}
+
+fn transaction_difference(planned: &PackageTransaction, current: &PackageTransaction) -> String {
+    let (before, after) = (describe_changes(planned), describe_changes(current));
+    let parts: Vec<String> = [
+        describe_difference("would also", &after, &before),
+        describe_difference("would no longer", &before, &after),
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
+    format!(
+        "the package transaction changed after the update was planned: the package manager {}",
+        parts.join(", and ")
+    )
+}
+
+/// Returns a human-readable description of each change and each removal in a transaction.
+fn describe_changes(transaction: &PackageTransaction) -> BTreeSet<String> {
+    let removed = transaction.removed.iter().map(|r| format!("remove {r}"));
+    transaction
+        .changes
+        .iter()
+        .map(describe_change)
+        .chain(removed)
+        .collect()
+}
+
+/// Returns a human-readable description of a package change.
+fn describe_change(change: &crate::PackageChange) -> String {
+    match &change.from {
+        Some(from) => format!("upgrade {from} to {}", change.to),
+        None => format!("install {}", change.to),
+    }
+}
+
+/// Lists the entries that are in `a` but not in `b`, preceded by `prefix`. Returns `None` if there
+/// are no such entries.
+fn describe_difference(prefix: &str, a: &BTreeSet<String>, b: &BTreeSet<String>) -> Option<String> {
+    let all: Vec<_> = a.difference(b).cloned().collect();
+    (!all.is_empty()).then(|| format!("{prefix} {}", all.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PackageChange;
+
+    #[test]
+    fn describes_the_difference_between_transactions() {
+        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let mut planned = PackageTransaction {
+            wanted: [name("bash=2-1")].into(),
+            ..PackageTransaction::default()
+        };
+        planned.changes.insert(PackageChange {
+            from: Some(name("bash=1-1")),
+            to: name("bash=2-1"),
+        });
+        let mut current = planned.clone();
+        current.changes.insert(PackageChange {
+            from: None,
+            to: name("more=1-1"),
+        });
+        current.removed.insert(name("less=1-1"));
+        insta::assert_snapshot!(transaction_difference(&planned, &current), @"the package transaction changed after the update was planned: the package manager would also install more=1-1, remove less=1-1");
+    }
+}

@@ -1,0 +1,224 @@
+//! Lists the installed kernels of a host, and detects whether a reboot would start a different
+//! kernel.
+
+use std::cmp::Ordering;
+use std::fs;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
+
+use engine::{Context as _, Result};
+use jiff::{SignedDuration, Timestamp};
+use uapi_version::strverscmp;
+
+use crate::HostAccess;
+
+/// The directories that contain one subdirectory per installed kernel, named after the kernel
+/// release.
+pub(crate) const MODULES: [&str; 2] = ["/usr/lib/modules", "/lib/modules"];
+
+/// The running kernel, as reported by uname(2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RunningKernel {
+    /// The kernel release, as printed by `uname -r`, for example `6.1.0-18-amd64`.
+    pub release: String,
+    /// The kernel build string, as printed by `uname -v`, for example `#1 SMP PREEMPT_DYNAMIC
+    /// Debian 6.1.76-1 (2024-02-01)`.
+    pub build: String,
+    /// The boot time of the host, calculated as the current time minus the uptime.
+    pub booted: Timestamp,
+}
+
+impl RunningKernel {
+    pub(crate) fn detect() -> Result<Self> {
+        let uname = rustix::system::uname();
+        let uptime = engine::platform::uptime().context("cannot determine the boot time")?;
+        Ok(Self {
+            release: uname.release().to_string_lossy().into_owned(),
+            build: uname.version().to_string_lossy().into_owned(),
+            booted: Timestamp::now() - SignedDuration::from_secs(uptime),
+        })
+    }
+}
+
+/// The result of comparing the running kernel with the installed kernels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum KernelStatus {
+    /// No newer kernel was installed since the boot.
+    Current,
+    /// A newer kernel with the given release was installed since the boot.
+    Newer(String),
+    /// A different build of the running kernel release was installed since the boot.
+    Rebuilt,
+    /// Kernels are installed, but the running kernel is not. Either the kernel package was
+    /// replaced, or the kernel is provided from outside the host.
+    Missing,
+    /// No kernel is installed, as is the case in containers and some virtual machines.
+    NoKernels,
+}
+
+/// Compares the running kernel with the installed kernels.
+///
+/// Only kernels that were installed since the boot count. The boot loader already preferred the
+/// running kernel to all other kernels, and would do so again after a reboot.
+pub(crate) fn kernel_status(host: &HostAccess, running: &RunningKernel) -> KernelStatus {
+    let installed = installed_kernels(host);
+    if installed.is_empty() {
+        return KernelStatus::NoKernels;
+    }
+    if !installed.iter().any(|(name, _)| *name == running.release) {
+        return KernelStatus::Missing;
+    }
+    let newer = newest_since_boot(host, running)
+        .filter(|release| strverscmp(release, &running.release) == Ordering::Greater);
+    match newer {
+        Some(release) => KernelStatus::Newer(release),
+        None if is_rebuilt(host, running) => KernelStatus::Rebuilt,
+        None => KernelStatus::Current,
+    }
+}
+
+/// Returns the highest release among the kernels that were installed since the boot.
+pub(crate) fn newest_since_boot(host: &HostAccess, running: &RunningKernel) -> Option<String> {
+    // An installation time in the future comes from a clock that was wrong.
+    let since_boot = running.booted..=Timestamp::now();
+    installed_kernels(host)
+        .into_iter()
+        .filter(|(_, at)| since_boot.contains(at))
+        .map(|(release, _)| release)
+        .max_by(|a, b| strverscmp(a, b))
+}
+
+/// Returns the release and the installation time of each installed kernel. Skips module directories
+/// without a `kernel` subdirectory, which are leftovers of removed kernels.
+fn installed_kernels(host: &HostAccess) -> Vec<(String, Timestamp)> {
+    let directories = MODULES
+        .iter()
+        .filter_map(|path| fs::read_dir(host.host_path(path)).ok());
+    let kernels = directories.flatten().flatten().filter_map(|entry| {
+        let at = changed_at(&entry.path().join("kernel"))?;
+        Some((entry.file_name().into_string().ok()?, at))
+    });
+    kernels.collect()
+}
+
+/// Returns the ctime of a file, which approximates the installation time. The mtime is unsuitable
+/// because unpacking an archive restores the original mtime.
+pub(crate) fn changed_at(path: &Path) -> Option<Timestamp> {
+    let changed = fs::metadata(path).ok()?.ctime();
+    Timestamp::from_second(changed).ok()
+}
+
+/// Returns true if the kernel image of the running release was installed since the boot and
+/// contains a different build.
+fn is_rebuilt(host: &HostAccess, running: &RunningKernel) -> bool {
+    let release = &running.release;
+    let images = MODULES
+        .map(|path| format!("{path}/{release}/vmlinuz"))
+        .into_iter()
+        .chain([format!("/boot/vmlinuz-{release}")]);
+    let mut images = images
+        .map(|path| host.host_path(path))
+        .filter(|path| changed_at(path).is_some_and(|at| at >= running.booted));
+    images.any(|path| image_build(&path).is_some_and(|build| !build.contains(&running.build)))
+}
+
+/// Reads the release and the build string from the header of an x86 kernel image
+/// (Documentation/arch/x86/boot.rst: `kernel_version`). Returns `None` for other image formats.
+fn image_build(path: &Path) -> Option<String> {
+    const MAGIC: u64 = 0x202;
+    const VERSION: u64 = 0x20e;
+    const SETUP: u64 = 0x200;
+    let image = fs::File::open(path).ok()?;
+    let mut magic = [0; 4];
+    image.read_exact_at(&mut magic, MAGIC).ok()?;
+    let mut offset = [0; 2];
+    image.read_exact_at(&mut offset, VERSION).ok()?;
+    let offset = u64::from(u16::from_le_bytes(offset));
+    if magic != *b"HdrS" || offset == 0 {
+        return None;
+    }
+    let mut text = [0; 512];
+    let read = image.read_at(&mut text, SETUP + offset).ok()?;
+    let text = text.get(..read)?.split(|byte| *byte == 0).next()?;
+    String::from_utf8(text.to_vec()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn running(booted: Timestamp) -> RunningKernel {
+        RunningKernel {
+            release: "6.1.0-9-amd64".into(),
+            build: "#1 SMP Debian 6.1.27-1 (2023-05-08)".into(),
+            booted,
+        }
+    }
+
+    fn install(host: &HostAccess, release: &str) {
+        let directory = host.host_path("/usr/lib/modules").join(release);
+        fs::create_dir_all(directory.join("kernel")).unwrap();
+    }
+
+    fn image(text: &str) -> Vec<u8> {
+        let mut image = vec![0; 0x600];
+        image[0x202..0x206].copy_from_slice(b"HdrS");
+        image[0x20e..0x210].copy_from_slice(&0x300_u16.to_le_bytes());
+        image[0x500..0x500 + text.len()].copy_from_slice(text.as_bytes());
+        image
+    }
+
+    #[test]
+    fn detects_only_newer_kernels_installed_since_boot() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        let now = Timestamp::now();
+        let (before, after) = (
+            running(now - SignedDuration::from_hours(1)),
+            running(now + SignedDuration::from_hours(1)),
+        );
+        assert_eq!(kernel_status(&host, &before), KernelStatus::NoKernels);
+        install(&host, "6.1.0-18-amd64");
+        fs::create_dir_all(host.host_path("/usr/lib/modules/7.0/updates")).unwrap();
+        assert_eq!(kernel_status(&host, &before), KernelStatus::Missing);
+        install(&host, "6.1.0-9-amd64");
+        install(&host, "6.1.0-8-amd64");
+        assert_eq!(
+            kernel_status(&host, &before),
+            KernelStatus::Newer("6.1.0-18-amd64".into())
+        );
+        assert_eq!(
+            kernel_status(&host, &after),
+            KernelStatus::Current,
+            "kernels that were installed before the boot do not count"
+        );
+    }
+
+    #[test]
+    fn detects_a_new_build_of_the_running_release() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        let now = Timestamp::now();
+        let kernel = running(now - SignedDuration::from_hours(1));
+        install(&host, &kernel.release);
+        fs::create_dir(root.path().join("boot")).unwrap();
+        let path = root.path().join("boot/vmlinuz-6.1.0-9-amd64");
+        for (content, status) in [
+            (
+                image("6.1.0-9-amd64 (me@debian) #1 SMP Debian 6.1.27-1 (2023-05-08)"),
+                KernelStatus::Current,
+            ),
+            (
+                image("6.1.0-9-amd64 (me@debian) #1 SMP Debian 6.1.27-2 (2023-06-08)"),
+                KernelStatus::Rebuilt,
+            ),
+            (b"MZ, of another machine".to_vec(), KernelStatus::Current),
+        ] {
+            fs::write(&path, content).unwrap();
+            assert_eq!(kernel_status(&host, &kernel), status);
+        }
+        fs::write(&path, image("6.1.0-9-amd64 #2")).unwrap();
+        let later = running(now + SignedDuration::from_hours(1));
+        assert_eq!(kernel_status(&host, &later), KernelStatus::Current);
+    }
+}

@@ -1,0 +1,535 @@
+//! Detects whether a host requires a reboot.
+
+pub(crate) mod blocker;
+pub(crate) mod kernel;
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use engine::{CommandOutput, Context as _, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::dnf::{SKIP_UNREACHABLE, binary_name, run_query};
+use crate::reboot::kernel::{KernelStatus, RunningKernel, kernel_status};
+use crate::{HostAccess, PackageManager};
+
+/// The result of checking whether a host requires a reboot. `Unknown` is distinct from `No`, and
+/// never triggers a reboot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum RebootStatus {
+    /// The host requires a reboot for the given reason.
+    Yes(String),
+    /// The host does not require a reboot.
+    No,
+    /// The reboot requirement cannot be determined for the given reason.
+    Unknown(String),
+}
+
+/// A user-defined indicator that a reboot is required, like the reboot sentinel of kured.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RebootSentinel {
+    /// A file on the host that exists if a reboot is required.
+    File(PathBuf),
+    /// A command and arguments to run on the host. Exit code 0 means that a reboot is required, and
+    /// 1 means that no reboot is required. Any other result is a failure.
+    Command(Vec<String>),
+}
+
+/// The files that indicate a required reboot: the sentinel of Debian, the sentinel of zypper, and
+/// the marker of a staged rpm-ostree image. On Debian, an additional `.pkgs` file can list the
+/// packages that requested the reboot.
+pub const REBOOT_SENTINELS: [&str; 3] = [
+    REBOOT_REQUIRED,
+    "/run/reboot-needed",
+    "/run/ostree/staged-deployment",
+];
+
+/// The path of Debian's reboot sentinel file. If the file exists, the host requires a reboot,
+/// regardless of the distribution.
+const REBOOT_REQUIRED: &str = "/run/reboot-required";
+
+/// Records that `package` requires a reboot, as Debian's packages do: creates
+/// `/run/reboot-required`, and appends the name to `/run/reboot-required.pkgs`.
+///
+/// # Errors
+/// Fails if one of the files cannot be written.
+pub fn request_reboot(host: &HostAccess, package: &str) -> Result<()> {
+    let append = |path: &str, text: &str| {
+        fs::File::options()
+            .create(true)
+            .append(true)
+            .open(host.host_path(path))
+            .and_then(|mut file| file.write_all(text.as_bytes()))
+            .context(format!("cannot write {path}"))
+    };
+    append(REBOOT_REQUIRED, "")?;
+    append(&format!("{REBOOT_REQUIRED}.pkgs"), &format!("{package}\n"))
+}
+
+/// The symbolic links that indicate staged offline updates. The next boot installs such updates
+/// before starting anything else (systemd.offline-updates(7)).
+const OFFLINE_UPDATE_LINKS: [&str; 2] = ["/system-update", "/etc/system-update"];
+
+/// Determines whether the host requires a reboot. Checks the installed kernels, the distribution's
+/// tool and the user's sentinel, any of which can require a reboot. If the first two checks are
+/// inconclusive, the sentinel decides.
+///
+/// The files in [`REBOOT_SENTINELS`] count on every distribution, because third-party tools also
+/// create such files. Returns `Unknown` if a reboot would install offline updates that another tool
+/// has staged.
+///
+/// # Errors
+/// Fails if commands cannot be run on the host.
+pub async fn needs_reboot(
+    host: &HostAccess,
+    manager: Option<PackageManager>,
+    sentinel: Option<&RebootSentinel>,
+) -> Result<RebootStatus> {
+    if OFFLINE_UPDATE_LINKS
+        .iter()
+        .any(|path| host.host_path(path).is_symlink())
+    {
+        return Ok(RebootStatus::Unknown(
+            "another tool has staged offline updates, which a reboot would install; reboot the \
+             host manually, or cancel the updates with `dnf offline clean` or `pkcon \
+             offline-cancel`"
+                .into(),
+        ));
+    }
+    let distribution = match sentinel_file_reason(host) {
+        Some(reason) => RebootStatus::Yes(reason),
+        None => by_distribution(host, manager, &RunningKernel::detect()?).await?,
+    };
+    let sentinel = match sentinel {
+        None => return Ok(distribution),
+        Some(RebootSentinel::File(path)) => by_path(
+            path,
+            &host
+                .run_command(&["test", "-e", &path.to_string_lossy()])
+                .await?,
+        ),
+        Some(RebootSentinel::Command(argv)) => by_command(argv, &host.run_command(argv).await?),
+    };
+    Ok(combine_statuses(distribution, sentinel))
+}
+
+/// Determines the reboot status from the installed kernels and the distribution's tool. If the
+/// kernels require no reboot, the tool decides, because the tool also covers other components that
+/// need a reboot. If no tool is available, the result of the kernel check applies.
+async fn by_distribution(
+    host: &HostAccess,
+    manager: Option<PackageManager>,
+    running: &RunningKernel,
+) -> Result<RebootStatus> {
+    let by_kernel = by_kernel(manager, running, kernel_status(host, running));
+    if matches!(by_kernel, RebootStatus::Yes(_)) {
+        return Ok(by_kernel);
+    }
+    Ok(match by_manager(host, manager).await? {
+        None => by_kernel,
+        Some(RebootStatus::Unknown(reason)) if by_kernel == RebootStatus::No => {
+            tracing::debug!(
+                "using only the kernel version to detect whether a reboot is required: {reason}"
+            );
+            by_kernel
+        }
+        Some(by_manager) => by_manager,
+    })
+}
+
+fn by_kernel(
+    manager: Option<PackageManager>,
+    running: &RunningKernel,
+    status: KernelStatus,
+) -> RebootStatus {
+    let release = &running.release;
+    match status {
+        KernelStatus::Current => RebootStatus::No,
+        KernelStatus::Newer(newer) => RebootStatus::Yes(format!(
+            "kernel {newer} is installed, but {release} is still running"
+        )),
+        KernelStatus::Rebuilt => RebootStatus::Yes(format!(
+            "a newer build of the running kernel {release} is installed"
+        )),
+        // On Arch Linux, a kernel update replaces the files of the running kernel.
+        KernelStatus::Missing if manager == Some(PackageManager::Pacman) => RebootStatus::Yes(
+            format!("the running kernel {release} is no longer installed"),
+        ),
+        KernelStatus::Missing => RebootStatus::Unknown(format!(
+            "the running kernel {release} does not match any installed kernel"
+        )),
+        KernelStatus::NoKernels => {
+            RebootStatus::Unknown("no kernel is installed on the host".into())
+        }
+    }
+}
+
+/// Returns the reboot status that the distribution's tool reports, or `None` if the distribution
+/// has no such tool.
+async fn by_manager(
+    host: &HostAccess,
+    manager: Option<PackageManager>,
+) -> Result<Option<RebootStatus>> {
+    let status = match manager {
+        // These hosts have no tool to query. Debian packages create `/run/reboot-required` instead.
+        Some(PackageManager::Apt | PackageManager::Pacman) | None => return Ok(None),
+        // These tools create a sentinel file if the next boot starts a different system. The caller
+        // has already checked that file.
+        Some(PackageManager::TransactionalUpdate | PackageManager::Image(_)) => {
+            return Ok(Some(RebootStatus::No));
+        }
+        Some(manager @ PackageManager::Dnf4) => {
+            let dnf = binary_name(manager, host);
+            let argv = [dnf, "-C", "-q", "needs-restarting", "-r"];
+            needs_restarting(&host.run_command(&argv).await?)
+        }
+        Some(manager @ PackageManager::Dnf5) => {
+            // If an uncached repository is skipped, `needs-restarting` still checks the core
+            // packages.
+            let argv = ["dnf5", "-C", "-q", SKIP_UNREACHABLE, "needs-restarting"];
+            needs_restarting(&run_query(manager, host, &argv.map(str::to_owned)).await?)
+        }
+        Some(PackageManager::Yum) => {
+            needs_restarting(&host.run_command(&["needs-restarting", "-r"]).await?)
+        }
+        Some(PackageManager::Zypper) => suse_status(host).await?,
+    };
+    Ok(Some(status))
+}
+
+fn combine_statuses(distribution: RebootStatus, sentinel: RebootStatus) -> RebootStatus {
+    match (distribution, sentinel) {
+        (RebootStatus::Yes(reason), _) | (_, RebootStatus::Yes(reason)) => {
+            RebootStatus::Yes(reason)
+        }
+        (_, RebootStatus::No) => RebootStatus::No,
+        (_, unknown) => unknown,
+    }
+}
+
+fn sentinel_file_reason(host: &HostAccess) -> Option<String> {
+    let path = REBOOT_SENTINELS
+        .into_iter()
+        .find(|path| host.host_path(path).exists())?;
+    let packages = fs::read_to_string(host.host_path(format!("{path}.pkgs"))).unwrap_or_default();
+    let mut packages: Vec<&str> = packages.lines().collect();
+    packages.sort_unstable();
+    packages.dedup();
+    let requested_by = if packages.is_empty() {
+        String::new()
+    } else {
+        format!(" (requested by {})", packages.join(", "))
+    };
+    Some(format!("{path} exists{requested_by}"))
+}
+
+/// Converts the result of `test -e` on a sentinel file to a reboot status. The test must run on the
+/// host, because `/var/run`, which contains kured's sentinel, is an absolute symbolic link that
+/// resolves incorrectly from a pod.
+fn by_path(path: &Path, out: &CommandOutput) -> RebootStatus {
+    match out.code {
+        Some(0) => RebootStatus::Yes(format!("{} exists", path.display())),
+        Some(1) => RebootStatus::No,
+        _ => RebootStatus::Unknown(format!(
+            "cannot check whether {} exists: {}",
+            path.display(),
+            out.last_lines(1)
+        )),
+    }
+}
+
+fn by_command(argv: &[String], out: &CommandOutput) -> RebootStatus {
+    let command = argv.first().map_or("", String::as_str);
+    match out.code {
+        Some(0) => RebootStatus::Yes(format!("{command} reports that a reboot is required")),
+        Some(1) => RebootStatus::No,
+        code => {
+            let outcome = code.map_or_else(
+                || "was killed by a signal".to_owned(),
+                |code| format!("exited with code {code}"),
+            );
+            tracing::warn!(
+                command,
+                "the reboot sentinel command {outcome}: {}",
+                out.last_lines(3)
+            );
+            RebootStatus::Unknown(format!("{command} {outcome}"))
+        }
+    }
+}
+
+/// Converts the result of `needs-restarting` to a reboot status. dnf and yum also exit with 1 on
+/// failure or for an unknown command, so exit code 1 counts only with the message "Reboot is
+/// required".
+fn needs_restarting(out: &CommandOutput) -> RebootStatus {
+    match out.code {
+        Some(0) => RebootStatus::No,
+        Some(1) if out.stdout.contains("Reboot is required") => {
+            RebootStatus::Yes("needs-restarting reports that a reboot is required".into())
+        }
+        _ => RebootStatus::Unknown(format!("needs-restarting failed: {}", out.last_lines(2))),
+    }
+}
+
+async fn suse_status(host: &HostAccess) -> Result<RebootStatus> {
+    let out = host
+        .run_command(&["zypper", "--non-interactive", "needs-rebooting"])
+        .await?;
+    Ok(match out.code {
+        Some(0) => RebootStatus::No,
+        // Exit code 102 is `ZYPPER_EXIT_INF_REBOOT_NEEDED`.
+        Some(102) => {
+            RebootStatus::Yes("`zypper needs-rebooting` reports that a reboot is required".into())
+        }
+        _ => RebootStatus::Unknown(format!(
+            "`zypper needs-rebooting` failed: {}",
+            out.last_lines(2)
+        )),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host_access::tests::scripted;
+
+    fn out(code: i32, stdout: &str, stderr: &str) -> CommandOutput {
+        CommandOutput {
+            code: Some(code),
+            stdout: stdout.into(),
+            stderr: stderr.into(),
+        }
+    }
+
+    fn yes() -> RebootStatus {
+        RebootStatus::Yes("so".into())
+    }
+
+    fn unknown() -> RebootStatus {
+        RebootStatus::Unknown("so".into())
+    }
+
+    #[test]
+    fn either_source_can_require_a_reboot_and_the_sentinel_resolves_unknown() {
+        for (distribution, sentinel, expected) in [
+            (yes(), RebootStatus::No, yes()),
+            (RebootStatus::No, yes(), yes()),
+            (yes(), unknown(), yes()),
+            (unknown(), RebootStatus::No, RebootStatus::No),
+            (RebootStatus::No, unknown(), unknown()),
+            (unknown(), unknown(), unknown()),
+            (RebootStatus::No, RebootStatus::No, RebootStatus::No),
+        ] {
+            assert_eq!(
+                combine_statuses(distribution.clone(), sentinel.clone()),
+                expected,
+                "{distribution:?} {sentinel:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn needs_restarting_exit_code_1_requires_the_reboot_message() {
+        let required = "Core libraries or services have been updated since boot-up:\n  * glibc\n\nReboot is required to fully utilize these updates.\n";
+        assert!(matches!(
+            needs_restarting(&out(1, required, "")),
+            RebootStatus::Yes(_)
+        ));
+        assert_eq!(
+            needs_restarting(&out(0, "Reboot should not be necessary.\n", "")),
+            RebootStatus::No
+        );
+        let missing = "No such command: needs-restarting. Please use /usr/bin/dnf --help\n";
+        assert!(matches!(
+            needs_restarting(&out(1, "", missing)),
+            RebootStatus::Unknown(_)
+        ));
+        assert!(matches!(
+            needs_restarting(&out(
+                127,
+                "",
+                "env: 'needs-restarting': No such file or directory"
+            )),
+            RebootStatus::Unknown(_)
+        ));
+    }
+
+    #[tokio::test]
+    async fn supports_kured_style_sentinels() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        let path = root.path().join("reboot-required");
+        let file = RebootSentinel::File(path.clone());
+        assert_eq!(
+            needs_reboot(&host, None, Some(&file)).await.unwrap(),
+            RebootStatus::No
+        );
+        fs::write(path, "").unwrap();
+        assert!(matches!(
+            needs_reboot(&host, None, Some(&file)).await.unwrap(),
+            RebootStatus::Yes(_)
+        ));
+        for (code, expected) in [(0, "Yes"), (1, "No"), (2, "Unknown"), (127, "Unknown")] {
+            let command = RebootSentinel::Command(
+                ["sh", "-c", &format!("exit {code}")]
+                    .map(str::to_owned)
+                    .into(),
+            );
+            let found = needs_reboot(&host, None, Some(&command)).await.unwrap();
+            assert!(
+                format!("{found:?}").starts_with(expected),
+                "{code}: {found:?}"
+            );
+        }
+        assert!(matches!(
+            needs_reboot(&host, None, None).await.unwrap(),
+            RebootStatus::Unknown(_)
+        ));
+    }
+
+    #[tokio::test]
+    async fn staged_offline_updates_prevent_a_reboot() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        let yes = RebootSentinel::Command(vec!["true".into()]);
+        let check = async || needs_reboot(&host, None, Some(&yes)).await.unwrap();
+        assert!(matches!(check().await, RebootStatus::Yes(_)));
+        std::os::unix::fs::symlink("/var/lib/updates", root.path().join("system-update")).unwrap();
+        assert!(matches!(check().await, RebootStatus::Unknown(_)));
+    }
+
+    #[tokio::test]
+    async fn sentinel_files_apply_to_every_package_manager() {
+        let managers = [
+            PackageManager::Apt,
+            PackageManager::Dnf4,
+            PackageManager::Dnf5,
+            PackageManager::Yum,
+            PackageManager::Zypper,
+            PackageManager::Pacman,
+        ];
+        for manager in managers.map(Some).into_iter().chain([None]) {
+            for (name, packages, reason) in [
+                (
+                    "reboot-required",
+                    "linux-image\nlibc6\nlibc6\n",
+                    "/run/reboot-required exists (requested by libc6, linux-image)",
+                ),
+                ("reboot-needed", "", "/run/reboot-needed exists"),
+            ] {
+                let root = tempfile::tempdir().unwrap();
+                fs::create_dir(root.path().join("run")).unwrap();
+                fs::write(root.path().join("run").join(name), "").unwrap();
+                fs::write(
+                    root.path().join("run").join(format!("{name}.pkgs")),
+                    packages,
+                )
+                .unwrap();
+                let host = HostAccess::through_prefix([], root.path());
+                let no = RebootSentinel::Command(vec!["false".into()]);
+                assert_eq!(
+                    needs_reboot(&host, manager, Some(&no)).await.unwrap(),
+                    RebootStatus::Yes(reason.into()),
+                    "{manager:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_reboot_request_keeps_earlier_requests() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("run")).unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        request_reboot(&host, "nftables").unwrap();
+        request_reboot(&host, "firewalld").unwrap();
+        assert!(
+            sentinel_file_reason(&host)
+                .unwrap()
+                .contains("firewalld, nftables")
+        );
+    }
+
+    fn kind(reboot: &RebootStatus) -> &'static str {
+        match reboot {
+            RebootStatus::Yes(_) => "yes",
+            RebootStatus::No => "no",
+            RebootStatus::Unknown(_) => "unknown",
+        }
+    }
+
+    #[tokio::test]
+    async fn maps_zypper_exit_codes_to_a_reboot_status() {
+        for (code, expected) in [
+            (0, "no"),
+            (102, "yes"),
+            (1, "unknown"),
+            (103, "unknown"),
+            (127, "unknown"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let script =
+                format!("[ \"$*\" = '--non-interactive needs-rebooting' ] || exit 0; exit {code}");
+            let host = scripted(root.path(), &[("zypper", &script)]);
+            assert_eq!(
+                kind(
+                    &needs_reboot(&host, Some(PackageManager::Zypper), None)
+                        .await
+                        .unwrap()
+                ),
+                expected,
+                "{code}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn falls_back_to_the_kernel_check_without_a_distribution_tool() {
+        let root = tempfile::tempdir().unwrap();
+        let (rpm, apt) = (Some(PackageManager::Yum), Some(PackageManager::Apt));
+        let kernel = RunningKernel {
+            release: "6.1.0-9".into(),
+            build: String::new(),
+            booted: jiff::Timestamp::UNIX_EPOCH,
+        };
+        let install = |release: &str| {
+            fs::create_dir_all(root.path().join("lib/modules").join(release).join("kernel"))
+                .unwrap();
+        };
+        let check = async |manager| {
+            // `env` exits with 127, because `needs-restarting` is not installed.
+            let host = HostAccess::through_prefix([], root.path());
+            by_distribution(&host, manager, &kernel).await.unwrap()
+        };
+        let mut seen = vec![check(apt).await];
+        install("6.1.0-9");
+        seen.extend([check(apt).await, check(rpm).await]);
+        install("6.1.0-10");
+        seen.extend([check(apt).await, check(rpm).await]);
+        fs::remove_dir_all(root.path().join("lib/modules/6.1.0-9")).unwrap();
+        seen.extend([check(apt).await, check(Some(PackageManager::Pacman)).await]);
+        insta::assert_debug_snapshot!(seen, @r#"
+        [
+            Unknown(
+                "no kernel is installed on the host",
+            ),
+            No,
+            No,
+            Yes(
+                "kernel 6.1.0-10 is installed, but 6.1.0-9 is still running",
+            ),
+            Yes(
+                "kernel 6.1.0-10 is installed, but 6.1.0-9 is still running",
+            ),
+            Unknown(
+                "the running kernel 6.1.0-9 does not match any installed kernel",
+            ),
+            Yes(
+                "the running kernel 6.1.0-9 is no longer installed",
+            ),
+        ]
+        "#);
+    }
+}

@@ -1,0 +1,8 @@
+//! Package builds and live patches, with their impact, publication dates and crash holds.
+
+pub(crate) mod crash_hold;
+pub(crate) mod impact;
+pub(crate) mod item;
+pub(crate) mod k3s_update;
+pub(crate) mod package;
+pub(crate) mod publication_dates;

@@ -1,0 +1,304 @@
+//! Names of package builds, and matching of banned packages.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use cluster::InvalidInput;
+
+use crate::NamePattern;
+use crate::values::string_type::text_type;
+
+/// Name and exact version of a package build.
+///
+/// RPM packages use `<name>-<version>-<release>.<arch>` (Virtuozzo's manual, section 7.4.4), with
+/// an optional `<epoch>:` before the version. Debian packages use `<name>=<version>`, with an
+/// optional `:<arch>` after the name. Arch Linux packages use the RPM format, which also accepts
+/// the architecture `any`.
+///
+/// Clones share one allocation, because thousands of nodes report the same packages.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PackageName(Arc<NameForm>);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum NameForm {
+    Rpm {
+        name: String,
+        epoch: Option<u32>,
+        version: String,
+        release: String,
+        arch: String,
+    },
+    Debian {
+        name: String,
+        arch: Option<String>,
+        version: String,
+    },
+}
+
+/// Architectures of RPM and Arch Linux packages on hosts that can run Kubernetes. The list is
+/// needed to detect a missing architecture. Otherwise, `bash-4.2.46-34.vl7` would parse as a
+/// package for the architecture `vl7`.
+const RPM_ARCHES: [&str; 22] = [
+    "noarch",
+    "any",
+    "x86_64",
+    "x86_64_v2",
+    "x86_64_v3",
+    "x86_64_v4",
+    "amd64",
+    "ia32e",
+    "i386",
+    "i486",
+    "i586",
+    "i686",
+    "athlon",
+    "aarch64",
+    "armv6hl",
+    "armv7hl",
+    "armv7l",
+    "ppc64",
+    "ppc64le",
+    "s390x",
+    "riscv64",
+    "loongarch64",
+];
+
+impl PackageName {
+    /// Returns the package name without the version and the architecture, e.g. `bash`.
+    pub fn name(&self) -> &str {
+        match &*self.0 {
+            NameForm::Rpm { name, .. } | NameForm::Debian { name, .. } => name,
+        }
+    }
+
+    /// Returns a copy of the package name without the part that a ban may omit: the RPM epoch or
+    /// the Debian architecture.
+    fn without_optional(&self) -> Self {
+        let mut bare = self.clone();
+        match &*self.0 {
+            NameForm::Rpm { epoch: None, .. } | NameForm::Debian { arch: None, .. } => {}
+            _ => match Arc::make_mut(&mut bare.0) {
+                NameForm::Rpm { epoch, .. } => *epoch = None,
+                NameForm::Debian { arch, .. } => *arch = None,
+            },
+        }
+        bare
+    }
+
+    /// Returns true if no clone shares the allocation of this `PackageName`.
+    pub(crate) fn is_only_owner(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+
+    /// Returns true if `other` shares the allocation of this `PackageName`.
+    #[cfg(test)]
+    pub(crate) fn shares_allocation(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    fn parse_rpm(s: &str) -> Result<NameForm, String> {
+        let form = "must be NAME-VERSION-RELEASE.ARCH (e.g. bash-4.2.46-34.vl7.x86_64)";
+        let mut parts = s.rsplitn(3, '-');
+        let (Some(last), Some(evr), Some(name)) = (parts.next(), parts.next(), parts.next()) else {
+            return Err(format!("{form} or NAME=VERSION (e.g. bash=5.2.15-2+b8)"));
+        };
+        let Some((release, arch)) = last
+            .rsplit_once('.')
+            .filter(|(_, arch)| RPM_ARCHES.contains(arch))
+        else {
+            return Err("must end with an architecture, e.g. bash-4.2.46-34.vl7.x86_64".into());
+        };
+        let (epoch, version) = split_epoch(evr).ok_or("the epoch must be a number")?;
+        // The allowed characters are from ALLOWED_CHARS_NAME and ALLOWED_CHARS_VERREL in rpm's
+        // build/parsePreamble.c and rpmbuild_internal.h.
+        if !name.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+            || !consists_of(name, "-._+")
+        {
+            return Err(format!("'{name}' is not a valid RPM package name"));
+        }
+        if version.is_empty()
+            || release.is_empty()
+            || !consists_of(version, "._+~^")
+            || !consists_of(release, "._+~^")
+        {
+            return Err(form.into());
+        }
+        let text = str::to_owned;
+        Ok(NameForm::Rpm {
+            name: text(name),
+            epoch,
+            version: text(version),
+            release: text(release),
+            arch: text(arch),
+        })
+    }
+
+    fn parse_debian(name: &str, evr: &str) -> Result<NameForm, String> {
+        let (name, arch) = match name.split_once(':') {
+            Some((name, arch)) => (name, Some(arch)),
+            None => (name, None),
+        };
+        // The rules are from the Debian Policy Manual, sections 5.6.7 (names) and 5.6.12
+        // (versions).
+        if name.len() < 2
+            || !name.starts_with(is_lower_or_digit)
+            || !name
+                .chars()
+                .all(|c| is_lower_or_digit(c) || "+-.".contains(c))
+        {
+            return Err(format!("'{name}' is not a valid Debian package name"));
+        }
+        if arch.is_some_and(|a| {
+            !a.starts_with(is_lower_or_digit)
+                || !a.chars().all(|c| is_lower_or_digit(c) || c == '-')
+        }) {
+            return Err("must have an architecture after ':', e.g. bash:amd64=5.2.15-2".into());
+        }
+        let (_, version) = split_epoch(evr).ok_or("the epoch must be a number")?;
+        if !version.starts_with(|c: char| c.is_ascii_digit())
+            || version.ends_with('-')
+            || !consists_of(version, ".+~-")
+        {
+            return Err("must have a valid Debian version, e.g. bash=5.2.15-2+b8".into());
+        }
+        Ok(NameForm::Debian {
+            name: name.to_owned(),
+            arch: arch.map(str::to_owned),
+            version: evr.to_owned(),
+        })
+    }
+}
+
+/// Packages that must not be installed: banned builds, and all builds of excluded packages. A ban
+/// without an epoch or without a Debian architecture matches every epoch or architecture.
+#[derive(Debug, Default)]
+pub struct BannedPackages<'a> {
+    builds: HashSet<&'a PackageName>,
+    exclusions: &'a [NamePattern],
+}
+
+impl<'a> BannedPackages<'a> {
+    pub(crate) fn new(builds: &'a [PackageName], exclusions: &'a [NamePattern]) -> Self {
+        Self {
+            builds: builds.iter().collect(),
+            exclusions,
+        }
+    }
+
+    /// Returns true if `package` is banned or excluded.
+    pub fn includes(&self, package: &PackageName) -> bool {
+        self.is_banned(package) || self.is_excluded(package)
+    }
+
+    fn is_banned(&self, package: &PackageName) -> bool {
+        !self.builds.is_empty()
+            && (self.builds.contains(package) || self.builds.contains(&package.without_optional()))
+    }
+
+    /// Returns true if `package` is an OS package whose name matches an exclusion pattern.
+    /// Exclusions do not apply to k3s updates. Otherwise, a broad pattern would silently stop k3s
+    /// upgrades and certificate renewals.
+    fn is_excluded(&self, package: &PackageName) -> bool {
+        let mut patterns = self.exclusions.iter();
+        patterns.any(|pattern| pattern.matches(package.name())) && !package.is_k3s_update()
+    }
+}
+
+impl<'a> FromIterator<&'a PackageName> for BannedPackages<'a> {
+    fn from_iter<I: IntoIterator<Item = &'a PackageName>>(packages: I) -> Self {
+        Self {
+            builds: packages.into_iter().collect(),
+            exclusions: &[],
+        }
+    }
+}
+
+/// Maximum length of a package name with version, in bytes. No real package reaches this limit. The
+/// limit exists because etcd stores an entire package list in a single value.
+const MAX_LENGTH: usize = 255;
+
+fn consists_of(text: &str, symbols: &str) -> bool {
+    text.chars()
+        .all(|c| c.is_ascii_alphanumeric() || symbols.contains(c))
+}
+
+/// Returns true if `c` is a lowercase ASCII letter or an ASCII digit.
+fn is_lower_or_digit(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit()
+}
+
+fn split_epoch(evr: &str) -> Option<(Option<u32>, &str)> {
+    match evr.split_once(':') {
+        None => Some((None, evr)),
+        Some((epoch, version)) => {
+            let number = epoch
+                .parse()
+                .ok()
+                .filter(|n: &u32| *n < 1_000_000_000 && n.to_string() == epoch)?;
+            Some((Some(number), version))
+        }
+    }
+}
+
+impl FromStr for PackageName {
+    type Err = InvalidInput;
+    fn from_str(s: &str) -> Result<Self, InvalidInput> {
+        if s.len() > MAX_LENGTH {
+            return Err(InvalidInput::new(
+                "package",
+                s,
+                format!("must have at most {MAX_LENGTH} characters"),
+            ));
+        }
+        let form = match s.split_once('=') {
+            Some((name, version)) => Self::parse_debian(name, version),
+            None => Self::parse_rpm(s),
+        };
+        form.map(|form| Self(Arc::new(form)))
+            .map_err(|reason| InvalidInput::new("package", s, reason))
+    }
+}
+
+impl fmt::Display for PackageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.0 {
+            NameForm::Rpm {
+                name,
+                epoch,
+                version,
+                release,
+                arch,
+            } => {
+                write!(f, "{name}-")?;
+                epoch.map_or(Ok(()), |e| write!(f, "{e}:"))?;
+                write!(f, "{version}-{release}.{arch}")
+            }
+            NameForm::Debian {
+                name,
+                arch,
+                version,
+            } => {
+                f.write_str(name)?;
+                arch.as_ref().map_or(Ok(()), |a| write!(f, ":{a}"))?;
+                write!(f, "={version}")
+            }
+        }
+    }
+}
+
+text_type!(
+    PackageName,
+    pattern: concat!(
+        "^((?P<name>[A-Za-z0-9_][A-Za-z0-9._+-]*)",
+        "-(?P<version>((0|[1-9][0-9]{0,8}):)?[A-Za-z0-9._+~^]+)-(?P<release>[A-Za-z0-9._+~^]+)",
+        r"\.(?P<arch>noarch|any|x86_64(_v[234])?|amd64|ia32e|i[3456]86|athlon",
+        "|aarch64|armv6hl|armv7h?l|ppc64(le)?|s390x|riscv64|loongarch64)",
+        "|(?P<debian>[a-z0-9][a-z0-9+.-]+(:[a-z0-9][a-z0-9-]*)?)",
+        "=((0|[1-9][0-9]{0,8}):)?[0-9]([A-Za-z0-9.+~-]*[A-Za-z0-9.+~])?)$"
+    ),
+    max: MAX_LENGTH,
+    "Package name and exact version. For RPM and pacman, use NAME-VERSION-RELEASE.ARCH, e.g. \
+     bash-4.2.46-34.vl7.x86_64. For Debian packages, use NAME=VERSION."
+);

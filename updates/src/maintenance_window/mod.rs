@@ -1,0 +1,6 @@
+//! Maintenance windows, with their schedules, durations and time zones.
+
+pub(crate) mod schedule;
+pub(crate) mod time_zone;
+pub(crate) mod window;
+pub(crate) mod window_duration;

@@ -1,0 +1,27 @@
+//! The decision on whether a node may install an update.
+
+use jiff::Timestamp;
+
+/// Permission to install a package or live patch. The variants are ordered from the most relevant
+/// to the least relevant for the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Permission {
+    Yes,
+    NotApproved,
+    /// The node skips the update because the host crashed with the update. Contains the time when
+    /// the crash hold ends.
+    HeldAfterCrash(Timestamp),
+    /// Earlier groups have the update, but their soak time has not elapsed. Contains the end of the
+    /// soak time.
+    Soaking(Timestamp),
+    /// The update must wait, because earlier node groups or upstream clusters have not installed
+    /// the update yet.
+    WaitingForUpstream,
+    /// The update is still within the delay of the node's stage. Contains the time when the update
+    /// becomes due.
+    TooNew(Timestamp),
+    Banned,
+    /// The operator does not install the update, because the host's own updater is responsible for
+    /// the update.
+    HostManaged,
+}
