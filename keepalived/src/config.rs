@@ -1,4 +1,4 @@
-//! Settings and paths of keepalived on a server.
+//! Settings of keepalived on a server.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -8,46 +8,22 @@ use engine::{Error, Result, write_atomically};
 use ipnet::IpNet;
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
+use crate::paths;
 use crate::verdict::TrackFiles;
 use crate::version::KeepalivedRelease;
 
-/// Paths of keepalived's files.
-pub mod paths {
-    /// keepalived's configuration.
-    pub const CONFIG: &str = "/etc/keepalived/keepalived.conf";
-    /// The health check.
-    pub const CHECK: &str = "/etc/keepalived/check_apiserver.sh";
-    /// Registers the protocol number with which keepalived labels the VIP.
-    pub const ADDRESS_PROTOCOL: &str = "/etc/iproute2/rt_addrprotos.d/keepalived.conf";
-    /// keepalived's unit.
-    pub const UNIT: &str = "keepalived.service";
-    /// Drop-in with what that unit lacks.
-    pub const DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/10-smartup.conf";
-    /// The folder of the state file; a name that SELinux's policy gives to keepalived.
-    pub const STATE_FOLDER: &str = "/run/keepalived-smartup";
-    /// 0 = k3s runs and is ready, 1 = it does not. On a tmpfs: absent after a boot.
-    pub const STATE: &str = "/run/keepalived-smartup/api-down";
-    /// Contains 1 while the API server is not ready. See [`TrackFiles`](crate::TrackFiles).
-    pub const UNREADY: &str = "/run/keepalived-smartup/api-unready";
-    /// Contains 1 while the server must not hold the VIP.
-    /// The node filter's daemon writes this file. Without a [`HEARTBEAT`], [`CHECK`] does.
-    pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
-    /// The daemon fills this file every second, and [`CHECK`] empties the file every 5 s.
-    pub const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
-}
-
-/// Settings of a server that may hold the VIP.
+/// The keepalived settings of a server that can hold the VIP.
 #[derive(Debug, Clone)]
 pub struct KeepalivedSettings {
-    /// The floating address with its prefix.
+    /// The virtual IP (VIP) with its prefix length.
     pub vip: IpNet,
-    /// The interface it belongs on.
+    /// The network interface to which keepalived assigns the VIP.
     pub interface: InterfaceName,
-    /// This node's own address there.
+    /// The address of this node on the interface of the VIP.
     pub node: IpAddr,
-    /// The API's port.
+    /// The port of the Kubernetes API server.
     pub port: TcpPort,
-    /// VRRP settings, on which all servers agree.
+    /// The VRRP settings, which must be the same on all servers.
     pub vrrp: VrrpSettings,
     /// The unit that runs the k3s server, for example `k3s-server.service`.
     pub k3s_unit: String,
@@ -133,7 +109,7 @@ impl KeepalivedSettings {
         .map_err(Error::from)
     }
 
-    /// True if the configuration holds a password.
+    /// Returns true if the configuration contains a VRRP password.
     pub(crate) fn has_password(&self) -> bool {
         matches!(self.vrrp.version, VrrpVersion::V2(_))
     }
@@ -152,7 +128,7 @@ impl KeepalivedSettings {
 }
 
 pub(crate) fn drop_in() -> Result<String> {
-    let runtime_directory = paths::STATE_FOLDER.trim_start_matches("/run/");
+    let runtime_directory = paths::STATE_DIRECTORY.trim_start_matches("/run/");
     KeepalivedDropIn {
         runtime_directory,
         state_file: paths::STATE,
@@ -163,7 +139,7 @@ pub(crate) fn drop_in() -> Result<String> {
 
 pub(crate) fn k3s_drop_in() -> Result<String> {
     K3sDropIn {
-        folder: paths::STATE_FOLDER,
+        directory: paths::STATE_DIRECTORY,
         state_file: paths::STATE,
     }
     .render()
@@ -176,7 +152,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// The settings of 10.0.0.11 for the VIP 10.0.0.10, or the same over IPv6.
+    /// Returns the settings of the server 10.0.0.11 for the VIP 10.0.0.10. With `ipv6`, the
+    /// addresses are `fd00::11` and `fd00::10`.
     pub(crate) fn settings(
         ipv6: bool,
         password: Option<&str>,
@@ -205,7 +182,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn peers_are_the_others() {
+    fn unicast_peers_exclude_the_local_node() {
         let text = settings(false, None, &["10.0.0.11", "10.0.0.12"])
             .render_config(KeepalivedRelease::NEWEST)
             .unwrap();
@@ -220,10 +197,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_password_is_version_2s() {
-        let with = settings(false, Some("mypasswd"), &[]);
-        assert!(with.has_password());
-        let text = with.render_config(KeepalivedRelease::NEWEST).unwrap();
+    fn a_password_selects_vrrp_version_2() {
+        let with_password = settings(false, Some("mypasswd"), &[]);
+        assert!(with_password.has_password());
+        let text = with_password
+            .render_config(KeepalivedRelease::NEWEST)
+            .unwrap();
         assert!(
             text.contains("version 2")
                 && text.contains("auth_pass mypasswd")
@@ -233,7 +212,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_state_folder_is_below_run() {
+    fn the_state_directory_is_below_run() {
         assert!(
             drop_in()
                 .unwrap()

@@ -128,13 +128,15 @@ fn each_page_with_commands_has_a_lab_test() {
 /// `updates/schedule` is a module of a crate.
 fn tests_in(module: &str) -> Vec<String> {
     let paths = match module.split_once('/') {
-        None => [
+        None => vec![
             format!("integration/tests/e2e/{module}.rs"),
             format!("integration/tests/{module}/main.rs"),
         ],
-        Some((name, rest)) => {
-            ["src", "tests"].map(|directory| format!("{name}/{directory}/{rest}.rs"))
-        }
+        Some((name, rest)) => vec![
+            format!("{name}/src/{rest}.rs"),
+            format!("{name}/src/{rest}/mod.rs"),
+            format!("{name}/tests/{rest}.rs"),
+        ],
     };
     let sources: String = paths
         .iter()
