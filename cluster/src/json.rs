@@ -1,4 +1,4 @@
-//! Reads JSON from other programs into typed structs, and tolerates unexpected content.
+//! Reads JSON from other tools into typed structs, and tolerates unexpected content.
 //!
 //! Declare a struct with `#[serde(default)]`, and each field with `deserialize_with = "lenient"` or
 //! `"lenient_list"`. A missing field or a field of another type then has its default value, and

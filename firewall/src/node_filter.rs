@@ -81,7 +81,7 @@ impl NodeFilter {
     /// Fails if the template cannot be rendered.
     pub fn unit_step(binary: &str, k3s_unit: &str) -> Result<FileStep> {
         let unit = NodeFilterUnit {
-            program: binary,
+            binary,
             nft: NFT,
             saved_rules: SAVED_RULES,
             k3s_unit,

@@ -372,7 +372,7 @@ mod tests {
     #[test]
     fn the_remote_path_contains_the_checksum() {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("program");
+        let path = directory.path().join("binary");
         std::fs::write(&path, "abc").unwrap();
         let file = LocalFile::read(&path, FileKind::Smartup).unwrap();
         assert_eq!(file.size, 3);
@@ -387,7 +387,7 @@ mod tests {
     #[test]
     fn selects_the_binary_by_cpu_architecture() {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("program");
+        let path = directory.path().join("binary");
         std::fs::write(&path, "abc").unwrap();
         let binaries = BinarySet::find(&[("riscv64".into(), path)]).unwrap();
         assert_eq!(binaries.for_arch("riscv64").unwrap().size, 3);

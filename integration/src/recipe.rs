@@ -363,7 +363,7 @@ mod external {
         let mirror = tempfile::tempdir().unwrap();
         let release = mirror.path().join("v1.37.2+k3s1");
         fs::create_dir(&release).unwrap();
-        fs::write(release.join("k3s"), "a program").unwrap();
+        fs::write(release.join("k3s"), "a binary").unwrap();
         let url = format!("file://{}", mirror.path().display());
         let arguments = ["v1.37.2+k3s1", &url];
         let recipe = k3s_release(&arguments);
@@ -385,8 +385,8 @@ mod external {
         let refused = format!("{:#}", build(&"0".repeat(64)).unwrap_err());
         assert!(refused.contains("checksum"), "{refused}");
         assert_eq!(
-            build(&in_hex(&Sha256::digest("a program"))).unwrap(),
-            "a program"
+            build(&in_hex(&Sha256::digest("a binary"))).unwrap(),
+            "a binary"
         );
     }
 }

@@ -62,7 +62,7 @@ impl NodeFilterRules<'_> {
 #[derive(Debug, Serialize)]
 pub struct NodeFilterUnit<'a> {
     /// The path of the smartup binary that the node filter unit runs.
-    pub program: &'a str,
+    pub binary: &'a str,
     /// The path of the `nft` binary.
     pub nft: &'a str,
     /// The path of the saved nftables ruleset that the node filter unit loads at its start.
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn unit() {
         let unit = NodeFilterUnit {
-            program: "/usr/local/sbin/smartup-node-filter",
+            binary: "/usr/local/sbin/smartup-node-filter",
             nft: "/usr/sbin/nft",
             saved_rules: "/var/lib/smartup/nodes.nft",
             k3s_unit: "k3s-server.service",

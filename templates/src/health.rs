@@ -8,7 +8,7 @@ use crate::{RenderError, render_template};
 #[derive(Debug, Serialize)]
 pub struct HealthService<'a> {
     /// The path of the smartup binary that serves the health endpoint.
-    pub program: &'a str,
+    pub binary: &'a str,
     /// The directory of the marker file that fails the health endpoint when k3s stops, relative to
     /// `/run`.
     pub runtime_directory: &'a str,
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn units() {
         let service = HealthService {
-            program: "/usr/local/sbin/smartup-health",
+            binary: "/usr/local/sbin/smartup-health",
             runtime_directory: "smartup-health",
         };
         insta::assert_snapshot!("service", service.render().unwrap());

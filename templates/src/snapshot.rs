@@ -8,7 +8,7 @@ use crate::{RenderError, render_template};
 #[derive(Debug, Serialize)]
 pub struct BackupService<'a> {
     /// The path of the smartup binary that the etcd backup service runs.
-    pub program: &'a str,
+    pub binary: &'a str,
     /// The path of the file with the etcd snapshot schedule. The backup service does nothing if the
     /// file does not exist.
     pub schedule: &'a str,
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn units() {
         let service = BackupService {
-            program: "/usr/local/sbin/smartup-snapshot",
+            binary: "/usr/local/sbin/smartup-snapshot",
             schedule: "/etc/smartup/snapshots.json",
             k3s_unit: "k3s-server.service",
         };

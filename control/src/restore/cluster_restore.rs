@@ -112,7 +112,7 @@ impl<'a> ClusterRestore<'a> {
 
         let rejoin = async |host: &SurveyedHost<'_>| {
             let job = RejoinCluster {
-                join_token: Some(restored.tickets.for_role(host.role()).clone()),
+                join_token: Some(restored.join_tokens.for_role(host.role()).clone()),
                 finish: false,
                 timeout,
             };

@@ -128,6 +128,6 @@ mod tests {
         let (path, args, may_fail) =
             exec_command(&["sleep".to_owned(), "1".to_owned()], true).unwrap();
         assert!(path.ends_with("/sleep") && args == ["sleep", "1"] && may_fail);
-        assert!(exec_command(&["no-such-program".to_owned()], true).is_err());
+        assert!(exec_command(&["no-such-binary".to_owned()], true).is_err());
     }
 }

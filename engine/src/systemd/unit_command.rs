@@ -26,7 +26,7 @@ pub struct UnitCommand {
 impl fmt::Debug for UnitCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UnitCommand")
-            .field("program", &self.binary)
+            .field("binary", &self.binary)
             .field("environment_files", &self.environment_files)
             .finish_non_exhaustive()
     }

@@ -61,7 +61,7 @@ impl Function {
         };
         let inside = start + self.offset..start + self.offset + u64::try_from(self.code.len())?;
         for thread in fs::read_dir(format!("{process}/task"))? {
-            // The last field is the program counter (proc_pid_syscall(5)).
+            // The last field is the instruction pointer (proc_pid_syscall(5)).
             let state = fs::read_to_string(thread?.path().join("syscall"))?;
             let counter = state
                 .split_whitespace()

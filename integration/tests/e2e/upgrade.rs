@@ -299,15 +299,15 @@ fn upgrades_one_host_at_a_time() -> Result<()> {
     );
     println!("the API was unavailable for {downtime:?}");
     let log = events(&done.stdout)?;
-    let order: Vec<&str> = log
+    let upgraded_hosts: Vec<&str> = log
         .iter()
         .filter_map(|e| {
             host_at(e, "step_done", "node readiness").filter(|_| e["outcome"] != "would_change")
         })
         .collect();
     ensure!(
-        order.len() == 4 && order[2] == holder && order[3] == "h4",
-        "the order of hosts: {order:?}"
+        upgraded_hosts.len() == 4 && upgraded_hosts[2] == holder && upgraded_hosts[3] == "h4",
+        "the order of hosts: {upgraded_hosts:?}"
     );
     let start_index = |host: &str| {
         log.iter().position(|e| {
@@ -318,7 +318,7 @@ fn upgrades_one_host_at_a_time() -> Result<()> {
         log.iter()
             .position(|e| e["event"] == "host_done" && e["host"] == host)
     };
-    for pair in order.windows(2) {
+    for pair in upgraded_hosts.windows(2) {
         let replaced = log.iter().position(|e| {
             host_at(e, "step_done", "k3s binary") == Some(pair[1]) && e["outcome"] == "changed"
         });

@@ -18,13 +18,13 @@ cd $(mktemp -d)
 tar -xf /usr/share/lab/images.tar
 mkdir root
 tar -xf */layer.tar -C root
-for program in prepare upgrade k3os; do
-    cat > root/bin/$program << 'END'
+for binary in prepare upgrade k3os; do
+    cat > root/bin/$binary << 'END'
 #!/bin/sh
 read up _ < /proc/uptime
 echo "$up $SYSTEM_UPGRADE_PLAN_NAME $SYSTEM_UPGRADE_PLAN_LATEST_VERSION ${0##*/} $*" >> /host/root/plans
 END
-    chmod 755 root/bin/$program
+    chmod 755 root/bin/$binary
 done
 tar -cf layer.tar -C root .
 printf '{"architecture":"amd64","os":"linux","config":{"Env":["PATH=/usr/sbin:/usr/bin:/sbin:/bin"],"Cmd":["/bin/upgrade"]},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' $(sha256sum < layer.tar | cut -d ' ' -f 1) > config.json

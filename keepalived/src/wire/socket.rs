@@ -33,11 +33,11 @@ impl PacketSocket {
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(0)))?;
         let index = name_to_index(&socket, interface)?;
         if !filter.is_empty() {
-            let program: Vec<SockFilter> = filter
+            let instructions: Vec<SockFilter> = filter
                 .iter()
                 .map(|&(code, if_true, if_false, k)| SockFilter::new(code, if_true, if_false, k))
                 .collect();
-            socket.attach_filter(&program)?;
+            socket.attach_filter(&instructions)?;
         }
         socket.bind(&link_layer(index, protocol, None)?)?;
         let (mac, _) = hardware_address(socket.local_addr()?).ok_or_else(|| {

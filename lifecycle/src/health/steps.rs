@@ -18,7 +18,7 @@ use crate::binary_copy::BinaryCopyStep;
 pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
     let internal = "internal error: cannot render the health unit (please report this bug)";
     let service = HealthService {
-        program: BINARY_PATH,
+        binary: BINARY_PATH,
         runtime_directory: RUNTIME_DIRECTORY,
     };
     let drop_in = WithdrawalDropIn {

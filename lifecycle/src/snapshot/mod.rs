@@ -489,7 +489,7 @@ pub async fn restore_snapshot(
             format!("{name}: restored from {}", found.path.display())
         }],
         old_data_dirs: old_data(started_at),
-        tickets: issue_tokens_for_all_roles(&setup.membership, servers).await?,
+        join_tokens: issue_tokens_for_all_roles(&setup.membership, servers).await?,
     })
 }
 

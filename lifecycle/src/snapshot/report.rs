@@ -100,7 +100,7 @@ pub struct RestoreResult {
     /// The directories into which k3s moved the previous etcd data during the restore.
     pub old_data_dirs: Vec<PathBuf>,
     /// The join tokens with which the other nodes rejoin the restored cluster.
-    pub tickets: JoinTokens,
+    pub join_tokens: JoinTokens,
 }
 
 impl FoundSnapshot {

@@ -76,7 +76,7 @@ pub fn schedule_plan(desired: Option<&ScheduleWire>) -> Result<StepPlan> {
 fn timer_plan() -> Result<StepPlan> {
     let k3s_unit = k3s::paths::unit(Role::Server);
     let service = BackupService {
-        program: BINARY,
+        binary: BINARY,
         schedule: SCHEDULE,
         k3s_unit: &k3s_unit,
     };

@@ -142,6 +142,12 @@ fn no_field_name_is_a_yaml_boolean() {
 }
 
 #[test]
+fn no_description_contains_a_doctest() {
+    let text = serde_json::to_string(&crds()).unwrap();
+    assert!(!text.contains("```"));
+}
+
+#[test]
 fn api_matches_the_virtuozzo_manual() {
     use crate::names::{GROUP, VERSION};
     let [manager, node] = crds();

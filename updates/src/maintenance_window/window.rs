@@ -7,24 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::{CronSchedule, TimeZoneName, WindowDuration};
 
 /// A recurring period in which updates may start.
-///
-/// # Examples
-/// ```
-/// use jiff::Timestamp;
-/// use updates::MaintenanceWindow;
-///
-/// let window = MaintenanceWindow {
-///     schedule: "0 1 * * *".parse()?,
-///     duration: "2h".parse()?,
-///     time_zone: Some("Europe/Berlin".parse()?),
-/// };
-///
-/// // In January, the window is open from 00:00 to 02:00 UTC.
-/// let end: Timestamp = "2026-01-15T02:00:00Z".parse()?;
-/// assert_eq!(window.open_at("2026-01-15T00:30:00Z".parse()?), Some(end));
-/// assert_eq!(window.open_at(end), None);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MaintenanceWindow {
@@ -57,6 +39,24 @@ impl MaintenanceWindow {
 
     /// Returns the closing time if the window is open at `now`, and `None` otherwise. The window
     /// duration is elapsed time, so clock changes do not affect the duration.
+    ///
+    /// # Examples
+    /// ```
+    /// use jiff::Timestamp;
+    /// use updates::MaintenanceWindow;
+    ///
+    /// let window = MaintenanceWindow {
+    ///     schedule: "0 1 * * *".parse()?,
+    ///     duration: "2h".parse()?,
+    ///     time_zone: Some("Europe/Berlin".parse()?),
+    /// };
+    ///
+    /// // In January, the window is open from 00:00 to 02:00 UTC.
+    /// let end: Timestamp = "2026-01-15T02:00:00Z".parse()?;
+    /// assert_eq!(window.open_at("2026-01-15T00:30:00Z".parse()?), Some(end));
+    /// assert_eq!(window.open_at(end), None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn open_at(&self, now: Timestamp) -> Option<Timestamp> {
         let from = self.schedule.last_before(now, &self.zone())?;
         from.checked_add(self.duration.get())

@@ -117,7 +117,7 @@ mod tests {
 
         // Only a referenced file changes.
         files.watch_also([k3s.clone()].into_iter());
-        std::fs::write(&k3s, "a program").unwrap();
+        std::fs::write(&k3s, "a binary").unwrap();
         files.wait_for_change().await;
         assert_eq!(files.next_change().unwrap(), Some(second));
     }
