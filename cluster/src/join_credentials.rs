@@ -74,7 +74,7 @@ struct JoinCredentialsWire {
 #[serde(deny_unknown_fields)]
 struct JoinVrrpWire {
     id: RouterId,
-    advert: AdvertInterval,
+    advert_interval: AdvertInterval,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     auth: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -97,7 +97,7 @@ impl JoinCredentials {
             agent_token: self.agent_token.as_ref().map(|t| t.expose().to_owned()),
             vrrp: self.vrrp.as_ref().map(|v| JoinVrrpWire {
                 id: v.router_id,
-                advert: v.advert,
+                advert_interval: v.advert_interval,
                 auth: match &v.version {
                     VrrpVersion::V2(pass) => Some(pass.expose().to_owned()),
                     VrrpVersion::V3 => None,
@@ -146,7 +146,7 @@ impl JoinCredentials {
                     None => VrrpVersion::V3,
                 },
                 router_id: v.id,
-                advert: v.advert,
+                advert_interval: v.advert_interval,
                 unicast: v.unicast,
             }),
         };

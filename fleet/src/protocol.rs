@@ -280,7 +280,7 @@ pub struct HostPlacement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VrrpWire {
     router_id: RouterId,
-    advert: AdvertInterval,
+    advert_interval: AdvertInterval,
     auth_pass: Option<WireSecret>,
     unicast: Vec<IpAddr>,
 }
@@ -294,7 +294,7 @@ impl VrrpWire {
         };
         Self {
             router_id: vrrp.router_id,
-            advert: vrrp.advert,
+            advert_interval: vrrp.advert_interval,
             auth_pass,
             unicast: vrrp.unicast.clone(),
         }
@@ -303,8 +303,8 @@ impl VrrpWire {
     /// Returns true if both VRRP configurations are compatible, which means that all settings
     /// except the unicast peers are equal.
     pub fn agrees_with(&self, other: &Self) -> bool {
-        (self.router_id, self.advert, &self.auth_pass)
-            == (other.router_id, other.advert, &other.auth_pass)
+        (self.router_id, self.advert_interval, &self.auth_pass)
+            == (other.router_id, other.advert_interval, &other.auth_pass)
     }
 
     /// Returns true if VRRP advertisements are sent to a list of peers instead of the multicast
@@ -330,7 +330,7 @@ impl VrrpWire {
         Ok(VrrpSettings {
             version,
             router_id: self.router_id,
-            advert: self.advert,
+            advert_interval: self.advert_interval,
             unicast: self.unicast.clone(),
         })
     }

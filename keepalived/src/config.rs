@@ -95,7 +95,7 @@ impl KeepalivedSettings {
             router_id: self.vrrp.router_id.get(),
             priority: VrrpPriority::for_node(self.node).get(),
             version: self.vrrp.version.number(),
-            advert: &self.vrrp.advert.to_string(),
+            advert_interval: &self.vrrp.advert_interval.to_string(),
             auth_pass: match &self.vrrp.version {
                 VrrpVersion::V2(password) => Some(password.expose()),
                 VrrpVersion::V3 => None,

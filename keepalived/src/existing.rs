@@ -103,7 +103,7 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
             .ok()?,
     )
     .ok()?;
-    let advert = AdvertInterval::try_from(parse_centiseconds(
+    let advert_interval = AdvertInterval::try_from(parse_centiseconds(
         word_after(&words, "advert_int").unwrap_or("1"),
     )?)
     .ok()?;
@@ -131,7 +131,7 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
     Some(VrrpSettings {
         version,
         router_id,
-        advert,
+        advert_interval,
         unicast,
     })
 }
@@ -209,7 +209,11 @@ mod tests {
             auth_pass mypassword\n }\n unicast_peer {\n 10.0.0.12\n 10.0.0.13\n }\n virtual_ipaddress {\n 10.0.0.10\n }\n}\n";
         let vrrp = parse_vrrp_settings(manual).unwrap();
         assert_eq!(
-            (vrrp.router_id.get(), vrrp.advert, vrrp.unicast.len()),
+            (
+                vrrp.router_id.get(),
+                vrrp.advert_interval,
+                vrrp.unicast.len()
+            ),
             (51, AdvertInterval::SECOND, 2)
         );
         assert!(matches!(&vrrp.version, VrrpVersion::V2(p) if p.expose() == "mypasswo"));
@@ -219,7 +223,10 @@ mod tests {
         ))
         .unwrap();
         assert_eq!(
-            (version_3.version.number(), version_3.advert.centiseconds()),
+            (
+                version_3.version.number(),
+                version_3.advert_interval.centiseconds()
+            ),
             (3, 25)
         );
         // The configuration that smartup renders must parse back to the same settings.

@@ -95,7 +95,7 @@ fn claims_vip(router: &ObservedRouter, vip: IpAddr) -> bool {
 fn listen_duration(vrrp: Option<&VrrpSettings>) -> Duration {
     let minimum = Duration::from_millis(1200);
     vrrp.map_or(minimum, |v| {
-        minimum.max(v.advert.as_duration().mul_f32(1.2))
+        minimum.max(v.advert_interval.as_duration().mul_f32(1.2))
     })
 }
 

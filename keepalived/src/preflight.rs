@@ -135,7 +135,7 @@ async fn observe_wire(
     // A VIP that an interrupted run of smartup left on this host is not a conflict.
     let has_unmanaged_vip =
         host.facts.has_address(vip) && !host.journal.has_written(Path::new(paths::CONFIG));
-    let timeout = MIN_LISTEN_DURATION.max(settings.vrrp.advert.as_duration().mul_f32(1.2));
+    let timeout = MIN_LISTEN_DURATION.max(settings.vrrp.advert_interval.as_duration().mul_f32(1.2));
     let count = AtomicUsize::new(0);
     let is_done = move |h: &ObservedRouter| {
         joining

@@ -256,7 +256,7 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
              the existing servers: {}",
             vrrp.version.number(),
             vrrp.router_id,
-            vrrp.advert,
+            vrrp.advert_interval,
             join_routers(&differing)
         );
         if wrong_password {
@@ -288,7 +288,7 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
         format!(
             "the VRRP settings match the existing servers (version {}, interval {}s)",
             vrrp.version.number(),
-            vrrp.advert
+            vrrp.advert_interval
         ),
     )
 }
@@ -297,7 +297,7 @@ fn settings_match(settings: &KeepalivedSettings, advertisement: &VrrpAdvertiseme
     let vrrp = &settings.vrrp;
     advertisement.version == vrrp.version.number()
         && advertisement.router_id == vrrp.router_id.get()
-        && advertisement.interval == vrrp.advert.centiseconds()
+        && advertisement.interval == vrrp.advert_interval.centiseconds()
         && password_matches(settings, advertisement)
 }
 

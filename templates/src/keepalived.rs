@@ -33,7 +33,7 @@ pub struct KeepalivedConfig<'a> {
     /// The VRRP version, 2 or 3.
     pub version: u8,
     /// The interval between VRRP advertisements, in seconds.
-    pub advert: &'a str,
+    pub advert_interval: &'a str,
     /// The VRRPv2 password. `None` disables authentication.
     pub auth_pass: Option<&'a str>,
     /// The IP address of this node, which is the source address of VRRP advertisements.
@@ -159,7 +159,7 @@ mod tests {
         router_id: 10,
         priority: 12,
         version: 3,
-        advert: "0.1",
+        advert_interval: "0.1",
         auth_pass: None,
         node: "10.0.0.11",
         unicast_peers: &[],
@@ -178,7 +178,7 @@ mod tests {
             track_file: "vrrp_track_file",
             realtime_limit: "vrrp_rlimit_rtime",
             version: 2,
-            advert: "1",
+            advert_interval: "1",
             auth_pass: Some("mypasswd"),
             ..V3
         };

@@ -186,7 +186,7 @@ pub struct VrrpSettings {
     /// The VRRP virtual router ID, from 1 to 255.
     pub router_id: RouterId,
     /// The interval between VRRP advertisements.
-    pub advert: AdvertInterval,
+    pub advert_interval: AdvertInterval,
     /// The addresses of the servers as VRRP unicast peers, for networks without multicast. An empty
     /// list selects multicast.
     pub unicast: Vec<IpAddr>,
@@ -204,7 +204,7 @@ impl VrrpSettings {
         auth: Option<AuthPass>,
         unicast: Vec<IpAddr>,
     ) -> Result<Self, InvalidInput> {
-        let (version, advert) = match auth {
+        let (version, advert_interval) = match auth {
             Some(_) if vip.is_ipv6() => {
                 return Err(InvalidInput::invalid_secret(
                     "VRRP password",
@@ -224,7 +224,7 @@ impl VrrpSettings {
         Ok(Self {
             version,
             router_id: RouterId::for_vip(vip),
-            advert,
+            advert_interval,
             unicast,
         })
     }
@@ -237,14 +237,17 @@ impl VrrpSettings {
             (VrrpVersion::V3, VrrpVersion::V3) => true,
             _ => false,
         };
-        same_version && self.router_id == other.router_id && self.advert == other.advert
+        same_version
+            && self.router_id == other.router_id
+            && self.advert_interval == other.advert_interval
     }
 
     /// Returns how long a backup router waits for an advertisement before it takes over the VIP:
     /// three intervals plus the skew time (RFC 5798, section 6.1).
     pub fn master_down(&self, priority: VrrpPriority) -> Duration {
-        let skew = self.advert.as_duration() * u32::from(256 - u16::from(priority.get())) / 256;
-        self.advert.as_duration() * 3 + skew
+        let skew =
+            self.advert_interval.as_duration() * u32::from(256 - u16::from(priority.get())) / 256;
+        self.advert_interval.as_duration() * 3 + skew
     }
 }
 
@@ -287,7 +290,10 @@ mod tests {
             vec![],
         )
         .unwrap();
-        assert_eq!((v.version.number(), v.advert), (2, AdvertInterval::SECOND));
+        assert_eq!(
+            (v.version.number(), v.advert_interval),
+            (2, AdvertInterval::SECOND)
+        );
         assert!(
             VrrpSettings::for_vip(
                 "fd00::10".parse().unwrap(),

@@ -868,7 +868,7 @@ mod tests {
         hosts[2].examination.cluster =
             Some((ApiAddress::Vip("10.0.0.99".parse().unwrap()), TcpPort::API));
         let slow = VrrpSettings {
-            advert: cluster::AdvertInterval::SECOND,
+            advert_interval: cluster::AdvertInterval::SECOND,
             ..VrrpSettings::for_vip(vip().addr(), None, Vec::new()).unwrap()
         };
         hosts[3].examination.member.as_mut().unwrap().vrrp = Some(VrrpWire::from_settings(&slow));

@@ -575,14 +575,14 @@ fn hosts_use_the_configured_binaries() -> Result<()> {
                 ("SMARTUP_LAB_STATE", state.path()),
                 ("SMARTUP_LAB_K3S", given.path()),
             ])
-            .env("SMARTUP_LAB_BIN", given.path().join("beside"))
+            .env("SMARTUP_LAB_BIN", given.path().join("sibling"))
             .output()?;
         Ok::<_, anyhow::Error>((
             String::from_utf8(output.stdout)?,
             String::from_utf8(output.stderr)?,
         ))
     };
-    write_binary("beside", "we are smartup")?;
+    write_binary("sibling", "we are smartup")?;
     assert!(run_in_lab("true")?.1.contains("there is no k3s in"));
     // A k3s binary that includes Kubernetes does not need the Kubernetes binaries of the lab.
     write_binary("k3s", "we are k3s")?;
@@ -594,7 +594,7 @@ fn hosts_use_the_configured_binaries() -> Result<()> {
     let list_binaries =
         "for p in /usr/libexec/lab-kubernetes/kube*; do $p --help > /dev/null && basename $p; done";
     let (stdout, errors) = run_in_lab(&format!(
-        "k3s; beside; smartup; {list_binaries}; /usr/libexec/lab-kubernetes/runc --version | head -n1"
+        "k3s; sibling; smartup; {list_binaries}; /usr/libexec/lab-kubernetes/runc --version | head -n1"
     ))?;
     let expected = "we are k3s\nwe are smartup\nwe are smartup\n\
         kube-apiserver\nkube-controller-manager\nkube-proxy\nkube-scheduler\nkubectl\nkubelet\nrunc version 1.4.3\n";

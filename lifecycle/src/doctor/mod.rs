@@ -633,7 +633,7 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
 
 /// Returns the interval between the VRRP advertisements of a server.
 fn advertisement_interval(settings: &KeepalivedSettings) -> Duration {
-    settings.vrrp.advert.as_duration()
+    settings.vrrp.advert_interval.as_duration()
 }
 
 #[cfg(test)]

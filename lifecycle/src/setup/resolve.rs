@@ -153,7 +153,7 @@ impl SetupInputs<'_> {
             && learns_vrrp
             && let Some(learned) = keepalived::learn_vrrp(&interface, vip.addr()).await
         {
-            (vrrp.router_id, vrrp.advert) = learned;
+            (vrrp.router_id, vrrp.advert_interval) = learned;
         }
         Ok(HostNetwork {
             port,
@@ -322,7 +322,9 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
         return Ok(());
     }
     let (old_version, new_version) = (old.version.number(), new.version.number());
-    if (old_version, old.router_id, old.advert) == (new_version, new.router_id, new.advert) {
+    if (old_version, old.router_id, old.advert_interval)
+        == (new_version, new.router_id, new.advert_interval)
+    {
         return difference_error(
             "cannot change the VRRP password: servers with different passwords would cause a \
              split brain"
@@ -332,7 +334,7 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
     difference_error(format!(
         "cannot change VRRP from version {old_version} (router ID {}, interval {}s) to version {new_version} (router \
          ID {}, interval {}s): servers with different settings would cause a split brain",
-        old.router_id, old.advert, new.router_id, new.advert
+        old.router_id, old.advert_interval, new.router_id, new.advert_interval
     ))
 }
 
