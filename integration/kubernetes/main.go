@@ -1,5 +1,5 @@
-// Command lab-kubernetes is all of Kubernetes' programs in one; the name that it is called by says which of them it is.
-// The lab's own k3s starts them.
+// Command lab-kubernetes is a multi-call binary of the Kubernetes components, which the k3s stand-in starts.
+// The name of the executable selects the component.
 package main
 
 import (
@@ -22,10 +22,10 @@ import (
 	kubelet "k8s.io/kubernetes/cmd/kubelet/app"
 )
 
-// releaseVariable names the environment variable with the release that the programs report, such as "v1.37.2+k3s1".
+// releaseVariable is the environment variable with the version that the components report, such as "v1.37.2+k3s1".
 const releaseVariable = "LAB_KUBERNETES_RELEASE"
 
-// What Kubernetes' own build sets with the linker's flags, here at run time: one program can then be any release in name.
+// The official build sets these variables with linker flags. setVersion sets them at run time, so one binary can report any version.
 //
 //go:linkname gitVersion k8s.io/component-base/version.gitVersion
 var gitVersion string
@@ -37,32 +37,32 @@ var gitMajor string
 var gitMinor string
 
 func main() {
-	program := filepath.Base(os.Args[0])
-	if err := report(cmp.Or(os.Getenv(releaseVariable), "v"+version.DefaultKubeBinaryVersion+".0")); err != nil {
-		fmt.Fprintf(os.Stderr, "%s: %s: %v\n", program, releaseVariable, err)
+	component := filepath.Base(os.Args[0])
+	if err := setVersion(cmp.Or(os.Getenv(releaseVariable), "v"+version.DefaultKubeBinaryVersion+".0")); err != nil {
+		fmt.Fprintf(os.Stderr, "%s: %s: %v\n", component, releaseVariable, err)
 		os.Exit(2)
 	}
-	command := commandNamed(program)
+	command := newCommand(component)
 	if command == nil {
-		fmt.Fprintf(os.Stderr, "%s is none of Kubernetes' programs\n", program)
+		fmt.Fprintf(os.Stderr, "%s is not a Kubernetes component\n", component)
 		os.Exit(2)
 	}
 	os.Exit(cli.Run(command))
 }
 
-// report sets the release that the program says it is.
-func report(release string) error {
+// setVersion sets the version that the component reports.
+func setVersion(release string) error {
 	parts := strings.SplitN(strings.TrimPrefix(release, "v"), ".", 3)
 	if len(parts) != 3 {
-		return fmt.Errorf("%q is no release such as v1.37.2+k3s1", release)
+		return fmt.Errorf("%q is not a version such as v1.37.2+k3s1", release)
 	}
 	gitVersion, gitMajor, gitMinor = release, parts[0], parts[1]
 	return version.SetDynamicVersion(release)
 }
 
-// commandNamed is the program of that name, or nil.
-func commandNamed(program string) *cobra.Command {
-	switch program {
+// newCommand returns the command of a component, or nil if the component is unknown.
+func newCommand(component string) *cobra.Command {
+	switch component {
 	case "kube-apiserver":
 		return apiserver.NewAPIServerCommand()
 	case "kube-controller-manager":

@@ -23,7 +23,7 @@ repository=/usr/share/lab-packages
 hooks=$(mktemp -d)
 trap 'rm -rf "$hooks"' EXIT
 
-# The hooks run while the new root still has the machine's sources of packages; its own apt works out what is missing.
+# The hooks run while the new root still uses this machine's package sources, so apt in the new root can resolve the dependencies.
 cat > "$hooks/repository" <<HOOK
 #!/bin/sh -e
 mkdir -p "\$1$repository"
@@ -37,7 +37,7 @@ cd "\$1$repository"
 apt-ftparchive packages . > Packages
 HOOK
 
-# Nothing wakes up by itself: an idle host changes no file.
+# Timers are masked, so that an idle host changes no file.
 cat > "$hooks/quiet" <<'HOOK'
 #!/bin/sh -e
 systemctl -q --root="$1" mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer \

@@ -1,23 +1,23 @@
 #!/bin/bash
 # images.sh OUT
 #
-# The images that the lab's pods run, in one archive, as somebody would bring it to hosts without a registry: a busybox, which also
-# serves as the pods' pause container. It comes out of Debian's package without installing that here.
+# Builds the image archive for the lab's pods, because the lab hosts are air-gapped. The only image contains busybox, and also serves as
+# the pause image. The script extracts busybox from Debian's package without installing the package.
 set -euo pipefail
 out=$1
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-# apt with lists of its own: nobody else's apt is in the way, and the machine's stay as they are.
+# Private package lists avoid lock conflicts with other apt processes, and leave this machine's lists unchanged.
 mkdir -p lists/partial
 apt=(apt-get -qq -o "Dir::State::Lists=$work/lists" -o APT::Sandbox::User=root)
 "${apt[@]}" update
 "${apt[@]}" download busybox-static
 dpkg-deb -x busybox-static_*.deb root
 
-# One layer, as `docker save` would write it. Without a command it does nothing until it is told to end: a container's first process
-# ignores signals that it has no handler for, and each reboot would wait 90 s for it.
+# The image has one layer in the format of `docker save`. The default command sleeps, and handles SIGTERM. A container's first process
+# ignores signals without a handler, which would delay each reboot by 90 s.
 mkdir -p layer/{bin,sbin,usr/bin,usr/sbin,etc,root,var,home,proc,sys,dev} layer/tmp
 chmod 1777 layer/tmp
 busybox=$(find root -path '*bin/busybox' -type f)
@@ -28,8 +28,8 @@ done < <("$busybox" --list-full)
 printf 'root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n' > layer/etc/passwd
 printf 'root:x:0:\nnobody:x:65534:\n' > layer/etc/group
 
-same=(--sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 --format=ustar)
-tar -c "${same[@]}" -C layer -f layer.tar .
+reproducible=(--sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 --format=ustar)
+tar -c "${reproducible[@]}" -C layer -f layer.tar .
 layer=$(sha256sum < layer.tar | cut -d' ' -f1)
 mkdir -p "image/$layer"
 mv layer.tar "image/$layer/"
@@ -41,5 +41,5 @@ mv config.json "image/$config.json"
 printf '[{"Config":"%s.json","RepoTags":["rancher/mirrored-pause:3.10.2","docker.io/library/busybox:test"],"Layers":["%s/layer.tar"]}]' \
   "$config" "$layer" > image/manifest.json
 mkdir -p "$out/usr/share/lab"
-tar -c "${same[@]}" -C image -f "$out/usr/share/lab/images.tar" "$config.json" "$layer" manifest.json
+tar -c "${reproducible[@]}" -C image -f "$out/usr/share/lab/images.tar" "$config.json" "$layer" manifest.json
 find "$out" -type d -exec chmod 755 {} +

@@ -1,7 +1,7 @@
 #!/bin/bash
 # kine.sh OUT
 #
-# Builds kine, with which a k3s keeps the data of a server without an etcd cluster in sqlite, of the version in go.mod.
+# Builds the version of kine in go.mod. A k3s server without embedded etcd uses kine to store its data in SQLite.
 set -euo pipefail
 out=$1/usr/libexec/lab-kubernetes
 mkdir -p "$out"
