@@ -71,9 +71,6 @@ fn simulate_run(script: &[u8]) {
     };
     let run = Orchestrator::new((0..HOSTS).map(host).collect(), 2, mode & 1 == 1);
     let mut run = run.with_token(Some(WireSecret("s3cret".into())));
-    if mode & 2 == 2 {
-        run = run.rolling(1);
-    }
     let check = |orders: Vec<HostOrder>| {
         for HostOrder { host, message } in orders {
             match message {

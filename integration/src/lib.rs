@@ -36,7 +36,7 @@ pub mod writes;
 use anyhow::Context as _;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
-pub use layout::{NETWORK, NETWORK6, PREFIX, PREFIX6};
+pub use layout::NETWORK;
 pub use recipe::{Variant, debian_packages};
 pub use util::run::{Violation, until};
 pub use util::seeded_rng::SeededRng;

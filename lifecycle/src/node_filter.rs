@@ -246,7 +246,6 @@ mod tests {
             name: name.parse().unwrap(),
             kind: None,
             mac: None,
-            up: true,
             addrs: addresses.iter().map(|a| a.parse().unwrap()).collect(),
         }
     }

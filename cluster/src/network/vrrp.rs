@@ -241,14 +241,6 @@ impl VrrpSettings {
             && self.router_id == other.router_id
             && self.advert_interval == other.advert_interval
     }
-
-    /// Returns how long a backup router waits for an advertisement before it takes over the VIP:
-    /// three intervals plus the skew time (RFC 5798, section 6.1).
-    pub fn master_down(&self, priority: VrrpPriority) -> Duration {
-        let skew =
-            self.advert_interval.as_duration() * u32::from(256 - u16::from(priority.get())) / 256;
-        self.advert_interval.as_duration() * 3 + skew
-    }
 }
 
 #[cfg(test)]
@@ -301,11 +293,6 @@ mod tests {
                 vec![]
             )
             .is_err()
-        );
-        let v = VrrpSettings::for_vip("10.0.0.10".parse().unwrap(), None, vec![]).unwrap();
-        assert_eq!(
-            v.master_down(VrrpPriority(254)),
-            Duration::from_micros(300_781) + Duration::from_nanos(250)
         );
     }
 

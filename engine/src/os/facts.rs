@@ -31,8 +31,6 @@ pub struct NetworkLink {
     pub kind: Option<String>,
     /// The MAC address, or `None` if the interface has no Ethernet address.
     pub mac: Option<[u8; 6]>,
-    /// True if the network interface is administratively up (the `UP` flag).
-    pub up: bool,
     /// The interface's IP addresses of global scope with their prefix lengths, in the order that
     /// the kernel reports.
     pub addrs: Vec<Subnet>,
@@ -149,8 +147,6 @@ async fn run_ip(args: &[&str]) -> Result<String> {
 #[derive(Deserialize)]
 struct RawLink {
     ifname: String,
-    #[serde(default)]
-    flags: Vec<String>,
     address: Option<String>,
     linkinfo: Option<RawInfo>,
     #[serde(default)]
@@ -186,7 +182,6 @@ pub(crate) fn parse_links(json: &str) -> Result<Vec<NetworkLink>> {
                 name: l.ifname.parse().ok()?,
                 kind: l.linkinfo.and_then(|i| i.info_kind),
                 mac: l.address.as_deref().and_then(parse_mac),
-                up: l.flags.iter().any(|f| f == "UP"),
                 addrs: addrs
                     .filter_map(|a| Subnet::new(a.local?, a.prefixlen).ok())
                     .collect(),
@@ -236,7 +231,6 @@ pub(crate) mod tests {
             name: name.parse().unwrap(),
             kind: None,
             mac: Some([2, 0, 0, 0, 0, 1]),
-            up: true,
             addrs: vec![address.parse().unwrap()],
         });
         let routes = parse_routes(routes, Family::V4).unwrap();

@@ -30,7 +30,7 @@ pub use report::{
     FoundSnapshot, ListedSnapshot, MatchingToken, RestoreResult, RestoreState, TokenStorage,
 };
 pub use schedule::{load_schedule, schedule_plan};
-pub use sealed_archive::{OpenedSnapshot, open_snapshot};
+pub use sealed_archive::OpenedSnapshot;
 pub use token_store::{SnapshotTokensStep, StoredToken};
 
 use crate::disruption::acquire_cluster_lease;

@@ -151,7 +151,6 @@ mod tests {
         NextStep::Wait(WaitReason {
             reason,
             until: until.map(at),
-            queue_position: None,
         })
     }
 

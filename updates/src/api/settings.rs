@@ -165,12 +165,6 @@ impl Default for CrashBans {
     }
 }
 
-impl CrashBans {
-    /// Settings that ban an update permanently after the first crash, as in Virtuozzo's manual
-    /// (section 7.4).
-    pub const REFERENCE: Self = Self { nodes: 1, days: 0 };
-}
-
 choice! {
     /// Component that installs the OS updates of a host.
     Installer, "installer",
@@ -495,4 +489,11 @@ impl NodeMetadata {
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.annotations.is_empty()
     }
+}
+
+#[cfg(test)]
+impl CrashBans {
+    /// Settings that ban an update permanently after the first crash, as in Virtuozzo's manual
+    /// (section 7.4).
+    pub const REFERENCE: Self = Self { nodes: 1, days: 0 };
 }

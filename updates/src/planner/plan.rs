@@ -42,15 +42,13 @@ pub enum NextStep {
     UpToDate,
 }
 
-/// Reason why the update of a node waits, with the end of the wait and the position in the queue.
+/// Reason why the update of a node waits, with the end of the wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitReason {
     /// Machine-readable reason why the update of the node waits.
     pub reason: Reason,
     /// Time when the node's wait ends, or `None` if the time is unknown.
     pub until: Option<Timestamp>,
-    /// Position in the update queue, starting at 1. `None` if the node is not queued.
-    pub queue_position: Option<usize>,
 }
 
 impl WaitReason {
@@ -58,15 +56,11 @@ impl WaitReason {
         Self {
             reason,
             until: None,
-            queue_position: None,
         }
     }
 
     pub(super) fn until(reason: Reason, until: Option<Timestamp>) -> Self {
-        Self {
-            until,
-            ..Self::for_reason(reason)
-        }
+        Self { reason, until }
     }
 }
 

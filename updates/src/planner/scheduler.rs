@@ -505,7 +505,6 @@ impl<'i> StartBudget<'i> {
                 .take(candidate.node, candidate.task.is_none(), ctx);
             started.insert(index);
         }
-        let mut queue_position = 0;
         let mut next = Vec::with_capacity(candidates.len());
         for (index, candidate) in candidates.iter().enumerate() {
             let start = started.contains(&index).then(|| slots.acquire()).flatten();
@@ -530,16 +529,12 @@ impl<'i> StartBudget<'i> {
             } else if let Some(step) = &candidate.download_step {
                 step.clone()
             } else {
-                queue_position += 1;
                 let reason = match () {
                     () if self.blocked_by_unready => Reason::TooManyUnavailable,
                     () if passed_over == Some(index) => Reason::HoldsVirtualIP,
                     () => self.group_hold(candidate, ctx).unwrap_or(Reason::Queued),
                 };
-                NextStep::Wait(WaitReason {
-                    queue_position: Some(queue_position),
-                    ..WaitReason::for_reason(reason)
-                })
+                NextStep::Wait(WaitReason::for_reason(reason))
             };
             next.push((candidate.at, next_step));
         }

@@ -75,7 +75,6 @@ mod tests {
             NextStep::Wait(WaitReason {
                 reason,
                 until: None,
-                queue_position: None,
             })
         };
         let explain = |mut status: NodeStatus,

@@ -1641,15 +1641,6 @@ impl Fleet {
                 );
             }
         }
-        let mut positions: Vec<_> = waits
-            .iter()
-            .filter_map(|(_, _, w)| w.queue_position)
-            .collect();
-        positions.sort_unstable();
-        assert!(
-            positions.iter().copied().eq(1..=positions.len()),
-            "{positions:?}"
-        );
     }
 
     pub fn is_done(&self) -> bool {
