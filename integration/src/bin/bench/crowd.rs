@@ -2,6 +2,7 @@
 //! replaces k3s, because two CPU cores cannot run 97 kubelets. The agent nodes have everything that
 //! smartup checks: units, files, firewall rules and a Ready Node.
 
+use std::ffi::OsStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -24,7 +25,7 @@ const LONG_GRACE_PERIOD: &str =
 /// The number of agent nodes that receive the smartup binary and are set up in parallel. A higher
 /// number starves the servers, which share the same two CPU cores.
 const JOIN_PARALLELISM: &str = "8";
-const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
 /// A script that logs in to each host in `known_hosts` with the key `$0`. The script uses the same
 /// parallelism as `apply`, and the cheapest key exchange.
 const LOGINS: &str = "cut -d ' ' -f 1 .ssh/known_hosts | xargs -P 32 -I HOST ssh -i \"$0\" \
@@ -49,7 +50,7 @@ pub struct Crowd {
 /// Creates the cluster, and measures an `apply` without changes.
 ///
 /// # Errors
-/// Fails if `plan` reports a change, or if a measured `apply` changes a host.
+/// Fails if `plan` keeps reporting a change, or if a measured `apply` changes a host.
 pub fn measure(binary: &Binary) -> Result<Crowd> {
     let lab = boot(HOSTS)?;
     eprintln!("{HOSTS} hosts are up");
@@ -66,19 +67,21 @@ pub fn measure(binary: &Binary) -> Result<Crowd> {
     install_fake_agents(hosts.first()?, hosts.agents)?;
     let file = control.cluster_file(&hosts, LONG_GRACE_PERIOD)?;
     let join = binary.command(&["apply", "--yes", "--parallel", JOIN_PARALLELISM], &file);
-    // Measure all attempts, because the last attempt may have little data left to send.
-    let joining = control.peak_memory(|| {
-        until("the agents have joined", JOIN_TIMEOUT, || {
+    let run_until_success = |condition: &str, command: &[&OsStr]| {
+        until(condition, SETUP_TIMEOUT, || {
             control
-                .run(&join)
+                .run(command)
                 .inspect_err(|error| eprintln!("retrying after error: {:.600}", error.to_string()))
                 .map(Some)
         })
-    })?;
+    };
+    // Measure all attempts, because the last attempt may have little data left to send.
+    let joining = control.peak_memory(|| run_until_success("the agents have joined", &join))?;
     wait_for_servers(hosts.servers)?;
-    control
-        .run(binary.command(&["plan", "--exit-code"], &file))
-        .context("the cluster differs from its config")?;
+    // The machine stays overloaded for a while after the joins, and `plan` reports a node as not
+    // ready if the API does not respond in time.
+    let plan = binary.command(&["plan", "--exit-code"], &file);
+    run_until_success("`plan` reports no changes", &plan)?;
     let states = lab.hosts().iter().map(|host| host.sh(HOST_STATE));
     let states = states.collect::<Result<Vec<_>>>()?;
     let unchanged = control.peak_memory(|| control.apply(binary, &file))?;
