@@ -203,7 +203,7 @@ impl PlanCommand {
         )
         .await?;
         let results = orchestrator.results();
-        let code = if self.common.output.output == Some(PlanFormat::Markdown) {
+        let code = if self.common.output.format.output == PlanFormat::Markdown {
             let text = plan_as_markdown(&results, &*hosts, &self.common.config.path());
             anstream::println!("{text}");
             ExitCode::from(exit_code(&results))

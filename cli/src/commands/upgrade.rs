@@ -178,8 +178,8 @@ impl UpgradeCommand {
             self.dry_run,
             file,
         )?;
-        let is_text = self.output.events.is_none()
-            && matches!(self.output.output, None | Some(OutputFormat::Table));
+        let is_text =
+            self.output.events.is_none() && self.output.format.output == OutputFormat::Table;
         if self.dry_run && is_text {
             anstream::println!("{}", report.order);
         }

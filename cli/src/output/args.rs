@@ -8,30 +8,28 @@ use serde::Serialize;
 /// The help heading of `--output` and `--events`.
 pub const OUTPUT_OPTIONS: &str = "Output options";
 
-/// The `--output` flag of a command that has no `--events` flag.
+/// The `--output` flag. `F` lists the formats that the command supports, and must include `table`.
 #[derive(Debug, Args)]
-pub struct FormatArgs {
+pub struct FormatArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     /// Output format
     #[arg(short, long, value_enum, value_name = "FORMAT", default_value = "table", help_heading = OUTPUT_OPTIONS)]
-    pub output: OutputFormat,
+    pub output: F,
 }
 
 /// The flags that select the format of the result and the progress. `F` lists the result formats
 /// that the command supports.
 #[derive(Debug, Args)]
 pub struct OutputArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
-    /// Output format [default: table]
+    #[command(flatten)]
+    pub format: FormatArgs<F>,
+    /// Stream progress events to stdout, one JSON object per line, instead of printing a report
     #[arg(
-        short,
         long,
         value_enum,
         value_name = "FORMAT",
-        conflicts_with = "events",
+        conflicts_with = "output",
         help_heading = OUTPUT_OPTIONS
     )]
-    pub output: Option<F>,
-    /// Stream progress events to stdout, one JSON object per line, instead of printing a report
-    #[arg(long, value_enum, value_name = "FORMAT", help_heading = OUTPUT_OPTIONS)]
     pub events: Option<EventFormat>,
 }
 
@@ -82,11 +80,7 @@ impl OutputArgs {
             );
             return outcome.map(|_| ());
         }
-        super::print_data(
-            &outcome?,
-            self.output.unwrap_or(OutputFormat::Table),
-            to_text,
-        )
+        super::print_data(&outcome?, self.format.output, to_text)
     }
 
     /// Prints the report of a run on this host. Prints nothing with `--events`, because the events
@@ -102,7 +96,7 @@ impl OutputArgs {
         if self.events.is_some() {
             return Ok(());
         }
-        super::print_data(report, self.output.unwrap_or(OutputFormat::Table), to_text)
+        super::print_data(report, self.format.output, to_text)
     }
 }
 
@@ -125,12 +119,13 @@ pub enum PlanFormat {
 
 impl From<OutputArgs> for OutputArgs<PlanFormat> {
     fn from(args: OutputArgs) -> Self {
+        let output = match args.format.output {
+            OutputFormat::Table => PlanFormat::Table,
+            OutputFormat::Json => PlanFormat::Json,
+            OutputFormat::Yaml => PlanFormat::Yaml,
+        };
         Self {
-            output: args.output.map(|format| match format {
-                OutputFormat::Table => PlanFormat::Table,
-                OutputFormat::Json => PlanFormat::Json,
-                OutputFormat::Yaml => PlanFormat::Yaml,
-            }),
+            format: FormatArgs { output },
             events: args.events,
         }
     }
@@ -140,13 +135,13 @@ impl OutputArgs<PlanFormat> {
     /// Converts the output flags of `smartup plan` to the general output flags, which have no
     /// Markdown format. `-o markdown` becomes the default format.
     pub fn without_markdown(&self) -> OutputArgs {
+        let output = match self.format.output {
+            PlanFormat::Table | PlanFormat::Markdown => OutputFormat::Table,
+            PlanFormat::Json => OutputFormat::Json,
+            PlanFormat::Yaml => OutputFormat::Yaml,
+        };
         OutputArgs {
-            output: self.output.and_then(|format| match format {
-                PlanFormat::Table => Some(OutputFormat::Table),
-                PlanFormat::Json => Some(OutputFormat::Json),
-                PlanFormat::Yaml => Some(OutputFormat::Yaml),
-                PlanFormat::Markdown => None,
-            }),
+            format: FormatArgs { output },
             events: self.events,
         }
     }

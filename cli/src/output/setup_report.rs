@@ -51,12 +51,12 @@ pub fn print_report(
     plan: bool,
     file: &Path,
 ) -> Result<ExitCode> {
-    match output.output {
-        Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) => {
+    match output.format.output {
+        format @ (OutputFormat::Json | OutputFormat::Yaml) => {
             print_data(&as_data(results, hosts), format, |_| String::new())?;
         }
-        _ if output.events.is_some() => {}
-        _ => anstream::println!("{}", format_report(results, hosts, plan, file)),
+        OutputFormat::Table if output.events.is_some() => {}
+        OutputFormat::Table => anstream::println!("{}", format_report(results, hosts, plan, file)),
     }
     Ok(ExitCode::from(exit_code(results)))
 }
