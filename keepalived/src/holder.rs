@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{InterfaceName, VrrpSettings};
+use cluster::{AdvertInterval, InterfaceName, VrrpSettings};
 use engine::{Context as _, Error, Result, run_command};
 use serde::Deserialize;
 
@@ -93,10 +93,8 @@ fn claims_vip(router: &ObservedRouter, vip: IpAddr) -> bool {
 }
 
 fn listen_duration(vrrp: Option<&VrrpSettings>) -> Duration {
-    let minimum = Duration::from_millis(1200);
-    vrrp.map_or(minimum, |v| {
-        minimum.max(v.advert_interval.as_duration().mul_f32(1.2))
-    })
+    vrrp.map_or(AdvertInterval::SECOND, |v| v.advert_interval)
+        .listen_duration()
 }
 
 /// Looks up the IP address for a MAC address in the kernel's neighbor table. The table normally has

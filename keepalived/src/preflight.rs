@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use cluster::{PreflightCheck, VrrpSettings};
 use engine::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result, read_optional};
@@ -13,10 +12,6 @@ use crate::version::{self, KeepalivedRelease};
 use crate::wire::{ObservedRouter, ProbePace};
 use crate::wire_checks::{MIGRATION_HINT, WireObservation, check_wire, for_existing_server};
 use crate::{KeepalivedSettings, paths, wire};
-
-/// The minimum time to listen for VRRP advertisements. By default, a router advertises once per
-/// second, so this time covers all such routers. A longer configured interval extends the time.
-const MIN_LISTEN_DURATION: Duration = Duration::from_millis(1200);
 
 /// The number of VRRP advertisements for the VIP after which a joining server stops listening. This
 /// number is enough to learn the VRRP settings of the cluster, and to detect a split brain.
@@ -135,7 +130,7 @@ async fn observe_wire(
     // A VIP that an interrupted run of smartup left on this host is not a conflict.
     let has_unmanaged_vip =
         host.facts.has_address(vip) && !host.journal.has_written(Path::new(paths::CONFIG));
-    let timeout = MIN_LISTEN_DURATION.max(settings.vrrp.advert_interval.as_duration().mul_f32(1.2));
+    let timeout = settings.vrrp.advert_interval.listen_duration();
     let count = AtomicUsize::new(0);
     let is_done = move |h: &ObservedRouter| {
         joining

@@ -119,6 +119,15 @@ impl AdvertInterval {
     pub fn as_duration(self) -> Duration {
         Duration::from_millis(u64::from(self.0) * 10)
     }
+
+    /// Returns the time to listen for VRRP advertisements in order to detect every active router.
+    ///
+    /// The time is 1.2 advertisement intervals, which leaves a margin for a late advertisement. The
+    /// minimum is 1.2 s, because other routers can use the VRRP default interval of 1 s. If the
+    /// interval is unknown, call this method on [`Self::SECOND`].
+    pub fn listen_duration(self) -> Duration {
+        self.as_duration().max(Self::SECOND.as_duration()) * 6 / 5
+    }
 }
 
 impl TryFrom<u16> for AdvertInterval {
@@ -271,6 +280,14 @@ mod tests {
             (4095, "40.95"),
         ] {
             assert_eq!(AdvertInterval::try_from(n).unwrap().to_string(), s);
+        }
+    }
+
+    #[test]
+    fn the_listen_duration_exceeds_the_interval_and_the_default_interval() {
+        for (centiseconds, millis) in [(10, 1200), (100, 1200), (125, 1500), (4095, 49_140)] {
+            let interval = AdvertInterval::try_from(centiseconds).unwrap();
+            assert_eq!(interval.listen_duration(), Duration::from_millis(millis));
         }
     }
 

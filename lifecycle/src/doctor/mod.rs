@@ -23,7 +23,6 @@ use std::time::Duration;
 use cluster::{ContainerRuntime, NodeService, Role};
 use engine::{Error, Result, StepState, written_files};
 use firewall::NodeFilter;
-use keepalived::KeepalivedSettings;
 
 use crate::membership::Membership;
 use crate::setup::kernel_settings::KernelSettings;
@@ -605,7 +604,7 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
             let observed = vrrp::observe_network(
                 &member.interface,
                 vip,
-                settings.as_ref().map(advertisement_interval),
+                settings.as_ref().map(|s| s.vrrp.advert_interval),
             )
             .await?;
             // Read the addresses again, because the VIP can have moved in the meantime.
@@ -622,18 +621,13 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
             let observed = vrrp::observe_network(
                 &settings.interface,
                 settings.vip.addr(),
-                Some(advertisement_interval(settings)),
+                Some(settings.vrrp.advert_interval),
             )
             .await?;
             Ok(observed.check_free(settings))
         }
         (None, None) => Ok(Vec::new()),
     }
-}
-
-/// Returns the interval between the VRRP advertisements of a server.
-fn advertisement_interval(settings: &KeepalivedSettings) -> Duration {
-    settings.vrrp.advert_interval.as_duration()
 }
 
 #[cfg(test)]

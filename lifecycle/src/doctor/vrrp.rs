@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
-use cluster::InterfaceName;
+use cluster::{AdvertInterval, InterfaceName};
 use engine::{HostFacts, Result};
 use keepalived::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
 use keepalived::{KeepalivedSettings, WireObservation};
@@ -14,10 +13,6 @@ use crate::membership::Membership;
 
 const VIP: &str = "vip";
 const DUPLICATE: &str = "vip-duplicate";
-
-/// The minimum time to listen for VRRP advertisements. This time detects every router that
-/// advertises at least once per second.
-const MIN_LISTEN_DURATION: Duration = Duration::from_millis(1200);
 
 /// Returns the VIP if this host shares a layer 2 network with the VIP. Other hosts receive neither
 /// VRRP advertisements nor ARP replies for the VIP.
@@ -42,11 +37,9 @@ pub struct NetworkState {
 pub async fn observe_network(
     interface: &InterfaceName,
     vip: IpAddr,
-    interval: Option<Duration>,
+    interval: Option<AdvertInterval>,
 ) -> Result<NetworkState> {
-    let duration = interval.map_or(MIN_LISTEN_DURATION, |i| {
-        MIN_LISTEN_DURATION.max(i.mul_f32(1.2))
-    });
+    let duration = interval.unwrap_or(AdvertInterval::SECOND).listen_duration();
     let (claims, routers) = tokio::try_join!(
         wire::who_has(interface, vip, ProbePace::Careful),
         wire::listen_for_advertisements(interface, vip.is_ipv6(), duration, |_| false)
