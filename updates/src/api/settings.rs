@@ -210,7 +210,8 @@ pub struct HostRules {
     pub sentinel_file: Option<HostPath>,
     /// Name of an executable in `/etc/smartup/commands` that checks whether the host requires a
     /// reboot. Exit code 0 means yes, 1 means no, and any other code means unknown. Takes
-    /// precedence over `sentinelFile`.
+    /// precedence over `sentinelFile`. The package manager's own check for a required reboot still
+    /// applies, so exit code 1 does not cancel a reboot that the package manager requires.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "HostCommand")]
     pub sentinel_command: Option<HostCommand>,
