@@ -19,7 +19,7 @@ use engine::{
     Context as _, Error, Host, Result, StateChange, Step, StepState, directory_entries, run_command,
 };
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -80,8 +80,16 @@ struct CacheEntry {
     #[serde(default)]
     cni_args: Vec<(String, String)>,
     #[serde(default)]
-    capability_args: Map<String, Value>,
+    capability_args: CapabilityArgs,
     result: Value,
+}
+
+/// The runtime arguments of a cached CNI call. The port mappings remain JSON, because a repeated
+/// call needs all fields.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CapabilityArgs {
+    port_mappings: Value,
 }
 
 /// Returns the running pods on this host whose hostPort rules are missing.
@@ -256,7 +264,7 @@ impl LostHostPorts {
     /// Parses a cache entry. Returns `None` unless `portmap` has created iptables rules for the pod.
     fn parse(cache_file: PathBuf, content: &[u8]) -> Option<Self> {
         let entry: CacheEntry = serde_json::from_slice(content).ok()?;
-        let mappings = entry.capability_args.get("portMappings")?;
+        let mappings = &entry.capability_args.port_mappings;
         let ports: Vec<String> = items(mappings).filter_map(describe_mapping).collect();
         if ports.is_empty() {
             return None;
@@ -326,12 +334,27 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Formats a port mapping, for example as `8080/tcp`. containerd capitalizes the keys, unlike the
+/// The host port and the protocol of a port mapping. containerd capitalizes the keys, unlike the
 /// CNI conventions.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PortMapping {
+    #[serde(rename = "HostPort", deserialize_with = "lenient")]
+    containerd_port: Option<u64>,
+    #[serde(rename = "Protocol", deserialize_with = "lenient")]
+    containerd_protocol: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    host_port: Option<u64>,
+    #[serde(deserialize_with = "lenient")]
+    protocol: Option<String>,
+}
+
+/// Formats a port mapping, for example as `8080/tcp`.
 fn describe_mapping(mapping: &Value) -> Option<String> {
-    let port = mapping.get("HostPort").or(mapping.get("hostPort"))?;
-    let protocol = mapping.get("Protocol").or(mapping.get("protocol"))?;
-    Some(format!("{}/{}", port.as_u64()?, protocol.as_str()?))
+    let mapping: PortMapping = read_or_default(mapping);
+    let port = mapping.containerd_port.or(mapping.host_port)?;
+    let protocol = mapping.containerd_protocol.or(mapping.protocol)?;
+    Some(format!("{port}/{protocol}"))
 }
 
 impl PortmapCall {

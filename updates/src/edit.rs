@@ -6,6 +6,8 @@
 //! caller then repeats the edit on the current object. Unrecognized entries and the fields of a
 //! vendor's operator are preserved.
 
+use cluster::json::{metadata_of, spec_of};
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
@@ -81,6 +83,14 @@ pub struct EditRefusal {
     pub hint: Option<String>,
 }
 
+/// The resource version in the metadata of an `UpdateManager`. The version remains JSON, because
+/// the patch repeats the value unchanged.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ManagerVersion {
+    resource_version: Value,
+}
+
 /// Computes a single merge patch that applies all `edits` to `manager`, the JSON of an
 /// `UpdateManager`.
 ///
@@ -88,8 +98,9 @@ pub struct EditRefusal {
 /// Fails if a window or ban to remove does not exist, or if a selector matches several windows. No
 /// edit is applied in that case.
 pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult, EditRefusal> {
+    let stored: Option<Map<String, Value>> = spec_of(manager);
     let mut spec = SpecEditor {
-        before: manager.get("spec").and_then(Value::as_object),
+        before: stored.as_ref(),
         changed: Map::new(),
     };
     let messages = edits
@@ -107,7 +118,7 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
             .unwrap_or(&default_value(key))
             != value
     });
-    let version = manager.pointer("/metadata/resourceVersion").cloned();
+    let version = metadata_of::<ManagerVersion>(manager).resource_version;
     let patch = (!changed.is_empty())
         .then(|| json!({ "metadata": { "resourceVersion": version }, "spec": changed }));
     Ok(EditResult { patch, messages })

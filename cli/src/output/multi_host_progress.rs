@@ -10,6 +10,7 @@ use engine::{RunEvent, StepOutcome};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::{HostId, HostOutcome};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use serde::Serialize;
 use serde_json::json;
 
 use super::EventFormat;
@@ -158,25 +159,57 @@ impl MultiHostProgress {
             HostActivity::Sending { file_kind, percent } => {
                 json!({ "event": "upload_progress", "host": name, "file": file_kind, "percent": percent })
             }
-            HostActivity::Ended(outcome) => {
-                let mut object =
-                    json!({ "event": "host_done", "host": name, "outcome": outcome_name(outcome) });
-                if let HostOutcome::Failed { error, .. } = outcome {
-                    object["error"] = json!(error.chain());
-                    object["hint"] = json!(error.hint);
-                }
-                if let HostOutcome::NotStarted(reason) = outcome {
-                    object["error"] = json!(reason);
-                }
-                if let HostOutcome::Removed(steps) = outcome {
-                    object["removal_steps"] = json!(steps);
-                }
-                object
-            }
+            HostActivity::Ended(outcome) => json!(HostDoneEvent::new(name, outcome)),
         };
         let mut out = std::io::stdout().lock();
         // Ignore write errors, because a closed pipe must not interrupt the run.
         let _ = writeln!(out, "{value}").and_then(|()| out.flush());
+    }
+}
+
+/// The event that `--events` prints when the work on a host is finished.
+#[derive(Serialize)]
+struct HostDoneEvent<'a> {
+    event: &'static str,
+    host: &'a str,
+    outcome: &'static str,
+    #[serde(flatten)]
+    details: Option<OutcomeDetails<'a>>,
+}
+
+/// The fields of a [`HostDoneEvent`] that depend on the outcome.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum OutcomeDetails<'a> {
+    Failed {
+        error: String,
+        hint: Option<&'a str>,
+    },
+    NotStarted {
+        error: &'a str,
+    },
+    Removed {
+        removal_steps: &'a [String],
+    },
+}
+
+impl<'a> HostDoneEvent<'a> {
+    fn new(host: &'a str, outcome: &'a HostOutcome) -> Self {
+        let details = match outcome {
+            HostOutcome::Failed { error, .. } => Some(OutcomeDetails::Failed {
+                error: error.chain(),
+                hint: error.hint.as_deref(),
+            }),
+            HostOutcome::NotStarted(error) => Some(OutcomeDetails::NotStarted { error }),
+            HostOutcome::Removed(removal_steps) => Some(OutcomeDetails::Removed { removal_steps }),
+            HostOutcome::Unchanged | HostOutcome::WouldChange | HostOutcome::Changed => None,
+        };
+        Self {
+            event: "host_done",
+            host,
+            outcome: outcome_name(outcome),
+            details,
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster::json::{lenient_list, metadata_of, spec_of};
 use engine::{Error, Result};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -50,24 +51,29 @@ async fn banned_items(objects: &UpdateObjects) -> Result<Vec<UpdateItem>> {
         .collect())
 }
 
+/// The lists of bans in the spec of an `UpdateManager`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct BanLists {
+    #[serde(rename = "bannedPackages", deserialize_with = "lenient_list")]
+    packages: Vec<String>,
+    #[serde(rename = "bannedPatches", deserialize_with = "lenient_list")]
+    patches: Vec<String>,
+}
+
+/// The annotations of an `UpdateManager`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ManagerMetadata {
+    annotations: BTreeMap<String, Value>,
+}
+
 /// Returns the kind and the text of each ban in the `UpdateManager`, including entries that smartup
 /// cannot parse.
-fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, &str)> {
-    [
-        ("package", "bannedPackages"),
-        ("live patch", "bannedPatches"),
-    ]
-    .into_iter()
-    .flat_map(|(kind, list)| {
-        let entries = manager
-            .get("spec")
-            .and_then(|s| s.get(list)?.as_array())
-            .map(Vec::as_slice)
-            .unwrap_or_default();
-        entries
-            .iter()
-            .filter_map(move |e| Some((kind, e.as_str()?)))
-    })
+fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> {
+    let BanLists { packages, patches } = spec_of(manager);
+    let packages = packages.into_iter().map(|text| ("package", text));
+    packages.chain(patches.into_iter().map(|text| ("live patch", text)))
 }
 
 /// The time, node and reason that the operator records in an annotation for an automatic ban.
@@ -81,9 +87,8 @@ struct BanNote {
 /// Returns the notes on automatic bans, keyed by the banned item. Skips notes that cannot be
 /// parsed.
 fn read_notes(manager: &Value) -> BTreeMap<String, BanNote> {
-    let text = manager
-        .pointer("/metadata/annotations")
-        .and_then(|a| a.get(BANS_ANNOTATION)?.as_str());
+    let ManagerMetadata { annotations } = metadata_of(manager);
+    let text = annotations.get(BANS_ANNOTATION).and_then(Value::as_str);
     let all: BTreeMap<String, Value> = text
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default();
@@ -94,8 +99,8 @@ fn read_notes(manager: &Value) -> BTreeMap<String, BanNote> {
 
 /// A banned package or live patch, as the ban list prints it with `-o`.
 #[derive(Debug, Serialize)]
-pub struct ListedBan<'a> {
-    item: &'a str,
+pub struct ListedBan {
+    item: String,
     kind: &'static str,
     /// The time, node and reason of an automatic ban, or `None` if the operator has recorded no
     /// note for the ban.
@@ -104,12 +109,11 @@ pub struct ListedBan<'a> {
 }
 
 /// Lists the bans of an `UpdateManager`, including entries that smartup cannot parse.
-pub fn list_bans(manager: &Value) -> Vec<ListedBan<'_>> {
+pub fn list_bans(manager: &Value) -> Vec<ListedBan> {
     let mut notes = read_notes(manager);
-    let listed = ban_entries(manager).map(|(kind, item)| ListedBan {
-        item,
-        kind,
-        note: notes.remove(item),
+    let listed = ban_entries(manager).map(|(kind, item)| {
+        let note = notes.remove(&item);
+        ListedBan { item, kind, note }
     });
     listed.collect()
 }
@@ -118,7 +122,7 @@ pub fn list_bans(manager: &Value) -> Vec<ListedBan<'_>> {
 pub fn describe_bans(manager: &Value, zone: &TimeZone) -> String {
     let notes = read_notes(manager);
     let rows: Vec<_> = ban_entries(manager)
-        .map(|(kind, text)| ban_row(kind, text, notes.get(text), zone))
+        .map(|(kind, text)| ban_row(kind, &text, notes.get(&text), zone))
         .collect();
     if rows.is_empty() {
         "No bans found.".into()

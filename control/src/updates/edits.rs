@@ -1,5 +1,6 @@
 //! Applies edits to the `UpdateManager` and to node labels without overwriting concurrent changes.
 
+use cluster::json::spec_of;
 use engine::{Error, Result};
 use serde_json::Value;
 use updates::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
@@ -33,11 +34,7 @@ pub async fn patch_manager(
             .await?
         {
             report_changes(objects, &edited.messages, &report);
-            let dropped = dropped_fields(
-                &patch["spec"],
-                object_json(&after)?.get("spec").unwrap_or(&Value::Null),
-                "spec",
-            );
+            let dropped = dropped_fields(&spec_of(patch), &spec_of(&object_json(&after)?), "spec");
             return if dropped.is_empty() {
                 Ok(())
             } else {

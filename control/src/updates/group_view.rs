@@ -2,11 +2,10 @@
 
 use jiff::Zoned;
 use lifecycle::format_table;
-use serde::Deserialize as _;
-use serde_json::Value;
 use updates::api::GroupStatus;
 use updates::time_format;
 
+use super::spec_fields::GroupEntry;
 use super::status_fields::NodeEntry;
 use super::windows::WindowTimes;
 
@@ -25,53 +24,43 @@ impl GroupView<'_> {
     }
 }
 
-/// Returns the node groups of an `UpdateManager` in the order of the spec.
-pub fn read_groups<'a>(manager: &'a Value, now: &'a Zoned) -> Vec<GroupView<'a>> {
-    let statuses = read_statuses(manager, "/status/groups");
-    let groups = manager.pointer("/spec/groups").and_then(Value::as_array);
+/// Combines each node group from the spec of an `UpdateManager` with the group's status.
+pub fn read_groups<'a>(
+    groups: &'a [GroupEntry],
+    statuses: &[GroupStatus],
+    now: &'a Zoned,
+) -> Vec<GroupView<'a>> {
     groups
-        .into_iter()
-        .flatten()
-        .filter_map(|group| read_group(group, &statuses, now))
+        .iter()
+        .map(|group| read_group(group, statuses, now))
         .collect()
 }
 
-/// Combines a node group from the spec with the group's status. Returns `None` if the group has no
-/// name.
 fn read_group<'a>(
-    group: &'a Value,
+    group: &'a GroupEntry,
     statuses: &[GroupStatus],
     now: &'a Zoned,
-) -> Option<GroupView<'a>> {
-    let name = group.get("name")?.as_str()?;
-    let windows = group.get("maintenanceWindows");
-    Some(GroupView {
+) -> GroupView<'a> {
+    let name = group.name.as_str();
+    let windows = group.maintenance_windows.as_deref();
+    GroupView {
         name,
-        windows: windows.map(|_| WindowTimes::of(Some(group), now)),
+        windows: windows.map(|entries| WindowTimes::of(entries, now)),
         status: statuses
             .iter()
             .find(|known| known.name.as_ref().is_some_and(|n| n.as_str() == name))
             .cloned(),
-    })
-}
-
-fn read_statuses(manager: &Value, path: &str) -> Vec<GroupStatus> {
-    let all = manager.pointer(path).and_then(Value::as_array);
-    all.into_iter()
-        .flatten()
-        .filter_map(|status| GroupStatus::deserialize(status).ok())
-        .collect()
+    }
 }
 
 /// Formats a table with a row for each upstream cluster and each node group. Returns `None` if the
 /// table would be empty.
 pub fn groups_table(
-    manager: &Value,
+    clusters: &[GroupStatus],
     groups: &[GroupView<'_>],
     nodes: &[NodeEntry],
     now: &Zoned,
 ) -> Option<String> {
-    let clusters = read_statuses(manager, "/status/upstreamClusters");
     let clusters = clusters.iter().map(|status| cluster_row(status, now));
     let rows: Vec<_> = clusters
         .chain(groups.iter().map(|group| group_row(group, nodes, now)))

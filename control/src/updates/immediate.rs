@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use cluster::json::{metadata_of, status_of};
 use engine::{Error, Result};
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use updates::UpdateStage;
 use updates::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
@@ -110,12 +112,28 @@ fn describe_obstacle(manager: &Value, labels: &NodeLabels, node: &str) -> Option
     current_obstacle(manager, node)
 }
 
+/// The generation of the spec, from the metadata of an `UpdateManager`.
+#[derive(Default, Deserialize)]
+struct SpecGeneration {
+    generation: Option<i64>,
+}
+
+/// The generation of the spec that the status of an `UpdateManager` describes.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StatusGeneration {
+    observed_generation: Option<i64>,
+}
+
 /// Returns true if the status describes an older generation of the spec, or if the node's stage in
 /// the status differs from the node's policy label. The label needs a separate check, because a
 /// label change creates no new generation.
 fn is_status_stale(manager: &Value, labels: &NodeLabels, node: &str) -> bool {
-    let status = &manager["status"];
-    if status["observedGeneration"].as_i64() < manager["metadata"]["generation"].as_i64() {
+    let SpecGeneration { generation } = metadata_of(manager);
+    let StatusGeneration {
+        observed_generation,
+    } = status_of(manager);
+    if observed_generation < generation {
         return true;
     }
     let desired = labels

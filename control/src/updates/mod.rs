@@ -12,6 +12,7 @@ pub mod node_requests;
 pub mod plan;
 pub mod reports;
 pub mod share;
+mod spec_fields;
 pub mod status;
 mod status_fields;
 pub mod status_page;

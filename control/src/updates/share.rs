@@ -1,17 +1,19 @@
 //! Creates a credential with which another cluster can read only the rollout status of this
 //! cluster.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::{Context as _, Error, Result};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
-use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
+use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Api, Patch, PatchParams};
 use kube::{Client, Resource, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 use updates::names::{FIELD_MANAGER, INSTANCE, NAMESPACE, ROLLOUT_CONFIG_MAP};
 
 use super::client::{UpdateObjects, api_error};
@@ -35,36 +37,31 @@ pub async fn share_rollout_status(
     let manager = objects.read_manager().await?;
     let client = objects.nodes.clone().into_client();
     // With this owner, the objects are garbage-collected when smart updates are disabled.
-    let owner = json!([{
-        "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "UpdateManager",
-        "name": INSTANCE, "uid": manager.uid(),
-    }]);
-    let named = |name: &str| json!({ "name": name, "ownerReferences": owner });
-    let config_map = json!({ "metadata": named(ROLLOUT_CONFIG_MAP) });
-    apply_object::<ConfigMap>(objects, ROLLOUT_CONFIG_MAP, config_map, &report).await?;
-    apply_object::<ServiceAccount>(
-        objects,
-        READER,
-        json!({ "metadata": named(READER) }),
-        &report,
-    )
-    .await?;
-    let read_rule = json!({
-        "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [ROLLOUT_CONFIG_MAP],
-        "verbs": ["get"],
-    });
-    let role = json!({ "metadata": named(READER), "rules": [read_rule] });
-    apply_object::<Role>(objects, READER, role, &report).await?;
-    let binding = json!({
-        "metadata": named(READER),
-        "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": READER },
-        "subjects": [{ "kind": "ServiceAccount", "name": READER, "namespace": NAMESPACE }],
-    });
-    apply_object::<RoleBinding>(objects, READER, binding, &report).await?;
-    let mut metadata = named(READER);
-    metadata["annotations"] = json!({ "kubernetes.io/service-account.name": READER });
-    let secret = json!({ "metadata": metadata, "type": "kubernetes.io/service-account-token" });
-    apply_object::<Secret>(objects, READER, secret, &report).await?;
+    let owner = OwnerReference {
+        api_version: "maintenance.virtuozzo.io/v1".into(),
+        kind: "UpdateManager".into(),
+        name: INSTANCE.into(),
+        uid: manager.uid().unwrap_or_default(),
+        ..OwnerReference::default()
+    };
+    let named = |name: &str| ObjectMeta {
+        name: Some(name.into()),
+        owner_references: Some(vec![owner.clone()]),
+        ..ObjectMeta::default()
+    };
+    let config_map = ConfigMap {
+        metadata: named(ROLLOUT_CONFIG_MAP),
+        ..ConfigMap::default()
+    };
+    apply_object(objects, ROLLOUT_CONFIG_MAP, &config_map, &report).await?;
+    let account = ServiceAccount {
+        metadata: named(READER),
+        ..ServiceAccount::default()
+    };
+    apply_object(objects, READER, &account, &report).await?;
+    apply_object(objects, READER, &reader_role(named(READER)), &report).await?;
+    apply_object(objects, READER, &reader_binding(named(READER)), &report).await?;
+    apply_object(objects, READER, &token_secret(named(READER)), &report).await?;
     let patch = json!({ "spec": { "shareRolloutStatus": true } });
     objects.patch(&objects.managers, INSTANCE, &patch).await?;
     if objects.dry_run {
@@ -74,11 +71,56 @@ pub async fn share_rollout_status(
     read_credential(&client).await?.kubeconfig(url).map(Some)
 }
 
+/// Returns the `Role` that allows reading only the `ConfigMap` with the rollout status.
+fn reader_role(metadata: ObjectMeta) -> Role {
+    let rule = PolicyRule {
+        api_groups: Some(vec![String::new()]),
+        resources: Some(vec!["configmaps".into()]),
+        resource_names: Some(vec![ROLLOUT_CONFIG_MAP.into()]),
+        verbs: vec!["get".into()],
+        ..PolicyRule::default()
+    };
+    Role {
+        metadata,
+        rules: Some(vec![rule]),
+    }
+}
+
+/// Returns the `RoleBinding` that grants the reader's `Role` to the reader's `ServiceAccount`.
+fn reader_binding(metadata: ObjectMeta) -> RoleBinding {
+    let subject = Subject {
+        kind: "ServiceAccount".into(),
+        name: READER.into(),
+        namespace: Some(NAMESPACE.into()),
+        api_group: None,
+    };
+    RoleBinding {
+        metadata,
+        role_ref: RoleRef {
+            api_group: "rbac.authorization.k8s.io".into(),
+            kind: "Role".into(),
+            name: READER.into(),
+        },
+        subjects: Some(vec![subject]),
+    }
+}
+
+/// Returns the `Secret` in which Kubernetes stores the token of the reader's `ServiceAccount`.
+fn token_secret(mut metadata: ObjectMeta) -> Secret {
+    let annotation = ("kubernetes.io/service-account.name".into(), READER.into());
+    metadata.annotations = Some(BTreeMap::from([annotation]));
+    Secret {
+        metadata,
+        type_: Some("kubernetes.io/service-account-token".into()),
+        ..Secret::default()
+    }
+}
+
 /// Creates or updates an object in the operator's namespace with a forced server-side apply.
 async fn apply_object<K>(
     objects: &UpdateObjects,
     name: &str,
-    mut object: Value,
+    object: &K,
     report: impl Fn(&str),
 ) -> Result<()>
 where
@@ -88,12 +130,10 @@ where
         + Serialize
         + std::fmt::Debug,
 {
-    object["apiVersion"] = json!(K::api_version(&()));
-    object["kind"] = json!(K::kind(&()));
     let api = Api::<K>::namespaced(objects.nodes.clone().into_client(), NAMESPACE);
     let mut params = PatchParams::apply(FIELD_MANAGER).force();
     params.dry_run = objects.dry_run;
-    let applied = api.patch(name, &params, &Patch::Apply(&object)).await;
+    let applied = api.patch(name, &params, &Patch::Apply(object)).await;
     applied.map_err(|e| api_error(format!("cannot apply {} {name}", K::kind(&())), e))?;
     if objects.dry_run {
         report(&objects.describe_change(&format!("{} {name} applied", K::kind(&()))));

@@ -1,33 +1,52 @@
-//! Parses the node entries and the conditions in the status of an `UpdateManager`.
+//! Parses the nodes, conditions and rollout statuses in the status of an `UpdateManager`.
 //!
 //! A third-party operator or a later version of smartup can write the status, so a missing or
 //! invalid field becomes `None` instead of an error.
 
+use cluster::json::{lenient, lenient_list, read_or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use updates::api::ItemsStatus;
+use updates::api::{GroupStatus, ItemsStatus};
+
+/// The lists in the status of an `UpdateManager`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct StatusFields {
+    /// The update status of each node.
+    #[serde(deserialize_with = "entries_or_defaults")]
+    pub nodes: Vec<NodeEntry>,
+    /// The conditions of the `UpdateManager`.
+    #[serde(deserialize_with = "entries_or_defaults")]
+    pub conditions: Vec<ConditionEntry>,
+    /// The rollout status of each node group. Invalid entries are skipped.
+    #[serde(deserialize_with = "lenient_list")]
+    pub groups: Vec<GroupStatus>,
+    /// The rollout status of each upstream cluster. Invalid entries are skipped.
+    #[serde(deserialize_with = "lenient_list")]
+    pub upstream_clusters: Vec<GroupStatus>,
+}
 
 /// The update status of a node, from `status.nodes` of the `UpdateManager`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeEntry {
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     id: Option<String>,
     /// The version of the kernel that the node is running.
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     pub kernel: Option<String>,
     /// The name of the node's update stage, which the node's policy label selects.
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     pub stage_name: Option<String>,
     /// The name of the node group that the node belongs to, if any.
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     pub group: Option<String>,
     /// The update status of the node's kernel live patches.
-    #[serde(rename = "readyKernel", deserialize_with = "valid_or_none")]
+    #[serde(rename = "readyKernel", deserialize_with = "lenient")]
     pub patches: Option<ItemsStatus>,
     /// The update status of the node's packages.
-    #[serde(rename = "rpmPackages", deserialize_with = "valid_or_none")]
+    #[serde(rename = "rpmPackages", deserialize_with = "lenient")]
     pub packages: Option<ItemsStatus>,
 }
 
@@ -48,52 +67,37 @@ impl NodeEntry {
 #[serde(default)]
 pub struct ConditionEntry {
     /// The type of the condition, for example `SpecValid`.
-    #[serde(rename = "type", deserialize_with = "valid_or_none")]
+    #[serde(rename = "type", deserialize_with = "lenient")]
     pub kind: Option<String>,
     /// The status of the condition: `True`, `False` or `Unknown`.
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     pub status: Option<String>,
     /// The machine-readable reason for the status of the condition.
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     pub reason: Option<String>,
     /// The human-readable explanation of the status of the condition.
-    #[serde(deserialize_with = "valid_or_none")]
+    #[serde(deserialize_with = "lenient")]
     pub message: Option<String>,
-}
-
-/// Returns the entries of all nodes in the status of an `UpdateManager`.
-pub fn read_nodes(manager: &Value) -> Vec<NodeEntry> {
-    entries(manager, "/status/nodes").map(parse_entry).collect()
 }
 
 /// Returns the entry of the node `name` in the status of an `UpdateManager`, or `None` if there is
 /// no such entry. Does not parse the entries of the other nodes.
 pub fn find_node(manager: &Value, name: &str) -> Option<NodeEntry> {
-    entries(manager, "/status/nodes")
+    // A typed struct would copy the whole list, and callers look up thousands of nodes.
+    let nodes = manager.pointer("/status/nodes")?.as_array()?;
+    nodes
+        .iter()
         .find(|entry| entry["id"] == name)
-        .map(parse_entry)
+        .map(read_or_default)
 }
 
-/// Returns the conditions in the status of an `UpdateManager`.
-pub fn read_conditions(manager: &Value) -> Vec<ConditionEntry> {
-    entries(manager, "/status/conditions")
-        .map(parse_entry)
-        .collect()
-}
-
-fn entries<'a>(manager: &'a Value, pointer: &str) -> std::slice::Iter<'a, Value> {
-    let list = manager.pointer(pointer).and_then(Value::as_array);
-    list.map(Vec::as_slice).unwrap_or_default().iter()
-}
-
-fn parse_entry<T: DeserializeOwned + Default>(entry: &Value) -> T {
-    T::deserialize(entry).unwrap_or_default()
-}
-
-fn valid_or_none<'de, D, T>(field: D) -> Result<Option<T>, D::Error>
+/// Deserializes a list in which an invalid entry becomes the default of `T`. A value that is not a
+/// list becomes an empty list.
+fn entries_or_defaults<'de, D, T>(field: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
-    T: DeserializeOwned,
+    T: DeserializeOwned + Default,
 {
-    Ok(serde_json::from_value(Value::deserialize(field)?).ok())
+    let entries: Vec<Value> = lenient(field)?;
+    Ok(entries.iter().map(read_or_default).collect())
 }

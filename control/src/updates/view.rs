@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster::json::{spec_of, status_of};
 use jiff::Zoned;
 use lifecycle::format_table;
 use serde_json::Value;
@@ -10,15 +11,17 @@ use updates::time_format;
 
 use super::group_view;
 use super::reports::{MissingFix, NodeReport, Reports};
-use super::status_fields::{ConditionEntry, NodeEntry, find_node, read_conditions, read_nodes};
+use super::spec_fields::SpecFields;
+use super::status_fields::{ConditionEntry, NodeEntry, StatusFields, find_node};
 use super::windows::WindowTimes;
 
 /// Formats a table with a row for each node, followed by the cluster-wide update status.
 pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String {
-    let nodes = read_nodes(manager);
-    let spec = manager.get("spec");
-    let cluster_windows = WindowTimes::of(spec, now);
-    let groups = group_view::read_groups(manager, now);
+    let spec: SpecFields = spec_of(manager);
+    let status: StatusFields = status_of(manager);
+    let nodes = status.nodes;
+    let cluster_windows = WindowTimes::of(&spec.maintenance_windows, now);
+    let groups = group_view::read_groups(&spec.groups, &status.groups, now);
     let mut text = vec![if nodes.is_empty() {
         "The operator has not reported any node status yet.".into()
     } else {
@@ -50,9 +53,14 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
             rows,
         )
     }];
-    text.extend(group_view::groups_table(manager, &groups, &nodes, now));
+    text.extend(group_view::groups_table(
+        &status.upstream_clusters,
+        &groups,
+        &nodes,
+        now,
+    ));
     text.push(String::new());
-    if manager.pointer("/spec/suspend") == Some(&Value::Bool(true)) {
+    if spec.suspend {
         text.push(
             "Updates are suspended for the cluster. Run `smartup updates resume` to resume \
              updates."
@@ -60,7 +68,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
         );
     }
     text.extend(cluster_windows.describe_windows());
-    text.extend(read_conditions(manager).iter().filter_map(unmet_condition));
+    text.extend(status.conditions.iter().filter_map(unmet_condition));
     text.extend(describe_host_needs(reports));
     text.extend(missing_fixes_table(reports));
     text.join("\n")
@@ -91,7 +99,6 @@ fn missing_fix_row(fix: &MissingFix, nodes: &[&str]) -> Vec<String> {
 
 /// Joins `names` into a comma-separated list for a table cell. A long list shows the first five
 /// names and the number of omitted names. Returns a dash if `names` is empty.
-/// five names. Returns a dash if `names` is empty.
 fn names_cell(names: &[&str]) -> String {
     if names.is_empty() {
         "-".into()
@@ -207,7 +214,7 @@ fn describe_items(items: &ItemsStatus) -> String {
 /// Describes the reason that would block an update of `node` that a user requests now. Maintenance
 /// windows, downloads, the queue and the retry backoff do not count as blocking.
 pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
-    if manager.pointer("/spec/suspend") == Some(&Value::Bool(true)) {
+    if spec_of::<SpecFields>(manager).suspend {
         return Some(describe_reason(&Reason::ClusterSuspended));
     }
     let entry = find_node(manager, node)?;

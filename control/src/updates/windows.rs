@@ -1,18 +1,17 @@
 //! Parses, evaluates and formats the maintenance windows of an `UpdateManager`.
 
+use cluster::json::spec_of;
 use jiff::{Timestamp, Zoned};
 use lifecycle::format_table;
 use serde::Serialize;
 use serde_json::Value;
 use updates::{MaintenanceWindow, WindowGate, time_format, window_gate};
 
+use super::spec_fields::SpecFields;
+
 /// Parses the maintenance windows of an `UpdateManager` spec or of a node group. Returns the valid
 /// windows and the invalid entries.
-fn read_windows(spec: Option<&Value>) -> (Vec<MaintenanceWindow>, Vec<&Value>) {
-    let entries = spec
-        .and_then(|s| s.get("maintenanceWindows")?.as_array())
-        .map(Vec::as_slice)
-        .unwrap_or_default();
+fn read_windows(entries: &[Value]) -> (Vec<MaintenanceWindow>, Vec<&Value>) {
     (
         entries.iter().filter_map(parse_window).collect(),
         entries
@@ -30,7 +29,7 @@ fn parse_window(entry: &Value) -> Option<MaintenanceWindow> {
 /// A maintenance window in the JSON or YAML output.
 #[derive(Debug, Serialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
-pub enum ListedWindow<'a> {
+pub enum ListedWindow {
     /// A maintenance window that smartup can parse.
     Valid {
         /// The schedule, duration and time zone of the maintenance window.
@@ -45,19 +44,20 @@ pub enum ListedWindow<'a> {
     /// An entry in `maintenanceWindows` that smartup cannot parse.
     Invalid {
         /// The invalid maintenance window, as the raw JSON value from the spec.
-        invalid: &'a Value,
+        invalid: Value,
     },
 }
 
 /// Lists the maintenance windows of an `UpdateManager`, with the start times after `now`.
-pub fn list_windows(manager: &Value, now: Timestamp) -> Vec<ListedWindow<'_>> {
-    let (valid, invalid) = read_windows(manager.get("spec"));
+pub fn list_windows(manager: &Value, now: Timestamp) -> Vec<ListedWindow> {
+    let spec: SpecFields = spec_of(manager);
+    let (valid, invalid) = read_windows(&spec.maintenance_windows);
     let valid = valid.into_iter().map(|window| ListedWindow::Valid {
         open_until: window.open_at(now),
         next_openings: window.openings(now, 3).iter().map(|o| o.from).collect(),
         window: Box::new(window),
     });
-    let invalid = invalid.into_iter();
+    let invalid = invalid.into_iter().cloned();
     valid
         .chain(invalid.map(|invalid| ListedWindow::Invalid { invalid }))
         .collect()
@@ -66,7 +66,8 @@ pub fn list_windows(manager: &Value, now: Timestamp) -> Vec<ListedWindow<'_>> {
 /// Formats a table of the maintenance windows, with the next three start times after `now` in the
 /// time zone of `now` and in UTC.
 pub fn format_windows(manager: &Value, now: &Zoned) -> String {
-    let (windows, invalid) = read_windows(manager.get("spec"));
+    let spec: SpecFields = spec_of(manager);
+    let (windows, invalid) = read_windows(&spec.maintenance_windows);
     let rows: Vec<_> = windows.iter().flat_map(|w| window_rows(w, now)).collect();
     let mut text = Vec::new();
     if !rows.is_empty() {
@@ -144,8 +145,8 @@ pub(super) struct WindowTimes<'a> {
 
 impl<'a> WindowTimes<'a> {
     /// Evaluates the maintenance windows of an `UpdateManager` spec or of a node group at `now`.
-    pub(super) fn of(spec: Option<&'a Value>, now: &'a Zoned) -> Self {
-        let (windows, invalid) = read_windows(spec);
+    pub(super) fn of(entries: &'a [Value], now: &'a Zoned) -> Self {
+        let (windows, invalid) = read_windows(entries);
         let at = now.timestamp();
         let next = windows
             .iter()

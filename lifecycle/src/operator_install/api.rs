@@ -491,13 +491,12 @@ fn is_same_content(before: &DynamicObject, after: &DynamicObject) -> bool {
 /// Returns an object without the fields that the server maintains: `status`, `managedFields` and
 /// `resourceVersion`.
 fn desired_content(object: &DynamicObject) -> Value {
+    let mut object = object.clone();
+    object.metadata.managed_fields = None;
+    object.metadata.resource_version = None;
     let mut value = serde_json::to_value(object).unwrap_or_default();
     if let Value::Object(fields) = &mut value {
         fields.remove("status");
-    }
-    if let Some(Value::Object(metadata)) = value.get_mut("metadata") {
-        metadata.remove("managedFields");
-        metadata.remove("resourceVersion");
     }
     value
 }

@@ -327,13 +327,24 @@ async fn updates_in_progress(
     Ok(busy)
 }
 
+/// The transaction in the spec of a `NodeUpdate`.
+#[derive(Default, Deserialize)]
+struct UpdateSpec {
+    transaction: Option<UpdateTransaction>,
+}
+
+/// The phase of an update. The phase is a string, because another version of the operator can have
+/// other phases.
+#[derive(Deserialize)]
+struct UpdateTransaction {
+    phase: String,
+}
+
 /// Returns the phase of a `NodeUpdate`, or `None` if no update is in progress or the phase is
 /// `Broken`.
-fn active_phase(update: &Value) -> Option<&str> {
-    update
-        .pointer("/spec/transaction/phase")?
-        .as_str()
-        .filter(|phase| *phase != "Broken")
+fn active_phase(update: &Value) -> Option<String> {
+    let phase = spec_of::<UpdateSpec>(update).transaction?.phase;
+    (phase != "Broken").then_some(phase)
 }
 
 /// Removes the labels that smartup has set from all nodes, and removes the operator's cordons and
@@ -426,7 +437,10 @@ mod tests {
     #[test]
     fn only_updates_in_progress_have_an_active_phase() {
         let update_in = |phase: &str| json!({ "spec": { "transaction": { "phase": phase } } });
-        assert_eq!(active_phase(&update_in("Installing")), Some("Installing"));
+        assert_eq!(
+            active_phase(&update_in("Installing")).as_deref(),
+            Some("Installing")
+        );
         assert_eq!(
             active_phase(&update_in("Broken")),
             None,

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 
 use cluster::json::{lenient, lenient_list, read_or_default};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
@@ -113,15 +113,17 @@ impl OperatorImage {
         manifest: &[u8],
     ) -> io::Result<bool> {
         let (config_blob, manifest_blob) = (ImageBlob::of(config), ImageBlob::of(manifest));
-        let mut descriptor = manifest_blob.descriptor("manifest.v1+json");
-        descriptor["platform"] = json!({ "architecture": self.binary.arch, "os": "linux" });
         // containerd reads the full reference from its own annotation. The OCI annotation contains
         // only the tag.
         let name = self.reference.to_string();
-        descriptor["annotations"] = json!({
-            "io.containerd.image.name": name,
-            "org.opencontainers.image.ref.name": self.reference.tag(),
-        });
+        let descriptor = IndexEntry {
+            descriptor: manifest_blob.descriptor("manifest.v1+json"),
+            platform: json!({ "architecture": self.binary.arch, "os": "linux" }),
+            annotations: json!({
+                "io.containerd.image.name": name,
+                "org.opencontainers.image.ref.name": self.reference.tag(),
+            }),
+        };
         let index = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.index.v1+json",
@@ -158,6 +160,15 @@ impl OperatorImage {
         tar.into_inner()?.flush()?;
         Ok(is_unchanged)
     }
+}
+
+/// An entry of an OCI image index, which extends the content descriptor of a manifest.
+#[derive(Serialize)]
+struct IndexEntry {
+    #[serde(flatten)]
+    descriptor: Value,
+    platform: Value,
+    annotations: Value,
 }
 
 /// Appends a world-readable file to a tar archive.

@@ -108,9 +108,15 @@ fn write_notes(patch: &mut Value, notes: Map<String, Value>) {
     }
 }
 
+/// The time in the note on an automatic ban.
+#[derive(Deserialize)]
+struct NoteTime {
+    at: Timestamp,
+}
+
 /// Returns the time of the ban that a note records.
 fn noted_at(note: &Value) -> Option<Timestamp> {
-    note.get("at")?.as_str()?.parse().ok()
+    Some(NoteTime::deserialize(note).ok()?.at)
 }
 
 /// Returns the time of the oldest ban in an `UpdateManager` that was added automatically after a

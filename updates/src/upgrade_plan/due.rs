@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::{metadata_of, status_of};
+use cluster::json::{metadata_of, spec_of, status_of};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -87,7 +87,8 @@ impl ObservedPlan {
         Self {
             namespace: metadata.namespace,
             name: metadata.name,
-            spec: UpgradePlanSpec::deserialize(&object["spec"]).map_err(|e| e.to_string()),
+            spec: UpgradePlanSpec::deserialize(spec_of::<Value>(&object))
+                .map_err(|e| e.to_string()),
             status: status_of::<UpgradePlanStatus>(&object),
             object,
         }

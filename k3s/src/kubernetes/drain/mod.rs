@@ -596,28 +596,25 @@ async fn evict_pod(
     mode: EvictionMode,
 ) -> kube::Result<()> {
     let PodName { namespace, name } = PodName::of_pod(pod);
+    let preconditions = Preconditions {
+        uid: pod.metadata.uid.clone(),
+        resource_version: None,
+    };
+    let params = DeleteParams {
+        grace_period_seconds: rules.grace_period_seconds,
+        preconditions: Some(preconditions),
+        ..DeleteParams::default()
+    };
     if rules.disable_eviction {
-        let preconditions = Preconditions {
-            uid: pod.metadata.uid.clone(),
-            resource_version: None,
-        };
-        let params = DeleteParams {
-            grace_period_seconds: rules.grace_period_seconds,
-            preconditions: Some(preconditions),
-            ..DeleteParams::default()
-        };
         return Api::<Pod>::namespaced(client.clone(), &namespace)
             .delete(&name, &params)
             .await
             .map(drop);
     }
-    let mut options = json!({ "preconditions": { "uid": pod.metadata.uid } });
-    if let Some(seconds) = rules.grace_period_seconds {
-        options["gracePeriodSeconds"] = json!(seconds);
-    }
-    if mode == EvictionMode::DryRun {
-        options["dryRun"] = json!(["All"]);
-    }
+    let options = DeleteParams {
+        dry_run: mode == EvictionMode::DryRun,
+        ..params
+    };
     let eviction =
         json!({ "metadata": { "namespace": namespace, "name": name }, "deleteOptions": options });
     let request = http::Request::post(format!(

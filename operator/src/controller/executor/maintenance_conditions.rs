@@ -84,7 +84,8 @@ impl MaintenanceConditions {
 
     /// Returns the node status patch that changes the conditions from `before` to `self`. The patch
     /// contains only changed conditions, to preserve the transition times of the other conditions.
-    fn status_patch(self, before: Self, now: Timestamp) -> Value {
+    /// The patch applies only to the node with the UID `uid`.
+    fn status_patch(self, uid: &str, before: Self, now: Timestamp) -> Value {
         let pairs = self.by_type().into_iter().zip(before.by_type());
         let changed = pairs.filter(|(now, before)| now != before);
         let conditions: Vec<Value> = changed
@@ -99,7 +100,7 @@ impl MaintenanceConditions {
                 })
             })
             .collect();
-        json!({ "status": { "conditions": conditions } })
+        json!({ "metadata": { "uid": uid }, "status": { "conditions": conditions } })
     }
 }
 
@@ -120,8 +121,7 @@ pub(super) async fn write_conditions(
     after: MaintenanceConditions,
     now: Timestamp,
 ) -> Result<()> {
-    let mut patch = after.status_patch(before, now);
-    patch["metadata"] = json!({ "uid": uid });
+    let patch = after.status_patch(uid, before, now);
     let nodes = Api::<Node>::all(client.clone());
     let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
     match nodes.patch_status(name, &params, &patch).await {
@@ -180,7 +180,7 @@ mod tests {
             drained: true,
             ..MaintenanceConditions::default()
         };
-        let patch = after.status_patch(before, Timestamp::UNIX_EPOCH);
+        let patch = after.status_patch("uid-1", before, Timestamp::UNIX_EPOCH);
         let written: Vec<_> = patch["status"]["conditions"]
             .as_array()
             .unwrap()
