@@ -185,9 +185,18 @@ fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> 
     sums.insert(control.host.sh("sha256sum < /root/operator.tar")?);
     ensure!(sums.len() == 1, "{sums:?}");
     control.ensure_converged()?;
+    // If the disk is full, the kubelet deletes every unused image that is not pinned.
+    let image = format!("smartup.local/operator:{tag}");
+    for host in all {
+        let listing = host.run(["k3s", "ctr", "images", "ls", &format!("name=={image}")])?;
+        ensure!(
+            listing.contains("io.cri-containerd.pinned=pinned"),
+            "the image is not pinned on {}: {listing}",
+            host.name()
+        );
+    }
     // While k3s runs, `apply` restores a deleted image and replaces a different image with the same
     // name.
-    let image = format!("smartup.local/operator:{tag}");
     all[2].run(["k3s", "ctr", "images", "rm", &image])?;
     let other = "docker.io/library/busybox:test";
     all[3].run(["k3s", "ctr", "images", "tag", "--force", other, &image])?;

@@ -26,6 +26,13 @@ pub const JOURNAL_COMPONENT: &str = "operator image";
 const ARCHIVE_AFFIXES: (&str, &str) = ("smartup-operator-", ".tar");
 /// The timeout for a Docker or `ctr` command. An import writes the image to disk twice.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The labels that k3s sets on the images that k3s imports. The first label exempts an image from
+/// the kubelet's garbage collection. The second label makes k3s remove both labels at the first
+/// start after the archive is deleted.
+const PIN_LABELS: [&str; 2] = [
+    "io.cri-containerd.pinned=pinned",
+    "io.cattle.k3s.pinned=pinned",
+];
 
 /// A step that imports the operator image on this host, so that the operator pods never pull from a
 /// registry.
@@ -102,10 +109,14 @@ impl Step for ImageStep {
             .context(format!("cannot create directory {}", directory.display()))?;
         self.write_archive(&file)?;
         remove_older_archives(&file)?;
-        match containerd::find_image(&reference.to_string()).await? {
-            ContainerdImage::NotRunning => Ok(()),
-            _ => import_into_containerd(&host_binary()?.to_string_lossy(), &file).await,
+        let name = reference.to_string();
+        if containerd::find_image(&name).await? == ContainerdImage::NotRunning {
+            return Ok(());
         }
+        let k3s = host_binary()?.to_string_lossy().into_owned();
+        import_into_containerd(&k3s, &file).await?;
+        let pin = [["ctr", "images", "label", &name].as_slice(), &PIN_LABELS].concat();
+        run_runtime_command(&k3s, &pin).await
     }
 }
 
@@ -167,8 +178,12 @@ async fn import_into_containerd(k3s: &str, file: &Path) -> Result<()> {
 
 async fn import_archive(binary: &str, args: &[&str], file: &Path) -> Result<()> {
     let path = file.to_string_lossy();
-    let args = [args, &[path.as_ref()]].concat();
-    let output = run_command(binary, &args, COMMAND_TIMEOUT).await?;
+    run_runtime_command(binary, &[args, &[path.as_ref()]].concat()).await
+}
+
+/// Runs a Docker or `ctr` command. Fails on a non-zero exit code.
+async fn run_runtime_command(binary: &str, args: &[&str]) -> Result<()> {
+    let output = run_command(binary, args, COMMAND_TIMEOUT).await?;
     if output.success() {
         return Ok(());
     }

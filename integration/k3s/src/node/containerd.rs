@@ -88,8 +88,8 @@ async fn import(node: &Node) -> Result<()> {
         let (meta, shown) = (std::fs::metadata(&file)?, file.display().to_string());
         let state = (meta.len(), meta.modified()?);
         if known.get(&file) != Some(&state) {
-            match ctr(&["images", "import", "--local", &shown]).await {
-                Ok(_) => info!("Imported images from {shown}"),
+            match import_and_pin(&shown).await {
+                Ok(()) => info!("Imported images from {shown}"),
                 Err(e) => {
                     error!("Unable to import {shown}: {e:#}");
                     continue;
@@ -100,6 +100,20 @@ async fn import(node: &Node) -> Result<()> {
     }
     if cache.exists() && imported != known {
         std::fs::write(&cache, serde_json::to_vec(&imported)?)?;
+    }
+    Ok(())
+}
+
+/// Imports an archive. As in k3s, pins the images, so that the kubelet does not delete the images
+/// if the disk is full.
+async fn import_and_pin(archive: &str) -> Result<()> {
+    let output = ctr(&["images", "import", "--local", archive]).await?;
+    // ctr prints `unpacking NAME (DIGEST)...done` for each image.
+    let names = output
+        .lines()
+        .filter_map(|line| line.strip_prefix("unpacking ")?.split(' ').next());
+    for name in names {
+        ctr(&["images", "label", name, "io.cri-containerd.pinned=pinned"]).await?;
     }
     Ok(())
 }
