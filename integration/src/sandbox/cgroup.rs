@@ -26,7 +26,15 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in microseconds per second for which a host may run with real-time priority, out of a
 /// total of 950 ms (`sched_rt_runtime_us`). The v1 controller grants no real-time runtime unless
 /// the runtime is set at each level. keepalived needs a tenth of this value.
-pub(crate) const RT_RUNTIME_MICROS: u32 = 20_000;
+const RT_RUNTIME_MICROS: u32 = 20_000;
+/// The real-time runtime of a prioritized host. The kernel charges keepalived for the delivery of
+/// each VRRP advertisement to all hosts, which took 34 ms per second with 100 hosts. A throttled
+/// keepalived misses advertisements, and the VIP then moves every second.
+const PRIORITIZED_RT_RUNTIME_MICROS: u32 = 200_000;
+/// The number of hosts in a lab that get real-time runtime. The limit leaves enough runtime for
+/// three prioritized hosts.
+const MAX_RT_HOSTS: u32 = 16;
+const RT_RUNTIME_FILE: &str = "cpu.rt_runtime_us";
 
 /// The mount points of the machine's cgroup hierarchies.
 #[derive(Debug, Clone)]
@@ -121,8 +129,17 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Gives a host 100 times the default CPU weight.
+    /// Gives a host 100 times the default CPU weight, and more real-time runtime.
     pub(crate) fn prioritize_host(&self, id: &str, host: &str) -> Result<()> {
+        for lab in self.of_lab(id) {
+            if let Ok(total) = fs::read_to_string(lab.join(RT_RUNTIME_FILE)) {
+                let extra = PRIORITIZED_RT_RUNTIME_MICROS - RT_RUNTIME_MICROS;
+                let total = total.trim().parse::<u32>()? + extra;
+                write(&lab.join(RT_RUNTIME_FILE), &total.to_string())?;
+                let runtime = PRIORITIZED_RT_RUNTIME_MICROS.to_string();
+                write(&lab.join(host).join(RT_RUNTIME_FILE), &runtime)?;
+            }
+        }
         let groups: Vec<_> = self.of_lab(id).iter().map(|lab| lab.join(host)).collect();
         let (file, weight) = [("cpu.weight", "10000"), ("cpu.shares", "102400")]
             .into_iter()
@@ -169,12 +186,12 @@ impl Hierarchies {
     }
 }
 
-/// Grants real-time runtime to a host if the kernel supports real-time group scheduling. In a large
-/// lab, the hosts get no runtime once the total is exhausted.
+/// Grants real-time runtime to a host if the kernel supports real-time group scheduling. Only the
+/// first [`MAX_RT_HOSTS`] hosts get runtime, and only while the machine has runtime left.
 fn grant_real_time_runtime(lab: &Path, host: &str) -> Result<()> {
-    let file = |group: &Path| group.join("cpu.rt_runtime_us");
+    let file = |group: &Path| group.join(RT_RUNTIME_FILE);
     if file(lab).exists() {
-        let hosts = u32::try_from(groups_in(lab)?.len())?;
+        let hosts = u32::try_from(groups_in(lab)?.len())?.min(MAX_RT_HOSTS);
         let granted = fs::write(file(lab), (hosts * RT_RUNTIME_MICROS).to_string());
         let _ =
             granted.and_then(|()| fs::write(file(&lab.join(host)), RT_RUNTIME_MICROS.to_string()));

@@ -9,7 +9,6 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::layout::{HostPlan, LabLayout, MAX_HOSTS, Segment};
-use crate::sandbox::cgroup;
 use crate::util::random;
 use crate::util::run::run;
 
@@ -247,10 +246,8 @@ pub(crate) fn create_layer(
 /// does not assign that runtime on cgroup v1 with real-time group scheduling.
 fn real_time_drop_in() -> String {
     let groups = "for g in system.slice system.slice/%n";
-    let grant = format!(
-        "echo {} 2>/dev/null >/sys/fs/cgroup/cpu/$$g/cpu.rt_runtime_us",
-        cgroup::RT_RUNTIME_MICROS
-    );
+    let grant =
+        "cat /sys/fs/cgroup/cpu/cpu.rt_runtime_us >/sys/fs/cgroup/cpu/$$g/cpu.rt_runtime_us";
     format!("[Service]\nExecStartPre=+-/bin/sh -c '{groups}; do {grant}; done 2>/dev/null'\n")
 }
 

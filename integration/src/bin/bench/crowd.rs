@@ -25,7 +25,8 @@ const LONG_GRACE_PERIOD: &str =
 /// The number of agent nodes that receive the smartup binary and are set up in parallel. A higher
 /// number starves the servers, which share the same two CPU cores.
 const JOIN_PARALLELISM: &str = "8";
-const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout for all attempts of a setup command. On two cores, the joins take about ten minutes.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(1200);
 /// A script that logs in to each host in `known_hosts` with the key `$0`. The script uses the same
 /// parallelism as `apply`, and the cheapest key exchange.
 const LOGINS: &str = "cut -d ' ' -f 1 .ssh/known_hosts | xargs -P 32 -I HOST ssh -i \"$0\" \
