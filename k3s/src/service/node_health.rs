@@ -12,7 +12,6 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, Client};
 
 use crate::kubernetes::api_error::api_failure;
-use crate::kubernetes::client::api_client;
 use crate::paths;
 
 /// The time for which a restarted k3s must stay active. k3s reports readiness before it has started
@@ -23,12 +22,12 @@ pub const MIN_UPTIME: Duration = Duration::from_secs(10);
 /// if k3s is healthy.
 ///
 /// The kubelet must have renewed its Lease since k3s started. If k3s started after `planned_at`,
-/// k3s must also have been active for [`MIN_UPTIME`]. `role_client` must use the kubeconfig of
-/// `role`.
+/// k3s must also have been active for [`MIN_UPTIME`]. `client` must be allowed to read the
+/// Lease.
 pub(crate) async fn missing_evidence(
     host: &Host,
     role: Role,
-    role_client: Client,
+    client: Client,
     planned_at: Option<Instant>,
 ) -> Result<Option<String>> {
     let Some(uptime) = host.systemd.uptime(&paths::unit(role)).await? else {
@@ -38,7 +37,7 @@ pub(crate) async fn missing_evidence(
         let seconds = MIN_UPTIME.as_secs();
         return Ok(Some(format!("k3s must stay active for {seconds}s")));
     }
-    Ok(match lease_age(host, role, role_client).await {
+    Ok(match lease_age(host, client).await {
         Ok(age) if is_fresh(age, uptime) => None,
         Ok(_) => Some("the kubelet has not renewed its Lease since k3s started".into()),
         Err(error) => Some(error.chain()),
@@ -56,12 +55,7 @@ fn is_fresh(lease_age: Option<SignedDuration>, uptime: UnitUptime) -> bool {
 /// Returns the time since the kubelet renewed its Lease, or `None` if the Lease or its renewal time
 /// is missing. The kubelet sets the renewal time from this host's clock, so the clocks of other
 /// hosts do not matter.
-async fn lease_age(host: &Host, role: Role, role_client: Client) -> Result<Option<SignedDuration>> {
-    let client = match role {
-        Role::Server => role_client,
-        // On an agent node, only the kubelet can read the Lease.
-        Role::Agent => api_client(&paths::kubelet_kubeconfig(), None).await?,
-    };
+async fn lease_age(host: &Host, client: Client) -> Result<Option<SignedDuration>> {
     let lease = Api::<Lease>::namespaced(client, "kube-node-lease")
         .get_opt(crate::node_name(&host.facts)?.as_str())
         .await

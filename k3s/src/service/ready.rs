@@ -124,10 +124,14 @@ async fn cached_client<'a>(
     }
 }
 
-/// Returns the path of the kubeconfig for `role`, or a message for the user if the file does not
-/// exist yet.
+/// Returns the path of a kubeconfig that can read this host's Node and Lease, or a message for the
+/// user if the file does not exist yet.
 fn role_kubeconfig(role: Role) -> Result<PathBuf, String> {
-    let path = paths::kubeconfig(role);
+    let path = match role {
+        Role::Server => paths::kubeconfig(role),
+        // On an agent node, only the kubelet can read the Lease.
+        Role::Agent => paths::kubelet_kubeconfig(),
+    };
     if path.exists() {
         Ok(path)
     } else {

@@ -301,8 +301,8 @@ impl HostSetup {
         let cluster_findings = self.apply_cluster_settings(cluster_findings?);
         // An agent node has only now learned the network of the cluster.
         checks.0.push(self.check_overlap(host));
-        let source = Box::pin(check_source_address(&self.membership, &self.k3s)).await;
-        checks.0.push(source);
+        let source = check_source_address(&host.facts, &self.membership, &self.k3s);
+        checks.0.push(Box::pin(source).await);
         if !Installation::is_adopted() {
             let kernel = KernelSettings::of(&host.facts, &self.membership);
             checks.0.extend(kernel.boot_findings().await);

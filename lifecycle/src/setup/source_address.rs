@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use cluster::PreflightCheck;
-use engine::{Error, PreflightFinding};
+use engine::{Error, HostFacts, PreflightFinding};
 use firewall::NodeFilter;
 use ipnet::IpNet;
 
@@ -21,11 +21,17 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// failure only if the setup would add the filter to a node that has already joined, and is
 /// otherwise a warning.
 pub(crate) async fn check_source_address(
+    facts: &HostFacts,
     membership: &Membership,
     settings: &k3s::K3sSettings,
 ) -> PreflightFinding {
+    let node_ip = membership.node_ip;
+    let vip = membership.vip().map(|vip| vip.addr());
+    let own_addresses = facts.links.iter().flat_map(|link| &link.addrs);
+    let own_addresses = own_addresses.map(|address| address.addr());
     let mut nodes = Vec::new();
-    if settings.registered {
+    // If every host lists all nodes, the cost of a run grows with the square of the cluster size.
+    if settings.registered && has_other_source(own_addresses, node_ip, vip, &membership.networks) {
         let kubeconfig = k3s::paths::agent_kubeconfig();
         let listed = tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(&kubeconfig));
         // An unavailable API must not prevent a setup that repairs the cluster.
@@ -35,9 +41,8 @@ pub(crate) async fn check_source_address(
     }
     let adds_filter =
         !nodes.is_empty() && !settings.adopts && !matches!(NodeFilter::is_loaded().await, Ok(true));
-    let node_ip = membership.node_ip;
     nodes.push(vec![node_ip]);
-    nodes.extend(membership.vip().map(|vip| vec![vip.addr()]));
+    nodes.extend(vip.map(|vip| vec![vip]));
     match find_blocked_route(node_ip, &nodes, &membership.networks, route_source) {
         Some((peer, source)) => blocked_finding(node_ip, peer, source, adds_filter),
         None => PreflightFinding::ok(
@@ -45,6 +50,23 @@ pub(crate) async fn check_source_address(
             "no route to a known node has a blocked source address",
         ),
     }
+}
+
+/// Returns true if one of `own_addresses` can be a blocked source address. The node IP, the VIP and
+/// the addresses in the pod network are always accepted. Addresses of the other IP family are never
+/// used to connect to a node.
+fn has_other_source(
+    own_addresses: impl IntoIterator<Item = IpAddr>,
+    node_ip: IpAddr,
+    vip: Option<IpAddr>,
+    pods: &[IpNet],
+) -> bool {
+    own_addresses.into_iter().any(|address| {
+        address.is_ipv4() == node_ip.is_ipv4()
+            && address != node_ip
+            && Some(address) != vip
+            && !pods.iter().any(|network| network.contains(&address))
+    })
 }
 
 /// Returns the first peer to which this host connects from an address that the node filters block,
@@ -127,6 +149,17 @@ mod tests {
         assert_eq!(blocked(None), None);
         let slaac = ip("fd00::5054:ff:fe00:11");
         assert_eq!(blocked(Some(slaac)), Some((ip("fd00::12"), slaac)));
+    }
+
+    #[test]
+    fn only_an_additional_address_of_the_same_family_requires_the_node_list() {
+        let pods: [IpNet; 1] = ["10.42.0.0/16".parse().unwrap()];
+        let (node_ip, vip) = (ip("10.0.0.11"), ip("10.0.0.100"));
+        let requires_list = |other| has_other_source([node_ip, other], node_ip, Some(vip), &pods);
+        for accepted in [node_ip, vip, ip("10.42.3.1"), ip("fd00::11")] {
+            assert!(!requires_list(accepted), "{accepted}");
+        }
+        assert!(requires_list(ip("10.0.0.111")));
     }
 
     #[test]
