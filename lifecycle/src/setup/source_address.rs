@@ -28,7 +28,7 @@ pub(crate) async fn check_source_address(
     let node_ip = membership.node_ip;
     let vip = membership.vip().map(|vip| vip.addr());
     let own_addresses = facts.links.iter().flat_map(|link| &link.addrs);
-    let own_addresses = own_addresses.map(|address| address.addr());
+    let own_addresses = own_addresses.map(IpNet::addr);
     let mut nodes = Vec::new();
     // If every host lists all nodes, the cost of a run grows with the square of the cluster size.
     if settings.registered && has_other_source(own_addresses, node_ip, vip, &membership.networks) {
