@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use engine::RetryPolicy;
 use serde::Serialize;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -29,6 +30,11 @@ const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// The timeout for etcd requests that remove a member or change the downgrade state, which a
 /// majority of the members must write to disk first. Reads of key ranges also use this timeout.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a removal is retried while etcd reports [`EtcdError::Unhealthy`]. etcd reports that
+/// error for 5 s after a member has reconnected, and this timeout adds a margin of 3 s.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The delay between the attempts within [`RECONNECT_TIMEOUT`].
+const RECONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum size of an etcd response in bytes. A response can contain a page of Secrets of up to
 /// 1 MiB each.
 const MAX_MESSAGE_SIZE: usize = 64 << 20;
@@ -520,10 +526,20 @@ impl EtcdClient {
     /// the removal. etcd also performs its own check.
     ///
     /// # Errors
-    /// Returns [`EtcdError::Unhealthy`] if the removal would endanger the quorum, which can be
-    /// transient. Returns [`EtcdError::TooFewWouldRemain`] for the last member. Returns
+    /// Returns [`EtcdError::Unhealthy`] if the removal would still endanger the quorum after 8 s of
+    /// retries. Returns [`EtcdError::TooFewWouldRemain`] for the last member. Returns
     /// [`EtcdError::Unreachable`] if no member responds, which also happens without a quorum.
     pub async fn remove_member(&self, id: MemberId) -> Result<MemberRemoval, EtcdError> {
+        RetryPolicy::every(RECONNECT_RETRY_DELAY)
+            .with_timeout(RECONNECT_TIMEOUT)
+            .run(
+                || self.remove_at_any_member(id),
+                |error| matches!(error, EtcdError::Unhealthy { .. }),
+            )
+            .await
+    }
+
+    async fn remove_at_any_member(&self, id: MemberId) -> Result<MemberRemoval, EtcdError> {
         let members = self.list_members().await?;
         // The other members are tried first, because the removed member can exit before it
         // responds.
@@ -1387,6 +1403,10 @@ mod external {
         .await;
 
         b.stop();
+        // For 5 s after this restart, a rejects the removal of the running member c.
+        a.stop();
+        a.strict = true;
+        a.start(&pki, &[]);
         let removed = until("the stopped member is removed", async || {
             first.remove_member(stopped_id).await.ok()
         })
