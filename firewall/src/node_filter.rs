@@ -105,9 +105,12 @@ impl NodeFilter {
     }
 
     /// Replaces the node filter's nftables table atomically, and saves the ruleset for the next
-    /// boot.
+    /// boot. An identical saved ruleset is not written again.
     async fn load(&self) -> Result<()> {
         let rules = self.rules().render()?;
+        if fs::read_to_string(SAVED_RULES).is_ok_and(|saved| saved == rules) {
+            return run_nft(&["-f", SAVED_RULES]).await.map(drop);
+        }
         write_new_rules(&rules).context(format!("cannot write {NEW_RULES}"))?;
         run_nft(&["-f", NEW_RULES]).await?;
         fs::rename(NEW_RULES, SAVED_RULES).context(format!("cannot write {SAVED_RULES}"))

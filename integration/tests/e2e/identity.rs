@@ -71,6 +71,14 @@ fn no_command_changes_a_host_of_another_cluster() -> Result<()> {
             h2.sh(&format!(
                 "sed -i s/{OTHER_VIP}/{VIP}/ /var/lib/smartup/membership.json"
             ))?;
+            until(
+                "the node filter of h2 has the new VIP",
+                WAIT_TIMEOUT,
+                || {
+                    let rules = h2.sh("cat /var/lib/smartup/nodes.nft")?;
+                    Ok(rules.contains(VIP).then_some(()))
+                },
+            )?;
         }
         let before = [state(h1, false)?, state(h2, difference == "VIP")?];
         for command in CHANGING_COMMANDS {
