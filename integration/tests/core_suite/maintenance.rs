@@ -89,14 +89,43 @@ pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> 
     admin.control.ensure_converged()
 }
 
-/// Checks that `disable` removes the operator and leaves the application running.
+/// An aggregated API whose Service does not exist.
+const UNAVAILABLE_API: &str = "apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1.unavailable.example.com}
+spec:
+  group: unavailable.example.com
+  version: v1
+  groupPriorityMinimum: 100
+  versionPriority: 100
+  service: {namespace: default, name: missing}
+";
+
+/// Checks that `disable` removes the operator and leaves the application running. While an API is
+/// unavailable, `disable` must keep the namespace, which Kubernetes could not finish deleting.
 pub fn disable(admin: &Admin<'_>) -> Result<()> {
-    admin.control.run("disable", &["--yes"])?.checked()?;
-    let left = admin.kubectl("get namespaces,customresourcedefinitions -o name")?;
-    ensure!(
-        !left.contains(NAMESPACE) && !left.contains("maintenance.virtuozzo.io"),
-        "{left}"
-    );
+    let file = "/root/unavailable-api.yaml";
+    admin.control.host.write(file, 0o600, UNAVAILABLE_API)?;
+    admin.kubectl(&format!("create -f {file}"))?;
+    let report = admin.control.run("disable", &["--yes"])?.checked()?;
+    let is_reason = |line: &str| {
+        line.starts_with("kept: Namespace") && line.contains("unavailable.example.com/v1")
+    };
+    ensure!(report.lines().any(is_reason), "{report}");
+    let phase = admin.kubectl(&format!(
+        "get namespace {NAMESPACE} -o jsonpath='{{.status.phase}}'"
+    ))?;
+    ensure!(phase.trim() == "Active", "{phase}");
+    let crds = admin.kubectl("get customresourcedefinitions -o name")?;
+    ensure!(!crds.contains("maintenance.virtuozzo.io"), "{crds}");
+
+    // The metrics API of a real k3s is also unavailable, because the lab has no registry.
+    admin.kubectl(
+        "delete apiservice --ignore-not-found v1.unavailable.example.com v1beta1.metrics.k8s.io",
+    )?;
+    let report = admin.control.run("disable", &["--yes"])?.checked()?;
+    let namespaces = admin.kubectl("get namespaces -o name")?;
+    ensure!(!namespaces.contains(NAMESPACE), "{report}");
     until("the application has three ready pods", WAIT_TIMEOUT, || {
         let deployment = admin.get("-n default deployment web")?;
         Ok((deployment["status"]["readyReplicas"] == 3).then_some(()))

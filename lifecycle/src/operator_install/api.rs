@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use cluster::json::{lenient, lenient_list, status_of};
 use engine::{Error, Host, ProbeResult, Result, RetryPolicy};
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroupList;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::{GroupVersion, GroupVersionKind};
 use kube::discovery::{self, ApiGroup, Scope, pinned_kind, verbs};
@@ -15,11 +16,12 @@ use serde_json::Value;
 use updates::names;
 
 use super::manifest::ManifestObject;
-use super::ownership::is_foreign;
+use super::ownership::{NamespaceContents, is_foreign};
 
 /// The time that the API may take to serve a kind after the CRD is established.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for which the discovery of an API group is retried before the group is skipped.
+/// The time for which the discovery of an API group is retried before the group counts as
+/// unavailable.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Kubernetes client for objects of any kind. The client retries requests after transient errors.
@@ -374,12 +376,12 @@ impl ApiObjects<'_> {
             .collect())
     }
 
-    /// Returns the kind and name of each object that a user or another tool has created in a
-    /// namespace.
+    /// Finds the objects that a user or another tool has created in a namespace, and the APIs whose
+    /// objects cannot be listed.
     ///
     /// # Errors
     /// Fails if the API groups or the objects cannot be listed.
-    pub async fn foreign_objects(&self, namespace: &str) -> Result<Vec<String>> {
+    pub async fn namespace_contents(&self, namespace: &str) -> Result<NamespaceContents> {
         let description = format!("listing the objects in namespace {namespace}");
         let mut groups = vec![
             self.retry_request(&description, async || {
@@ -390,19 +392,8 @@ impl ApiObjects<'_> {
         let listed = self
             .retry_request(&description, async || self.client.list_api_groups().await)
             .await?;
-        for version in listed
-            .groups
-            .iter()
-            .filter_map(|g| g.preferred_version.as_ref().or(g.versions.first()))
-        {
-            // Discovery keeps failing for a group that is being deleted or whose API server is
-            // down. Such a group is skipped.
-            if let Ok(version) = version.group_version.parse()
-                && let Ok(group) = discover_group(&self.client, &version).await
-            {
-                groups.push(group);
-            }
-        }
+        let (served, unavailable_apis) = discover_groups(&self.client, &listed).await;
+        groups.extend(served);
         let mut found = Vec::new();
         for (resource, capabilities) in groups.iter().flat_map(ApiGroup::recommended_resources) {
             // Resources that cannot be deleted, such as metrics and reviews, hold no user data.
@@ -427,7 +418,10 @@ impl ApiObjects<'_> {
         }
         found.sort();
         found.dedup();
-        Ok(found)
+        Ok(NamespaceContents {
+            foreign_objects: found,
+            unavailable_apis,
+        })
     }
 
     /// Deletes all objects of a kind in all namespaces, and waits until the deleted objects no
@@ -499,6 +493,23 @@ fn desired_content(object: &DynamicObject) -> Value {
         fields.remove("status");
     }
     value
+}
+
+/// Discovers every version of the listed API groups. Returns the served versions, and the names of
+/// the unavailable versions. A version whose CRD has just been deleted is in neither list.
+async fn discover_groups(client: &Client, listed: &APIGroupList) -> (Vec<ApiGroup>, Vec<String>) {
+    let (mut served, mut unavailable) = (Vec::new(), Vec::new());
+    for version in listed.groups.iter().flat_map(|group| &group.versions) {
+        let Ok(parsed) = version.group_version.parse() else {
+            continue;
+        };
+        match discover_group(client, &parsed).await {
+            Ok(group) => served.push(group),
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
+            Err(_) => unavailable.push(version.group_version.clone()),
+        }
+    }
+    (served, unavailable)
 }
 
 /// Discovers the resources of an API group. Retries transient errors only briefly, because an
@@ -574,6 +585,29 @@ mod tests {
 
         fake.fail("GET", "/apis/apps/v1", 503);
         assert!(discover_group(&client, &version).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unavailable_api_is_distinguished_from_a_deleted_api() {
+        let fake = fake_api::FakeApi::default();
+        let resources = json!({ "groupVersion": "apps/v1", "resources": [] });
+        fake.on(move |_, _| Some((200, resources.clone())));
+        fake.fail("GET", "/apis/deleted.example.com/v1", 404);
+        fake.fail("GET", "/apis/metrics.k8s.io/v1beta1", 503);
+        let group = |name: &str, version: &str| {
+            let version =
+                json!({ "groupVersion": format!("{name}/{version}"), "version": version });
+            json!({ "name": name, "versions": [version] })
+        };
+        let listed = json!({ "groups": [
+            group("apps", "v1"),
+            group("deleted.example.com", "v1"),
+            group("metrics.k8s.io", "v1beta1"),
+        ] });
+        let listed = serde_json::from_value(listed).unwrap();
+        let (served, unavailable) = discover_groups(&fake.client(), &listed).await;
+        assert!(served.iter().map(ApiGroup::name).eq(["apps"]));
+        assert_eq!(unavailable, ["metrics.k8s.io/v1beta1"]);
     }
 
     #[tokio::test]

@@ -28,8 +28,8 @@ use crate::disruption;
 pub struct DisableResult {
     /// A description of each deleted object, label, taint and cordon.
     pub deleted: Vec<String>,
-    /// A description of each namespace and node label that was kept, because a user or another tool
-    /// uses the item. Each description names the remaining objects or the field manager.
+    /// A description of each namespace and node label that was kept. Each description names the
+    /// reason: the remaining objects, an unavailable API, or the field manager of the label.
     pub kept: Vec<String>,
 }
 
@@ -99,14 +99,10 @@ pub async fn disable_updates(
         delete_objects(&objects, old.iter().collect(), &mut result).await?;
         delete_objects(&objects, manifest.crds().collect(), &mut result).await?;
         for namespace in manifest.namespaces() {
-            match objects.foreign_objects(&namespace.name).await? {
-                foreign if foreign.is_empty() => {
-                    delete_objects(&objects, vec![namespace], &mut result).await?;
-                }
-                foreign => result.kept.push(format!(
-                    "{namespace} (still contains {})",
-                    foreign.join(", ")
-                )),
+            let contents = objects.namespace_contents(&namespace.name).await?;
+            match contents.reason_to_keep() {
+                None => delete_objects(&objects, vec![namespace], &mut result).await?,
+                Some(reason) => result.kept.push(format!("{namespace} ({reason})")),
             }
         }
         clean_up_nodes(&objects, RunMode::Apply, &mut result).await?;

@@ -1,7 +1,38 @@
-//! Detects objects of users and other tools in a namespace that is about to be deleted. This module
-//! does no I/O.
+//! Decides whether a namespace of the operator can be deleted. This module does no I/O.
 
 use kube::api::ObjectMeta;
+
+/// The findings that prevent the deletion of a namespace.
+#[derive(Debug, Default)]
+pub struct NamespaceContents {
+    /// The kind and name of each object that a user or another tool has created in the namespace.
+    pub foreign_objects: Vec<String>,
+    /// The API versions whose objects cannot be listed, such as `metrics.k8s.io/v1beta1`.
+    pub unavailable_apis: Vec<String>,
+}
+
+impl NamespaceContents {
+    /// Returns the reason to keep the namespace, or `None` if the namespace can be deleted.
+    ///
+    /// While an API is unavailable, Kubernetes leaves a deleted namespace in the phase
+    /// `Terminating`, and the operator cannot be installed again. The unavailable API can also
+    /// hold objects of users.
+    pub fn reason_to_keep(&self) -> Option<String> {
+        if !self.foreign_objects.is_empty() {
+            return Some(format!(
+                "still contains {}",
+                self.foreign_objects.join(", ")
+            ));
+        }
+        (!self.unavailable_apis.is_empty()).then(|| {
+            format!(
+                "Kubernetes cannot delete a namespace while an API is unavailable: {}; check \
+                 `kubectl get apiservices`, and then run `smartup disable` again",
+                self.unavailable_apis.join(", ")
+            )
+        })
+    }
+}
 
 /// Returns true if a user or another tool created a namespaced object. Returns false for objects
 /// with an owner reference, for the objects that Kubernetes creates in every namespace, and for
@@ -34,6 +65,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_namespace_is_kept_for_foreign_objects_and_unavailable_apis() {
+        let mut contents = NamespaceContents::default();
+        assert_eq!(contents.reason_to_keep(), None);
+        contents.unavailable_apis = vec!["metrics.k8s.io/v1beta1".into()];
+        let reason = contents.reason_to_keep().unwrap();
+        assert!(reason.contains("unavailable: metrics.k8s.io/v1beta1"));
+        contents.foreign_objects = vec!["ConfigMap mine".into()];
+        let reason = contents.reason_to_keep().unwrap();
+        assert_eq!(reason, "still contains ConfigMap mine");
+    }
 
     #[test]
     fn objects_created_by_kubernetes_are_not_foreign() {
