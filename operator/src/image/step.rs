@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster::ContainerRuntime;
 use engine::{
-    CommandOutput, Context as _, Error, Host, Result, Step, StepState, UndoRecord, UndoneChange,
-    replace_file, run_command,
+    CommandOutput, Context as _, Error, Host, Result, RetryPolicy, Step, StepState, UndoRecord,
+    UndoneChange, replace_file, run_command,
 };
 use k3s::{host_binary, paths};
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,11 @@ pub const JOURNAL_COMPONENT: &str = "operator image";
 const ARCHIVE_AFFIXES: (&str, &str) = ("smartup-operator-", ".tar");
 /// The timeout for a Docker or `ctr` command. An import writes the image to disk twice.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The number of attempts to import an image into containerd. A restart of k3s also restarts
+/// containerd, and aborts the import.
+const IMPORT_ATTEMPTS: u32 = 3;
+/// The delay between two attempts to import an image.
+const IMPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The labels that k3s sets on the images that k3s imports. The first label exempts an image from
 /// the kubelet's garbage collection. The second label makes k3s remove both labels at the first
 /// start after the archive is deleted.
@@ -110,13 +115,13 @@ impl Step for ImageStep {
         self.write_archive(&file)?;
         remove_older_archives(&file)?;
         let name = reference.to_string();
-        if containerd::find_image(&name).await? == ContainerdImage::NotRunning {
-            return Ok(());
-        }
-        let k3s = host_binary()?.to_string_lossy().into_owned();
-        import_into_containerd(&k3s, &file).await?;
-        let pin = [["ctr", "images", "label", &name].as_slice(), &PIN_LABELS].concat();
-        run_runtime_command(&k3s, &pin).await
+        let running_k3s = async || {
+            Ok(match containerd::find_image(&name).await? {
+                ContainerdImage::NotRunning => None,
+                _ => Some(host_binary()?.to_string_lossy().into_owned()),
+            })
+        };
+        import_and_pin(running_k3s, &file, &name).await
     }
 }
 
@@ -162,6 +167,28 @@ async fn find_docker_image(reference: &ImageReference) -> Option<String> {
     let args = ["image", "inspect", "--format", "{{.Id}}", &name];
     let output = run_command("docker", &args, COMMAND_TIMEOUT).await.ok()?;
     output.success().then(|| output.stdout.trim().to_owned())
+}
+
+/// Imports an archive into containerd, and pins the image `name`. A failed import is retried.
+///
+/// `running_k3s` returns the path of the k3s binary, or `None` if containerd is not running. In
+/// that case, the function does nothing, because k3s imports the archive at the next start.
+async fn import_and_pin(
+    running_k3s: impl AsyncFn() -> Result<Option<String>>,
+    file: &Path,
+    name: &str,
+) -> Result<()> {
+    let attempt = || async {
+        let Some(k3s) = running_k3s().await? else {
+            return Ok(());
+        };
+        import_into_containerd(&k3s, file).await?;
+        let pin = [["ctr", "images", "label", name].as_slice(), &PIN_LABELS].concat();
+        run_runtime_command(&k3s, &pin).await
+    };
+    RetryPolicy::attempts(IMPORT_ATTEMPTS, IMPORT_RETRY_DELAY)
+        .run(attempt, |_| true)
+        .await
 }
 
 /// Imports an archive with `k3s ctr`. Like k3s, this function uses `--local`, which takes a third
@@ -300,7 +327,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_import_is_retried_only_if_the_flag_is_unknown() {
+    async fn an_import_survives_a_restart_of_containerd() {
+        // The first call fails. Each call is logged.
+        let script = r#"#!/bin/sh
+            echo "$3" >> "$0.log"
+            [ "$(wc -l < "$0.log")" -gt 1 ] || { echo 'ctr: EOF' >&2; exit 1; }
+        "#;
+        for (is_running_again, expected) in [(true, "import\nimport\nlabel\n"), (false, "import\n")]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let (k3s, log) = (
+                directory.path().join("k3s"),
+                directory.path().join("k3s.log"),
+            );
+            fs::write(&k3s, script).unwrap();
+            fs::set_permissions(&k3s, fs::Permissions::from_mode(0o755)).unwrap();
+            let running_k3s = async || {
+                let is_running = is_running_again || !log.exists();
+                Ok(is_running.then(|| k3s.to_string_lossy().into_owned()))
+            };
+            import_and_pin(running_k3s, Path::new("a.tar"), "operator:1")
+                .await
+                .unwrap();
+            assert_eq!(fs::read_to_string(&log).unwrap(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_local_flag_is_dropped_only_if_the_flag_is_unknown() {
         for (message, is_imported) in [
             ("flag provided but not defined: -local", true),
             ("no space left on device", false),
