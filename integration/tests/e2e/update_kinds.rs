@@ -11,7 +11,7 @@ use crate::common::updating::{
     Admin, KERNEL, REQUEST_REBOOT, install_command, release, release_with_preinst, repository,
     text, version,
 };
-use crate::common::{Control, WAIT_TIMEOUT, wait_for_healthy_cluster, yaml};
+use crate::common::{Control, WAIT_TIMEOUT, wait_for_api, wait_for_healthy_cluster, yaml};
 
 /// A sentinel command that exits with 0 if a reboot is required, as sentinel commands for kured do.
 /// The command tests for a file that a reboot removes.
@@ -59,6 +59,7 @@ fn handles_reboots_hangs_and_failures() -> Result<()> {
         check_k3s_dependency_restart(&admin, h2)?;
         check_hung_install(&admin, h3)?;
         check_retry_delay(&admin, h1, h2)?;
+        restore_clock(&lab, h1)?;
         check_disable_without_waiting(&admin, h2)
     };
     run_all().with_context(|| admin.state())?;
@@ -285,12 +286,19 @@ fn check_retry_delay(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()
         run["failure"].is_null() && version(host, "other")? == "4 installed",
         "{run:#}"
     );
-    server.shift_clock(0)?;
     ensure!(
         admin.update_of(host)?["spec"]["retry"].is_null(),
         "a successful update must clear the retry"
     );
     admin.wait_until_unlocked()
+}
+
+/// Sets the shifted clock of the only server back. The service account tokens that were issued in
+/// the meantime are then not yet valid, so k3s is restarted to make the kubelet request new tokens.
+fn restore_clock(lab: &Lab, server: &Host) -> Result<()> {
+    server.shift_clock(0)?;
+    server.run(["systemctl", "restart", "k3s-server"])?;
+    wait_for_api(lab)
 }
 
 /// Checks that `disable --no-wait` uncordons the node and removes the operator without waiting for
