@@ -113,7 +113,7 @@ fn removes_unlisted_nodes() -> Result<()> {
     ensure!(
         refused.code == 4
             && outcomes(&refused.stdout)?["h4"] == "failed"
-            && refused.stdout.contains("is Ready"),
+            && refused.stdout.contains("the node is running"),
         "{refused:?}"
     );
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;

@@ -321,6 +321,12 @@ fn check_disable_without_waiting(admin: &Admin<'_>, host: &Host) -> Result<()> {
         admin.get("node h2")?["spec"]["unschedulable"] == true,
         "the node must be cordoned during the installation"
     );
+    // A running controller could uncordon the node first, as soon as the NodeUpdate is deleted.
+    admin.kubectl("scale deployment smartup-controller --replicas=0")?;
+    until("the controller has stopped", WAIT_TIMEOUT, || {
+        let pods = admin.kubectl("get pods -o name")?;
+        Ok((!pods.contains("smartup-controller")).then_some(()))
+    })?;
     let output = admin
         .control
         .run("disable", &["--yes", "--no-wait"])?
