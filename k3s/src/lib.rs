@@ -25,7 +25,7 @@ pub use config::{
 pub use config_plan::{configured_node_ips, planned_installation};
 pub use etcd::client::{
     EtcdClient, EtcdError, Member, MemberHealth, MemberId, MemberRemoval, MemberState,
-    etcd_members, etcd_members_with_long_timeout,
+    etcd_members, etcd_members_for_display,
 };
 pub use etcd::local_member::{may_depart, may_stop_here};
 pub use etcd::quorum::{Quorum, no_space_error};

@@ -170,7 +170,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
         async {
             match membership.role {
                 Role::Server if k3s::Installation::of_role(Role::Server).uses_sqlite() => None,
-                Role::Server => Some(k3s::etcd_members().await),
+                Role::Server => Some(k3s::etcd_members_for_display().await),
                 Role::Agent => Some(Err(Error::failed(
                     "the etcd status is available only on servers",
                 ))),

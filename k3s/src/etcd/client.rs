@@ -18,12 +18,12 @@ use crate::paths;
 
 /// The default timeout for an etcd request. A healthy member responds within milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for the status of each member in a health report. The timeout is short, so that a
-/// failed member does not delay the report.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for a status request before a member is declared failed. On a busy host, a healthy
 /// member has exceeded a timeout of 1 s.
-const LONG_HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for the status of each member in a report that is only displayed. The timeout is
+/// short, so that a failed member does not delay the report.
+const DISPLAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after which a request is also sent to another member if the local member has not
 /// responded.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -411,7 +411,7 @@ impl EtcdClient {
     }
 
     /// Returns the health of each etcd member. All members are queried concurrently, with a timeout
-    /// of 1 s.
+    /// of 4 s.
     ///
     /// # Errors
     /// Fails if the member list is unavailable. A member that does not respond is reported as
@@ -454,7 +454,7 @@ impl EtcdClient {
     /// Returns true if the etcd member on this server responds within 4 s. Unlike
     /// [`EtcdClient::list_members`], this function never falls back to another member.
     pub async fn is_local_responsive(&self) -> bool {
-        self.member_status(&self.local, LONG_HEALTH_TIMEOUT)
+        self.member_status(&self.local, HEALTH_TIMEOUT)
             .await
             .is_ok()
     }
@@ -718,7 +718,8 @@ impl EtcdClient {
     }
 }
 
-/// Returns the health of each member of this server's etcd cluster.
+/// Returns the health of each member of this server's etcd cluster. A member that does not respond
+/// within 4 s is unhealthy.
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
@@ -726,14 +727,15 @@ pub async fn etcd_members() -> engine::Result<Vec<MemberState>> {
     Ok(EtcdClient::connect_local()?.members_health().await?)
 }
 
-/// Returns the health of each etcd member, with a timeout of 4 s instead of the 1 s of
-/// [`etcd_members`]. Use this function before declaring a member failed.
+/// Returns the health of each etcd member, with a timeout of 1 s instead of the 4 s of
+/// [`etcd_members`]. Do not base a decision on the result, because a busy member can appear
+/// unhealthy.
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members_with_long_timeout() -> engine::Result<Vec<MemberState>> {
+pub async fn etcd_members_for_display() -> engine::Result<Vec<MemberState>> {
     let client = EtcdClient::connect_local()?;
-    Ok(client.members_health_within(LONG_HEALTH_TIMEOUT).await?)
+    Ok(client.members_health_within(DISPLAY_TIMEOUT).await?)
 }
 
 fn client_tls(ca: &str, certificate: &str, key: &str) -> ClientTlsConfig {
@@ -1178,6 +1180,17 @@ mod external {
             self.child = Some(child.expect("the tests need etcd (Debian: etcd-server)"));
         }
 
+        fn signal(&self, signal: &str) {
+            let pid = self.child.as_ref().unwrap().id().to_string();
+            assert!(
+                Command::new("kill")
+                    .args([signal, &pid])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+        }
+
         fn stop(&mut self) {
             if let Some(mut child) = self.child.take() {
                 child.kill().unwrap();
@@ -1442,6 +1455,37 @@ mod external {
             MemberRemoval::Done,
             "a learner that has never started"
         );
+    }
+
+    #[tokio::test]
+    #[ignore = "requires etcd; `make e2e` runs this test"]
+    async fn a_member_that_stalls_for_two_seconds_is_healthy() {
+        let pki = TestPki::new();
+        let (mut a, mut b) = (Process::new("a"), Process::new("b"));
+        a.start(&pki, &[]);
+        let client = pki.client(&a, &[]);
+        let healthy_members = async || {
+            let members = client.members_health().await.unwrap_or_default();
+            members.iter().filter(|m| m.is_healthy()).count()
+        };
+        until("a is healthy", async || {
+            (healthy_members().await == 1).then_some(())
+        })
+        .await;
+        // A learner can stall without causing an election.
+        add_learner(&client, &b).await;
+        b.start(&pki, &[&a]);
+        until("b is healthy", async || {
+            (healthy_members().await == 2).then_some(())
+        })
+        .await;
+
+        b.signal("-STOP");
+        let (healthy, ()) = tokio::join!(healthy_members(), async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            b.signal("-CONT");
+        });
+        assert_eq!(healthy, 2);
     }
 
     #[tokio::test]

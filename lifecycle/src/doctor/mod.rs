@@ -310,7 +310,7 @@ impl DoctorProbe {
             Self::SystemPods => system_pod_findings(examined).await,
             Self::Etcd if uses_sqlite() => Ok(vec![etcd::sqlite_warning()]),
             Self::Etcd => Ok(etcd::check_etcd(
-                &k3s::etcd_members_with_long_timeout().await?,
+                &k3s::etcd_members().await?,
                 etcd::etcd_quota(&k3s::effective_settings(Role::Server)?.flags()),
             )),
         }

@@ -220,7 +220,7 @@ async fn is_dead_server(host: &Host, client: &Client, identifiers: &[String]) ->
         "the unresponsive server to recover or become NotReady",
         async || {
             let (members, nodes) = (
-                k3s::etcd_members_with_long_timeout().await?,
+                k3s::etcd_members().await?,
                 k3s::retry_request(|| k3s::list_nodes(client)).await?,
             );
             let (node, member) = node_and_member(identifiers, &nodes, &members);
@@ -430,9 +430,7 @@ async fn find_own_member(
         .await
         .map_err(unavailable)?;
     if member.is_some() {
-        k3s::etcd_members_with_long_timeout()
-            .await
-            .map_err(unavailable)?;
+        k3s::etcd_members().await.map_err(unavailable)?;
     } else if EtcdClient::connect_local()?.is_local_responsive().await {
         return Err(Error::refused(format!(
             "the etcd member on this server does not belong to node {name}"

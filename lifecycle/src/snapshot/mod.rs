@@ -209,10 +209,7 @@ pub async fn examine_restore(
         None => false,
     };
     let members = if role == Some(Role::Server) && running {
-        // A slow member must not count as failed, because the result guards a destructive step.
-        k3s::etcd_members_with_long_timeout()
-            .await
-            .unwrap_or_default()
+        k3s::etcd_members().await.unwrap_or_default()
     } else {
         Vec::new()
     };
