@@ -1,7 +1,6 @@
 //! Reads and edits the environment files of systemd units.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use cluster::Role;
 use engine::{FileContent, FileStep};
@@ -30,14 +29,26 @@ pub const AGENT_TOKEN: &str = "K3S_AGENT_TOKEN";
 /// assert_eq!(EnvFile::mask("K3S_TOKEN=s3cret"), "K3S_TOKEN=(redacted)");
 /// ```
 #[derive(Debug, Clone, Default)]
-pub struct EnvFile(Vec<String>);
+pub struct EnvFile {
+    /// The assignments and the other lines, without the final line break. An assignment can span
+    /// several lines.
+    entries: Vec<String>,
+}
 
 impl EnvFile {
     /// Parses the content of an environment file.
     pub fn parse(text: &str) -> Self {
         // systemd also treats each '\r' as the end of a line.
         let lines = text.lines().map(|line| line.trim_end_matches('\r'));
-        Self(lines.map(str::to_owned).collect())
+        let text: String = lines.flat_map(|line| [line, "\n"]).collect();
+        let mut entries = Vec::new();
+        let mut rest = text.as_str();
+        while !rest.is_empty() {
+            let (entry, following) = take_entry(rest);
+            entries.push(entry.to_owned());
+            rest = following;
+        }
+        Self { entries }
     }
 
     /// Reads the environment file of a managed unit. The result is empty if the file is missing.
@@ -74,31 +85,24 @@ impl EnvFile {
     /// Returns the value of a variable, or `None` if the variable is not set. As in systemd, the
     /// last assignment takes precedence.
     pub fn get(&self, key: &str) -> Option<String> {
-        self.0.iter().rev().find_map(|l| value_of(l, key))
+        self.entries
+            .iter()
+            .rev()
+            .find_map(|entry| value_of(entry, key))
     }
 
     /// Returns all variables as systemd reads them, including values that span several lines.
     /// Comments and lines without a valid variable name are skipped.
     pub fn variables(&self) -> BTreeMap<String, String> {
-        let text = self.text();
-        let mut variables = BTreeMap::new();
-        let mut rest = text.as_str();
-        while let Some((line, following)) = rest.split_once('\n') {
-            let is_comment = line.trim_start().starts_with(['#', ';']);
-            let Some((name, _)) = line.split_once('=').filter(|_| !is_comment) else {
-                rest = following;
-                continue;
-            };
-            let (value, tail) = take_value(&rest[name.len() + 1..]);
-            let name = name.trim();
-            if name.starts_with(|c: char| !c.is_ascii_digit())
-                && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-            {
-                variables.insert(name.to_owned(), value);
-            }
-            rest = tail;
-        }
-        variables
+        self.entries
+            .iter()
+            .filter_map(|entry| split_assignment(entry))
+            .filter(|(name, _)| {
+                name.starts_with(|c: char| !c.is_ascii_digit())
+                    && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+            })
+            .map(|(name, rest)| (name.to_owned(), take_value(rest).0))
+            .collect()
     }
 
     /// Sets a variable by replacing its last assignment or by appending a line. Removes earlier
@@ -114,36 +118,33 @@ impl EnvFile {
                 value.replace('\\', r"\\").replace('"', "\\\"")
             )
         };
-        if self.get(key).as_deref() == Some(value)
-            && self.0.iter().filter(|l| value_of(l, key).is_some()).count() == 1
-        {
+        let current = self.entries.iter().filter_map(|entry| value_of(entry, key));
+        if current.eq([value]) {
             return;
         }
-        let last = self.0.iter().rposition(|l| value_of(l, key).is_some());
-        match last {
-            Some(n) => self.0[n].clone_from(&line),
-            None => self.0.push(line.clone()),
-        }
-        let mut n = 0;
-        let keep = last.unwrap_or(self.0.len() - 1);
-        self.0.retain(|l| {
-            let is_kept = n == keep || value_of(l, key).is_none();
-            n += 1;
-            is_kept
-        });
+        let mut last_first = self.entries.iter().rev();
+        let following = last_first.position(|entry| value_of(entry, key).is_some());
+        // An unterminated value at the end of the file would absorb an appended line.
+        let ends_open = self
+            .entries
+            .last()
+            .is_some_and(|last| is_unterminated(last));
+        let following = following.unwrap_or(usize::from(ends_open));
+        self.unset(key);
+        self.entries.insert(self.entries.len() - following, line);
     }
 
     /// Removes all assignments of a variable.
     pub fn unset(&mut self, key: &str) {
-        self.0.retain(|l| value_of(l, key).is_none());
+        self.entries.retain(|entry| value_of(entry, key).is_none());
     }
 
     /// Returns the content of the environment file.
     pub fn text(&self) -> String {
-        self.0.iter().fold(String::new(), |mut s, l| {
-            let _ = writeln!(s, "{l}");
-            s
-        })
+        self.entries
+            .iter()
+            .flat_map(|entry| [entry.as_str(), "\n"])
+            .collect()
     }
 
     /// Redacts the value of a secret variable, or the passwords in URLs, in one line of an
@@ -222,34 +223,33 @@ fn take_value(text: &str) -> (String, &str) {
     (value, characters.as_str())
 }
 
-fn value_of(line: &str, key: &str) -> Option<String> {
-    let rest = line
-        .trim_start()
-        .strip_prefix(key)?
-        .strip_prefix('=')?
-        .trim();
-    match strip_quotes(rest, '\'') {
-        Some(verbatim) => Some(verbatim.to_owned()),
-        None => Some(unescape_value(strip_quotes(rest, '"').unwrap_or(rest))),
-    }
+/// Returns the variable name at the start of `text`, and all text after the `=`. Returns `None` if
+/// the first line is a comment or has no `=`.
+fn split_assignment(text: &str) -> Option<(&str, &str)> {
+    let (name, _) = text.lines().next()?.split_once('=')?;
+    let is_comment = name.trim_start().starts_with(['#', ';']);
+    (!is_comment).then(|| (name.trim(), &text[name.len() + 1..]))
 }
 
-/// Returns `text` without the enclosing `quote` characters, or `None` if the text is not quoted.
-fn strip_quotes(text: &str, quote: char) -> Option<&str> {
-    text.strip_prefix(quote)?.strip_suffix(quote)
+/// Returns the assignment or other line at the start of `text`, and the text after its line break.
+fn take_entry(text: &str) -> (&str, &str) {
+    let Some((_, value)) = split_assignment(text) else {
+        return text.split_once('\n').unwrap_or((text, ""));
+    };
+    let (_, rest) = take_value(value);
+    let entry = &text[..text.len() - rest.len()];
+    (entry.strip_suffix('\n').unwrap_or(entry), rest)
 }
 
-fn unescape_value(text: &str) -> String {
-    let mut plain = String::new();
-    let mut characters = text.chars();
-    while let Some(c) = characters.next() {
-        plain.extend(if c == '\\' {
-            characters.next()
-        } else {
-            Some(c)
-        });
-    }
-    plain
+/// Returns true if an open quote or a final backslash continues `entry` on the next line.
+fn is_unterminated(entry: &str) -> bool {
+    take_entry(&format!("{entry}\n\n")).1.is_empty()
+}
+
+/// Returns the value that `entry` assigns to the variable `key`, or `None` for any other entry.
+fn value_of(entry: &str, key: &str) -> Option<String> {
+    let (name, rest) = split_assignment(entry)?;
+    (name == key).then(|| take_value(rest).0)
 }
 
 #[cfg(test)]
@@ -292,6 +292,25 @@ mod tests {
             "K3S_TOKEN=two\nK3S_EXTRA_FLAGS=\"--cluster-init\"\n"
         );
         assert_eq!(f.get("K3S"), None);
+    }
+
+    #[test]
+    fn a_value_on_several_lines_is_read_and_replaced_completely() {
+        let mut file = EnvFile::parse("A=\"--a \\\n--b\"\nB='one\nA=two'\nC=c\n");
+        assert_eq!(file.get("A").unwrap(), "--a --b");
+        file.set("A", "new");
+        assert_eq!(file.text(), "A=new\nB='one\nA=two'\nC=c\n");
+        file.unset("B");
+        assert_eq!(file.text(), "A=new\nC=c\n");
+    }
+
+    #[test]
+    fn an_unterminated_value_does_not_absorb_a_new_variable() {
+        for text in ["A='open\n", "A=continued\\\n"] {
+            let mut file = EnvFile::parse(text);
+            file.set("B", "b");
+            assert_eq!(file.text(), format!("B=b\n{text}"));
+        }
     }
 
     #[test]
