@@ -19,7 +19,7 @@ use updates::api::{
 };
 use updates::edit::{ManagerEdit, apply_edits};
 use updates::node_status::StatusInput;
-use updates::planner::{AlertState, EtcdState, NodeCordon, NodeInput, PlanInput, plan_updates};
+use updates::planner::{AlertState, OperationState, EtcdState, NodeCordon, NodeInput, PlanInput, plan_updates};
 use updates::{
     AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
     MaintenanceWindow, MetadataKey, NamePattern, NodePolicy, PackageName, PatchName, PodSelector,
@@ -212,7 +212,7 @@ fn plan(update: &NodeUpdate) {
         nodes: &nodes,
         locks: &[],
         etcd: &EtcdState::External,
-        operation: None,
+        operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
     };
     assert_eq!(plan_updates(&input, now()).nodes.len(), nodes.len());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::filter::UpdateFilter;
-use super::input::{AlertState, NodeInput, PlanInput};
+use super::input::{AlertState, NodeInput, OperationState, PlanInput};
 use crate::api::{Reason, UpdateManagerSpec};
 
 /// Cluster-wide state that is shared during one pass of the planner.
@@ -54,11 +54,19 @@ impl PlanContext<'_, '_> {
     /// from continuing before the host is modified. An operation that starts later is refused,
     /// because the operation finds the server's update slot.
     pub(super) fn operation_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
-        let operation = self.input.operation.filter(|_| node.server)?;
-        Some((
-            Reason::OperationInProgress,
-            format!("another cluster operation is in progress: {operation}"),
-        ))
+        if !node.server {
+            return None;
+        }
+        let message = match self.input.operation {
+            OperationState::Idle => return None,
+            OperationState::InProgress(holder) => {
+                format!("another cluster operation is in progress: {holder}")
+            }
+            OperationState::Unknown(error) => {
+                format!("cannot check whether another cluster operation is in progress: {error}")
+            }
+        };
+        Some((Reason::OperationInProgress, message))
     }
 
     /// Returns the reason why a server must not be taken down, or `None` if the node may be taken

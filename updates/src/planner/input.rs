@@ -32,9 +32,9 @@ pub struct PlanInput<'a> {
     pub locks: &'a [SlotLease<'a>],
     /// State of the etcd members. Must be current if a server may be updated next.
     pub etcd: &'a EtcdState,
-    /// The smartup operation in progress on the cluster, for example an upgrade, or `None` if there
-    /// is no such operation. Must be current if a server may be updated next.
-    pub operation: Option<&'a str>,
+    /// Whether a smartup operation is in progress on the cluster. Must be current if a server may
+    /// be updated next.
+    pub operation: &'a OperationState,
     /// State of the blocking alerts. Must be current if the spec sets `blockingAlerts`.
     pub alerts: &'a AlertState,
 }
@@ -135,6 +135,18 @@ pub struct SlotLease<'a> {
     /// UID of the node that holds the slot. The Lease of a deleted node with the same name is
     /// orphaned.
     pub uid: &'a str,
+}
+
+/// State of the Lease that a smartup operation, such as an upgrade, holds while disrupting servers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OperationState {
+    /// No smartup operation is in progress.
+    Idle,
+    /// A smartup operation is in progress. Contains the holder identity of the Lease.
+    InProgress(String),
+    /// A smartup operation may be in progress, because the Lease cannot be read. Contains the error
+    /// message.
+    Unknown(String),
 }
 
 /// State of the alerts that block updates.

@@ -30,8 +30,8 @@ pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;
 pub use self::input::{
-    AlertState, DrainObservation, JobObservation, JobState, NodeCordon, NodeInput, PlanInput,
-    PodBlocker, SlotLease,
+    AlertState, DrainObservation, JobObservation, JobState, NodeCordon, NodeInput, OperationState,
+    PlanInput, PodBlocker, SlotLease,
 };
 pub use self::plan::{CrashAttribution, NextStep, PlanAction, UpdatePlan, WaitReason};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use super::{
     AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
-    NodeInput, PlanAction, PlanInput, UpdatePlan, WaitReason, estimate_duration, plan_updates,
+    NodeInput, OperationState, PlanAction, PlanInput, UpdatePlan, WaitReason, estimate_duration,
+    plan_updates,
 };
 use crate::api::{
     AgentProgress, DownloadProgress, NodeUpdate, Outcome, Phase, Reboots, RolloutStatuses,
@@ -269,7 +270,7 @@ impl Simulation<'_> {
             nodes: &nodes,
             locks: &locks,
             etcd: &etcd,
-            operation: None,
+            operation: &OperationState::Idle,
             alerts: &alerts,
         };
         SimulatedDecision::from_plan(plan_updates(&input, self.now))

@@ -38,7 +38,7 @@ use updates::api::{
 };
 use updates::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, FailedStage, JobObservation,
-    NextStep, PlanAction, PlanInput, UpdatePlan, plan_updates,
+    NextStep, OperationState, PlanAction, PlanInput, UpdatePlan, plan_updates,
 };
 use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
 use updates::{NodeRequest, TransactionId, UpdateItem, names, node_status};
@@ -362,7 +362,11 @@ impl Executor {
         let preliminary = self.plan_nodes(
             cluster,
             slots,
-            (&EtcdState::External, None, &AlertState::Quiet),
+            (
+                &EtcdState::External,
+                &OperationState::Idle,
+                &AlertState::Quiet,
+            ),
             now,
         );
         let needs_alerts = preliminary
@@ -395,9 +399,9 @@ impl Executor {
         }
         // Never cache this query. The result must be newer than the server's update slot.
         let operation = if updates_server {
-            self.current_operation().await
+            self.operation_state().await
         } else {
-            None
+            OperationState::Idle
         };
         self.alerts = self
             .alerts
@@ -418,7 +422,7 @@ impl Executor {
             .alerts
             .as_ref()
             .map_or(&AlertState::Quiet, |(_, alerts)| alerts);
-        self.plan_nodes(cluster, slots, (etcd, operation.as_deref(), alerts), now)
+        self.plan_nodes(cluster, slots, (etcd, &operation, alerts), now)
     }
 
     /// Discards the observations of each node whose update has left the observed phase. The planner
@@ -437,27 +441,25 @@ impl Executor {
         self.job_observations.retain(|name, _| is_unchanged(name));
     }
 
-    /// Returns the smartup operation that is in progress on the cluster. Returns `None` if no
-    /// operation is in progress, or if the query fails.
-    async fn current_operation(&mut self) -> Option<String> {
-        let found = self
-            .operations
-            .current_operation(&self.clients.request_client)
-            .await;
-        found.unwrap_or_else(|e| {
-            tracing::warn!(
-                "cannot check whether a smartup operation is in progress: {}",
-                k3s::describe_api_error(&e)
-            );
-            None
-        })
+    /// Queries whether a smartup operation is in progress on the cluster.
+    async fn operation_state(&mut self) -> OperationState {
+        let client = &self.clients.request_client;
+        match self.operations.current_operation(client).await {
+            Ok(None) => OperationState::Idle,
+            Ok(Some(holder)) => OperationState::InProgress(holder),
+            Err(error) => {
+                let error = k3s::describe_api_error(&error);
+                tracing::warn!("cannot check whether a smartup operation is in progress: {error}");
+                OperationState::Unknown(error)
+            }
+        }
     }
 
     fn plan_nodes(
         &self,
         cluster: &ObservedCluster,
         slots: &[UpdateSlot],
-        (etcd, operation, alerts): (&EtcdState, Option<&str>, &AlertState),
+        (etcd, operation, alerts): (&EtcdState, &OperationState, &AlertState),
         now: Timestamp,
     ) -> NodeDecisions {
         let unknown = RolloutStatuses::default();

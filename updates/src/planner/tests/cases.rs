@@ -13,7 +13,8 @@ use crate::api::{CrashBans, NodeUpdate, RolloutStatuses, UpdateManagerSpec};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
     AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
-    NodeInput, PlanAction, PlanInput, PodBlocker, SlotLease, UpdatePlan, plan_updates,
+    NodeInput, OperationState, PlanAction, PlanInput, PodBlocker, SlotLease, UpdatePlan,
+    plan_updates,
 };
 use crate::upgrade_plan::{DuePlan, PlanRun};
 use crate::{CrashHold, NodeRequest, node_status};
@@ -135,9 +136,14 @@ fn decided_during(
     }
     let before = holds.as_deref().cloned().unwrap_or_default();
     let hosts = with_finished_downloads(&spec, &before, hosts);
-    with_plan(alerts, &before, &spec, &hosts, |plan| {
-        describe_plan(plan, holds)
-    })
+    with_plan(
+        alerts,
+        &OperationState::Idle,
+        &before,
+        &spec,
+        &hosts,
+        |plan| describe_plan(plan, holds),
+    )
 }
 
 /// Returns copies of `hosts` in which each idle host has downloaded its due packages.
@@ -153,9 +159,14 @@ fn with_finished_downloads(
     for host in &mut idle {
         host.update.spec.transaction = None;
     }
-    let steps: Vec<_> = with_plan(&AlertState::Quiet, holds, &spec, &idle, |plan| {
-        plan.nodes.into_iter().map(|(_, next)| next).collect()
-    });
+    let steps: Vec<_> = with_plan(
+        &AlertState::Quiet,
+        &OperationState::Idle,
+        holds,
+        &spec,
+        &idle,
+        |plan| plan.nodes.into_iter().map(|(_, next)| next).collect(),
+    );
     let mut hosts = hosts.to_vec();
     for (host, next) in hosts.iter_mut().zip(steps) {
         if let NextStep::Act(PlanAction::SetDownload(request)) = next
@@ -171,6 +182,7 @@ fn with_finished_downloads(
 /// Runs the planner once, and passes the result to `read`.
 fn with_plan<T>(
     alerts: &AlertState,
+    operation: &OperationState,
     holds: &[CrashHold],
     spec: &UpdateManagerSpec,
     hosts: &[Host],
@@ -217,7 +229,7 @@ fn with_plan<T>(
             nodes: &nodes,
             locks: &locks,
             etcd: &etcd,
-            operation: None,
+            operation,
             alerts,
         },
         now(),
@@ -488,6 +500,30 @@ fn at_most_one_server_is_down() {
     s1 starts in 0: ["a-1-1.noarch"]; s2 rests
     s1 TooManyUnavailable; s3 rests
     "#);
+}
+
+#[test]
+fn a_server_waits_unless_the_cluster_is_known_to_be_idle() {
+    let spec: UpdateManagerSpec = serde_json::from_value(json!({})).unwrap();
+    let decide = |operation: &OperationState, server| {
+        let node = Host {
+            server,
+            ..host("h1", &lacks(&["a"]))
+        };
+        let hosts = with_finished_downloads(&spec, &[], &[node]);
+        with_plan(&AlertState::Quiet, operation, &[], &spec, &hosts, |plan| {
+            describe_plan(plan, None)
+        })
+    };
+    let starts = r#"h1 starts in 0: ["a-1-1.noarch"]"#;
+    assert_eq!(decide(&OperationState::Idle, true), starts);
+    for operation in [
+        OperationState::InProgress("upgrade".into()),
+        OperationState::Unknown("connection refused".into()),
+    ] {
+        assert_eq!(decide(&operation, true), "h1 OperationInProgress");
+        assert_eq!(decide(&operation, false), starts);
+    }
 }
 
 #[test]

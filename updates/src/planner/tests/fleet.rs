@@ -14,8 +14,8 @@ use crate::node_status::{self, desired_specs};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, EtcdVoter, JobObservation, JobState,
-    NextStep, NodeCordon, NodeInput, PlanAction, PlanInput, PodBlocker, SlotLease, UpdatePlan,
-    WaitReason, plan_updates,
+    NextStep, NodeCordon, NodeInput, OperationState, PlanAction, PlanInput, PodBlocker, SlotLease,
+    UpdatePlan, WaitReason, plan_updates,
 };
 use crate::upgrade_plan::{DuePlan, PlanRun};
 use crate::{
@@ -729,7 +729,7 @@ impl Fleet {
             nodes: &nodes,
             locks: &locks,
             etcd: &etcd,
-            operation: None,
+            operation: &OperationState::Idle,
             alerts: &self.alerts,
         })
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::api::{RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
 use crate::planner::simulation::{SimulatedNode, simulate_updates};
-use crate::planner::{AlertState, EtcdState, NodeCordon, PlanInput, plan_updates};
+use crate::planner::{AlertState, EtcdState, NodeCordon, OperationState, PlanInput, plan_updates};
 
 fn now() -> Timestamp {
     "2026-11-21T12:00:00Z".parse().unwrap()
@@ -229,7 +229,7 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
         nodes: &inputs,
         locks: &[],
         etcd: &EtcdState::External,
-        operation: None,
+        operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
     };
     let plan = plan_updates(&input, now());

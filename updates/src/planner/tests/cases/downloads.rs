@@ -13,7 +13,9 @@ fn next_steps(spec: &Value, hosts: &[Host]) -> String {
 
 fn next_steps_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
     let spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
-    with_plan(alerts, &[], &spec, hosts, |plan| describe_plan(plan, None))
+    with_plan(alerts, &OperationState::Idle, &[], &spec, hosts, |plan| {
+        describe_plan(plan, None)
+    })
 }
 
 /// Returns a test host on which the package `a` is due.
