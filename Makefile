@@ -1,4 +1,6 @@
 # Each target installs the packages and tools that it needs. docs/development/README.md describes the test levels.
+SHELL := bash
+.SHELLFLAGS := -o pipefail -c
 STATIC := x86_64-unknown-linux-gnu
 BINARY := target/$(STATIC)/release/smartup
 TOOLS := target/tools/bin
