@@ -1,6 +1,7 @@
 //! A reverse proxy for kube-apiserver. The proxy sends the client's identity in front-proxy
 //! headers, streams bodies, and tunnels upgraded connections (exec, port-forward).
 
+use crate::info;
 use crate::layout::Layout;
 use crate::security::identity::Identity;
 use anyhow::Result;
@@ -9,8 +10,14 @@ use http_body_util::{BodyExt, Full, combinators::BoxBody};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri, Version};
-use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::client::legacy::{Builder, Client, connect::HttpConnector};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use std::time::Duration;
+
+/// The time after which the proxy discards an idle connection. kube-apiserver closes a connection
+/// that has carried no request after 32 s (`ReadHeaderTimeout`), and a request that races with the
+/// close fails. A burst of requests leaves such unused connections in the pool.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The body of an HTTP response.
 pub type Body = BoxBody<Bytes, hyper::Error>;
@@ -65,7 +72,7 @@ impl Proxy {
             .build();
         Ok(Self {
             authority,
-            client: Client::builder(TokioExecutor::new()).build(connector),
+            client: client_builder().build(connector),
         })
     }
 
@@ -78,11 +85,14 @@ impl Proxy {
     ) -> Response<Body> {
         match self.try_forward(request, identity).await {
             Ok(response) => response,
-            Err(_) => status(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "ServiceUnavailable",
-                "apiserver not ready",
-            ),
+            Err(error) => {
+                info!("Cannot forward a request to kube-apiserver: {error:#}");
+                status(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "ServiceUnavailable",
+                    "apiserver not ready",
+                )
+            }
         }
     }
 
@@ -133,6 +143,14 @@ impl Proxy {
     }
 }
 
+fn client_builder() -> Builder {
+    let mut builder = Client::builder(TokioExecutor::new());
+    builder
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT);
+    builder
+}
+
 /// Removes the hop-by-hop headers, which apply only to a single connection.
 fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     for name in [
@@ -176,6 +194,36 @@ fn forward_identity(headers: &mut HeaderMap, identity: Option<&Identity>) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn discards_an_idle_connection_before_the_api_server_does() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        // The server responds with the number of the connection.
+        tokio::spawn(async move {
+            for number in 1..=2 {
+                let (stream, _) = listener.accept().await.unwrap();
+                let service = hyper::service::service_fn(move |_: Request<Incoming>| {
+                    std::future::ready(
+                        Response::builder().body(Full::new(Bytes::from(number.to_string()))),
+                    )
+                });
+                let server = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+            }
+        });
+        let client = client_builder().build_http::<Full<Bytes>>();
+        let connection_number = async || {
+            let response = client.get(url.parse().unwrap()).await.unwrap();
+            response.into_body().collect().await.unwrap().to_bytes()
+        };
+
+        assert_eq!(connection_number().await, "1");
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(31)).await;
+        tokio::time::resume();
+        assert_eq!(connection_number().await, "2");
+    }
 
     #[test]
     fn removes_client_supplied_identity_headers() {
