@@ -14,12 +14,14 @@ use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use updates::api::{
-    RolloutStatuses, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, UpdateManagerSpec,
+    NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateManagerStatus,
 };
 use updates::edit::{ManagerEdit, apply_edits};
 use updates::node_status::StatusInput;
-use updates::planner::{AlertState, OperationState, EtcdState, NodeCordon, NodeInput, PlanInput, plan_updates};
+use updates::planner::{
+    AlertState, EtcdState, NodeCordon, NodeInput, OperationState, PlanInput, plan_updates,
+};
 use updates::{
     AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
     MaintenanceWindow, MetadataKey, NamePattern, NodePolicy, PackageName, PatchName, PodSelector,
@@ -114,7 +116,8 @@ fn windows(text: &str) {
 fn json_round_trip<T: Serialize + DeserializeOwned + Debug>(json: &str) -> Option<T> {
     let parsed: T = serde_json::from_str(json).ok()?;
     let written = serde_json::to_value(&parsed).expect("serialization succeeds");
-    let reparsed: T = serde_json::from_value(written.clone()).expect("the serialized form is valid");
+    let reparsed: T =
+        serde_json::from_value(written.clone()).expect("the serialized form is valid");
     assert_eq!(serde_json::to_value(&reparsed).ok(), Some(written));
     Some(parsed)
 }
