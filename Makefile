@@ -33,7 +33,7 @@ unit:
 	cargo test
 
 core: lab
-	integration/prepare-lab debian13 images $(if $(SMARTUP_LAB_K3S),,fastest)
+	integration/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
 	cargo test --test core_suite -- --nocapture
 
 # FILTER=WORD selects the tests whose names contain WORD, and EXPR=FILTERSET takes a nextest filterset. SHARD=1/4 runs the first quarter.
@@ -52,7 +52,7 @@ e2e-list: $(TOOLS)/cargo-nextest
 e2e-setup: lab
 	integration/setup go e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
-	integration/prepare-lab debian13 plain debian12 testing debs images $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
+	integration/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
 # Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
 e2e-durations:
@@ -90,13 +90,13 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 
 # ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
 bench: lab $(BINARY)
-	integration/prepare-lab debian12 debian13 images kubernetes kine
+	integration/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
 
 # Runs the soak test. ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
 soak: lab
-	integration/prepare-lab debian13 images kubernetes kine
+	integration/prepare-lab debian13 images coredns kubernetes kine
 	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
 

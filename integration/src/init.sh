@@ -92,4 +92,9 @@ END
   depmod || echo "lab: cannot index the built-in kernel modules"
 fi
 
+# The hosts have no /etc/resolv.conf. k3s then gives this file to CoreDNS, instead of a public name server. The lab's
+# gateway refuses every query.
+mkdir -p /run/systemd/resolve
+ip -4 route show default | awk '{ print "nameserver", $3 }' > /run/systemd/resolve/resolv.conf
+
 exec /lib/systemd/systemd "$@"

@@ -397,7 +397,7 @@ impl Drop for Lab {
 fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
     let mut recipes = Vec::new();
     if spec.k3s != K3s::None {
-        recipes.push(recipe::IMAGES);
+        recipes.extend([recipe::IMAGES, recipe::COREDNS]);
     }
     let real_k3s = spec.k3s != K3s::None && !binaries::is_stand_in(k3s)?;
     if spec.k3s != K3s::None && !real_k3s {

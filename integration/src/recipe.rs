@@ -65,6 +65,19 @@ pub(crate) const IMAGES: Recipe<'static> = Recipe {
     files: &[],
 };
 
+/// The recipe for the image of the cluster DNS, and for the binary of the client pods.
+pub(crate) const COREDNS: Recipe<'static> = Recipe {
+    name: "coredns",
+    script: include_str!("../recipes/coredns.sh"),
+    arguments: &[],
+    files: &[
+        ("main.go", include_str!("../kubernetes/coredns/main.go")),
+        ("client.go", include_str!("../kubernetes/coredns/client.go")),
+        ("go.mod", include_str!("../kubernetes/coredns/go.mod")),
+        ("go.sum", include_str!("../kubernetes/coredns/go.sum")),
+    ],
+};
+
 /// The recipe for Kubernetes, etcd, containerd, runc and the CNI plugins.
 pub(crate) const KUBERNETES: Recipe<'static> = Recipe {
     name: "kubernetes",
@@ -168,7 +181,7 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         Variant::Debian12,
         Variant::Testing,
     ];
-    let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES]
+    let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES, COREDNS]
         .into_iter()
         .chain(variants.map(Variant::recipe))
         .map(|recipe| (recipe.name, recipe))
@@ -185,7 +198,7 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
 }
 
 /// Returns the trees of `recipes` in the same order. Builds uncached trees in parallel, because
-/// only the Kubernetes build uses more than one CPU core.
+/// only the Go builds use more than one CPU core.
 pub(crate) fn trees(recipes: &[Recipe<'_>]) -> Result<Vec<PathBuf>> {
     std::thread::scope(|scope| {
         let trees: Vec<_> = recipes

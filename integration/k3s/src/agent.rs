@@ -255,12 +255,14 @@ fn parse_taint(text: &str) -> Result<serde_json::Value> {
 /// Returns the path of a `resolv.conf` for the kubelet, which requires an existing file. As in k3s,
 /// generates the file `fallback` if the host has no name server.
 fn resolv_conf(fallback: &Path) -> Result<PathBuf> {
-    let host = Path::new("/etc/resolv.conf");
-    if std::fs::read_to_string(host)
-        .is_ok_and(|t| t.lines().any(|l| l.trim_start().starts_with("nameserver")))
-    {
-        return Ok(host.to_owned());
+    for file in ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"] {
+        if std::fs::read_to_string(file)
+            .is_ok_and(|t| t.lines().any(|l| l.trim_start().starts_with("nameserver")))
+        {
+            return Ok(file.into());
+        }
     }
+
     write(fallback, b"nameserver 8.8.8.8\n", 0o644)?;
     Ok(fallback.to_owned())
 }

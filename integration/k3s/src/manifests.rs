@@ -4,8 +4,11 @@
 use crate::addons::Addons;
 use crate::error;
 use crate::layout::{Layout, write};
+use crate::options::cluster_config::ClusterConfig;
 use crate::options::config::has_extension;
+use serde_json::json;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -43,13 +46,23 @@ pub async fn run_controller(
     layout: Layout,
     client: kube::Client,
     node: String,
+    cluster: ClusterConfig,
     disabled: Vec<String>,
 ) {
     let directory = layout.server("manifests");
-    let packaged = directory.join("rolebindings.yaml");
-    if let Err(e) = write(&packaged, ROLE_BINDINGS.as_bytes(), 0o600) {
-        error!("{e:#}");
+    let coredns = coredns_manifest(&cluster.dns, &cluster.domain);
+    for (name, text) in [
+        ("rolebindings.yaml", ROLE_BINDINGS),
+        ("coredns.yaml", &coredns),
+    ] {
+        let path = directory.join(name);
+        if !is_disabled(&directory, &path, &disabled)
+            && let Err(e) = write(&path, text.as_bytes(), 0o600)
+        {
+            error!("{e:#}");
+        }
     }
+
     let addons = Box::pin(Addons::start(&layout, client, node)).await;
     // The files that exist at startup are applied once even if their checksums are unchanged.
     let mut forced = scan(&directory);
@@ -78,6 +91,20 @@ pub async fn run_controller(
         }
         tokio::time::sleep(SCAN_INTERVAL).await;
     }
+}
+
+/// Returns the manifest of the cluster DNS for `--cluster-dns` and `--cluster-domain`.
+fn coredns_manifest(addresses: &[IpAddr], domain: &str) -> String {
+    let policy = if addresses.len() > 1 {
+        "RequireDualStack"
+    } else {
+        "SingleStack"
+    };
+    include_str!("coredns.yaml")
+        .replace("$PRIMARY_ADDRESS", &json!(addresses.first()).to_string())
+        .replace("$ADDRESSES", &json!(addresses).to_string())
+        .replace("$FAMILY_POLICY", policy)
+        .replace("$DOMAIN", domain)
 }
 
 /// Returns the path, the modification time and the size of each manifest file in `root` and its
@@ -130,6 +157,24 @@ fn is_disabled(root: &Path, path: &Path, disabled: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn coredns_uses_the_cluster_settings_and_the_version_that_the_lab_builds() {
+        let module = include_str!("../../kubernetes/coredns/go.mod");
+        let (_, rest) = module.split_once("coredns/coredns v").unwrap();
+        let addresses = ["10.53.0.10", "fd00:43::a"].map(|text| text.parse().unwrap());
+
+        let manifest = coredns_manifest(&addresses, "example.test");
+        for expected in [
+            r#"clusterIP: "10.53.0.10""#,
+            r#"clusterIPs: ["10.53.0.10","fd00:43::a"]"#,
+            "RequireDualStack",
+            "kubernetes example.test ",
+            &format!("coredns:{}\n", rest.lines().next().unwrap()),
+        ] {
+            assert!(manifest.contains(expected), "{expected}");
+        }
+    }
 
     #[test]
     fn scan_returns_only_applicable_manifests() {

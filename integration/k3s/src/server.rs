@@ -214,6 +214,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         layout.clone(),
         kube.clone(),
         node.name.clone(),
+        cluster.clone(),
         flags.comma_separated("disable"),
     ));
     tokio::spawn(encryption::announce(

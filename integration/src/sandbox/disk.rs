@@ -100,20 +100,25 @@ fn restrict_oom_score(layout: &LabLayout, host: &HostPlan) -> Result<()> {
 /// Copies the images of the lab's pods to the directory from which k3s imports images at startup.
 /// The hosts cannot reach a registry.
 fn copy_images(layout: &LabLayout, host: &HostPlan) -> Result<()> {
-    let Some(images) = host
-        .layers
-        .iter()
-        .map(|layer| layer.join("usr/share/lab/images.tar"))
-        .find(|file| file.exists())
-    else {
-        return Ok(());
-    };
     let directory = direct(layout, &host.name(), "rancher").join("k3s/agent/images");
-    fs::create_dir_all(&directory)?;
-    fs::copy(images, directory.join("lab.tar"))
-        .context("cannot copy the images of the lab's pods")?;
-    // If this file exists, k3s imports only the images that have changed.
-    fs::File::create(directory.join(".cache.json"))?;
+    for (source, target) in [("images.tar", "lab.tar"), ("coredns.tar", "coredns.tar")] {
+        let in_layer = |layer: &PathBuf| layer.join("usr/share/lab").join(source);
+        let Some(archive) = host.layers.iter().map(in_layer).find(|file| file.exists()) else {
+            continue;
+        };
+
+        // Prefer a hard link, because a lab can have 100 hosts. A copy onto an existing link would
+        // truncate the cached archive.
+        let target = directory.join(target);
+        fs::create_dir_all(&directory)?;
+        if !target.exists() && fs::hard_link(&archive, &target).is_err() {
+            fs::copy(&archive, &target)
+                .with_context(|| format!("cannot copy {}", archive.display()))?;
+        }
+
+        // If this file exists, k3s imports only the images that have changed.
+        fs::File::create(directory.join(".cache.json"))?;
+    }
     Ok(())
 }
 

@@ -139,6 +139,7 @@ fn toml(node: &Node, flannel: bool) -> String {
   stream_server_address = "127.0.0.1"
   stream_server_port = "10010"
   enable_selinux = {selinux}
+  enable_unprivileged_ports = true
   disable_apparmor = true
   # The lab's hosts have no CAP_SYS_RESOURCE.
   restrict_oom_score_adj = true

@@ -11,8 +11,8 @@ use integration::writes::Writes;
 use integration::{Host, Lab, LabSpec, NETWORK, until, yaml_host};
 use serde_json::Value;
 
-/// The size of the k3s disk in MiB, which is large enough for etcd.
-const K3S_DISK: u32 = 768;
+/// The size of the k3s disk in MiB, which is large enough for etcd and the images.
+const K3S_DISK: u32 = 928;
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
 const FILE: &str = "/root/cluster.yaml";
 
